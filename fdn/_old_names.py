@@ -39,9 +39,8 @@ _REGROUPED: Final = {
     ("fdn.runtime", "fdn.runtime.data"): (
         "data_links data_plane data_routes lanes outlets relay_hop relaying route_driver send_options"
     ),
-    ("fdn.runtime", "fdn.runtime.diagnostics"): (
-        "facts folded_stacks inspection journal loaded_code redaction stall_watch"
-    ),
+    ("fdn.runtime", "fdn.runtime.diagnostics"): ("facts folded_stacks inspection journal loaded_code stall_watch"),
+    ("fdn.runtime", "fdn.values"): ("redaction"),
     ("fdn.runtime", "fdn.runtime.links"): ("address_watch binding link plane_limits sessions"),
     ("fdn.runtime", "fdn.runtime.loops"): ("fork loop_call plane_thread storage_thread"),
     ("fdn.runtime", "fdn.runtime.membership"): (

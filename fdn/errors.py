@@ -26,7 +26,8 @@ carried out. A missed deadline is not retryable, because the work may have been 
 An error crosses the network as the body of an ERROR envelope (`docs/spec/0001-wire.md`). An `Error` is a regular reply,
 and travels without a traceback. Any other exception of a handler arrives as a `RemoteError`, with the remote traceback
 as a note. If that error escapes the next node's handler too, the note becomes part of the next traceback. The first
-caller thus sees the tracebacks of all nodes.
+caller thus sees the tracebacks of all nodes. The message and the traceback of a `RemoteError` are redacted. Any other
+`Error` is meant for its caller, and arrives unchanged.
 
 An application's subclass of `Error` also travels with its name. The receiver raises that class if it has defined or
 imported it, and otherwise the nearest base class that it has. A name from a peer never causes an import.
@@ -409,10 +410,10 @@ def _fdn_error_to_wire(error: Error, node: str) -> dict[str, Any]:
     details = _wire_facts(error.facts)
     if isinstance(error, RemoteError):
         details["type"] = error.remote_type
-        import traceback
+        from fdn.values.exception_reports import traceback_text
 
         # The formatted text includes the note, so the previous node's traceback follows this node's frames.
-        body["traceback"] = _tail("".join(traceback.format_exception(error)), TRACEBACK_BYTES_MAX)
+        body["traceback"] = _tail(traceback_text(error), TRACEBACK_BYTES_MAX)
     if details:
         body["details"] = details
     if subclass := error._subclass or _subclass_of(error):
@@ -444,10 +445,15 @@ def from_wire(body: object) -> Error:
         if known is NotFound and facts.get("not_begun") is True:  # the instance was withdrawn, and another may exist
             error.retryable = fields.get("retryable") is True
     else:
+        from fdn.values.redaction import redacted
+
+        # A worker in another language, or an earlier release, may have reported its exception with the credentials.
+        if wire_code == RemoteError.wire_code:
+            message = redacted(message)
         error = RemoteError(
             message or ("(no text)" if facts.get("type") else "the peer sent an error without a message"),
             remote_type=str(facts.pop("type", "") or wire_code),
-            remote_traceback=_text(fields, "traceback", TRACEBACK_BYTES_MAX),
+            remote_traceback=redacted(_text(fields, "traceback", TRACEBACK_BYTES_MAX)),
             node=node,
             hint=hint,
         )

@@ -13,7 +13,7 @@ from typing import Any
 from fdn.declarations import AppContents
 from fdn.errors import Error
 from fdn.scopes.background import start_task, stop_task
-from fdn.values.exception_reports import exc_info, message_of
+from fdn.values.exception_reports import exc_info, summary_of
 
 __all__ = ("Lifespans",)
 
@@ -110,4 +110,4 @@ async def _enter(stack: contextlib.AsyncExitStack, app: AppContents, lifespan: A
 
 
 def _describe(error: Exception) -> str:
-    return f"{type(error).__name__}: {message_of(error)}"
+    return summary_of(error)

@@ -11,8 +11,8 @@ import sys
 from typing import Any, Final, TextIO
 
 from fdn.runtime.diagnostics.log_limit import LIBRARY_LOGGERS, LogLimit
-from fdn.runtime.diagnostics.redaction import redacted
 from fdn.settings import LogSettings
+from fdn.values.redaction import redacted
 from fdn.values.text import indented
 
 __all__ = ("configure",)

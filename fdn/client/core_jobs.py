@@ -101,12 +101,10 @@ class CoreJobs:
 
     def fail(self, job: ClientJob, error: BaseException, now: float) -> None:
         """End a job with its handler's exception. The exception is logged if no caller waits for it."""
-        from fdn.values.exception_reports import message_of, release_frames
+        from fdn.values.exception_reports import release_frames, summary_of
 
         if not job.done and (not job.number or _is_failed_cleanup(job, error)):
-            from fdn.runtime.diagnostics.redaction import redacted
-
-            failure = redacted(f"{type(error).__name__}: {message_of(error)}")
+            failure = summary_of(error)
             if job.number:
                 self.notices.warn(f"the handler of {job.service.name} has failed after its cancellation: {failure}")
             else:

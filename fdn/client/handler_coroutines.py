@@ -16,6 +16,7 @@ from fdn.client.pending import Pending
 from fdn.client.scopes import replied
 from fdn.client.serving import ClientJob
 from fdn.errors import Error, may_have_run
+from fdn.values.exception_reports import summary_of
 
 __all__ = ("Items", "feed", "send_items", "serve_job")
 
@@ -73,7 +74,7 @@ async def feed(client: Driver, pending: Pending, items: Items) -> None:
     except Error as error:
         client._run_now(pending.fail, error)
     except Exception as error:
-        failure = Error(f"the items could not be produced: {type(error).__name__}: {error}")
+        failure = Error(f"the items could not be produced: {summary_of(error)}")
         failure.__cause__ = error
         client._run_now(pending.fail, failure)
 

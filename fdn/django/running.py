@@ -13,7 +13,6 @@ import contextvars
 import dataclasses
 import inspect
 import time
-import traceback
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
@@ -31,6 +30,7 @@ from fdn.services.tasks.face.celery_options import CELERY_HINTS
 from fdn.services.tasks.face.definition import TaskDefinition, define_task, parse_duration_option
 from fdn.services.tasks.face.signature import TaskSignature
 from fdn.services.tasks.worker.soft_timeout import with_soft_timeout
+from fdn.values.exception_reports import traceback_text
 
 __all__ = ("current_task", "define")
 
@@ -158,7 +158,7 @@ def _run(result: Any, own: fdn.TaskContext) -> Any:
         path = f"{type(error).__module__}.{type(error).__qualname__}"
         # `_rule` is the task's retry rule. Only a final failure finishes the task.
         if own._rule is None or not own._rule.should_retry(type(error)):
-            result.errors.append(base.TaskError(exception_class_path=path, traceback=traceback.format_exc()))
+            result.errors.append(base.TaskError(exception_class_path=path, traceback=traceback_text(error)))
             change(result, status=statuses.FAILED, finished_at=timezone.now())
             signals.task_finished.send_robust(sender, task_result=result)
         # `fdn.django.results.error_of` reads the exception's class from this note in the stored traceback.

@@ -11,7 +11,6 @@ from fdn.handlers.services import Method
 from fdn.messages.failure_log import FailureLog
 from fdn.messages.payloads import encode
 from fdn.metrics.error_share import blame_handler
-from fdn.runtime.diagnostics.redaction import redacted
 from fdn.transports.buffer_ownership import owned_parcel
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, Parcel
 
@@ -71,10 +70,7 @@ class ResultEncoder:
             if target:
                 self._calls_log.report(target, error)
         try:
-            body = to_wire(error, node=self._node)
-            if "traceback" in body:  # it quotes source lines
-                body["traceback"] = redacted(body["traceback"])
-            return encode(body)
+            return encode(to_wire(error, node=self._node))
         except Exception as broken:  # a user's error class may be broken; the caller still needs a reply
             return encode(to_wire(broken, node=self._node))
 

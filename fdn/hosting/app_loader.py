@@ -14,6 +14,7 @@ from typing import Any, Final
 from fdn.app import App
 from fdn.errors import BadRequest, Error
 from fdn.runner.django_imports import import_web_modules
+from fdn.values.exception_reports import summary_of
 
 __all__ = ("load_app", "load_apps", "source_folders")
 
@@ -153,7 +154,7 @@ def _run_user_code(failed: str, function: Callable[[], Any]) -> Any:
                 error.add_note(f"in {entry.tb_frame.f_code.co_filename}, line {entry.tb_lineno}")
             raise
         _log.error("%s", failed, exc_info=error.with_traceback(entry))
-        raise Error(f"{failed}: {type(error).__name__}: {error}", hint="the log shows its traceback") from error
+        raise Error(f"{failed}: {summary_of(error)}", hint="the log shows its traceback") from error
 
 
 def _add_cwd_to_path() -> str:

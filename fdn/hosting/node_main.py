@@ -37,6 +37,7 @@ from fdn.scopes.process_exits import run_loop
 from fdn.values.lost_output import has_controlling_terminal, survive_closed_pipe, survive_closed_terminal
 from fdn.values.pinned_release import RELEASE
 from fdn.values.process_hooks import ProcessHooks
+from fdn.values.redaction import redacted
 from fdn.values.text import indented
 
 if TYPE_CHECKING:
@@ -177,7 +178,7 @@ def _handlers_of(app: "App") -> set[str]:
 
 class _TextFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
-        return indented(super().format(record))
+        return indented(redacted(super().format(record)))
 
 
 def _check_main_thread_without_loop() -> None:

@@ -11,7 +11,6 @@ import traceback
 import weakref
 from typing import Final
 
-from fdn.runtime.diagnostics.redaction import redacted
 from fdn.values.exception_reports import exc_info, message_of
 
 __all__ = ("FailureLog", "flush_failure_logs")
@@ -81,7 +80,7 @@ class FailureLog:
             self._write(count, suppressed.about, suppressed.text, _without_frames(suppressed.kind, suppressed.text))
 
     def _write(self, count: int, about: str, text: str, error: BaseException) -> None:
-        summary = redacted(f"{type(error).__name__}: {text}".removesuffix(": "))
+        summary = f"{type(error).__name__}: {text}".removesuffix(": ")
         fields = {"target": about, "failed": count}
         with contextlib.suppress(Exception):  # a log handler that fails prints the exception being handled
             _logger.error(self._sentence, count, about, summary, exc_info=exc_info(error), extra=fields)

@@ -29,6 +29,7 @@ from fdn.messages.unset_fields import (
     with_sent_fields_set,
     without_defaults,
 )
+from fdn.values.redaction import redacted
 from fdn.values.unset_marks import SCALARS, UnsetKey
 
 __all__ = (
@@ -201,7 +202,8 @@ def validator_of(annotation: Any, *, reads_marks: bool = False) -> Callable[[Any
             ]
             raise ValueError("; ".join(faults)) from error
         except Exception as error:  # from a validator; it must fail this message only
-            raise ValueError(f"a validator of {getattr(annotation, '__name__', 'model')} raised {error!r}") from error
+            name = getattr(annotation, "__name__", "model")
+            raise ValueError(f"a validator of {name} raised {redacted(repr(error))}") from error
 
     return validate
 

@@ -19,6 +19,7 @@ from fdn.errors import Cancelled, DeadlineExceeded, Error, RemoteError
 from fdn.runtime.diagnostics.log_ring import clipped
 from fdn.scopes.context import Scope, new_span, new_trace, scope_var
 from fdn.values.exception_reports import message_of
+from fdn.values.redaction import redacted
 
 __all__ = (
     "CANCEL_SLACK_S",
@@ -275,7 +276,11 @@ def _counts_here(error: Error, activity: str, scope: Scope | None, now: float) -
 
 def _failure_of(error: BaseException, with_place: bool) -> SpanFailure:
     name = error.remote_type if isinstance(error, RemoteError) else type(error).__qualname__
-    message = clipped(str(vars(error).get("message", "")) if isinstance(error, Error) else message_of(error), 200)
+    # An `Error` is meant for its caller, and a trace has other readers.
+    text = (
+        redacted(clipped(str(vars(error).get("message", "")), 400)) if isinstance(error, Error) else message_of(error)
+    )
+    message = clipped(text, 200)
     # `is_own` is set by the first frame outside installed packages. From then on, a library's frame cannot become the
     # place.
     place, is_own = None, False

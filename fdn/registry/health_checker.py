@@ -16,7 +16,7 @@ from fdn.registry.instance import Health
 from fdn.registry.probes import Result, brief, connect_tcp, probe_http, run_script
 from fdn.scopes.background import cancel, done_within, start_task
 from fdn.scopes.process_exits import ends_task
-from fdn.values.exception_reports import message_of
+from fdn.values.exception_reports import summary_of
 from fdn.values.imported_modules import imported
 
 __all__ = ("HealthChecker",)
@@ -239,7 +239,7 @@ class HealthChecker:
         except BaseException as error:  # any exception from a user's function counts as critical
             if ends_task(error):
                 raise
-            return Health.CRITICAL, brief(f"{type(error).__name__}: {message_of(error)}")
+            return Health.CRITICAL, brief(summary_of(error))
 
     async def _probe_once(self, one: _RunningCheck) -> Result:
         # Either a function, or a text of the form `scheme:rest`.

@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 from fdn.registry.instance import Health
 from fdn.scopes.background import as_future
 from fdn.transports.resolver import addresses_of
+from fdn.values.redaction import redacted
 
 __all__ = ("NOTE_CHARACTERS_MAX", "Result", "brief", "connect_tcp", "probe_http", "run_script")
 
@@ -25,8 +26,8 @@ _STATUS_BYTES_MAX: Final = 4096
 
 
 def brief(text: str) -> str:
-    """Return the first non-blank line of a text, made printable and cut to fit a note in the node's record."""
-    first = next((line.strip() for line in text.splitlines() if line.strip()), "")
+    """Return the first non-blank line of a text, redacted, printable and cut to fit a note in the node's record."""
+    first = next((line.strip() for line in redacted(text).splitlines() if line.strip()), "")
     printable = "".join(character if character.isprintable() else "?" for character in first)
     return printable if len(printable) <= NOTE_CHARACTERS_MAX else printable[: NOTE_CHARACTERS_MAX - 3] + "..."
 

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Final
 
 from fdn.parts import resolve
+from fdn.values.exception_reports import summary_of
 from fdn.values.imported_modules import imported
 
 __all__ = ("import_web_modules", "web_imports")
@@ -34,4 +35,4 @@ def _try(place: str, load: Callable[[], object]) -> None:
     try:
         load()
     except (Exception, SystemExit) as error:
-        web_imports[place] = f"the import has raised {type(error).__name__}: {error}"
+        web_imports[place] = f"the import has raised {summary_of(error)}"

@@ -1,5 +1,7 @@
 """Formats and logs the exceptions of user code safely, and then releases the frames that they hold.
 
+An exception becomes text here, and that text has no credentials. Its readers need no redaction of their own.
+
 An exception class may raise in `__getattr__`, `__str__` or `__bool__`, and `traceback` and `logging` do not catch that.
 Code that reports a user's exception must therefore report `printable(error)`.
 """
@@ -9,25 +11,51 @@ import traceback
 import types
 from typing import TYPE_CHECKING, Any, Final
 
+from fdn.values.redaction import redacted
+
 if TYPE_CHECKING:
     import logging
 
-__all__ = ("drop_own_frames", "exc_info", "log_failure", "message_of", "printable", "release_frames", "traceback_text")
+__all__ = (
+    "drop_own_frames",
+    "exc_info",
+    "log_failure",
+    "message_of",
+    "printable",
+    "raw_message_of",
+    "release_frames",
+    "summary_of",
+    "traceback_text",
+)
 
 _LINKED_MAX: Final = 64
 _PRINTED_MAX: Final = 256 * 1024  # characters of a traceback with its causes
-_MESSAGE_MAX: Final = 4096  # characters of the message that `printable` keeps in a substitute
+_MESSAGE_MAX: Final = 4096  # characters of a reported message
 _OWN_MODULES: Final = ("fdn.", "concurrent.futures.", "asyncio.")
 # The descriptors of the base class, which no subclass can intercept.
 _TRACEBACK, _CAUSE, _CONTEXT = (vars(BaseException)[name] for name in ("__traceback__", "__cause__", "__context__"))
 
 
 def message_of(error: BaseException) -> str:
+    """Return the beginning of an exception's message, redacted. Never raises."""
+    message = raw_message_of(error)
+    # The dots let the redaction recognise a password whose end is cut off.
+    return redacted(message if len(message) <= _MESSAGE_MAX else message[:_MESSAGE_MAX] + "...")
+
+
+def summary_of(error: BaseException) -> str:
+    """Return an exception's class name and its redacted message."""
+    return f"{type(error).__name__}: {message_of(error)}"
+
+
+def raw_message_of(error: BaseException) -> str:
     """Return `str(error)`, or a placeholder if that raises. A group's message begins with its first three errors."""
     try:
         if isinstance(error, BaseExceptionGroup):
             kinds = [(it, getattr(it, "remote_type", "") or type(it).__name__) for it in error.exceptions[:3]]
-            causes = [f"{kind}: {it.message if hasattr(it, 'remote_type') else message_of(it)}" for it, kind in kinds]
+            causes = [
+                f"{kind}: {it.message if hasattr(it, 'remote_type') else raw_message_of(it)}" for it, kind in kinds
+            ]
             return f"{'; '.join(causes)} [{error}]"
         return str(error)
     except BaseException as broken:
@@ -40,11 +68,9 @@ def printable(error: BaseException) -> BaseException:
         if sum(map(len, traceback.format_exception(error))) <= _PRINTED_MAX:
             str(error), repr(error), bool(error)  # a log handler may do each of these
             return error
-    kind, message = type(error), message_of(error)
-    if len(message) > _MESSAGE_MAX:
-        message = message[:_MESSAGE_MAX] + "..."
+    kind = type(error)
     names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
-    plain: Exception = type(kind.__name__, (Exception,), names)(message)
+    plain: Exception = type(kind.__name__, (Exception,), names)(message_of(error))
     return plain.with_traceback(_TRACEBACK.__get__(error))
 
 
@@ -55,11 +81,11 @@ def exc_info(error: BaseException) -> tuple[type[BaseException], BaseException, 
 
 
 def traceback_text(error: BaseException) -> str:
-    """Return the traceback as Python prints it. Never raises."""
-    try:
-        return "".join(traceback.format_exception(error))
-    except BaseException:
-        return "".join(traceback.format_exception(printable(error)))
+    """Return the traceback as Python prints it, with its causes and notes, redacted. Never raises."""
+    with contextlib.suppress(BaseException):
+        if len(text := "".join(traceback.format_exception(error))) <= _PRINTED_MAX:
+            return redacted(text)
+    return redacted("".join(traceback.format_exception(printable(error))))
 
 
 def drop_own_frames(error: BaseException, *, allow_empty: bool = False) -> None:

@@ -31,7 +31,7 @@ from fdn.runner.slot_lending import is_waiting_var
 from fdn.runtime.diagnostics.loaded_code import ModuleSource
 from fdn.scopes.context import Scope, clock_var, plain_scope, scope_var
 from fdn.transports.offload import offload
-from fdn.values.exception_reports import drop_own_frames, traceback_text
+from fdn.values.exception_reports import drop_own_frames, message_of, summary_of, traceback_text
 from fdn.workers.pickling import PortableError, dumps, loads
 from fdn.workers.pinned_code import PINNED
 from fdn.workers.pipe import WorkerPipe
@@ -281,7 +281,7 @@ class _CallRunner:
             self._function = loads(buffers)
         except Exception as error:
             raise ConfigError(
-                f"a worker process cannot load its function: {type(error).__name__}: {error}",
+                f"a worker process cannot load its function: {summary_of(error)}",
                 hint="define the function in the main script, or in a module that can be imported by its name",
             ) from error
         for logger in (logging.root, *logging.root.manager.loggerDict.values()):
@@ -364,7 +364,9 @@ def _make_reply(step: Callable[..., Any], buffers: Sequence[bytes | memoryview])
         return dumps(("result", result))
     except Exception as error:
         hint = "return plain data, such as numbers, bytes, lists, dataclasses or arrays"
-        refusal = BadRequest(f"the result cannot leave its worker process: {error}", hint=hint, bad_result=True)
+        refusal = BadRequest(
+            f"the result cannot leave its worker process: {message_of(error)}", hint=hint, bad_result=True
+        )
         return dumps(("error", blame_handler(refusal)))
 
 

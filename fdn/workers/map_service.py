@@ -18,7 +18,6 @@ from fdn.errors import BadRequest, Denied, NotFound
 from fdn.messages.payloads import decode, decoder_of
 from fdn.messages.post_decode import with_validators
 from fdn.messages.pydantic_models import decodable
-from fdn.runtime.diagnostics.redaction import redacted
 from fdn.scopes.context import Context
 from fdn.scopes.scope_blocks import warn_in_process
 from fdn.values import annotations
@@ -198,8 +197,6 @@ class MapService:
         results, errors, seconds = await function.target.run_chunk(function.method, calls) if calls else ([], {}, 0.0)
         for error in errors.values():
             error["node"] = error.get("node") or context.node_id
-            if "traceback" in error:  # it quotes source lines
-                error["traceback"] = redacted(error["traceback"])
         # without a pool, the function is an `async def` that runs on the node's loop
         slots = pool.size if pool else cores()
         reply = {"results": results, "errors": errors, "seconds": seconds, "slots": slots, "ignored": function.ignored}

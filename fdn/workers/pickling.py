@@ -31,7 +31,7 @@ from typing import Any, Final
 import cloudpickle
 import msgspec
 
-from fdn.values.exception_reports import message_of
+from fdn.values.exception_reports import raw_message_of
 from fdn.workers.pipe import INLINE_BYTES_MAX
 
 __all__ = ("PortableError", "adopt_script", "dumps", "loads")
@@ -120,7 +120,7 @@ class PortableError:
         bases = [_try_dumps(it) for it in kind.__mro__ if issubclass(it, BaseException)]
         whole = None if _has_native_reduce(kind) else _try_dumps(error)
         names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
-        return _load_error, (whole, bases, parts, named, names, message_of(error), self._note)
+        return _load_error, (whole, bases, parts, named, names, raw_message_of(error), self._note)
 
 
 class _WorkerPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has no types
@@ -295,7 +295,7 @@ def _load_error(
     for attempt in attempts:
         with contextlib.suppress(BaseException):
             error: BaseException = attempt()
-            if type(error).__qualname__ == names["__qualname__"] and _same_text(message_of(error), text):
+            if type(error).__qualname__ == names["__qualname__"] and _same_text(raw_message_of(error), text):
                 break
     if note:
         notes = vars(error).get("__notes__")

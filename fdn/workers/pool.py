@@ -285,7 +285,7 @@ class WorkerPool:
             return dumps(tuple(call), proxied.replace, self._modules, copied.record if copied else None)
         except Exception as error:
             raise BadRequest(
-                f"a call of {self.name} cannot be sent to a worker process: {error}",
+                f"a call of {self.name} cannot be sent to a worker process: {message_of(error)}",
                 hint="pass plain data, and open connections, files and locks inside the function",
             ) from error
 
@@ -406,7 +406,8 @@ class WorkerPool:
             buffers = dumps(self.function, self._proxied.replace, self._modules, copied.record)
         except Exception as error:
             raise ConfigError(
-                f"{self.name} cannot be sent to a worker process, because of an object that it refers to: {error}",
+                f"{self.name} cannot be sent to a worker process, because of an object that it refers to: "
+                f"{message_of(error)}",
                 hint="open connections, files and locks inside the function, or at the top of an imported module",
             ) from error
         return _PackedFunction(buffers, copied, self._serial)

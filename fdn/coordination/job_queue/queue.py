@@ -36,6 +36,7 @@ from fdn.system_requests.watch_iterator import WatchIterator
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.exception_reports import printable
 from fdn.values.raw_values import bytes_of
+from fdn.values.redaction import redacted
 from fdn.warnings.state import ITEM_FINISHED_EARLY
 
 __all__ = ("Queue",)
@@ -175,7 +176,7 @@ class Queue(Claimable):
                 return
             try:
                 if isinstance(error, Exception) and not isinstance(error, NoQuorum):
-                    await self._fail(hold, f" with {printable(error)!r}")
+                    await self._fail(hold, f" with {redacted(repr(printable(error)))}")
             except Error as outage:
                 text = "queue %r: the next taker sets a failed item aside, perhaps for the second time: %s"
                 _log.warning(text, hold.name, outage, extra={"queue": hold.name})

@@ -22,7 +22,7 @@ from typing import Annotated, Final
 import msgspec
 
 from fdn.runtime.clocks.hybrid_clock import HybridClock
-from fdn.runtime.diagnostics.redaction import redacted
+from fdn.values.redaction import redacted
 
 __all__ = ("AFTER_CRASH", "AFTER_SILENCE", "Journal", "JournalEntry")
 

@@ -51,6 +51,8 @@ from fdn.services.actors.messages import (
     pack,
 )
 from fdn.values.backoff import Backoff
+from fdn.values.exception_reports import summary_of
+from fdn.values.redaction import redacted
 from fdn.warnings.work import ALARM_REPLACED, CHANGE_AFTER_DELETE, LATE_CHANGE_DROPPED, LATE_CHANGE_IN_DOUBT
 
 if TYPE_CHECKING:
@@ -605,7 +607,7 @@ class Activation:
             _log.error(
                 "alarm %s of actor %s failed; next try in %g s", turn.alarm, self.actor, backoff_s, exc_info=error
             )
-            text = f"{type(error).__name__}: {error}"[:200].encode(errors="replace").decode()
+            text = summary_of(error)[:200].encode(errors="replace").decode()
             later = msgspec.structs.replace(
                 alarm, at=host.peers.wall() + backoff_s, failures=alarm.failures + 1, error=text
             )
@@ -702,7 +704,7 @@ class Activation:
             self._end_reply = error
         elif error is not None:
             _log.error("actor %s has failed", self.actor, exc_info=error)
-            self._end_reply = Error(f"actor {self.actor} has failed: {error!r}")
+            self._end_reply = Error(f"actor {self.actor} has failed: {redacted(repr(error))}")
         self.task.cancel()
 
     def _reply(self, turn: ActorTurn, outcome: bytes | BaseException) -> None:

@@ -38,6 +38,7 @@ from fdn.services.actors.messages import pack
 from fdn.services.actors.state_references import shared_part
 from fdn.services.actors.type_notes import SCALARS, TypeNote, decode_writable, describe, drop_outdated, restore
 from fdn.values.annotations import hints_of
+from fdn.values.exception_reports import summary_of
 from fdn.values.unset_marks import with_unset_keys
 
 __all__ = ("LoadedState", "StateCodec", "read_notes")
@@ -126,7 +127,7 @@ class StateCodec:
             state = LoadedState(_decoder(self._kind).decode(stored), notes=notes)
         except Exception as error:
             message = f"the state of actor {actor} has version {version}, and version {self._version} cannot read it"
-            raise Corrupt(f"{message}: {type(error).__name__}: {error}", hint=hint, actor=actor) from error
+            raise Corrupt(f"{message}: {summary_of(error)}", hint=hint, actor=actor) from error
         state.unknown, erased = _dropped_fields(stored, state.value, actor)
         if erased and not is_older:
             message = f"the state of actor {actor} has the field {min(erased)}, which this node's class would erase"

@@ -23,10 +23,10 @@ from urllib.parse import SplitResult, quote, unquote, urlsplit
 import msgspec
 
 from fdn.errors import ConfigError
-from fdn.runtime.diagnostics.redaction import redacted, redacted_tree
 from fdn.services.alerts.alert_ledger import Alert, AlertEvent, finding
 from fdn.services.alerts.settings import AlertSettings
 from fdn.values.entropy import random_bytes
+from fdn.values.redaction import redacted, redacted_tree
 
 __all__ = ("RESEND_S", "AlertOutputs", "OutputBusy", "make_test_event", "message_of")
 

@@ -15,7 +15,6 @@ import msgspec
 
 from fdn.errors import Error
 from fdn.metrics.query import MetricSeries, MetricsQuery
-from fdn.runtime.diagnostics.redaction import redacted
 from fdn.runtime.loops.loop_reading import LoopReading
 from fdn.scopes.background import cancel, start_task
 from fdn.services.alerts.early_warnings import EarlyWarnings
@@ -27,6 +26,7 @@ from fdn.services.alerts.settings import AlertSettings
 from fdn.services.alerts.trends import BURN_WINDOWS_S, GAP_MAX_S
 from fdn.services.alerts.vitals import Vitals
 from fdn.services.alerts.vitals_tracker import HISTORY_METRICS, VitalsTracker
+from fdn.values.redaction import redacted
 from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:

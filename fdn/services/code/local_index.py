@@ -22,10 +22,10 @@ from msgspec.structs import replace
 
 from fdn.errors import NotFound
 from fdn.runtime.diagnostics.loaded_code import LOADED, ModuleSource, read_source
-from fdn.runtime.diagnostics.redaction import redacted_source
 from fdn.services.code.outline import SENDING_METHODS, ModuleOutline, outline_of, stub_of
 from fdn.services.code.requests import IndexShare, NodeModules, ReadModules, ReadSource, SearchShare, SourceText
 from fdn.services.code.settings import CodeSettings
+from fdn.values.redaction import redacted_source
 
 __all__ = ("LocalCodeIndex", "filter_outline", "source_files")
 

@@ -11,8 +11,8 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from fdn.runtime.diagnostics.redaction import redacted_source
 from fdn.services.code.shapes import ANY, NONE, ShapeField, WireShape, shape_of_value
+from fdn.values.redaction import redacted_source
 
 __all__ = ("SENDING_METHODS", "CallSite", "CodeDefinition", "ModuleOutline", "outline_of", "parsed", "stub_of")
 

@@ -12,12 +12,12 @@ from typing import Any, Final
 from fdn.errors import ConfigError
 from fdn.keys.sealed_secrets import MASK
 from fdn.runtime.diagnostics.log_limit import LIBRARY_LOGGERS
-from fdn.runtime.diagnostics.redaction import redacted
 from fdn.services.config.layers import Layers, LayerValue, effective_values, stacked
 from fdn.services.config.model import path_of
 from fdn.settings import Settings, setting_fields, value_of
 from fdn.settings.config_file import checked_value, field_of
 from fdn.settings.node import part_sections
+from fdn.values.redaction import redacted
 
 __all__ = ("LOG_LEVEL", "OwnSettings", "at_next_start")
 

@@ -24,8 +24,8 @@ import msgspec
 from msgspec import UNSET
 
 from fdn.keys.sealed_secrets import is_sealed
-from fdn.runtime.diagnostics.redaction import redacted
 from fdn.services.config.model import DRIFT_ENDED, HEALER, StoredRelease, ValueChange, path_of
+from fdn.values.redaction import redacted
 
 __all__ = ("ReleaseHistory",)
 

@@ -24,6 +24,7 @@ from fdn.errors import ConfigError, Denied
 from fdn.keys.sealed_secrets import MASK, is_sealed, seal, unseal
 from fdn.services.config.declaration import Config, Secret, declared_subclasses, frozen
 from fdn.values import annotations
+from fdn.values.redaction import redacted
 from fdn.values.text import split_list, unquote
 from fdn.values.units import parse_duration, parse_long_duration, parse_number, parse_share, parse_size
 
@@ -265,7 +266,7 @@ class ConfigSchema:
             for secret in sorted(secrets, key=len, reverse=True):
                 # mask the secret both as it is and as `repr` escapes it
                 text = text.replace(secret, MASK).replace(repr(secret)[1:-1], MASK)
-            raise ConfigError(f"{self.name}: {text:.300}") from None
+            raise ConfigError(f"{self.name}: {redacted(text):.300}") from None
         return typed[self.name]
 
     def fits(self, path: str, stored: Any) -> bool:

@@ -17,12 +17,12 @@ from typing import Any, Final
 from fdn.client.inbox import ClientEvent
 from fdn.client.scopes import handling
 from fdn.errors import BadRequest, ConfigError, DeadlineExceeded, Error, NotFound, Overloaded
-from fdn.runtime.diagnostics.redaction import redacted, redacted_tree
 from fdn.runtime.loops.loop_sleep import sleep_on
 from fdn.scopes.background import TaskSet, start_task
 from fdn.scopes.context import scope_var
 from fdn.services.dashboard.cluster_access import DashboardSource
 from fdn.services.dashboard.feed_registry import FEEDS
+from fdn.values.redaction import redacted, redacted_tree
 
 __all__ = ("FeedHub", "LiveFeed", "as_error", "merge_patch")
 

@@ -18,7 +18,6 @@ import msgspec
 from aiohttp import web
 
 from fdn.errors import BadRequest, Denied, Error, NotFound, Overloaded
-from fdn.runtime.diagnostics.redaction import redacted
 from fdn.services.dashboard.authentication import DashboardAuthenticator, DashboardUser, foreign_origin, is_cross_site
 from fdn.services.dashboard.cluster_access import ClientSource, DashboardSource
 from fdn.services.dashboard.feed_registry import ACTIONS, browser_files
@@ -26,6 +25,7 @@ from fdn.services.dashboard.feeds import FeedHub, as_error, merge_patch
 from fdn.services.dashboard.settings import DashboardSettings
 from fdn.services.http.listener import HttpListener, is_this_machine, status_of
 from fdn.services.http.ports import open_first_free
+from fdn.values.redaction import redacted
 
 __all__ = ("DashboardServer", "serve_as_client")
 

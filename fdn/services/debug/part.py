@@ -20,13 +20,13 @@ from fdn.runtime.control.cluster_query import ClusterQuery, gather
 from fdn.runtime.control.request_fields import read
 from fdn.runtime.diagnostics.folded_stacks import FoldedStack, folded_stacks
 from fdn.runtime.diagnostics.log_ring import LOG_RING, clipped
-from fdn.runtime.diagnostics.redaction import redacted, redacted_source
 from fdn.runtime.parts.part import Part
 from fdn.scopes.background import cancel
 from fdn.services.debug.profile import sample
 from fdn.services.debug.tap import CallTap
 from fdn.services.debug.traced_values import CallCondition
 from fdn.transports.offload import offload
+from fdn.values.redaction import redacted, redacted_source
 
 __all__ = ("DebugPart",)
 

@@ -19,7 +19,7 @@ import msgspec
 
 from fdn.errors import BadRequest
 from fdn.runtime.diagnostics.log_ring import clipped
-from fdn.runtime.diagnostics.redaction import REDACTED
+from fdn.values.redaction import REDACTED
 
 __all__ = ("CallCondition", "safe_preview")
 

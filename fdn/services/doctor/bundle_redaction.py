@@ -12,7 +12,7 @@ from typing import Any, Final
 from fdn.keys.sealed_secrets import MASK
 from fdn.runtime.diagnostics.journal import JournalEntry
 from fdn.runtime.diagnostics.log_ring import LogLine
-from fdn.runtime.diagnostics.redaction import redacted
+from fdn.values.redaction import redacted
 
 __all__ = ("journal_row", "log_row")
 

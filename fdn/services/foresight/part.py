@@ -17,7 +17,6 @@ import msgspec
 from fdn.errors import Error, Overloaded
 from fdn.metrics.query import MetricSeries, MetricsQuery
 from fdn.runtime.control.request_dispatch import responds_to
-from fdn.runtime.diagnostics.redaction import redacted
 from fdn.runtime.parts.part import Part
 from fdn.scopes.background import cancel_all, start_task
 from fdn.services.alerts.requests import ListProblems
@@ -36,6 +35,7 @@ from fdn.services.foresight.requests import (
 )
 from fdn.services.metrics.part import MetricsPart
 from fdn.transports.offload import offload
+from fdn.values.redaction import redacted
 
 __all__ = ("ForesightPart",)
 

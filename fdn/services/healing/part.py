@@ -20,7 +20,6 @@ from fdn.errors import Conflict, Corrupt, Error, NoQuorum
 from fdn.hosting.restarts import RESTARTERS
 from fdn.parts import PartOf
 from fdn.runtime.control.request_dispatch import responds_to
-from fdn.runtime.diagnostics.redaction import redacted
 from fdn.runtime.membership.view import Member, View
 from fdn.runtime.parts.part import Part
 from fdn.scopes.background import cancel_all, start_task
@@ -35,6 +34,7 @@ from fdn.services.healing.service_remedies import DriftRemedy, EjectRemedy, Roll
 from fdn.services.healing.settings import REMEDY_KINDS, HealingSettings, remedy_kinds
 from fdn.system_requests.retry import any_error, with_retries
 from fdn.transports.offload import offload
+from fdn.values.redaction import redacted
 from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:

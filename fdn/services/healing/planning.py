@@ -16,12 +16,12 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from fdn.runtime.diagnostics.redaction import redacted
 from fdn.runtime.membership.view import Member
 from fdn.runtime.parts.trends import rough_duration
 from fdn.services.alerts.requests import HEALING_ACTION
 from fdn.services.healing.requests import HealingAction, HealingPlan, HealingPolicy, HealingStep
 from fdn.services.healing.settings import REMEDY_KINDS, HealingSettings
+from fdn.values.redaction import redacted
 from fdn.warnings.problems import Problem
 
 __all__ = ("OUTCOME_TEXTS", "Situation", "action_reports", "halt_problem", "plan_of", "process_of", "summary_of")

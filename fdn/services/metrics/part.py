@@ -33,7 +33,6 @@ from fdn.metrics.readings import Labels, MetricValues, Readings, accumulate, rea
 from fdn.metrics.settings import MetricsSettings
 from fdn.parts import PARTS, PartOf
 from fdn.runtime.control.request_fields import bounded, read
-from fdn.runtime.diagnostics.redaction import redacted
 from fdn.runtime.loops.loop_reading import LoopReading
 from fdn.runtime.loops.loop_sleep import sleep_on
 from fdn.runtime.membership.view import NodeState, View
@@ -51,6 +50,7 @@ from fdn.services.metrics.history import DETAIL_S, MetricsHistory
 from fdn.services.metrics.process import PROCESS_METRICS, process_readings
 from fdn.services.metrics.query_evaluation import MetricsInterval, SeriesMerger, select
 from fdn.transports.offload import offload
+from fdn.values.redaction import redacted
 
 if TYPE_CHECKING:
     from fdn.assembly.kernel import Kernel

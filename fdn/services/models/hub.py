@@ -12,6 +12,7 @@ from fdn.errors import ConfigError, Corrupt, NotFound
 from fdn.services.models.declaration import WeightSource
 from fdn.services.models.settings import user_cache
 from fdn.settings.path_checks import folder_fault
+from fdn.values.exception_reports import message_of
 
 __all__ = ("cache_fault", "download")
 
@@ -55,7 +56,9 @@ def _snapshot(source: WeightSource, **options: Any) -> Path:
         return Path(snapshot_download(source.repository, revision=source.revision, **options))
     except Exception as error:
         folder = "" if source.path is None else f"{source.path} does not exist, and "
-        message = f"{folder}the model hub did not deliver {source.repository}: {' '.join(str(error).split()):.400}"
+        message = (
+            f"{folder}the model hub did not deliver {source.repository}: {' '.join(message_of(error).split()):.400}"
+        )
         raise NotFound(message, hint="check weights=, the network and HF_TOKEN") from error
 
 

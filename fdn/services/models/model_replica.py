@@ -47,7 +47,7 @@ from fdn.services.models.requests import Inference, InferenceReply
 from fdn.services.models.settings import ModelSettings
 from fdn.services.models.votes import fingerprint
 from fdn.values.backoff import Backoff
-from fdn.values.exception_reports import message_of
+from fdn.values.exception_reports import summary_of
 
 __all__ = ("ModelReplica",)
 
@@ -338,7 +338,7 @@ class ModelReplica:
             if self._isolated or self.model.method("load") is not None:
                 await self._invoke(instance.load, *weights)
         except Exception as error:
-            reason = str(error) if isinstance(error, Error) else f"{type(error).__name__}: {message_of(error)}"
+            reason = str(error) if isinstance(error, Error) else summary_of(error)
             if (reason := reason[:1000]) != self.error:
                 _log.error("%s failed to load: %s", self.label, reason, exc_info=not isinstance(error, Error))
             _clear_frames(error)

@@ -23,6 +23,7 @@ from fdn.runtime.parts.trends import counted, rough_duration
 from fdn.services.outbox.outbox_table import TABLE, OutboxTable, RowCount, read_task
 from fdn.services.outbox.settings import OutboxSettings
 from fdn.services.tasks.messages import AddTasksOnce
+from fdn.values.exception_reports import summary_of
 from fdn.warnings.problems import Problem
 
 __all__ = ("OutboxRelay",)
@@ -224,4 +225,4 @@ class OutboxRelay:
 
 def _describe(error: Exception) -> str:
     """Return an error's first line. A driver adds the statement and its values in further lines."""
-    return f"{type(error).__name__}: {error}".strip().splitlines()[0]
+    return summary_of(error).strip().splitlines()[0]

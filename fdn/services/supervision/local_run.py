@@ -13,7 +13,6 @@ from fdn.messages.payloads import is_async_handler
 from fdn.runner.function_executor import FunctionExecutor
 from fdn.runner.function_runner import Runner
 from fdn.runner.ownership import owner_var
-from fdn.runtime.diagnostics.redaction import redacted
 from fdn.scopes.background import settle, start_task
 from fdn.scopes.context import Scope, scope_var
 from fdn.scopes.process_exits import ends_task
@@ -22,7 +21,7 @@ from fdn.services.supervision.leftovers import Leftovers
 from fdn.services.supervision.messages import ChildRun, RunEnd
 from fdn.services.supervision.settings import SupervisionSettings
 from fdn.services.supervision.worker_lease import WorkerLease
-from fdn.values.exception_reports import log_failure, message_of
+from fdn.values.exception_reports import log_failure, summary_of
 
 __all__ = ("LocalRun",)
 
@@ -146,7 +145,7 @@ class LocalRun:
             if isinstance(error, SystemExit) and error.code in (None, 0):
                 self._end = _RETURNED
                 return
-            reason = redacted(f"{type(error).__name__}: {message_of(error)}")[:_REASON_MAX]
+            reason = summary_of(error)[:_REASON_MAX]
             self._end = RunEnd("raised", reason.encode(errors="replace").decode())  # a report must be UTF-8
             log_failure(_log, error, "the child %s failed", wanted.path, child=wanted.path)
             if isinstance(error, Exception):

@@ -13,7 +13,6 @@ from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 
 from fdn.errors import Error
 from fdn.messages.observers import Observer
-from fdn.runtime.diagnostics.redaction import redacted
 from fdn.scopes.context import new_span, scope_var
 from fdn.scopes.otel import has_sampling_decision, span_context, with_decision, wrap_otel_context
 from fdn.transports.wire.envelope import Envelope
@@ -69,9 +68,9 @@ class OtelObserver(Observer):
         status, events = trace.Status(), []
         if error is not None:
             name = type(error).__qualname__
-            status = trace.Status(trace.StatusCode.ERROR, redacted(f"{name}: {message_of(error)}"))
+            status = trace.Status(trace.StatusCode.ERROR, f"{name}: {message_of(error)}")
             fields = {"type": name, "message": message_of(error), "stacktrace": traceback_text(error)}
-            events.append(Event("exception", {f"exception.{key}": redacted(value) for key, value in fields.items()}))
+            events.append(Event("exception", {f"exception.{key}": value for key, value in fields.items()}))
         span = ReadableSpan(
             target,
             span_context(scope, span_id),

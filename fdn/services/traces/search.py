@@ -22,10 +22,10 @@ import msgspec
 from fdn.messages.spans import RingEntry, SpanFailure, trace_id_of
 from fdn.runtime.diagnostics.loaded_code import LOADED
 from fdn.runtime.diagnostics.log_ring import clipped
-from fdn.runtime.diagnostics.redaction import redacted, redacted_source
 from fdn.scopes.context import Scope
 from fdn.services.traces.tree import SpanRecord
 from fdn.transports.offload import offload
+from fdn.values.redaction import redacted_source
 
 if TYPE_CHECKING:
     from fdn.assembly.kernel import Kernel
@@ -120,11 +120,11 @@ class RingSearch:
         return records
 
     async def with_code(self, failure: SpanFailure) -> SpanFailure:
-        """Add the line of source to a failure of this node, and redact credentials."""
+        """Add the redacted line of source to a failure of this node."""
         place = failure.file, failure.line
         if failure.file and place not in self._code:
             self._code[place] = clipped(redacted_source((await offload(_line, *place)).strip()), 200)
-        return msgspec.structs.replace(failure, message=redacted(failure.message), code=self._code.get(place, ""))
+        return msgspec.structs.replace(failure, code=self._code.get(place, ""))
 
 
 def _line(file: str, number: int) -> str:

@@ -43,6 +43,7 @@ from fdn.services.workflows.steps import StepWithheld, StepWorkers, define_step,
 from fdn.services.workflows.visibility import display_arguments
 from fdn.services.workflows.workflow_pass import Undo, WorkflowPass, is_broken_code
 from fdn.values.durations import Duration, refuse_months, to_seconds
+from fdn.values.redaction import redacted
 from fdn.values.units import format_size
 from fdn.warnings.kinds import Warn
 from fdn.warnings.work import STEP_IGNORES_LIMITS, STEP_NOT_REPEATED, STEPS_CONFUSED
@@ -620,7 +621,8 @@ class Flow:
                 StepRow(f"undo/{row.key}", "undo", undo.name, attempts=1), undo, _undo_arguments(undo, result)
             )
         except Exception as error:
-            return f"the result of the step {row.name} cannot be stored, and its undo has failed: {error!r:.200}"
+            cause = redacted(repr(error))
+            return f"the result of the step {row.name} cannot be stored, and its undo has failed: {cause:.200}"
         row.is_undone = True
         return ""
 

@@ -63,6 +63,7 @@ from fdn.services.workflows.unsettled_steps import UnsettledSteps
 from fdn.services.workflows.waits import OpenWaits
 from fdn.services.workflows.warning_reporter import FlowWarningReporter
 from fdn.services.workflows.workflow_pass import Body, Undo, Work, WorkflowPass, is_cause
+from fdn.values.redaction import redacted
 from fdn.values.units import format_duration
 from fdn.warnings import WarningKind
 from fdn.warnings.work import (
@@ -312,7 +313,7 @@ class Replay(WorkflowPass):
                     # stops the run if its grant is revoked; it may have loaded a finished cancellation
                     await self._record()
                 hint = "retry it, which repeats the undone steps"
-                hint = hint if error is None else f"mend the code's {error!r:.200}, and {hint}"
+                hint = hint if error is None else f"mend the code's {redacted(repr(error)):.200}, and {hint}"
                 error = Error("the workflow had begun its undos before its code changed", hint=hint)
             self._unsettled.on_workflow_failure(map(self.history.steps.get, causes := self._causes(error)))
             if causes := causes + failed_path(self.history, self.raised, _error_of(code), self._scheduler.outer_error):

@@ -32,6 +32,7 @@ from fdn.services.code.shapes import shape_mismatches, shape_of_value
 from fdn.services.streams.consumers.requests import FindStreams, ListGroups
 from fdn.services.supervision.requests import ListChildren
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, CountTasks, ListTasks, TaskInfo
+from fdn.values.exception_reports import summary_of
 from fdn.warnings.kinds import WarningKind
 from fdn.warnings.work import NAME_CHANGED
 
@@ -308,5 +309,5 @@ def _decode_error(read: Callable[[], object]) -> str:
     except Error as error:
         return error.message.removeprefix("payload does not fit: ")
     except Exception as error:
-        return f"{type(error).__name__}: {error}"
+        return summary_of(error)
     return ""

@@ -21,7 +21,6 @@ from typing import Final, NamedTuple, cast
 
 from fdn.errors import Error
 from fdn.runtime.diagnostics.log_ring import clipped
-from fdn.runtime.diagnostics.redaction import redacted
 from fdn.scopes.context import loop_time
 from fdn.services.log.records import StoredEvent
 from fdn.services.streams.consumers.event import order_key, unpack_events
@@ -36,6 +35,7 @@ from fdn.services.streams.consumers.requests import (
 from fdn.system_requests.retry import with_retries
 from fdn.system_requests.typed import A, Port, Request
 from fdn.values.exception_reports import printable
+from fdn.values.redaction import redacted
 
 __all__ = ("UNSTARTED_S", "ConsumerIdentity", "EventRun", "GroupFeed")
 
@@ -250,10 +250,10 @@ def _format_error(error: BaseException) -> tuple[str, str]:
     while frames is not None and frames.tb_frame.f_globals.get("__package__") == __package__:
         frames = frames.tb_next
     summary = traceback.TracebackException(type(error), error, frames)
-    text = "".join(clipped(chunk, _TRACEBACK_CHARACTERS_MAX // 3) for chunk in summary.format())
+    text = "".join(redacted(clipped(chunk, _TRACEBACK_CHARACTERS_MAX // 3)) for chunk in summary.format())
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:  # as a task group raises it
         error = error.exceptions[0]
     lines = traceback.format_exception_only(error)
     # skip the indented location lines of a SyntaxError
     line = clipped(next(each for each in lines if not each.startswith(" ")).strip(), 300)
-    return redacted(line)[:1024], redacted(text)[-_TRACEBACK_CHARACTERS_MAX:]
+    return redacted(line)[:1024], text[-_TRACEBACK_CHARACTERS_MAX:]

@@ -39,6 +39,7 @@ from fdn.services.tasks.requests import (
     TaskState,
 )
 from fdn.services.tasks.time_filter import TaskTimeFilter
+from fdn.values.redaction import redacted
 from fdn.values.units import format_duration
 
 __all__ = (
@@ -63,7 +64,8 @@ def info_of(store: TaskStore, record: TaskRecord, *, is_full: bool) -> TaskInfo:
     if is_full:
         details["args"], details["kwargs"] = _plain(as_declared(record, store.row.policy)) or ([], {})
         details["result"] = _plain(record.result)
-        details["traceback"] = str((_plain(record.error) or {}).get("traceback", ""))
+        # An earlier release has stored the traceback with its credentials.
+        details["traceback"] = redacted(str((_plain(record.error) or {}).get("traceback", "")))
     # `head` is the task's `WorkflowRow`. Most plain tasks have none.
     if (head := store.workflows.find(record.id)) is not None:
         details["labels"] = head.labels

@@ -1,6 +1,7 @@
 // Errors, and their form on the wire: section 4.3 of the specification.
 
 import { inspect, types } from "node:util";
+import { redacted } from "./redaction.js";
 
 /** The codes that fdn uses. A handler may use others. */
 export type ErrorCode =
@@ -97,9 +98,9 @@ export function toWire(thrown: unknown): Record<string, unknown> {
 
 function describe(thrown: unknown): Record<string, unknown> {
   const chain = chainOf(thrown);
-  const message = clipped(chain.map(messageOf).join(": "), MESSAGE_MAX);
+  const message = redacted(chain.map(messageOf).join(": "), MESSAGE_MAX);
   const stacks = chain.map((it) => text(Object(it).stack) || inspect(it, { depth: 1 }));
-  const traceback = clipped(stacks.join("\nCaused by: "), TRACEBACK_MAX);
+  const traceback = redacted(stacks.join("\nCaused by: "), TRACEBACK_MAX);
   if (!(thrown instanceof FdnError)) {
     const type = clipped(text(Object(thrown).name) || "Error", MESSAGE_MAX);
     return { code: type === "AbortError" ? "cancelled" : "remote", message, traceback, details: { type } };

@@ -103,3 +103,19 @@ test("whatever is thrown can be sent, with its reason", () => {
   revoke();
   assert.equal(toWire(proxy).code, "remote");
 });
+
+test("a thrown error travels without its credentials", () => {
+  for (const [template, secret] of [
+    ["no db://me:%s@host/shop", "p@ss"],
+    ["GET /?access_token=%s&page=2", "1234-abc"],
+    ['{"apiKey": "%s", "n": 1}', "two words"],
+    ["Authorization: %s\nHost: a", "Basic aHVudGVy"],
+    ["got %s twice", "eyJhbGciOiJIUzI1NiJ9.e30.abc"],
+  ] as const) {
+    const cause = new Error(template.replace("%s", secret));
+    assert.equal(toWire(cause).message, template.replace("%s", "[redacted]"));
+    assert.ok(!JSON.stringify(toWire(new FdnError("conflict", "no", { cause }))).includes(secret));
+  }
+  assert.equal(toWire(new Error("lock a, token=17")).message, "lock a, token=17");
+  assert.equal(toWire(new FdnError("denied", "token: expired")).message, "token: expired");
+});

@@ -3,8 +3,8 @@ import logging
 import pytest
 
 import fdn
-from fdn.runtime.diagnostics.redaction import redacted, redacted_source
 from fdn.testing import Cluster, virtual
+from fdn.values.redaction import redacted, redacted_source
 from tests.unit.fdn.services.traces.shop import ON, ask
 
 
