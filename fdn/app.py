@@ -381,8 +381,12 @@ class App(AppContents, AppDecorators):
     def run(self, **settings: Any) -> None:
         """Run a node with this app until Ctrl-C or SIGTERM. The first signal drains; the second exits at once.
 
+        The node reads `FDN_*` variables and settings files, as `fdn run` does. Without a `data_dir`, a node with a name
+        or a fixed port stores its data below `./fdn-data`.
+
         Args:
-            **settings: The keyword arguments of `fdn.Node`.
+            **settings: The keyword arguments of `fdn.Node`, which override variables and files. With `settings=`, the
+                node reads neither.
 
         Raises:
             SystemExit: The node could not start. The error is printed, and its code is the exit status.

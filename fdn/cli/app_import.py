@@ -8,16 +8,16 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from fdn.cli.output import note
+from fdn.hosting.node_settings import check_late_variables
 from fdn.runtime.diagnostics.log_limit import LIBRARY_LOGGERS
-from fdn.settings import setting_fields
-from fdn.settings.config_file import LoadedSettings, variable_of
+from fdn.settings.config_file import LoadedSettings
 
 __all__ = ("importing_apps",)
 
 
 @contextlib.contextmanager
 def importing_apps(names: Sequence[str], loaded: LoadedSettings) -> Iterator[None]:
-    """Give the apps' packages fdn's log level, and name each setup in the block that comes too late to apply."""
+    """Give the apps' packages fdn's log level, and report each setup in the block that comes too late to apply."""
     packages = [logging.getLogger(name.partition(":")[0].partition(".")[0]) for name in names]
     level = logging.getLevelNamesMapping()[loaded.settings.log.level.upper()]
     for package in packages:
@@ -31,7 +31,7 @@ def importing_apps(names: Sequence[str], loaded: LoadedSettings) -> Iterator[Non
         for package in packages:
             if package.level == level and package.name not in LIBRARY_LOGGERS:
                 package.setLevel(logging.NOTSET)
-    _note_late_variables({name for name, value in os.environ.items() if value != environment.get(name, "")})
+    check_late_variables(loaded, environment)
 
 
 @contextlib.contextmanager
@@ -55,15 +55,3 @@ def _noting_basic_config() -> Iterator[None]:
     finally:
         if logging.basicConfig is basic_config:
             logging.basicConfig = original
-
-
-def _note_late_variables(changed: set[str]) -> None:
-    if not any(name.startswith("FDN_") for name in changed):
-        return
-    # The process's own warnings read the variable of `warnings_off`.
-    keys = ("environment", *(key for key, _ in setting_fields() if key != "warnings_off"))
-    if late := ", ".join(sorted(changed.intersection(map(variable_of, keys)))):
-        note(
-            f"note: the node ignores {late}, which the app's import has set after fdn read its settings; "
-            "use fdn.toml, or set the variables first, as `dotenv run fdn run ...` does"
-        )

@@ -1,6 +1,5 @@
 """`fdn deploy`: generates deployment files for an app's nodes, and configuration for Grafana and Prometheus."""
 
-import contextlib
 import os
 import re
 from collections.abc import Callable
@@ -164,7 +163,6 @@ def systemd(invocation: Invocation, /, app: str, name: str, program: str, direct
     # Without `--directory`, use the app's folder. A state node runs no app, so it gets none.
     directory = user_path(directory) if directory else "" if role == "state" else app_folder(app)
     _print(invocation, made(app, name or name_of(app), program, directory, role, **described))
-    _warn_of_overrides(directory, role)
     for folder in home_folders(program, directory):
         # 0o005: other users may read and enter the folder.
         if os.path.isdir(folder) and folder.stat().st_mode & 0o005 != 0o005:
@@ -199,19 +197,6 @@ def _joins_only_loopback() -> bool:
     except ConfigError:
         return False
     return bool(seeds) and all(Endpoint.parse(seed).is_loopback for seed in seeds)
-
-
-def _warn_of_overrides(directory: str, role: str) -> None:
-    """Print the warnings that the unit's node would print at its first start on this machine."""
-    from fdn.cli.overridden_settings import override_warnings
-    from fdn.settings.config_file import DEFAULT_FILES, load
-
-    # Without a working directory, a unit runs in the root folder.
-    files = [path for file in DEFAULT_FILES if os.path.exists(path := Path(directory or "/", file))]
-    with contextlib.suppress(ConfigError):  # the node reports an invalid file
-        loaded = load(env={} if role == "worker" else {"FDN_DATA_DIR": "/var/lib/fdn"}, files=files)
-        for warning in override_warnings(loaded, is_first_start=True):
-            note(warning)
 
 
 def _read_static(name: str) -> str:

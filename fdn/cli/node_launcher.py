@@ -2,7 +2,6 @@
 
 import dataclasses
 import gc
-import glob
 import json
 import os
 import sys
@@ -86,15 +85,19 @@ class NodeOptions:
     def load(self, invocation: Invocation) -> LoadedSettings:
         """Load the effective settings, rereading the files. `bind` defaults to the ports that commands probe."""
         invocation.context = self.context or invocation.context
+        context = invocation.context_file() if invocation.context else None
+        flags = {"join": invocation.join or None, **self.flags}
         with collector_paused():  # the first call imports the settings of all parts
-            loaded = invocation.load(self.flags, self.config, serves=True)
+            from fdn.hosting.node_settings import load_node_settings
+
+            loaded = load_node_settings(flags, invocation.env, context, self.config)
         if loaded.origins["bind"] != "default":
             return loaded
         # The `+` lets the node take the next free port.
         return dataclasses.replace(loaded, settings=dataclasses.replace(loaded.settings, bind=f"{DEFAULT_TARGET}+"))
 
     def arguments(self, **overrides: str) -> list[str]:
-        """Return these options as command-line arguments for a child process, without `--join`.
+        """Return these options as command-line arguments for a child process, without `--join` and `--context`.
 
         A value in `overrides` overrides its option, and an empty value drops the option.
         """
@@ -106,8 +109,7 @@ class NodeOptions:
         if isinstance(sources, tuple):
             words += [f"--discover={source}" for source in sources or ("",)]
         words += [f"--{flag}" for flag in ("insecure", "stateless") if self.flags.get(flag)]
-        words += [f"--config={self.config}"] if self.config is not None else []
-        return words + ([f"--context={self.context}"] if self.context else [])
+        return words + ([f"--config={self.config}"] if self.config is not None else [])
 
 
 def node_options(command: _Command) -> _Command:
@@ -125,7 +127,7 @@ def node_options(command: _Command) -> _Command:
             metavar="SOURCE",
             help="A discovery source: dns://NAME:PORT, srv://NAME, ...",
         ),
-        click.option("--alone", is_flag=True, help="Join no cluster, regardless of the context and settings."),
+        click.option("--alone", is_flag=True, help="Join no cluster, regardless of the settings."),
         click.option("--name", help="The node's name, unique in the cluster."),
         click.option(
             "--bind",
@@ -140,7 +142,11 @@ def node_options(command: _Command) -> _Command:
         click.option(
             "--dns", metavar="HOST:PORT", help="Address of the DNS listener, for names such as web.service.fdn."
         ),
-        click.option("--data-dir", metavar="DIR", help="Directory that keeps the node's identity across restarts."),
+        click.option(
+            "--data-dir",
+            metavar="DIR",
+            help="Directory for the node's identity and data (default: a folder below ./fdn-data).",
+        ),
         click.option(
             "--environment",
             type=click.Choice([*ENVIRONMENTS]),
@@ -175,10 +181,11 @@ def serve(invocation: Invocation, options: NodeOptions, apps: Sequence[str], loa
         from fdn.cli import log_setup
         from fdn.cli.app_import import importing_apps
         from fdn.hosting.app_loader import load_app
+        from fdn.hosting.data_folders import DEFAULT_FOLDER, DEFAULT_ROOT
         from fdn.hosting.init_process import leave_pid_1
-        from fdn.hosting.node_main import run_node
+        from fdn.hosting.node_main import make_node, run_node
         from fdn.hosting.process_tuning import settle_process
-        from fdn.hosting.restarts import ProcessRestarter, is_supervised
+        from fdn.hosting.restarts import ProcessRestarter
         from fdn.node import Node
 
         gc.freeze()  # so `settle_process` scans only the objects of the apps
@@ -188,18 +195,12 @@ def serve(invocation: Invocation, options: NodeOptions, apps: Sequence[str], loa
     log_setup.configure(loaded.settings.log)
     for name in loaded.ignored:
         note(f"note: {name} is not a setting; ignored")
-    if loaded.overridden and is_supervised():
-        from fdn.cli.overridden_settings import override_warnings
-
-        # `glob` skips hidden files, and takes an unreadable folder for an empty one. `lost+found` marks a new volume.
-        names = set(glob.glob("*", root_dir=loaded.settings.data_dir)) - {"lost+found"}
-        for warning in override_warnings(loaded, is_first_start=not names):
-            note(warning)
+    root = Path(DEFAULT_ROOT).absolute()  # an app's import may change the working directory
     try:
         with importing_apps(apps, loaded):
             services = [load_app(name) for name in apps]
         settle_process()
-        node = Node(*services, settings=loaded.settings)
+        node = make_node(services, loaded.settings, root, lambda text: note(f"note: {text}"))
     except Exception as error:
         restarter.on_failure(error)
         raise
@@ -210,6 +211,8 @@ def serve(invocation: Invocation, options: NodeOptions, apps: Sequence[str], loa
         # The restarter appends its arguments to the command line. After a `--`, they would not count as options.
         if not loaded.settings.name and "--" not in sys.orig_argv:
             restarter.arguments = [f"--name={node.name}"]  # a generated name outlives the restart
+        if not loaded.settings.name:  # the next process must not choose another folder, by its name or a freed claim
+            restarter.environment[DEFAULT_FOLDER] = node.settings.data_dir if node._has_default_folder else ""
         if taken := _taken_port_note(loaded.settings, node.endpoint, len(node.members())):
             note(taken)
         _print_ready(invocation, node)

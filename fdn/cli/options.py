@@ -128,7 +128,8 @@ class Invocation:
     def context_file(self) -> Path | None:
         """Return the file of the context that `--context` or `FDN_CONTEXT` names, or else of the current context.
 
-        Return None if there is no context, or if the current context's cluster has ended.
+        Return None if there is no context, or if the current context's cluster has ended. The context of an `fdn up`
+        in another folder is also left out if `./fdn.toml` names a cluster.
 
         Raises:
             NotFound: The named context does not exist.
@@ -149,75 +150,40 @@ class Invocation:
                 self._has_noted_ignored_context = True
                 note(f"note: {text}; it is ignored")
             return None
+        if not named and context.pid and _runs_elsewhere(context.pid) and _project_names_cluster():
+            return None
         return store.path(name)
 
-    def load(
-        self, flags: Mapping[str, object] | None = None, config: Path | None = None, *, serves: bool = False
-    ) -> "LoadedSettings":
-        """Load the effective settings from the flags, the environment, the context and the settings files.
+    def load(self, flags: Mapping[str, object] | None = None, config: Path | None = None) -> "LoadedSettings":
+        """Load a command's settings from the flags, the environment, the context and the settings files.
 
         Args:
             flags: The command's own flags, by the settings' full keys; None counts as not given.
             config: The one file to read in place of the usual ones.
-            serves: Whether the command runs a node. The current context is then ignored if the settings files name
-                another cluster. A context that `--context` or `FDN_CONTEXT` names always applies.
         """
         from fdn.settings.config_file import load
 
         given = {"join": self.join or None, **(flags or {})}
-        context, files = self.context_file(), None if config is None else [config]
-        if context is None or self.context or unquote(self.env.get("FDN_CONTEXT", "")):
-            return load(given, self.env, context, files)
-        if serves:
-            # The settings without any context.
-            own = load(given, self.env, None, files)
-            if _names_other_cluster(context, own):
-                if not self._has_noted_ignored_context:
-                    self._has_noted_ignored_context = True
-                    note(
-                        f'note: the current context "{context.stem}" is ignored, because {own.files[0]} names another '
-                        f"cluster; pass --context {context.stem} to join the context's cluster"
-                    )
-                return own
-        loaded = load(given, self.env, context, files)
-        if not serves and not self._has_noted_ignored_context and self._overrides_project(context, loaded):
-            self._has_noted_ignored_context = True
-            note(
-                f'note: this command uses the cluster of `fdn up` (context "{context.stem}"), not the cluster that '
-                "fdn.toml names; pass --join HOST:PORT to choose a node"
-            )
-        return loaded
-
-    def _overrides_project(self, context: Path, loaded: "LoadedSettings") -> bool:
-        """Return whether an `fdn up` in another folder diverts this command from the settings files' cluster."""
-        from fdn.settings.config_file import load
-
-        current = self.contexts.read(context.stem)
-        if not current.pid or self.join or self.env.get("FDN_JOIN"):  # the user has chosen the cluster
-            return False
-        with contextlib.suppress(OSError):
-            if os.path.samefile(f"/proc/{current.pid}/cwd", "."):
-                return False
-        try:
-            return _names_other_cluster(context, load(files=[file for file in loaded.files if file != context]))
-        except ConfigError:  # the files are valid only together with the environment
-            return False
+        return load(given, self.env, self.context_file(), None if config is None else [config])
 
     def targets(self) -> tuple[str, ...]:
         """Return the base addresses of the nodes to connect to, in the order to try."""
         return self.load().settings.join or (default_target(),)
 
 
-def _names_other_cluster(context: Path, own: "LoadedSettings") -> bool:
-    """Return whether a context names another cluster than the settings files do, by name or else by addresses."""
-    from fdn.settings.config_file import load
+def _runs_elsewhere(pid: int) -> bool:
+    try:
+        return not os.path.samefile(f"/proc/{pid}/cwd", ".")
+    except OSError:
+        return True
 
-    # Load each side alone, without flags and environment. The origin "default" means that a side does not set the key.
-    files, from_context = load(files=own.files), load(context=context, files=())
-    if files.origins["cluster"] != "default":
-        return from_context.origins["cluster"] != "default" and from_context.settings.cluster != own.settings.cluster
-    has_addresses = bool(files.settings.join or files.settings.discovery.sources)
-    return has_addresses and not set(files.settings.join) & set(from_context.settings.join)
+
+def _project_names_cluster() -> bool:
+    """Return whether the settings file of the working directory says which cluster to use."""
+    from fdn.settings.config_file import DEFAULT_FILES, read_toml
+
+    project = DEFAULT_FILES[0]
+    return project.exists() and not read_toml(project)[0].keys().isdisjoint(("cluster", "join", "discovery"))
 
 
 def default_target() -> str:

@@ -5,12 +5,10 @@ restarts a child that dies, and with `--reload` replaces the children when the s
 """
 
 import asyncio
-import contextlib
-import glob
 import json
 import os
 import sys
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,7 +18,6 @@ from fdn.cli.examples import examples
 from fdn.cli.node_launcher import NodeOptions, node_options, serve
 from fdn.cli.options import Invocation, output_options
 from fdn.cli.output import note
-from fdn.errors import Error
 from fdn.hosting.init_process import leave_pid_1
 from fdn.settings.config_file import LoadedSettings
 from fdn.transports.channel import Channel
@@ -63,8 +60,6 @@ def command(
     """
     options = NodeOptions.of(**given)
     loaded = options.load(invocation)
-    if workers == 1:
-        _note_unused_workers(loaded.settings.data_dir, _stopped_workers(loaded.settings.data_dir))
     if workers == 1 and not reload and not supervise:
         return serve(invocation, options, apps, loaded)
     if workers > 1 and "=" in loaded.settings.advertise:
@@ -78,7 +73,7 @@ def command(
     folders = source_folders(apps)  # also rejects a bad app name before any process starts
 
     def plan_workers(loaded: LoadedSettings, former_name: str = "") -> processes.WorkerOptions:
-        plans = _worker_plans(options, loaded, apps, workers, former_name)
+        plans = _worker_plans(options, loaded, apps, workers, former_name, invocation.context)
         base_name = plans[0].name.removesuffix("-1") if workers > 1 else plans[0].name
         return processes.WorkerOptions(
             plans=plans,
@@ -90,28 +85,33 @@ def command(
             reread=lambda: plan_workers(options.load(invocation), base_name),
         )
 
+    leave_pid_1()  # before the plan, because a forked child does not inherit the claim of the default folder
     worker_options = plan_workers(loaded)
     for name in loaded.ignored:
         note(f"note: {name} is not a setting; ignored")
-    leave_pid_1()
     return asyncio.run(
         processes.supervise(worker_options, processes.WorkerReporter(lambda rows: _print_ready(invocation, rows), note))
     )
 
 
 def _worker_plans(
-    options: NodeOptions, loaded: LoadedSettings, apps: Sequence[str], count: int, former_name: str
+    options: NodeOptions, loaded: LoadedSettings, apps: Sequence[str], count: int, former_name: str, context: str
 ) -> "list[Any]":
     """Return the name and command line of each worker. Each has its own ports and data folder."""
+    from fdn.hosting import data_folders
     from fdn.hosting.processes.node_supervisor import WorkerPlan
     from fdn.keys.key_files import read_key
     from fdn.runtime.membership.identity import default_name, stored_name
 
     settings = loaded.settings
+    root = Path(data_folders.DEFAULT_ROOT).absolute()
+    default_folder = data_folders.default_folder(settings, root, lambda text: note(f"note: {text}"))
+    data_dir = default_folder or settings.data_dir
+    has_subfolders = count > 1 and data_dir not in ("", data_folders.TEMPORARY)
     base = settings.name
     if not base and count == 1:
-        base = read_key(settings.key_file).entry.name if settings.key_file else stored_name(settings.data_dir)
-    idle = _stopped_workers(settings.data_dir) if count > 1 else []
+        base = read_key(settings.key_file).entry.name if settings.key_file else stored_name(data_dir)
+    idle = [it.name for it in data_folders.worker_folders(data_dir) if has_subfolders and data_folders.is_stopped(it)]
     # Reuse the name of an earlier run, so that its workers find their data folders again.
     base = base or former_name or next((name.removesuffix("-1") for name in idle if name.endswith("-1")), "")
     base = base or default_name()  # chosen here, so that a worker keeps its name across restarts
@@ -122,7 +122,7 @@ def _worker_plans(
     plans = []
     for number in range(count):
         name = f"{base}-{number + 1}" if count > 1 else base
-        folder = settings.data_dir and (os.path.join(settings.data_dir, name) if count > 1 else settings.data_dir)
+        folder = os.path.join(data_dir, name) if has_subfolders else data_dir
         # A node takes one port for each channel.
         bind = _offset_address(settings.bind, settings.bind_address, number * len(Channel))
         arguments = options.arguments(
@@ -130,38 +130,19 @@ def _worker_plans(
             bind=bind,
             http=settings.http and _offset_address(settings.http, parse_listen(settings.http), number),
             dns=settings.dns and _offset_address(settings.dns, parse_listen(settings.dns), number),
-            data_dir=folder,
+            data_dir="" if default_folder else folder,
+            context=context,
         )
-        plans.append(WorkerPlan(name, ("node", "run", *arguments, *apps), bind if keeps_port else ""))
-    _note_unused_workers(settings.data_dir, {*idle} - {plan.name for plan in plans})
-    if count > 1 and (owner := stored_name(settings.data_dir)):
-        note(
-            f"note: {settings.data_dir} holds data of the node {owner}, which the workers do not use; "
-            "leave out --workers to start that node"
+        plan = WorkerPlan(
+            name=name,
+            arguments=("node", "run", *arguments, *apps),
+            sticky_bind=bind if keeps_port else "",
+            default_folder=folder if default_folder else "",
         )
+        plans.append(plan)
+    if not settings.stateless:
+        data_folders.check_no_data_is_hidden(data_dir, [plan.name for plan in plans] if count > 1 else ())
     return plans
-
-
-def _note_unused_workers(data_dir: str, names: Collection[str]) -> None:
-    if names:
-        note(f"note: {data_dir} holds data of workers that this command does not start: {' '.join(sorted(names))}")
-
-
-def _stopped_workers(data_dir: str) -> list[str]:
-    """Return the subfolders that belong to a stopped worker, the most recently changed first."""
-    found: dict[str, float] = {}
-    # `glob.glob` takes an unreadable folder for an empty one.
-    for name in glob.glob("*-[0-9]*", root_dir=data_dir) if data_dir else ():
-        from fdn.runtime.membership.identity import open_identity, stored_name
-
-        folder = Path(data_dir, name)
-        with contextlib.suppress(Error, OSError):
-            if stored_name(str(folder)) != name:  # a worker's folder has the worker's name
-                continue
-            # Raises if the folder is not a node's data directory, or if a running node has locked it.
-            open_identity(str(folder)).release()
-            found[folder.name] = folder.stat().st_mtime
-    return sorted(found, key=found.__getitem__, reverse=True)
 
 
 def _offset_address(written: str, bind: Bind, offset: int) -> str:

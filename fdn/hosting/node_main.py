@@ -20,11 +20,14 @@ import sys
 import threading
 import time
 import types
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import Error
+from fdn.hosting.data_folders import DEFAULT_ROOT, check_no_data_is_hidden, default_folder
 from fdn.hosting.init_process import leave_pid_1
+from fdn.hosting.node_settings import load_with_arguments
 from fdn.hosting.process_tuning import settle_process
 from fdn.hosting.restarts import RESTART_STATUS, RESTARTERS, ProcessRestarter
 from fdn.hosting.stop_signals import StopSignals, ignore_sigterm_at_exit
@@ -34,6 +37,7 @@ from fdn.runtime.diagnostics.log_limit import LIBRARY_LOGGERS, LogLimit
 from fdn.runtime.loops.fork import ForkGuard
 from fdn.scopes.background import TaskSet, start_task
 from fdn.scopes.process_exits import run_loop
+from fdn.settings import Settings
 from fdn.values.lost_output import has_controlling_terminal, survive_closed_pipe, survive_closed_terminal
 from fdn.values.pinned_release import RELEASE
 from fdn.values.process_hooks import ProcessHooks
@@ -43,11 +47,27 @@ from fdn.values.text import indented
 if TYPE_CHECKING:
     from fdn.app import App
 
-__all__ = ("INTERRUPTED", "run", "run_node")
+__all__ = ("INTERRUPTED", "make_node", "run", "run_node")
 
 _log = logging.getLogger("fdn.running")
 _UNTIL_EXIT: Final = ProcessHooks()
 INTERRUPTED: Final = 130  # the exit status after an interrupt, as shells give it
+
+
+def make_node(
+    apps: Sequence["App"], settings: Settings, root: Path, notify: Callable[[str], None], **options: Any
+) -> Node:
+    """Create the node of this process. Without a `data_dir`, it gets its default folder below `root`.
+
+    Raises:
+        ConfigError: The folder holds data that this node would not serve, or `Node` refuses its arguments.
+    """
+    folder = default_folder(settings, root, notify)
+    if not settings.stateless:
+        check_no_data_is_hidden(folder or settings.data_dir)
+    node = Node(*apps, settings=dataclasses.replace(settings, data_dir=folder) if folder else settings, **options)
+    node._has_default_folder = bool(folder)
+    return node
 
 
 def run_node(
@@ -103,21 +123,26 @@ def _enable_own_loggers() -> None:
             logger.disabled = False
 
 
-def run(*apps: "App", **settings: Any) -> None:
+def run(*apps: "App", settings: Settings | None = None, **arguments: Any) -> None:
     """Run a node with these apps until Ctrl-C or SIGTERM; see `App.run`."""
     _check_main_thread_without_loop()
     # As PID 1, the process forks here: the parent reaps orphans, and the child runs the node.
     leave_pid_1()
     # Tunes the interpreter and the limits of the process for a node.
     settle_process()
-    handler = logging.StreamHandler()
-    handler.addFilter(LogLimit())
-    handler.setFormatter(_TextFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
-    logging.basicConfig(level=logging.INFO, handlers=[handler])
+    known = {field.name for field in dataclasses.fields(Settings)}
+    given = {name: arguments.pop(name) for name in known & arguments.keys()}
     try:
-        node = Node(*apps, **settings)
-        if "settings" not in settings:
-            _warn_of_ignored_variables(settings)
+        loaded = load_with_arguments(given) if settings is None else None
+        settings = loaded.settings if loaded else dataclasses.replace(settings or Settings(), **given)
+        handler = logging.StreamHandler()
+        handler.addFilter(LogLimit())
+        handler.setFormatter(_TextFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
+        logging.basicConfig(level=settings.log.level.upper(), handlers=[handler])
+        for name in loaded.ignored if loaded else ():
+            _log.info("%s is not a setting; ignored", name)
+        node = make_node(apps, settings, Path(DEFAULT_ROOT).absolute(), _log.info, **arguments)
+        node._loaded = loaded
         _warn_of_second_import(apps)
         status = run_node(node)
     except Error as error:
@@ -126,24 +151,6 @@ def run(*apps: "App", **settings: Any) -> None:
         status = error.code
     if status:
         raise SystemExit(status)
-
-
-def _warn_of_ignored_variables(arguments: Collection[str]) -> None:
-    """Name the variables that `fdn run` would apply, unless the program passes their settings itself."""
-    if not any(name.startswith("FDN_") for name in os.environ):
-        return
-    from fdn.settings import setting_fields
-    from fdn.settings.config_file import variable_of
-
-    # The process's own warnings read the variable of `warnings_off`.
-    keys = ("environment", *(key for key, _ in setting_fields() if key != "warnings_off"))
-    variables = (variable_of(key) for key in keys if key.partition(".")[0] not in arguments)
-    if ignored := ", ".join(name for name in variables if os.environ.get(name)):
-        _log.warning(
-            "App.run() ignores %s; use `fdn run`, "
-            "or import fdn.config_file and pass settings=fdn.config_file.load(env=os.environ).settings",
-            ignored,
-        )
 
 
 def _warn_of_second_import(apps: Sequence["App"]) -> None:

@@ -11,7 +11,7 @@ A restart starts with `begin`, which sets `is_wanted`. The node then stops, and 
 - If the stop hangs, the timer of `begin` forces the exit or the `exec`.
 - A stop signal clears `is_wanted`, and the process exits without a restart.
 
-After a node's failure, `on_failure` reports a thread that keeps a supervised process from exiting.
+After a node's failure, `on_failure` ends a process that a thread keeps from exiting.
 """
 
 import atexit
@@ -24,6 +24,8 @@ import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, Literal, TypeAlias
+
+from fdn.errors import Error
 
 __all__ = (
     "RESTARTERS",
@@ -50,27 +52,25 @@ def is_supervised() -> bool:
     return os.environ.get(SUPERVISED, "").strip(" \"'").lower() not in ("", "0", "false", "no", "off")
 
 
-def start_systemd_keepalives(is_paused: Callable[[], bool] = lambda: False) -> bool:
-    """If the unit has `WatchdogSec=`, send keep-alives from a thread, and return true. A frozen process sends none."""
+def start_systemd_keepalives() -> None:
+    """If the unit has `WatchdogSec=`, send keep-alives from a thread. A frozen process sends none."""
     address, every_us = os.environ.get("NOTIFY_SOCKET", ""), os.environ.get("WATCHDOG_USEC", "")
     if not (address and every_us.isdecimal() and int(every_us)):
-        return False
+        return
     if os.environ.get("WATCHDOG_PID", str(os.getpid())) != str(os.getpid()):
-        return False
+        return
     import socket
 
     def feed() -> None:
         target = "\0" + address[1:] if address.startswith("@") else address
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
             while True:
-                if not is_paused():
-                    with contextlib.suppress(OSError):
-                        sender.sendto(b"WATCHDOG=1", target)
+                with contextlib.suppress(OSError):
+                    sender.sendto(b"WATCHDOG=1", target)
                 # three keep-alives in each watchdog period
                 time.sleep(int(every_us) / 3e6)
 
     threading.Thread(target=feed, name="fdn-watchdog", daemon=True).start()
-    return True
 
 
 class ProcessRestarter:
@@ -83,9 +83,9 @@ class ProcessRestarter:
         method: How the process restarts: `supervisor` or `exec`. Empty if it cannot restart.
         is_wanted: Whether a restart has begun, and no stop signal has overruled it.
         arguments: Extra arguments for the command line of the next process.
+        environment: The environment variables of the next process.
         former_members: The addresses of the members that the previous process knew. A node without seeds joins them.
         is_loop_closed: Clear while the node's event loop is open.
-        is_exit_blocked: Set while a thread blocks the exit after the node's failure. systemd then gets no keep-alives.
         after_stop: Runs when the node has stopped gracefully for a restart, and has closed its files.
     """
 
@@ -97,7 +97,6 @@ class ProcessRestarter:
         self.after_stop: Callable[[], None] = lambda: None
         self.is_loop_closed = threading.Event()
         self.is_loop_closed.set()
-        self.is_exit_blocked = threading.Event()
         # Descendants inherit the variable, but not the pipe. So only a direct child of the named parent uses the
         # descriptor.
         parent, _, descriptor = os.environ.get(WATCHDOG, "").partition(":")
@@ -105,9 +104,11 @@ class ProcessRestarter:
         if self._pipe is not None:
             os.set_inheritable(self._pipe, False)
             os.set_blocking(self._pipe, False)
-        self._is_watched = start_systemd_keepalives(self.is_exit_blocked.is_set) or is_supervised() or self.has_watchdog
+        start_systemd_keepalives()
         self._has_failed = False
-        self._environment, self._folder, self._pid = dict(os.environ), "", os.getpid()
+        self.environment = dict(os.environ)
+        self._folder = ""
+        self._pid = os.getpid()
         if self.method == "exec":
             with contextlib.suppress(OSError):
                 self._folder = os.getcwd()
@@ -127,35 +128,30 @@ class ProcessRestarter:
     def begin(self, limit_s: float, members: Sequence[str]) -> None:
         """Record that the node is stopping for a restart. After `limit_s`, end the process even if it hangs."""
         self.is_wanted = True
-        self._environment[_REJOIN] = " ".join(members)
+        self.environment[_REJOIN] = " ".join(members)
         timer = threading.Timer(limit_s, self._end)
         timer.daemon = True
         timer.start()
 
     def on_failure(self, error: Exception) -> None:
-        """Report a thread that blocks the loop's close or the interpreter's shutdown of a supervised process.
+        """End the process if a thread blocks the loop's close or the interpreter's shutdown for 30 s.
 
-        A program that catches the error may run on between the two. Only the supervisor ends the process, because a
-        forced exit would cut off the program's threads and skip its clean-up.
+        A supervisor restarts only a process that has ended. A program that catches the error may run on between the
+        close and the shutdown.
         """
-        if self._has_failed or not self._is_watched:
+        if self._has_failed:
             return
         self._has_failed = True
         is_exiting = threading.Event()
 
-        def report() -> None:
-            with contextlib.suppress(OSError):
-                os.write(2, f"error: a thread blocks the exit of the failed node: {error}\n".encode(errors="replace"))
-            self.is_exit_blocked.set()
-
         def watch_exit() -> None:
-            if not self.is_loop_closed.wait(_EXIT_TIMEOUT_S):
-                report()
-                self.is_loop_closed.wait()
-                self.is_exit_blocked.clear()
-            is_exiting.wait()
-            time.sleep(_EXIT_TIMEOUT_S)
-            report()
+            if self.is_loop_closed.wait(_EXIT_TIMEOUT_S):
+                is_exiting.wait()
+                time.sleep(_EXIT_TIMEOUT_S)
+            text = f"error: a thread blocks the exit of the failed node, so the process ends now: {error}\n"
+            with contextlib.suppress(OSError):
+                os.write(2, text.encode(errors="replace"))
+            os._exit(error.code if isinstance(error, Error) else Error.code)
 
         with contextlib.suppress(RuntimeError):  # no thread can start, and the node's error matters more
             # The hooks of `atexit` run only after all threads have ended.
@@ -176,7 +172,7 @@ class ProcessRestarter:
         if self.method == "exec":
             try:
                 os.chdir(self._folder or ".")
-                os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:], *self.arguments], self._environment)
+                os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:], *self.arguments], self.environment)
             except OSError as error:
                 os.write(2, f"error: the node cannot start again: {error}\n".encode())
         os._exit(RESTART_STATUS)

@@ -10,8 +10,9 @@ is a JSON object, which can hold names that no variable can spell: `FDN_SERVICES
 variable counts as not set.
 
 An unknown `FDN_` variable without nesting is ignored, and reported in `LoadedSettings.ignored`. The reason is that
-Kubernetes sets `FDN_PORT` and similar variables for a service named "fdn". An unknown nested variable can only be meant
-for fdn, and is an error.
+Kubernetes sets `FDN_PORT` and similar variables for a service named "fdn". If its name is close to a setting's, it is
+in `LoadedSettings.misspelt` too, and a node refuses it. An unknown nested variable can only be meant for fdn, and is an
+error.
 """
 
 import contextlib
@@ -39,6 +40,7 @@ __all__ = (
     "LoadedSettings",
     "checked_value",
     "field_of",
+    "key_of",
     "live_sections",
     "live_values",
     "load",
@@ -52,10 +54,12 @@ CONTEXT_KEYS: Final = frozenset({"pid"})
 # Variables that the command line reads itself.
 OTHER_VARIABLES: Final = frozenset(
     {"FDN_CONTEXT", "FDN_ITEM", "FDN_ITEM_ATTEMPT", "FDN_ITEM_FILE", "FDN_LOCK_KIND", "FDN_LOCK_NAME", "FDN_LOCK_TOKEN"}
-    | {"FDN_BACKUP_PASSPHRASE", "FDN_REJOIN", "FDN_SUPERVISED", "FDN_WATCHDOG"}
+    | {"FDN_BACKUP_PASSPHRASE", "FDN_DEFAULT_FOLDER", "FDN_REJOIN", "FDN_SUPERVISED", "FDN_WATCHDOG"}
 )
 
 _ALIASES: Final = {"FDN_NODE_NAME": "name", "FDN_LOG_LEVEL": "log.level", "FDN_LOG_FORMAT": "log.format"}
+# The ends of the variables that Kubernetes sets for each service of a namespace, such as "fdn" or "fdn-dashboard".
+_SERVICE_LINK: Final = re.compile(r"_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT(_\d+_\w+)?)$")
 _FIELDS: Final = dict(setting_fields())
 _ENVIRONMENT: Final = "environment"
 _SECTIONS: Final = frozenset(key.partition(".")[0] for key in _FIELDS if "." in key)
@@ -88,6 +92,8 @@ class LoadedSettings:
         ignored: The `FDN_` variables that name no setting, each with the closest valid name, if there is one.
         files: The files that were read, highest precedence first.
         overridden: By key, the source and the value that the winning source has replaced with a different value.
+        misspelt: Those variables of `ignored` that are close to a setting's variable, each with that variable.
+        environment: The value of `environment`, or empty.
     """
 
     settings: Settings
@@ -95,6 +101,8 @@ class LoadedSettings:
     ignored: Sequence[str] = ()
     files: Sequence[Path] = ()
     overridden: Mapping[str, tuple[str, object]] = dataclasses.field(default_factory=dict)
+    misspelt: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    environment: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,11 +142,11 @@ def load(
             are checked from the lowest precedence upwards, and only the first mistake is reported.
     """
     paths = [path for path in DEFAULT_FILES if path.exists()] if files is None else list(files)
-    ignored: list[str] = []
+    unknown: dict[str, str] = {}
     sources: list[Iterable[_RawSetting]] = [_from_file(path, str(path)) for path in reversed(paths)]
     if context is not None:
         sources.append(_from_file(context, f"context {context.stem}", CONTEXT_KEYS))
-    sources.append(_from_env(env or {}, ignored))
+    sources.append(_from_env(env or {}, unknown))
     sources.append(_RawSetting(key, raw, "flag") for key, raw in (flags or {}).items() if raw is not None)
     values: dict[str, object] = {}
     origins = dict.fromkeys(_FIELDS, "default")
@@ -157,7 +165,15 @@ def load(
     for key, value in ENVIRONMENTS.get(environment, {}).items():
         if origins[key] == "default":
             values[key], origins[key] = value, f"environment {environment}"
-    return LoadedSettings(_assemble(values, origins), origins, tuple(ignored), tuple(paths), overridden)
+    return LoadedSettings(
+        settings=_assemble(values, origins),
+        origins=origins,
+        ignored=tuple(f"{name} (did you mean {near}?)" if near else name for name, near in unknown.items()),
+        files=tuple(paths),
+        overridden=overridden,
+        misspelt={name: near for name, near in unknown.items() if near},
+        environment=environment,
+    )
 
 
 def checked_value(key: str, raw: object, where: str) -> object:
@@ -236,8 +252,8 @@ def _from_file(path: Path, source: str, skipped_keys: frozenset[str] = frozenset
         yield _RawSetting(key, raw, where, typed=True)
 
 
-def _from_env(env: Mapping[str, str], ignored: list[str]) -> Iterator[_RawSetting]:
-    """Yield the settings in `FDN_*` variables, and append the unknown variables without nesting to `ignored`."""
+def _from_env(env: Mapping[str, str], unknown: dict[str, str]) -> Iterator[_RawSetting]:
+    """Yield the settings in `FDN_*` variables. `unknown` gets each other one without nesting, and its closest name."""
     for variable, written in sorted(env.items()):
         # Docker and systemd pass an env file's trailing comments on
         raw = unquote(re.sub(r"""\s#\s[^"']*$""", "", written))
@@ -245,7 +261,7 @@ def _from_env(env: Mapping[str, str], ignored: list[str]) -> Iterator[_RawSettin
             raw = written  # `user_path` prefers a path that exists exactly as written
         if not variable.startswith("FDN_") or variable in OTHER_VARIABLES or not raw:
             continue
-        key = _ALIASES.get(variable) or variable.removeprefix("FDN_").lower().replace("__", ".")
+        key = key_of(variable)
         if field_of(key) is not None or key == _ENVIRONMENT:
             yield _RawSetting(key, raw, variable)
         elif key.startswith("config.") and (key.count(".") > 1 or raw.startswith("{")):
@@ -258,10 +274,14 @@ def _from_env(env: Mapping[str, str], ignored: list[str]) -> Iterator[_RawSettin
         elif "." in key:
             raise _unknown_key_error(key, raw, variable, spell=variable_of)
         else:
-            import difflib  # imported late, because only an error needs it
+            unknown[variable] = "" if _SERVICE_LINK.search(variable) else _closest_variable(variable)
 
-            near = difflib.get_close_matches(variable, [variable_of(key) for key in _FIELDS], n=1, cutoff=0.8)
-            ignored.append(f"{variable} (did you mean {near[0]}?)" if near else variable)
+
+def _closest_variable(variable: str) -> str:
+    import difflib  # imported late, because only a mistake needs it
+
+    names = [*map(variable_of, (_ENVIRONMENT, *_FIELDS)), "FDN_NAME"]
+    return "".join(difflib.get_close_matches(variable, names, n=1, cutoff=0.8))
 
 
 def _json_object(variable: str, text: str) -> dict[str, Any]:
@@ -330,6 +350,13 @@ def _unknown_key_error(key: str, raw: object, where: str, spell: Any = str, **fa
     siblings = [name for name in candidates if name.rpartition(".")[0] == section]
     hint = f"did you mean {spell(near[0])}?" if near else f"known here: {', '.join(map(spell, sorted(siblings)))}"
     return ConfigError(f"{where}: unknown key {key}", hint=hint, key=key, **facts)
+
+
+def key_of(variable: str) -> str:
+    """Return the full key that an environment variable would set, or "" if its name does not begin with `FDN_`."""
+    if not variable.startswith("FDN_"):
+        return ""
+    return _ALIASES.get(variable) or variable.removeprefix("FDN_").lower().replace("__", ".")
 
 
 def variable_of(key: str) -> str:

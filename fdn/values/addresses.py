@@ -15,6 +15,8 @@ from fdn.values.text import full_address
 
 __all__ = ("Bind", "parse_advertise", "parse_bind", "parse_join", "parse_listen")
 
+_GROUPS_TRIED_MAX: Final = 64
+_PORTS: Final = 1 << 16
 _BASE_PORT_MAX: Final = 65535 - max(channel.port_offset for channel in Channel)
 
 
@@ -34,6 +36,12 @@ class Bind:
     def port(self) -> int:
         """The base port."""
         return self.base.port
+
+    @property
+    def base_ports(self) -> range:
+        """The base ports to try, in order: one, or with `search` that of each further group."""
+        groups = min(_GROUPS_TRIED_MAX, (_PORTS - self.port) // len(Channel)) if self.search else 1
+        return range(self.port, self.port + groups * len(Channel), len(Channel))
 
     def endpoints(self, base_port: int | None = None) -> dict[Channel, str]:
         """Return the endpoint of each channel, counted from `base_port`, or by default from `base`."""

@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from fdn._dataclass import dataclass
 from fdn.errors import DeadlineExceeded, Error, from_wire
+from fdn.hosting.data_folders import DEFAULT_FOLDER
 from fdn.hosting.processes.child_cluster import describe_end, read_start_report, send_signal
 from fdn.hosting.processes.interrupt import Interrupt
 from fdn.hosting.processes.leash import SHARED_INPUT
@@ -49,11 +50,13 @@ class WorkerPlan:
         name: The node's name.
         arguments: The `fdn` arguments that run the node, without the seeds.
         sticky_bind: The worker's `bind`, if a restart searches for free ports from the previous process's port.
+        default_folder: The worker's folder, if no setting states one. Otherwise it is empty, as it is without a disk.
     """
 
     name: str
     arguments: tuple[str, ...]
     sticky_bind: str = ""
+    default_folder: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -326,7 +329,7 @@ class WorkerProcesses:
                     variables[SHARED_INPUT] = str(shared[0])
             worker.process = process = await self._spawner.spawn(
                 ["--json", *worker.arguments, *joins],
-                {**os.environ, **variables},
+                {**os.environ, **variables, DEFAULT_FOLDER: worker.plan.default_folder},
                 limit=_LINE_BYTES_MAX,
                 pass_fds=(watchdog.descriptor, *shared),
             )

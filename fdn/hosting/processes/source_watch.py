@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
+from fdn.hosting.data_folders import DEFAULT_ROOT
 from fdn.transports.offload import offload
 
 __all__ = ("FILES_MAX", "POLL_S", "SourceWatch", "remove_bytecode", "syntax_errors")
@@ -21,7 +22,7 @@ POLL_S: Final = 0.3
 FILES_MAX: Final = 10_000
 _FOLDERS_MAX: Final = 2_000
 _SUFFIXES: Final = (".py", ".toml")
-_NOT_SOURCE: Final = frozenset({"__pycache__", "node_modules", "build", "dist"})
+_NOT_SOURCE: Final = frozenset({"__pycache__", "node_modules", "build", "dist", DEFAULT_ROOT})
 
 _Snapshot = Mapping[str, tuple[int, int]]  # by path: the modification time and the size
 
@@ -29,7 +30,7 @@ _Snapshot = Mapping[str, tuple[int, int]]  # by path: the modification time and 
 class SourceWatch:
     """Polls the source files in some folders, recursively.
 
-    Hidden folders, virtual environments and build output are skipped. A link to a package is followed.
+    Hidden folders, virtual environments, build output and `fdn-data` are skipped. A link to a package is followed.
 
     Args:
         folders: The folders to watch.

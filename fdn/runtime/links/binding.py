@@ -20,9 +20,6 @@ if TYPE_CHECKING:
 
 __all__ = ("advertised", "bind_all")
 
-_GROUPS_TRIED_MAX = 64
-_PORTS = 1 << 16
-
 
 async def bind_all(settings: Settings, host: PlaneHost, control: "ControlPlane", data: DataPlane) -> dict[str, str]:
     """Bind every channel according to the setting `bind`. Return each channel's endpoint, with its real port.
@@ -34,9 +31,7 @@ async def bind_all(settings: Settings, host: PlaneHost, control: "ControlPlane",
     bind = settings.bind_address
     if bind.base.host == "::" and _lacks_ipv6():  # "::" stands for both families
         bind = dataclasses.replace(bind, base=dataclasses.replace(bind.base, host="0.0.0.0"))
-    base = bind.base.port
-    groups = min(_GROUPS_TRIED_MAX, (_PORTS - base) // len(Channel)) if bind.search else 1
-    for _ in range(groups):
+    for base in bind.base_ports:
         try:
             return await _bind_group(bind.endpoints(base), host, control, data)
         except EndpointInUse as error:
@@ -48,11 +43,10 @@ async def bind_all(settings: Settings, host: PlaneHost, control: "ControlPlane",
                     hint='choose another base port, "tcp://HOST:PORT+" for the next free one, or port 0 for any',
                     endpoint=error.endpoint,
                 ) from error
-            base += len(Channel)
         except EndpointInvalid as error:
             raise ConfigError(f"cannot listen: {error}", hint="name an address of this machine in `bind`") from error
     raise Conflict(
-        f"no four free ports from {bind.base.port} to {base - 1}",
+        f"no four free ports from {bind.base.port} to {bind.base_ports.stop - 1}",
         hint="name another base port with bind, or port 0 for any",
     )
 

@@ -6,6 +6,7 @@ import os
 import pytest
 
 from fdn.cli.app_import import importing_apps
+from fdn.errors import ConfigError
 from fdn.settings import config_file
 
 
@@ -38,8 +39,9 @@ def test_a_lower_root_level_applies_unless_the_operator_has_set_one(importing, r
     assert logging.getLevelName(logging.getLogger("imported_shop").getEffectiveLevel()) == expected
 
 
-def test_a_setting_that_the_import_puts_into_the_environment_is_named(importing, monkeypatch, capsys):
+def test_a_setting_that_the_import_puts_into_the_environment_is_refused(importing, monkeypatch):
     monkeypatch.setattr(os, "environ", {"FDN_NAME": "n1"})
-    with importing():
-        os.environ.update(FDN_NAME="n1", FDN_CLUSTER="mine", FDN_OF_THE_APP="1")
-    assert "the node ignores FDN_CLUSTER, which" in capsys.readouterr().err
+    with importing(FDN_JOIN="h:1"):
+        os.environ.update(FDN_NAME="n1", FDN_CLUSTER="fdn", FDN_JOIN="h:1", FDN_OF_THE_APP="1")  # these change nothing
+    with pytest.raises(ConfigError, match="has set FDN_ENVIRONMENT, FDN_KEY_FILE after"), importing():
+        os.environ.update(FDN_KEY_FILE="n1.key", FDN_ENVIRONMENT="prod")

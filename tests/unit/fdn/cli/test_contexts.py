@@ -148,32 +148,29 @@ def test_a_user_without_a_name_or_home_has_a_folder(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("settings", "pid", "flags", "is_noted"),
+    ("settings", "pid", "flags", "is_ignored"),
     [
         ('cluster = "b"', os.getppid(), {}, True),
         ('join = ["h:2"]', os.getppid(), {}, True),
-        ('cluster = "a"', os.getppid(), {}, False),
+        ('cluster = "a"', os.getppid(), {}, True),
         ("", os.getppid(), {}, False),
         ('cluster = "b"', os.getpid(), {}, False),  # `fdn up` runs in this folder
         ('cluster = "b"', 0, {}, False),  # the user has selected the context
         ('cluster = "b"', os.getppid(), {"context": "up"}, False),
-        ('cluster = "b"', os.getppid(), {"join": ("tcp://h:1",)}, False),
     ],
-    ids=range(8),
+    ids=range(7),
 )
-def test_a_command_says_that_fdn_up_of_another_project_overrides_its_settings(
+def test_a_project_that_names_its_cluster_wins_over_fdn_up_in_another_folder(
     settings: str,
     pid: int,
     flags: dict[str, Any],
-    is_noted: bool,
+    is_ignored: bool,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
 ) -> None:
     monkeypatch.chdir(tmp_path)
     Path("fdn.toml").write_text(settings)
     invocation = Invocation(env={"XDG_CONFIG_HOME": str(tmp_path)}, **flags)
     invocation.contexts.write("up", ClusterContext(join=("tcp://h:1",), cluster="a", pid=pid))
     invocation.contexts.use("up")
-    assert invocation.targets() == invocation.targets() == ("tcp://h:1",)
-    assert capsys.readouterr().err.count("uses the cluster of `fdn up`") == is_noted
+    assert (invocation.load().settings.join != ("tcp://h:1",)) == is_ignored

@@ -110,16 +110,51 @@ def test_a_single_worker_takes_its_name_from_its_key_or_its_data_dir(ordered: li
     assert [words(order)[0]["name"] for order in ordered] == ["n1", "n2"]
 
 
-def test_unnamed_workers_return_to_their_folders(
-    ordered: list[WorkerOptions], capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_unnamed_workers_return_to_their_folders(ordered: list[WorkerOptions]) -> None:
     for name in ("old-1", "old-2", "old-3"):
         establish_identity(name, f"d/{name}").release()
     running_one = establish_identity("other-1", "d/other-1")
     assert run(["run", "shop_of_this_test:app", "--workers", "2", "--data-dir", "d"]) == 0
     running_one.release()
     assert [it["data-dir"] for it in words(ordered[0])] == ["d/old-1", "d/old-2"]
-    assert capsys.readouterr().err.endswith("does not start: old-3\n")
+
+
+@pytest.mark.parametrize(
+    ("flags", "folders"),
+    [
+        (["--workers", "2", "--name", "n"], ["n/n-1", "n/n-2"]),
+        (["--reload"], ["port-7400"]),
+        (["--supervise", "--bind", "127.0.0.1:0"], [""]),
+        (["--workers", "2", "--stateless"], ["", ""]),
+    ],
+)
+def test_workers_are_given_their_default_folders(
+    flags: list[str], folders: list[str], ordered: list[WorkerOptions]
+) -> None:
+    assert run(["run", "shop_of_this_test:app", *flags]) == 0
+    expected = [it and str(Path("fdn-data/fdn", it).absolute()) for it in folders]
+    assert [plan.default_folder for plan in ordered[0].plans] == expected
+    assert not any("data-dir" in it for it in words(ordered[0]))
+
+
+@pytest.mark.parametrize("folder", ["", "given"])
+def test_a_worker_takes_the_default_folder_that_it_is_given(
+    folder: str, started: list[Node], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("FDN_DEFAULT_FOLDER", folder)
+    assert run(["node", "run", "--name", "n-1"]) == 0
+    assert (started[0].settings.data_dir, started[0]._has_default_folder) == (folder, bool(folder))
+
+
+def test_each_worker_makes_its_own_temporary_folder(ordered: list[WorkerOptions]) -> None:
+    assert run(["run", "shop_of_this_test:app", "--workers", "2", "--data-dir", ":temp:"]) == 0
+    assert [it["data-dir"] for it in words(ordered[0])] == [":temp:"] * 2
+
+
+def test_workers_get_a_context_that_precedes_the_command(ordered: list[WorkerOptions]) -> None:
+    assert run(["context", "add", "prod", "127.0.0.1:1"]) == 0
+    assert run(["--context", "prod", "run", "shop_of_this_test:app", "--supervise"]) == 0
+    assert words(ordered[0])[0]["context"] == "prod"
 
 
 def test_reload_watches_the_source(ordered: list[WorkerOptions], tmp_path: Path) -> None:
@@ -184,25 +219,39 @@ def test_mistakes_are_found_before_anything_starts(
 
 
 @pytest.mark.parametrize(
-    ("folder", "flags", "said"),
+    ("with_data", "without_data", "flags", "said"),
     [
-        ("d", ["--workers", "2"], "holds data of the node n-1, which the workers do not use"),
-        ("d/n-1", [], "does not start: n-1"),
-        ("d/n-1", ["--reload"], "does not start: n-1"),
-        ("d/n-1", ["--workers", "2"], ""),
-        ("d/copy-1", [], ""),
-        ("d", [], ""),
+        ("d", "", "--workers 2", "leave out --workers"),
+        ("d", "d/n-1", "--workers 2", "leave out --workers"),
+        ("d/n-1 d/n-2", "", "", "--workers 2"),
+        ("d/n-1 d/n-2", "d", "--reload", "--workers 2"),
+        ("d/n-1 d/n-2 d/n-3", "d/n-4", "--workers 2", "does not start: n-3\n"),
+        ("d/n-1 d/n-2", "", "--workers 2 --name other", "n-1 to n-2"),
+        ("d/n-1 d/n-2", "", "--workers 3", ""),
+        ("d/n-1 d/n-2", "d/n-3", "--workers 2", ""),
+        ("d/n-1 d/n-2", "d/other-1", "--workers 2 --name other", ""),
+        ("d/n-1 d/n-2", "", "--stateless", ""),
+        ("", "d", "--workers 2", ""),
+        ("d", "", "", ""),
     ],
 )
-@pytest.mark.usefixtures("started", "ordered")
-def test_data_of_another_number_of_workers_is_named(
-    folder: str, flags: list[str], said: str, capsys: pytest.CaptureFixture[str]
+def test_another_number_of_workers_hides_no_data(
+    with_data: str,
+    without_data: str,
+    flags: str,
+    said: str,
+    started: list[Node],
+    ordered: list[WorkerOptions],
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
-    establish_identity("n-1", folder).release()
-    assert run(["run", "shop_of_this_test:app", "--data-dir", "d", *flags]) == 0
+    for folder in f"{with_data} {without_data}".split():
+        establish_identity(Path(folder).name, folder).release()
+    for folder in with_data.split():
+        Path(folder, "consensus").mkdir()
+    assert run(["run", "shop_of_this_test:app", "--data-dir", "d", *flags.split()]) == (2 if said else 0)
     errors = capsys.readouterr().err
     assert said in errors
-    assert ("holds data" in errors) == bool(said)
+    assert ("to start afresh" in errors) == bool(said) != bool(started or ordered)
 
 
 @pytest.mark.parametrize(

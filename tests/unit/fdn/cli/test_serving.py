@@ -26,9 +26,9 @@ def test_alone_and_joined_is_a_contradiction() -> None:
 def test_the_same_options_for_another_process() -> None:
     given = NOTHING | {"config": Path("fdn.toml"), "context": "up", "join": ("h:1",), "insecure": True}
     options = NodeOptions.of(**given, name="n1", data_dir="d", bind=None, preset="wan")
-    assert options.arguments(name="n1-2", bind="tcp://127.0.0.1:0", data_dir="") == [
-        *("--name=n1-2", "--preset=wan", "--bind=tcp://127.0.0.1:0", "--insecure", "--config=fdn.toml"),
-        "--context=up",
+    assert options.arguments(name="n1-2", bind="tcp://127.0.0.1:0", data_dir="", context="up") == [
+        *("--name=n1-2", "--preset=wan", "--bind=tcp://127.0.0.1:0", "--context=up", "--insecure"),
+        "--config=fdn.toml",
     ]
     assert NodeOptions.of(**NOTHING).arguments() == []
 
@@ -65,8 +65,7 @@ def test_files_are_read_anew() -> None:
         ('cluster = "beta"', "", "beta", ()),
         ('join = ["tcp://127.0.0.1:2"]', "", "fdn", ("tcp://127.0.0.1:2",)),
         ('cluster = "beta"', "staging", "staging", ("tcp://127.0.0.1:1",)),
-        ('cluster = "staging"', "", "staging", ("tcp://127.0.0.1:1",)),
-        ('name = "n1"', "", "staging", ("tcp://127.0.0.1:1",)),
+        ('cluster = "staging"', "", "staging", ()),
     ],
 )
 def test_only_a_named_context_moves_a_node_to_another_cluster(file, named, cluster, join):

@@ -8,13 +8,11 @@ import sys
 import termios
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
-from unittest.mock import patch
 
 import pytest
 
 from fdn.app import App
 from fdn.errors import Conflict, Error, Unreachable
-from fdn.hosting import restarts
 from fdn.hosting.node_main import INTERRUPTED, run_node
 
 
@@ -152,7 +150,7 @@ async def started(self):
     await start(self)
     {then}
 fdn.node.Node.start = started
-app.run(name="n1", **{settings})
+app.run(**{settings})
 """
 
 
@@ -230,55 +228,30 @@ from fdn.hosting import restarts
 restarts._EXIT_TIMEOUT_S = 0.1
 app = fdn.App()
 
-def work(restarter):
-    restarter.is_exit_blocked.wait()
-    print("finished", flush=True)
+work = threading.Event().wait
 
 @app.lifespan
 async def lifespan(node):
-    restarter = restarts.RESTARTERS[node]
     {blocker}
     raise ConnectionError
     yield
 
-try:
-    app.run(name="n1")
-finally:
-    print("cleaned", flush=True)
+app.run()
 """
 
 
 @pytest.mark.parametrize(
     "blocker",
     [
-        "threading.Thread(target=work, args=[restarter]).start()",
-        "asyncio.get_running_loop().run_in_executor(None, work, restarter)",
+        "threading.Thread(target=work).start()",
+        "asyncio.get_running_loop().run_in_executor(None, work)",
     ],
 )
-def test_a_thread_that_blocks_a_failed_nodes_exit_is_reported_and_finishes(blocker: str) -> None:
+def test_a_thread_does_not_keep_a_failed_nodes_process_alive(blocker: str) -> None:
     command = [sys.executable, "-c", FAILING_APP.format(blocker=blocker)]
-    done = subprocess.run(
-        command, env=os.environ | {"FDN_SUPERVISED": "1"}, capture_output=True, text=True, timeout=50, check=False
-    )
+    done = subprocess.run(command, capture_output=True, text=True, timeout=50, check=False)
     assert done.returncode == Error.code
-    assert sorted(done.stdout.split()) == ["cleaned", "finished"]
     assert "a thread blocks the exit" in done.stderr
-
-
-def test_a_blocked_exit_sends_systemd_no_keepalives(monkeypatch) -> None:
-    monkeypatch.setenv("NOTIFY_SOCKET", "@unused")
-    monkeypatch.setenv("WATCHDOG_USEC", "3000000")
-    monkeypatch.delenv("WATCHDOG_PID", raising=False)
-    with patch("threading.Thread") as thread:
-        restarter = restarts.ProcessRestarter(may_exec=False)
-    steps = iter([restarter.is_exit_blocked.set, restarter.is_exit_blocked.clear, sys.exit])
-    sent = []
-    with patch("socket.socket") as socket, patch.object(restarts, "time") as time:
-        sendto = socket.return_value.__enter__.return_value.sendto
-        time.sleep.side_effect = lambda delay_s: (sent.append(sendto.call_count), next(steps)())
-        with pytest.raises(SystemExit):
-            thread.call_args.kwargs["target"]()
-    assert sent == [1, 1, 2]
 
 
 def test_pid_1_handles_sigterm_before_it_imports_the_commands() -> None:

@@ -1,0 +1,217 @@
+"""Every way to run a node as a process loads its settings, and chooses its folder, by the same rules."""
+
+import os
+import stat
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import fdn
+from fdn.cli.root import run
+from fdn.hosting import data_folders, node_main
+from fdn.runtime.membership.identity import establish_identity
+from fdn.settings import CallSettings, config_file
+
+
+@pytest.fixture(autouse=True)
+def nodes(monkeypatch, tmp_path):
+    """The nodes that would have run."""
+    started = []
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    monkeypatch.setattr(sys, "modules", dict(sys.modules))
+    monkeypatch.setattr(config_file, "DEFAULT_FILES", (Path("fdn.toml"), tmp_path / "etc.toml"))
+    monkeypatch.setattr(node_main, "run_node", lambda node, **hooks: started.append(node) or 0)
+    monkeypatch.setattr(node_main, "settle_process", lambda: None)
+    monkeypatch.setattr("fdn.hosting.process_tuning.settle_process", lambda: None)
+    monkeypatch.setattr("fdn.cli.log_setup.configure", lambda settings: None)
+    monkeypatch.setattr("gc.freeze", lambda: None)
+    monkeypatch.setattr("logging.basicConfig", lambda **options: None)
+    Path("empty_app.py").write_text("import fdn\napp = fdn.App()\n")
+    return started
+
+
+@pytest.fixture(params=["fdn run", "fdn node run", "App.run"])
+def start(request, monkeypatch):
+    """Start a node with these files and variables, and return the exit status."""
+
+    def starting(project="", machine="", **variables):
+        for file, text in zip(config_file.DEFAULT_FILES, (project, machine), strict=True):
+            file.write_text(text)
+        for name, value in variables.items():
+            monkeypatch.setenv(name, value)
+        if request.param != "App.run":
+            return run([*request.param.split()[1:], "empty_app:app"])
+        try:
+            fdn.App().run()
+        except SystemExit as end:
+            return end.code
+        return 0
+
+    return starting
+
+
+@pytest.mark.parametrize(
+    ("project", "folder"),
+    [
+        ('name = "n1"', "fdn/n1"),
+        ('name = "n1"\ncluster = "shop"\nbind = "127.0.0.1:7500"', "shop/n1"),
+        ('bind = "127.0.0.1:7500"', "fdn/port-7500"),
+        ('bind = "127.0.0.1:7500+"\ndata_dir = ""', "fdn/port-7500"),
+        ('bind = "127.0.0.2:7500"', "fdn/port-7500@127.0.0.2"),
+        ('name = ".."\ncluster = ".."', "+../+.."),
+        ('name = "n1"\nconsensus.witness = true', "fdn/n1"),
+    ],
+)
+def test_a_node_without_a_data_dir_gets_a_private_folder_and_says_so(project, folder, start, nodes, capsys, caplog):
+    caplog.set_level("INFO", "fdn.running")
+    assert start(project) == start(project) == 0
+    path = Path("fdn-data", folder).absolute()
+    assert [(node.settings.data_dir, node._has_default_folder) for node in nodes] == [(str(path), True)] * 2
+    assert f"data is stored in {path}" in capsys.readouterr().err + caplog.text
+    assert {stat.S_IMODE(it.stat().st_mode) for it in (path, path.parent, path.parent.parent)} == {0o700}
+    assert Path("fdn-data/.gitignore").read_text() == "*\n"
+
+
+@pytest.mark.parametrize(
+    ("project", "data_dir"),
+    [
+        ('bind = "127.0.0.1:0"', ""),
+        ('name = "n1"\nstateless = true\nenvironment = "prod"', ""),
+        ('name = "n1"\ndata_dir = "d"\nenvironment = "prod"', "d"),
+        ('name = "n1"\ndata_dir = ":temp:"\nenvironment = "prod"', ":temp:"),
+    ],
+)
+def test_other_nodes_get_no_default_folder(project, data_dir, start, nodes):
+    assert start(project) == 0
+    assert (nodes[0].settings.data_dir, nodes[0]._has_default_folder) == (data_dir, False)
+    assert not Path("fdn-data").exists()
+
+
+def test_a_node_that_cannot_make_its_folder_has_no_disk(start, nodes, capsys, caplog):
+    caplog.set_level("INFO", "fdn.running")
+    Path("fdn-data").write_text("a file")
+    assert start('name = "n1"') == 0
+    assert nodes[0].settings.data_dir == ""
+    assert "has no disk" in capsys.readouterr().err + caplog.text
+
+
+def test_a_key_names_the_folder(start, nodes):
+    assert run(["keys", "init"]) == run(["keys", "issue", "n7"]) == 0
+    assert start(FDN_KEY_FILE="keys/n7.key") == 0
+    assert (nodes[0].settings.key_file, Path(nodes[0].settings.data_dir).name) == ("keys/n7.key", "n7")
+
+
+def test_a_range_of_ports_takes_the_first_folder_that_no_process_has_claimed(nodes):
+    program = """
+import pathlib, fdn
+from fdn.hosting.data_folders import default_folder
+default_folder(fdn.Settings(bind="127.0.0.1:7400+"), pathlib.Path("fdn-data").absolute(), lambda text: None)
+print(flush=True)
+input()
+"""
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
+        other.stdout.readline()
+        assert run(["node", "run"]) == 0
+        other.communicate(b"\n", timeout=60)
+    data_folders._claimed.clear()  # as in a new process
+    assert run(["node", "run"]) == 0
+    assert [Path(node.settings.data_dir).name for node in nodes] == ["port-7404", "port-7400"]
+
+
+@pytest.mark.parametrize(
+    ("sources", "said"),
+    [
+        ({"FDN_ENVIRONMENT": "prod"}, "stateless = true"),
+        ({"FDN_DATADIR": "d"}, "did you mean FDN_DATA_DIR?"),
+        ({"FDN_KEYFILE": "k"}, "did you mean FDN_KEY_FILE?"),
+        ({"FDN_ENVIROMENT": "prod"}, "did you mean FDN_ENVIRONMENT?"),
+        ({"FDN_CONTEXT": "prod"}, "--context prod"),
+        ({"machine": 'data_dir = "d"'}, "write the absolute path"),
+        ({"machine": 'bind = "127.0.0.1:7400"', "project": 'bind = "127.0.0.1:7500+"'}, "--config"),
+        ({"machine": 'join = ["10.0.0.5:7400"]', "project": 'join = ["127.0.0.1:7500"]'}, "--config"),
+        ({"project": 'data_dir = "old"', "FDN_DATA_DIR": "new"}, "hides old of fdn.toml:1"),
+        ({"project": 'data_dir = "old"\nname = "n1"', "FDN_DATA_DIR": "new"}, "to start afresh"),
+    ],
+)
+def test_a_source_that_would_be_ignored_or_hide_data_is_refused(sources, said, start, nodes, capsys):
+    establish_identity("n1", "old").release()
+    assert start(**sources) == 2
+    assert said in capsys.readouterr().err
+    assert not nodes
+    assert not Path("fdn-data").exists()
+
+
+@pytest.mark.parametrize(
+    "sources",
+    [
+        {"FDN_PORT": "tcp://10.0.0.1:7400", "FDN_DASHBOARD_PORT": "tcp://10.0.0.1:80", "FDN_SERVICE_HOST": "10.0.0.1"},
+        {"FDN_CONTEXT": "prod", "FDN_JOIN": "127.0.0.1:1"},
+        {"machine": 'data_dir = ":temp:"'},
+        {"machine": 'bind = "127.0.0.1:7400"', "project": 'bind = "127.0.0.1:7500"', "FDN_BIND": "127.0.0.1:7600"},
+        {"project": 'data_dir = "unused"', "FDN_DATA_DIR": "new"},
+        {"project": 'data_dir = "old"', "FDN_DATA_DIR": "./old"},
+        {"project": 'data_dir = "old"', "FDN_DATA_DIR": "new", "FDN_NODE_NAME": "n2"},
+    ],
+)
+def test_an_override_that_loses_nothing_starts(sources, start):
+    establish_identity("n1", "old").release()
+    assert start(**sources) == 0
+
+
+def test_a_relative_data_dir_needs_its_file_in_the_working_directory(capsys):
+    Path("elsewhere").mkdir()
+    for file in ("node.toml", "elsewhere/node.toml"):
+        Path(file).write_text('data_dir = "d"')
+    assert run(["node", "run", "--config", os.path.abspath("node.toml")]) == 0
+    assert run(["node", "run", "--config", "elsewhere/node.toml", "--data-dir", "d"]) == 0
+    assert run(["node", "run", "--config", "elsewhere/node.toml"]) == 2
+    assert os.path.abspath("elsewhere/d") in capsys.readouterr().err
+
+
+def test_no_node_follows_the_current_context(start, nodes):
+    assert run(["context", "add", "prod", "127.0.0.1:1", "--cluster", "prod", "--use"]) == 0
+    assert start() == 0
+    assert (nodes[0].settings.cluster, nodes[0].settings.join) == ("fdn", ())
+
+
+def test_the_arguments_of_app_run_override_single_settings(nodes, monkeypatch):
+    Path("fdn.toml").write_text(
+        'name = "file"\nbind = "tcp://0.0.0.0:0"\n[calls]\ntimeout_s = 2\n[services.a]\nretries = 1\n'
+        "[supervision]\nstop_timeout_s = 3\n"
+    )
+    monkeypatch.setenv("FDN_CLUSTER", "shop")
+    fdn.App().run(
+        name="n1",
+        advertise="10.0.0.1",
+        insecure=True,
+        tags={"zone": "eu"},
+        calls=CallSettings(),
+        services={"b": fdn.Policy(retries=2)},
+        parts={"supervision": {}},
+        control="inline",
+    )
+    settings = nodes[0].settings
+    assert (settings.name, settings.cluster, settings.tags) == ("n1", "shop", ("zone=eu",))
+    assert (settings.calls.timeout_s, settings.section("supervision").stop_timeout_s) == (2, 3)
+    assert {name: policy.retries for name, policy in settings.services.items()} == {"a": 1, "b": 2}
+
+
+def test_app_run_with_whole_settings_reads_no_other_source(nodes, monkeypatch):
+    monkeypatch.setenv("FDN_CLUSTER", "shop")
+    fdn.App().run(settings=fdn.Settings(), name="n1")
+    assert nodes[0].settings.data_dir == os.path.abspath("fdn-data/fdn/n1")
+
+
+@pytest.mark.parametrize(("seed", "is_cleared"), [("127.0.0.1:7500", True), ("10.0.0.5:7400", False)])
+def test_pods_do_not_join_a_projects_loopback_address(seed, is_cleared, capsys):
+    Path("fdn.toml").write_text(f'join = ["{seed}"]\n')
+    assert run(["deploy", "k8s", "--image", "shop:1"]) == 0
+    assert ('{name: FDN_JOIN, value: "[]"}' in capsys.readouterr().out) == is_cleared
+    assert config_file.load(env={"FDN_JOIN": "[]"}).settings.join == ()
+
+
+def test_a_node_knows_how_long_its_imports_took(nodes):
+    assert run(["node", "run"]) == 0
+    assert nodes[0]._import_s > 0
