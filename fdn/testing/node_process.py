@@ -87,6 +87,7 @@ class LaunchPlan:
         advertise: The address that the node advertises, if it differs from `bind`.
         app: MODULE:APP, or empty.
         arguments: Extra arguments for `fdn node run`.
+        has_data_dir: Whether the command states a data directory.
     """
 
     folder: Path
@@ -96,6 +97,7 @@ class LaunchPlan:
     advertise: str = ""
     app: str = ""
     arguments: tuple[str, ...] = ()
+    has_data_dir: bool = True
 
 
 class NodeProcess:
@@ -233,7 +235,8 @@ class NodeProcess:
             self._process = launch(
                 leash.command(
                     *("fdn.cli", "node", "run", "--json", "--name", self.name, "--cluster", plan.cluster),
-                    *("--bind", plan.bind, "--data-dir", str(plan.folder / f"{self.name}.data")),
+                    *("--bind", plan.bind),
+                    *(("--data-dir", str(plan.folder / f"{self.name}.data")) if plan.has_data_dir else ()),
                     *(("--advertise", plan.advertise) if plan.advertise else ()),
                     *plan.arguments,
                     *joins,

@@ -189,7 +189,7 @@ RUNS = {
         {"loads": [], "loads.0.is_worse": True, "gain_mean": 0.1},
     ),
     "soaks.upgrade": (
-        {kind: {"acknowledged": 1} for kind in ("calls", "keys", "jobs", "events", "tasks", "workflows", "actors")}
+        {kind: {"acknowledged": 1} for kind in ones("calls keys sets registers jobs tasks workflows actors")}
         | ones("client_calls restarts")
         | zeros("lost stored_twice doubled failed_calls"),
         {"jobs.acknowledged": 0, "client_calls": 0, "lost": 1, "doubled": 1, "failed_calls": 1},

@@ -1,11 +1,16 @@
 """`soak upgrade`: a rolling upgrade from a released commit, the way back, and the upgrade again, under traffic.
 
-`fdn upgrade run` drives every restart. Three nodes make calls, write keys, work off a job queue, publish to a stream
-with a consumer group, submit tasks and workflows, and call busy actors that set alarms. A client calls with `retry`.
+`fdn upgrade run` drives every restart, and each node keeps its command. Three nodes make calls, write keys, a CRDT and
+registers, work off a job queue, publish to a stream with a consumer group, submit tasks and workflows, and call busy
+actors that set alarms. A client calls with `retry`.
 Two clients serve one name, and move when their nodes restart. Between the restarts, the status must be `mixed`.
 Across each direction, workflows wait for a signal, and an actor's call is repeated under its id. The configuration gets
 a release after each direction. The last upgrade is confirmed, and followed by one more restart.
+Then all processes are killed and started, and each acknowledged write must be there.
 A second cluster, with keys, then rotates each of them under traffic.
+
+With `--diskless`, the commands of two or all three voters have no `data_dir`, so the former version keeps their data
+in memory. That cluster has no stream, and does not go back: the former version would not open the default folders.
 """
 
 import collections
@@ -19,17 +24,21 @@ from pathlib import Path
 from typing import Any, Final
 
 import fdn
+from fdn.hosting.processes.ports import free_port
 from fdn.sync import Client
 from fdn.testing import NodeProcess, ProcessCluster, eventually
+from fdn.testing.node_process import LaunchPlan
 from tools.benches.against import unpacked
 from tools.runs import NONE, SOME, RunParser, Targets, report, say
 from tools.soaks.key_rotation import KeyRotation
-from tools.soaks.upgrade_app import BOOKS, Book, book_of, effects, order
+from tools.soaks.upgrade_app import BOOKS, NODES, Book, book_of, effects, order
 
 __all__ = ("run", "verdict")
 
 _ROOT: Final = Path(__file__).parents[2]
-_KINDS: Final = ("calls", "keys", "jobs", "events", "tasks", "workflows", "actors")
+_WRITES: Final = ("keys", "sets", "registers")  # no handler runs for these kinds of traffic
+_KINDS: Final = (*_WRITES, "calls", "jobs", "tasks", "workflows", "actors")  # a cluster with a stream also has `events`
+_DISKLESS: Final = {"none": (), "some": NODES[1:], "all": NODES}
 _ORDERS: Final = 4  # that begin to wait before each direction; half of them wait until the end
 _WAIT_S: Final = 90.0
 _PLANTED: Final = "task_failures:order"
@@ -55,11 +64,14 @@ def run(arguments: Sequence[str]) -> int:
     parser = RunParser("soak upgrade", __doc__)
     parser.option("--against", "97aa6bf83", "the commit of the former version")
     parser.option("--seconds", 2.0, "that health is watched after each restart")
+    parser.option("--diskless", "none", "the voters without a data_dir", choices=_DISKLESS)
     parser.add_argument("--ignore", action="append", default=[], metavar="ID", help="passed to `fdn upgrade run`")
     parser.new_folder()
     options = parser.parse_args(arguments)
     with unpacked(_ROOT, options.against) as old, ProcessCluster(options.folder) as cluster:
-        result = _Rollout(cluster, old, options.seconds, options.ignore).run()
+        diskless = _DISKLESS[options.diskless]
+        with _nodes(cluster, diskless):
+            result = _Rollout(cluster, old, options.seconds, options.ignore, has_disks=not diskless).run()
     with ProcessCluster(options.folder and Path(options.folder) / "rotation") as cluster:
         rotation = KeyRotation(cluster).run()
     result["rotation_rounds"] = rotation["rounds"]
@@ -68,11 +80,35 @@ def run(arguments: Sequence[str]) -> int:
     return report(options.json, result, verdict(result))
 
 
+@contextlib.contextmanager
+def _nodes(cluster: ProcessCluster, diskless: Sequence[str]) -> Iterator[None]:
+    """Give the cluster its nodes, unstarted. Each has one command, with fixed ports, for all of its processes."""
+    endpoints = [f"tcp://127.0.0.1:{free_port(4)}" for _ in NODES]
+    with contextlib.ExitStack() as stack:
+        for name, endpoint in zip(NODES, endpoints, strict=True):
+            plan = LaunchPlan(
+                folder=cluster.folder,
+                environment=cluster.environment,
+                cluster=cluster.name,
+                bind=endpoint,
+                app="upgrade_app:app",
+                arguments=("--config", "shared.toml"),
+                has_data_dir=name not in diskless,
+            )
+            cluster.nodes.append(NodeProcess(name, plan, lambda _: endpoints))
+            stack.callback(cluster[name].close)
+        yield
+
+
 class _Rollout:
     """One run. A step that cannot be completed raises `AssertionError`."""
 
-    def __init__(self, cluster: ProcessCluster, old: Path, traffic_s: float, ignored: Sequence[str]) -> None:
+    def __init__(
+        self, cluster: ProcessCluster, old: Path, traffic_s: float, ignored: Sequence[str], *, has_disks: bool
+    ) -> None:
         self._cluster = cluster
+        self._has_disks = has_disks
+        self._kinds = (*_KINDS, "events") if has_disks else _KINDS
         self._trees = {"old": str(old), "new": cluster.environment["PYTHONPATH"]}
         self._traffic_s = traffic_s
         self._ignores = [f"--ignore={it}" for it in ignored]
@@ -87,10 +123,14 @@ class _Rollout:
         cluster = self._cluster
         shutil.copy(Path(__file__).with_name("upgrade_app.py"), cluster.folder)
         (pause := cluster.folder / "pause").touch()
-        settings = cluster.folder / "shared.toml"
-        settings.write_text('expect = 3\n[streams.orders]\nsubjects = ["orders.>"]\ncopies = 3\n', encoding="utf-8")
+        settings = "expect = 3\n"
+        if self._has_disks:
+            settings += '[streams.orders]\nsubjects = ["orders.>"]\ncopies = 3\n'
+        else:
+            (cluster.folder / "no-stream").touch()
+        (cluster.folder / "shared.toml").write_text(settings, encoding="utf-8")
         cluster.environment |= {"PYTHONPATH": self._trees["old"], "FDN_CLUSTER": cluster.name}
-        cluster.start(3, "--config", str(settings), app="upgrade_app:app")
+        self._start_all()
         cluster.environment["PYTHONPATH"] = self._trees["new"]
         self._settle()
         pause.unlink()
@@ -98,22 +138,34 @@ class _Rollout:
             eventually("odd orders fail", lambda: _PLANTED in {it.id for it in client.problems.ls()}, _WAIT_S)
         states = [self._state()]
         former = states[0].split()[0]
+        forth, back = ("new", fdn.__version__), ("old", former)
         with self._serving(), self._calling():
-            for tree, version in (("new", fdn.__version__), ("old", former), ("new", fdn.__version__)):
+            for tree, version in (forth, back, forth) if self._has_disks else (forth,):
                 with self._waiting_across():
                     self._roll(tree, "--to", version)
                 states.append(self._state())
             with self._waiting_across():
                 self._command("upgrade", "confirm", "--yes")
                 self._roll("new", "--node", cluster[0].name)
-            self._wake(self._waiting)
         states.append(self._state())
-        assert states[:2] == states[2:4] != states[3:], f"the versions did not change as planned: {states}"
+        upgraded = [f"{former} confirmed", f"{fdn.__version__} unconfirmed"] * (2 if self._has_disks else 1)
+        assert states == [*upgraded, f"{fdn.__version__} confirmed"], f"the versions changed otherwise: {states}"
         pause.touch()
+        self._finish_work()
+        say("soak: all processes are killed, and start again")
+        for node in cluster.nodes:
+            node.kill()
+        self._start_all()
+        self._wake(self._waiting)
         result = self._tally()
         self._command("raft", "verify")
         calls = {"failed_calls": len(self._failures), "client_calls": self._answered, "failures": self._failures[:5]}
         return result | calls | {"restarts": self._restarts, "states": states, "half_way": self._half_way}
+
+    def _start_all(self) -> None:
+        for node in self._cluster.nodes:
+            node.start()
+        self._cluster.settle()
 
     @contextlib.contextmanager
     def _serving(self) -> Iterator[None]:
@@ -194,7 +246,7 @@ class _Rollout:
         self._restarts += 1
 
     def _check_traffic(self, node: NodeProcess) -> None:
-        before = {kind: len(self._lines(f"{kind}.acknowledged")) for kind in _KINDS}
+        before = {kind: len(self._lines(f"{kind}.acknowledged")) for kind in self._kinds}
         self._command("config", "set", f"rollout.step={self._restarts}")
         with node.client() as client:
             assert client.call("prices", "tea") == len("tea"), "the service of the clients has answered wrongly"
@@ -210,10 +262,10 @@ class _Rollout:
         )
 
     def _settle(self) -> None:
-        self._cluster.settle()
         with self._cluster[0].client() as client:
             eventually("three vote", lambda: len(client.call("fdn.raft.peers", {}, channel="coordination")) == 3)
-            eventually("the stream has all copies", lambda: _is_whole(client.streams.info("orders")), _WAIT_S)
+            if self._has_disks:
+                eventually("the stream has all copies", lambda: _is_whole(client.streams.info("orders")), _WAIT_S)
 
     def _client(self, *nodes: NodeProcess) -> Client:
         return Client(*(it.endpoint for it in nodes), cluster=self._cluster.name, timeout=20, key_file="")
@@ -237,23 +289,37 @@ class _Rollout:
             wanted = {effect for name in wanted for effect in effects(name)}
         return wanted - {*self._lines(f"{kind}.done")}
 
-    def _tally(self) -> dict[str, Any]:
+    def _finish_work(self) -> None:
+        """Wait until the acknowledged work is done and stored, because a kill would repeat a run under way."""
         time.sleep(self._traffic_s)  # for the requests under way
         give_up_at = time.monotonic() + _WAIT_S
-        while any(self._undone(kind) for kind in _KINDS if kind != "keys") and time.monotonic() < give_up_at:
+        while any(self._undone(it) for it in self._kinds if it not in _WRITES) and time.monotonic() < give_up_at:
             time.sleep(0.2)
-        acknowledged = {kind: {*self._lines(f"{kind}.acknowledged")} for kind in _KINDS}
         with self._cluster[0].client() as client:
-            keys = {row.value.decode() for row in client.kv.list("soak/")}
-            stored = [event.payload for event in client.replay("orders.>")]
+            eventually("no task runs", lambda: not any(it.running for it in client.tasks.counts()), _WAIT_S)
+
+    def _tally(self) -> dict[str, Any]:
+        acknowledged = {kind: {*self._lines(f"{kind}.acknowledged")} for kind in self._kinds}
+        with self._cluster[0].client() as client:
+            registers = client.quorum("soak", NODES)
+            found = {
+                "keys": {row.value.decode() for row in client.kv.list("soak/")},
+                "sets": client.eventual.set("soak").elements(),
+                "registers": {name for name in acknowledged["registers"] if registers.read(name) is not None},
+            }
+            tasks = {info.id for info in client.tasks.list(limit=None)}
+            stored = [event.payload for event in client.replay("orders.>")] if self._has_disks else []
             books = [client.actor(Book.entries, key)() for key in BOOKS]
         entered, rung = [it for book in books for it in book.entered], [it for book in books for it in book.rung]
         steps = self._lines("workflows.done")
         doubled = [it for kind in ("tasks", "actors") for it in _repeated(self._lines(f"{kind}.done"))]
         doubled += _repeated(entered) + _repeated(rung) + _repeated(steps)
         doubled += [step for step in steps if step not in effects(step.split("/")[0])]
-        lost = {kind: self._undone(kind) for kind in _KINDS} | {"keys": acknowledged["keys"] - keys}
-        lost["events"] |= acknowledged["events"] - {*stored}
+        lost = {it: acknowledged[it] - found[it] if it in _WRITES else self._undone(it) for it in self._kinds}
+        for kind in ("tasks", "workflows"):
+            lost[kind] |= acknowledged[kind] - tasks
+        if self._has_disks:
+            lost["events"] |= acknowledged["events"] - {*stored}
         lost["actors"] |= acknowledged["actors"] - ({*entered} & {*rung})
         figures = {
             kind: {"acknowledged": len(names), "lost": len(lost[kind]), "refused": len(self._lines(f"{kind}.failed"))}

@@ -1,6 +1,6 @@
 """The traffic of `soak upgrade`, written for the released version. Each task appends what it did to a file.
 
-A file `pause` in the working directory ends the production of new work.
+A file `pause` in the working directory ends the production of new work. A file `no-stream` leaves out the stream.
 """
 
 import asyncio
@@ -15,12 +15,14 @@ import msgspec
 
 import fdn
 
-__all__ = ("BOOKS", "Book", "app", "book_of", "effects", "order")
+__all__ = ("BOOKS", "NODES", "Book", "app", "book_of", "effects", "order")
 
+NODES: Final = ("n1", "n2", "n3")
 BOOKS: Final = ("a", "b", "c", "d")  # few actors, so that calls wait in their mailboxes
 _PAUSE_S: Final = 0.2
 _SLOW_PAUSE_S: Final = 0.6  # for the kinds that write several rows
 _BUSY_S: Final = 0.2
+_HAS_STREAM: Final = not Path("no-stream").exists()
 
 app = fdn.App("upgrade")
 
@@ -44,9 +46,12 @@ class _Echo:
         return self._rollout.now.step
 
 
-@app.subscribe("orders.new", durable="billing")
 async def _bill(name: str) -> None:
     _record("events.done", name)
+
+
+if _HAS_STREAM:
+    app.subscribe("orders.new", durable="billing")(_bill)
 
 
 @app.task(retries=3, backoff="500ms")
@@ -128,16 +133,19 @@ async def _traffic(node: fdn.Node) -> AsyncIterator[None]:
         await run.signal("early", "ter")
         await run.signal("go", "af")
 
-    works = (
+    works = [
         _work(node),
         _produce("calls", call),
         _produce("keys", lambda name: node.kv.put(f"soak/{name}", name)),
         _produce("jobs", lambda name: node.queue("jobs").put(name)),
-        _produce("events", lambda name: node.publish("orders.new", name, id=name)),
+        _produce("sets", lambda name: node.eventual.set("soak").add(name), _SLOW_PAUSE_S),
+        _produce("registers", lambda name: node.quorum("soak", NODES).write(name, name), _SLOW_PAUSE_S),
         _produce("tasks", lambda name: node.submit(_note, "tasks", name, id=name, after=int(name[-1])), _SLOW_PAUSE_S),
         _produce("workflows", place, 2 * _SLOW_PAUSE_S),
         _produce("actors", lambda name: node.actor(Book, book_of(name), id=name).enter(name), _SLOW_PAUSE_S),
-    )
+    ]
+    if _HAS_STREAM:
+        works.append(_produce("events", lambda name: node.publish("orders.new", name, id=name)))
     tasks = [asyncio.create_task(work) for work in works]
     yield
     for task in tasks:
