@@ -7,8 +7,8 @@ import click
 
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.keys import folder_option, key_folder, refuse_bad_lines
-from fdn.cli.options import Invocation, output_options
+from fdn.cli.keys import changing, folder_option, key_folder, refuse_bad_lines
+from fdn.cli.options import Invocation, cluster_options, output_options
 from fdn.cli.output import Column, note
 from fdn.errors import BadRequest, NotFound
 from fdn.keys.key_files import AUTHORIZED
@@ -21,14 +21,13 @@ _COLUMNS: Final = (Column("effect"), Column("who"), Column("act"), Column("what"
 _acts = click.Choice([*ACTS, EVERYTHING])
 
 
-@examples("fdn acl set allow shop call 'billing.>'", "fdn acl check shop call billing.charge", "fdn keys push")
+@examples("fdn acl set allow shop call 'billing.>'", "fdn acl check shop call billing.charge")
 @click.group("acl")
 def command() -> None:
     """Manage the permissions of a cluster that has keys.
 
     A deny rule overrides every allow rule. If no rule matches, nodes are allowed and clients are denied. The rules are
-    in the file `authorized` beside the keys. Nodes that read this file apply changes immediately; `fdn keys push`
-    updates the whole cluster.
+    in the file `authorized` beside the keys. If the settings name a cluster, each change is committed there.
     """
 
 
@@ -59,7 +58,7 @@ def ls(invocation: Invocation, /, name: str | None, folder: Path | None) -> None
     "fdn acl set default shop call 'billing.>'",
 )
 @command.command("set")
-@output_options
+@cluster_options
 @folder_option
 @click.argument("effect", type=click.Choice(["allow", "deny", "default"]))
 @click.argument("who")
@@ -72,11 +71,11 @@ def set_(invocation: Invocation, /, effect: str, who: str, act: str, what: str, 
     WHO is a name, or @client or @node. WHAT is a pattern: `*` is one part, `>` at the end the rest. Its parts are
     joined by dots (call, serve, publish, subscribe, admin) or slashes (read, write, and hold, as in lock/nightly).
     """
-    keys = key_folder(invocation, folder)
     rule = _parse_rule("allow" if effect == "default" else effect, who, act, what)
     if effect != "default" and (cause := rule_error(rule)):
         raise BadRequest(cause, hint="`fdn acl set --help` has examples")
-    keys.set_rule(rule, remove=effect == "default")
+    with changing(invocation, folder, grants=effect == "allow") as keys:
+        keys.set_rule(rule, remove=effect == "default")
     if not who.startswith("@") and not keys.authorized().entries_of(rule.who):
         note(f"{who} has no key yet")
     if effect != "default" and (

@@ -232,5 +232,5 @@ def _combined_error(targets: Sequence[str], failures: Sequence[Error]) -> Error:
     return kind(
         f"{len(targets)} nodes were tried: {reasons}",
         hint="; ".join(hints) or _NO_NODE_HINT,
-        targets=", ".join(targets),
+        **{name: fact for error in failures for name, fact in error.facts.items()} | {"targets": ", ".join(targets)},
     )

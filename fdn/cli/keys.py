@@ -3,8 +3,9 @@
 import contextlib
 import math
 import time
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -13,15 +14,19 @@ from fdn.cli.connection import connected, send_request
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, UserPath, cluster_options, output_options
 from fdn.cli.output import Column, note
-from fdn.errors import ConfigError, Denied, NotFound
+from fdn.errors import BadRequest, ConfigError, DeadlineExceeded, Denied, Error, Unreachable
 from fdn.keys.authorized import Authorized, AuthorizedKey, differences, utc
-from fdn.keys.key_files import AUTHORIZED, KeyFolder, write_authorized
+from fdn.keys.key_files import AUTHORIZED, KeyFolder, read_authorized, read_key
 from fdn.values.units import parse_long_duration
 
-__all__ = ("command", "folder_option", "key_folder", "refuse_bad_lines")
+if TYPE_CHECKING:
+    from fdn.sync import Client
+
+__all__ = ("changing", "command", "folder_option", "key_folder", "refuse_bad_lines")
 
 _COLUMNS: Final = (Column("name"), Column("role"), Column("key"), Column("until"))
 _DAY_S: Final = 86_400.0
+_FOLDER_ALONE: Final = "to change only the folder, set FDN_JOIN=[]"
 
 folder_option = click.option(
     "--dir",
@@ -44,7 +49,7 @@ _days_option = click.option(
     "--days",
     type=_read_days,
     metavar="DAYS",
-    help="Expire after this many days, or a duration such as 12h (default: never).",
+    help="Expire after this many days, or a duration such as 12h (default: never, or as before a rotation).",
 )
 _client_option = click.option(
     "--client", is_flag=True, help="Authorise a client, which can use the cluster but cannot join it."
@@ -64,7 +69,7 @@ def command() -> None:
     `fdn kv ls` lists the keys of the key-value store.
 
     A folder holds the secret keys, NAME.key, and the file `authorized`, which lists the accepted public keys. Copy that
-    file beside the key of every node and client; running nodes apply changes within a second.
+    file beside the key of every node and client. If the settings name a cluster, each change is committed there.
     """
 
 
@@ -82,7 +87,7 @@ def init(invocation: Invocation, /, folder: Path | None) -> None:
 
 @examples("fdn keys issue n1", "fdn keys issue shop --client --days 90")
 @command.command("issue")
-@output_options
+@cluster_options
 @folder_option
 @_days_option
 @_client_option
@@ -98,7 +103,7 @@ def issue(invocation: Invocation, /, name: str, client: bool, folder: Path | Non
 
 @examples("fdn keys rotate n1", "fdn keys ls n1", "fdn keys revoke 8f1c03ab")
 @command.command("rotate")
-@output_options
+@cluster_options
 @folder_option
 @_days_option
 @click.argument("name")
@@ -108,11 +113,7 @@ def rotate(invocation: Invocation, /, name: str, folder: Path | None, days: floa
 
     To rotate without downtime, distribute `authorized`, restart NAME with the new key, then revoke the old key.
     """
-    formers = _issue(invocation, folder, name, days, client=False, rotate=True)
-    is_default = click.get_current_context().get_parameter_source("days") is click.core.ParameterSource.DEFAULT
-    if is_default and (until := formers[-1].until):
-        note(f"warning: the new key never expires, and the old key expires at {until}; pass --days for an expiry")
-    for former in formers:
+    for former in _issue(invocation, folder, name, days, client=False, rotate=True):
         note(f"once {name} runs with it, revoke the old key: fdn keys revoke {former.key.hex()[:16]}")
 
 
@@ -129,7 +130,7 @@ def rotate_storage(invocation: Invocation, /, folder: Path | None) -> None:
 
 @examples("fdn keys authorize n4 8f1c03ab... # as `fdn keys ls` shows it where it was made")
 @command.command("authorize")
-@output_options
+@cluster_options
 @folder_option
 @_days_option
 @_client_option
@@ -141,15 +142,15 @@ def authorize(
 ) -> None:
     """Authorise NAME with an existing public KEY of 64 hexadecimal digits."""
     entry = _entry("client" if client else "node", name, key, days)
-    keys = key_folder(invocation, folder)
-    keys.authorize(entry)
+    with changing(invocation, folder, grants=True) as keys:
+        keys.authorize(entry)
     invocation.emit(_row(entry), *_COLUMNS)
     _note_inherited_rules(keys.authorized(), entry.name)
 
 
 @examples("fdn keys revoke n3 --yes", "fdn keys revoke 8f1c03ab --yes")
 @command.command("revoke")
-@output_options
+@cluster_options
 @folder_option
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @click.argument("who", metavar="NAME|KEY")
@@ -157,12 +158,12 @@ def authorize(
 def revoke(invocation: Invocation, /, who: str, yes: bool, folder: Path | None) -> None:
     """Revoke all keys of a name, or one key by its first digits.
 
-    Running nodes reject the key's holder as soon as they have read the changed file.
+    If the settings name a cluster, it rejects the key's holder at once. Otherwise only the folder changes.
     """
-    keys = key_folder(invocation, folder)
-    keys.authorized()  # report a wrong folder before asking for confirmation
+    key_folder(invocation, folder).authorized()  # report a wrong folder before asking for confirmation
     confirm(f"{who} will no longer be able to connect.", yes)
-    revoked = keys.revoke(who.lower())
+    with changing(invocation, folder, grants=False) as keys:
+        revoked = keys.revoke(who.lower())
     invocation.emit([_row(entry) for entry in revoked], *_COLUMNS)
     if not (authorized := keys.authorized()).entries_of(name := revoked[0].name):
         _note_rules(authorized, name, f"these rules stay, and apply to any later key of {name}")
@@ -191,25 +192,15 @@ def push(invocation: Invocation, /, folder: Path | None) -> None:
     """Apply this folder's authorised keys and rules to the whole cluster.
 
     The command needs a node's key. The cluster commits the set by consensus, and every node stores it beside its own
-    key.
+    key. A push that would undo a revocation is refused.
     """
     keys = key_folder(invocation, folder)
     refuse_bad_lines(keys)
-    entries = keys.authorized()
-    for doubt in entries.doubts():
+    for doubt in keys.authorized().doubts():
         note(doubt)
     with connected(invocation) as client:
-        undone = []
-        with contextlib.suppress(NotFound, Denied):  # a node before 0.6.0 lacks the request, and a rule may deny it
-            undone = send_request(client, "fdn.keys.undone", str(entries))
-        revision = send_request(client, "fdn.keys.put", str(entries))
-    for change in undone:
-        note(
-            f"warning: this push undoes a revocation that was in force: it has {change}; revoke it here, and push again"
-        )
-    write_authorized(keys.path, Authorized(entries.entries, revision, entries.rules.all))
-    keys.forget_former_keys(entries)
-    invocation.emit({"revision": revision, "keys": len(entries.entries)})
+        agreed = keys.push(_RemoteSet(client))
+    invocation.emit({"revision": agreed.revision, "keys": len(agreed.entries)})
 
 
 @examples("fdn keys pull", "fdn keys pull --dir /etc/fdn/keys")
@@ -218,18 +209,13 @@ def push(invocation: Invocation, /, folder: Path | None) -> None:
 @folder_option
 @click.pass_obj
 def pull(invocation: Invocation, /, folder: Path | None) -> None:
-    """Copy the cluster's authorised keys and rules into this folder."""
+    """Copy the cluster's authorised keys and rules into this folder, unless it has unpushed revocations."""
     keys = key_folder(invocation, folder)
     before = keys.authorized()
     with connected(invocation) as client:
-        authorized = Authorized.parse(send_request(client, "fdn.keys.get"))
-    write_authorized(keys.path, authorized)
+        authorized = keys.pull(_RemoteSet(client))
     if changes := "; ".join(differences(before.lines, authorized.lines)):
-        # With a newer revision, the folder's own changes cannot be told from those of another operator.
-        if authorized.revision <= before.revision:
-            note(f"warning: this pull drops the folder's unpushed changes: it has {changes}")
-        else:
-            note(f"this pull has {changes}\nif that undoes an unpushed change of yours, make the change again")
+        note(f"this pull has {changes}")
     invocation.emit({"revision": authorized.revision, "keys": len(authorized.entries)})
 
 
@@ -243,16 +229,17 @@ def _issue(
     """
     from fdn.transports.zmq.keypair import new_keypair  # imported late, because it loads ZeroMQ
 
-    keys = key_folder(invocation, folder)
     public, secret = new_keypair()
     entry = _entry("client" if client else "node", name, public.hex(), days)
     name = entry.name
-    former = keys.authorized().entries_of(name)
-    path = keys.issue(entry, secret, is_rotation=rotate)
-    (issued,) = [each for each in keys.authorized().entries_of(name) if each.key == public]
+    has_days = click.get_current_context().get_parameter_source("days") is not click.core.ParameterSource.DEFAULT
+    with changing(invocation, folder, grants=True) as keys:
+        path = keys.issue(entry, secret, is_rotation=rotate, keeps_expiry=not has_days)
+    entries = keys.authorized().entries_of(name)
+    (issued,) = [each for each in entries if each.key == public]
     invocation.emit(_row(issued) | {"file": str(path)}, *_COLUMNS, Column("file"))
     _note_inherited_rules(keys.authorized(), name)
-    return former
+    return tuple(each for each in entries if each != issued)
 
 
 def _note_inherited_rules(authorized: Authorized, name: str) -> None:
@@ -280,6 +267,75 @@ def key_folder(invocation: Invocation, folder: Path | None) -> KeyFolder:
         key_file = invocation.load().settings.key_file
         folder = Path(key_file).parent if key_file else Path("keys")
     return KeyFolder(folder)
+
+
+@contextlib.contextmanager
+def changing(invocation: Invocation, folder: Path | None, *, grants: bool) -> Iterator[KeyFolder]:
+    """Yield the key folder for one change, which it commits to the cluster that the settings name.
+
+    Settings with a key and without `join` name the node at the default address, if one answers.
+
+    A cluster starts only after its first keys exist. So while its cluster is absent, a folder without a revision takes
+    a change that `grants` access. It takes any change if neither the settings nor a node show that keys are in use.
+    """
+    keys, settings = key_folder(invocation, folder), invocation.load().settings
+    before = keys.authorized()
+    with contextlib.ExitStack() as stack:
+        cluster = None
+        try:
+            if settings.join or settings.key_file:
+                cluster = _cluster_of(before, settings.key_file, invocation, stack)
+        except Error as error:
+            is_absent = isinstance(error, ConfigError | DeadlineExceeded | Unreachable)
+            is_new = is_absent and not before.revision and not error.facts.get("may_want_key")
+            if settings.join and not (is_new and (grants or not settings.key_file)):
+                error.hint = "; ".join(filter(None, (error.hint, _FOLDER_ALONE)))
+                raise
+        yield KeyFolder(keys.path, cluster)
+    if cluster is None and (settings.join or before.revision or not grants):
+        note(f"only {keys.path / AUTHORIZED} has changed; `fdn keys push` applies it to nodes with another copy")
+
+
+def _cluster_of(own: Authorized, key_file: str, invocation: Invocation, stack: contextlib.ExitStack) -> "_RemoteSet":
+    """Connect to the cluster of a folder's set, with a key that may change it."""
+    key = read_key(key_file) if key_file else None
+    # A client trusts only the nodes of the set beside its key.
+    if key is not None and not own.is_related(read_authorized(key.folder)):
+        raise ConfigError(f"the folder shares no key with that of {key_file}", hint="check --dir", key="key")
+    client = stack.enter_context(connected(invocation))
+    if key is None:
+        raise ConfigError(f"the cluster at {client.endpoint} runs without keys", hint="check --join", key="join")
+    if key.entry.role != "node":
+        hint = "set FDN_KEY_FILE to a key that was issued without --client"
+        raise Denied(f"{key_file} is a client's key: only nodes change the authorised keys", hint=hint)
+    return _RemoteSet(client)
+
+
+class _RemoteSet:
+    """The authorised set of the cluster to which a client is connected."""
+
+    def __init__(self, client: "Client") -> None:
+        self._client = client
+
+    def get(self) -> Authorized:
+        from fdn.keys.authorized_replication import OF_CLUSTER  # imported late, because it loads asyncio
+
+        return Authorized.parse(send_request(self._client, "fdn.keys.get", OF_CLUSTER))
+
+    def put(self, wanted: Authorized) -> int:
+        from fdn.keys.authorized_replication import undoing_error
+
+        # The node would end the connection before its reply.
+        if (key_file := self._client.key_file) and not wanted.owner(read_key(key_file).entry.key):
+            raise BadRequest(
+                f"this would revoke {key_file}, the command's own key",
+                hint="set FDN_KEY_FILE to another node's key; or rotate this key, and revoke the old one",
+            )
+        # A node of 0.6.0 would accept an undoing push. A rule may deny this request.
+        with contextlib.suppress(Denied):
+            if undone := send_request(self._client, "fdn.keys.undone", str(wanted)):
+                raise undoing_error(undone)
+        return int(send_request(self._client, "fdn.keys.put", str(wanted)))
 
 
 def refuse_bad_lines(keys: KeyFolder) -> None:

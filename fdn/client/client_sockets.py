@@ -623,7 +623,9 @@ def _explain(channel_socket: _ChannelSocket, event: int) -> Error | None:
         return None
     if channel_socket.key is None:
         return Unreachable(
-            f"{channel_socket.endpoint} hung up", hint="does it want a key? Name one with key_file or FDN_KEY_FILE"
+            f"{channel_socket.endpoint} hung up",
+            hint="does it want a key? Name one with key_file or FDN_KEY_FILE",
+            may_want_key=True,
         )
     if _lacks_keys(channel_socket):
         hint = "this client has a key, and the cluster uses none: omit key_file and FDN_KEY_FILE"

@@ -265,7 +265,7 @@ class ClientConnection:
         if len(failures) > 1:
             return dial_errors.combined(failures, self._channel_failure)
         only = failures[0] if failures else self._denial or self._channel_failure or self._unanswered()
-        return type(only)(only.message, hint=only.hint)
+        return type(only)(only.message, hint=only.hint, **only.facts)
 
     def disconnect(self) -> None:
         """Send BYE, close all sockets, and become idle. A later `ensure_channel` connects again."""

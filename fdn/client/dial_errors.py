@@ -60,9 +60,10 @@ def combined(failures: Sequence[Error], channel_failure: Error | None) -> Error:
     """Return one error for the failures of several addresses. An earlier `channel_failure` adds only its hint."""
     kinds = {type(each) for each in failures}
     reasons = "; ".join(each.message for each in failures)  # each message names its address
+    facts = {name: fact for each in failures for name, fact in each.facts.items()}
     causes = filter(None, (channel_failure, *failures))
     return (kinds.pop() if len(kinds) == 1 else Unreachable)(
-        f"{len(failures)} nodes were tried: {reasons}", hint=_joined_hints(causes)
+        f"{len(failures)} nodes were tried: {reasons}", hint=_joined_hints(causes), **facts
     )
 
 

@@ -15,7 +15,7 @@ A restore calls these hooks of `PartBackup`:
 - `prune` deletes the listed keys that no record has replaced. So a running program never misses a key of the backup.
   It spares the keys that were created after `BackupRun.keeps_after`, as `restore` spares such queue items.
 - `verify` reads the restored keys back.
-- `commit` applies the authorised keys.
+- `commit` applies the authorised keys, if `--only` names them. They may readmit a key that was revoked since.
 """
 
 import asyncio
@@ -37,17 +37,14 @@ from fdn.coordination.key_value.paging import pages
 from fdn.coordination.requests.awaiting import execute_operation
 from fdn.errors import BadRequest, Conflict, NoQuorum, NotFound
 from fdn.keys.authorized import Authorized, differences
-from fdn.keys.authorized_replication import KEY as AUTHORIZED_KEY
 from fdn.keys.request_permissions import owners_of
 from fdn.runtime.parts.backup_hooks import KEYS, BackupRecord, BackupRow, BackupRun, PartBackup, lost_in_restore, paged
 from fdn.system_requests.reason_codes import reason_of
 from fdn.values.text import first_names
 
-__all__ = ("ConsensusBackup", "MetadataBackup", "store_of")
+__all__ = ("PERMISSIONS", "ConsensusBackup", "MetadataBackup", "store_of")
 
-_PERMISSIONS: Final = "permissions"
-# The first line of saved permissions that no operator has edited since their push.
-_AS_PUSHED: Final = "# as pushed\n"
+PERMISSIONS: Final = "permissions"
 _KERNEL_KEYS: Final = "fdn/"
 _TIMER_KEYS: Final = "fdn.every/"  # a new cluster's timers write these keys by themselves
 _OPERATIONS_MAX: Final = 128  # per transaction
@@ -218,7 +215,7 @@ class ConsensusBackup(_StoreWriter):
     def is_data(self, record: BackupRecord) -> bool:
         if record.name == KEYS:
             return not all(key.startswith(_TIMER_KEYS) for key, _ in record.rows)
-        return record.name != _PERMISSIONS and super().is_data(record)
+        return record.name != PERMISSIONS and super().is_data(record)
 
     async def keep_alive(self) -> None:
         if self._cut_node:
@@ -230,10 +227,7 @@ class ConsensusBackup(_StoreWriter):
                 yield _decode_record(record)
         if self.kernel.access is not None:
             authorized = self.kernel.access.keyring.authorized
-            text = str(authorized)
-            if authorized.revision and (await store_of(self.run).read(AUTHORIZED_KEY)).value == text.encode():
-                text = _AS_PUSHED + text
-            yield BackupRecord(self.part, _PERMISSIONS, "", [("", text.encode())], len(authorized.lines))
+            yield BackupRecord(self.part, PERMISSIONS, "", [("", str(authorized).encode())], len(authorized.lines))
 
     async def handle_request(self, verb: str, payload: Any) -> Any:
         if verb == "mark":
@@ -331,7 +325,7 @@ class ConsensusBackup(_StoreWriter):
                 await self._refill(name, record.rows)
         elif kind == "semaphores":
             await self._execute([ResizeSemaphore(name, int(record.kind))])
-        elif kind == _PERMISSIONS:
+        elif kind == PERMISSIONS:
             self._authorized = b"".join(text or b"" for _, text in record.rows).decode()
         else:
             await super().restore(record)
@@ -422,27 +416,18 @@ class ConsensusBackup(_StoreWriter):
         present, requester = keyring.authorized, self.run.requester
         if present.lines == saved.lines:
             return ""
+        if PERMISSIONS not in self.run.only:
+            return "they may undo a revocation; `--only permissions` restores them"
         if requester is not None and not keyring.may_change(requester):
             return "only a node's key may change them; repeat with such a key and `--only permissions`"
-        is_forced = _PERMISSIONS in self.run.only
-        if not is_forced and (present.revision > saved.revision or await self._is_edit_of(saved, present)):
-            return "this cluster has newer ones; `--only permissions` restores them anyway"
         names = {member.name for member in self.kernel.view().members.values()}
         kept = [it for it in present.entries if it.name in names or it == present.owner(requester or b"")]
         entries = [*kept, *(it for it in saved.entries if it.name not in {each.name for each in kept})]
         wanted = Authorized(entries, present.revision, saved.rules.all)
-        await self.kernel.host.run(self.kernel.access.replicator.put(str(wanted), overtakes=is_forced))
-        # With equal revisions, either set may be the newer one.
-        if present.revision == saved.revision and (changes := differences(present.lines, wanted.lines)):
-            self.run.notes.append(f"the backup's permissions may be the older ones, and have {'; '.join(changes)}")
+        await self.kernel.host.run(self.kernel.access.replicator.put(str(wanted), may_undo=True))
+        if changes := differences(present.lines, wanted.lines):
+            self.run.notes.append(f"the restored permissions have {first_names(changes, _REVERTED_SHOWN)}")
         return ""
-
-    async def _is_edit_of(self, saved: Authorized, present: Authorized) -> bool:
-        """Return whether an operator has made `present` by editing the file of `saved`, which keeps the revision."""
-        if present.revision != saved.revision or not self._authorized.startswith(_AS_PUSHED):
-            return False
-        # A new cluster's own pushes can reach the same revision with another set.
-        return (await store_of(self.run).read(AUTHORIZED_KEY)).value in (None, str(saved).encode())
 
     async def _existing_entries(self) -> AsyncIterator[list[Any]]:
         """Yield pages of this cluster's entries that the restore selects, without ephemeral entries."""

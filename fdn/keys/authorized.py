@@ -4,19 +4,24 @@
     client shop 03ab... until 2027-01-31T12:00:00Z
     allow shop call billing.>      see `fdn.keys.rules`
 
-A name has several keys during a key rotation. This module is pure: `fdn.keys.key_files` reads and writes the file.
+A name has several keys during a key rotation. A *revocation* takes access away: it removes a key or an allow rule, or
+adds a deny rule. Its line names it. A copy of the set lists its unpushed revocations in comments, so that another copy
+of the same revision cannot undo them.
+
+This module is pure: `fdn.keys.key_files` reads and writes the file.
 """
 
+import contextlib
 import re
 import time
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from fdn.keys.rule_validation import corrections, rule_doubt, rule_error
 from fdn.keys.rules import EVERYTHING, Rule, Rules, split_comment
 from fdn.values.text import check_encoding, unquote
 
-__all__ = ("ROLES", "Authorized", "AuthorizedKey", "differences", "utc")
+__all__ = ("ROLES", "Authorized", "AuthorizedKey", "Line", "described", "differences", "utc")
 
 ROLES: Final = ("node", "client")
 _NAME: Final = re.compile(r"[a-z0-9._-]{1,64}")
@@ -25,6 +30,8 @@ _KEY_TAIL: Final = re.compile(r"(?<= [0-9a-f]{16})[0-9a-f]{48}")  # the digits o
 _ENTRIES_MAX: Final = 100_000
 _REVISION: Final = re.compile(r"^[ \t]*#[ \t]+revision[ \t]+(\d{1,18})[ \t\r]*$", re.MULTILINE)
 _RULES_MAX: Final = 10_000
+_UNPUSHED: Final = re.compile(r"^# (?:added|revoked), not pushed: (.*)$", re.MULTILINE)
+_UNPUSHED_MAX: Final = 10_000  # a set forgets its oldest unpushed revocations beyond this number
 _HEAD: Final = (
     "# Who may connect: ROLE NAME KEY, and what they may do: allow or deny WHO ACT WHAT.\n"
     "# Written by `fdn keys` and `fdn acl`; running nodes take changes over at once.\n"
@@ -71,12 +78,16 @@ class AuthorizedKey(NamedTuple):
         return cls(words[0], words[1], bytes.fromhex(words[2]), until)
 
 
+Line = AuthorizedKey | Rule
+
+
 class Authorized:
     """An immutable set of authorised keys, with their access rules.
 
     Attributes:
         revision: The revision of the last cluster-agreed set from which this set derives; 0 if there was none.
         rules: The access rules.
+        unpushed: The revocations since that revision. The set no longer obeys one that an operator has taken back.
         expiring: The entries that have an expiry.
         refused: One message for each refused line of the parsed text.
 
@@ -84,10 +95,18 @@ class Authorized:
         ValueError: A key occurs twice, or one name has both roles.
     """
 
-    def __init__(self, entries: Iterable[AuthorizedKey] = (), revision: int = 0, rules: Iterable[Rule] = ()) -> None:
+    def __init__(
+        self,
+        entries: Iterable[AuthorizedKey] = (),
+        revision: int = 0,
+        rules: Iterable[Rule] = (),
+        unpushed: Iterable[Line] = (),
+    ) -> None:
         self.entries = tuple(entries)
         self.revision = revision
         self.rules = Rules(rules)
+        self._rule_set = frozenset(self.rules.all)
+        self.unpushed = tuple(dict.fromkeys(unpushed))[-_UNPUSHED_MAX:]
         self.refused: tuple[str, ...] = ()
         # A malformed deny rule fails closed: its evident intent is enforced until the operator corrects it.
         meant = [each for rule in self.rules.all if rule.effect == "deny" for each in corrections(rule)]
@@ -139,7 +158,7 @@ class Authorized:
         if unreadable and not entries:
             raise ValueError(unreadable)
         revision = _REVISION.search(text)
-        parsed = cls(entries.values(), int(revision[1]) if revision else 0, rules)
+        parsed = cls(entries.values(), int(revision[1]) if revision else 0, rules, _read_unpushed(text))
         parsed.refused = tuple(refused)
         return parsed
 
@@ -163,14 +182,63 @@ class Authorized:
             # The line's key or rule is removed, but its comment stays.
             elif comment := split_comment(line)[1]:
                 lines.append(comment)
-        lines = [line for line in lines if not _REVISION.match(line)]
+        lines = [line for line in lines if not (_REVISION.match(line) or _UNPUSHED.match(line))]
         if self.revision:
             lines.insert(_HEAD.count("\n") if former.startswith(_HEAD) else 0, f"# revision {self.revision}")
-        return "".join(f"{line}\n" for line in (*lines, *missing))
+        return "".join(f"{line}\n" for line in (*lines, *missing, *self._unpushed_comments()))
 
     def __str__(self) -> str:
         revision = f"# revision {self.revision}\n" if self.revision else ""
-        return _HEAD + revision + "".join(f"{line}\n" for line in (*self.entries, *self.rules.all))
+        lines = (*self.entries, *self.rules.all, *self._unpushed_comments())
+        return _HEAD + revision + "".join(f"{line}\n" for line in lines)
+
+    def _unpushed_comments(self) -> list[str]:
+        return [f"# {_verb(line)}, not pushed: {line}" for line in self.unpushed]
+
+    def changed(self, added: Collection[Line], removed: Collection[Line]) -> "Authorized":
+        """Return this set without the lines `removed`, and with the lines `added`. Its revocations count as unpushed.
+
+        Raises:
+            ValueError: The result is no valid set.
+        """
+        # A key is removed whatever its expiry.
+        gone = {it.key if isinstance(it, AuthorizedKey) else it for it in removed}
+        entries = [it for it in self.entries if it.key not in gone]
+        rules = [it for it in self.rules.all if it not in gone]
+        return Authorized(
+            entries=dict.fromkeys((*entries, *(it for it in added if isinstance(it, AuthorizedKey)))),
+            revision=self.revision,
+            rules=dict.fromkeys((*rules, *(it for it in added if isinstance(it, Rule)))),
+            unpushed=(*self.unpushed, *filter(_is_denial, added), *(it for it in removed if not _is_denial(it))),
+        )
+
+    def obeys(self, revocation: Line) -> bool:
+        """Return whether a revocation is in force in this set."""
+        if isinstance(revocation, AuthorizedKey):
+            return revocation.key not in self._by_key
+        return (revocation in self._rule_set) == _is_denial(revocation)
+
+    def revocations(self, earlier: "Authorized | None" = None) -> list[Line]:
+        """Return the unpushed revocations in force, and all others that lead from an `earlier` set to this set."""
+        lines = [*self.unpushed]
+        if earlier is not None:
+            lines += [it for it in (*earlier.entries, *earlier.rules.all, *self.rules.all) if not earlier.obeys(it)]
+        return [it for it in dict.fromkeys(lines) if self.obeys(it)]
+
+    def undone(self, revocations: Iterable[Line]) -> list[Line]:
+        """Return those of another copy's revocations that this set neither obeys nor has taken back."""
+        known = set(self.unpushed)
+        return [it for it in revocations if it not in known and not self.obeys(it)]
+
+    def keeping(self, revocations: Iterable[Line]) -> "Authorized":
+        """Return this set with the revocations that it would undo; the same object if there are none."""
+        if not (undone := self.undone(revocations)):
+            return self
+        return self.changed([it for it in undone if _is_denial(it)], [it for it in undone if not _is_denial(it)])
+
+    def is_related(self, other: "Authorized") -> bool:
+        """Return whether two sets share a key. Otherwise they belong to different clusters."""
+        return not self._by_key.keys().isdisjoint(other._by_key)
 
     @property
     def lines(self) -> frozenset[str]:
@@ -217,12 +285,34 @@ def differences(before: frozenset[str], after: frozenset[str]) -> list[str]:
     ]
 
 
+def described(revocations: Sequence[Line]) -> list[str]:
+    """Describe each revocation as `differences` does."""
+    return [f"{_verb(line)} {_KEY_TAIL.sub('...', str(line))}" for line in revocations]
+
+
 def utc(at: float) -> str:
     """Format seconds since 1970 as the file does. These strings sort in chronological order."""
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(at))
 
 
-def _read_line(line: str) -> AuthorizedKey | Rule | None:
+def _is_denial(line: Line) -> bool:
+    return isinstance(line, Rule) and line.effect == "deny"
+
+
+def _verb(revocation: Line) -> str:
+    return "added" if _is_denial(revocation) else "revoked"
+
+
+def _read_unpushed(text: str) -> list[Line]:
+    lines = []
+    for comment in _UNPUSHED.findall(text):
+        with contextlib.suppress(ValueError):  # any comment is valid
+            if line := _read_line(comment):
+                lines.append(line)
+    return lines
+
+
+def _read_line(line: str) -> Line | None:
     content = split_comment(line)[0]
     if not content:
         return None

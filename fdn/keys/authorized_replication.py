@@ -5,7 +5,8 @@ peer. The copy carries the set's revision, which never decreases. A node that is
 copy.
 
 A node's set in force can differ from the stored one: an operator has edited the node's file, or the store has lost
-revisions with its data. So a push first reads the set of each member, and takes a revision above all of theirs.
+revisions with its data. So a push first reads the set of each member, and takes a revision above all of theirs. It
+is refused if it would undo a revocation that is in force on one of them.
 
 The watch starts only once the Raft group exists for another reason, so that the use of keys does not bootstrap it.
 """
@@ -13,11 +14,11 @@ The watch starts only once the Raft group exists for another reason, so that the
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import BadRequest, Conflict, Error
-from fdn.keys.authorized import Authorized, differences
+from fdn.keys.authorized import Authorized, Line, described
 from fdn.keys.keyring import Keyring
 from fdn.scopes.background import cancel, start_task
 from fdn.transports.offload import offload
@@ -28,10 +29,12 @@ if TYPE_CHECKING:
     from fdn.coordination.key_value.metadata_store import MetadataStore, StoredEntry
     from fdn.runtime.membership.view import Member
 
-__all__ = ("KEY", "AuthorizedSetReplicator", "changes_authorized_set")
+__all__ = ("KEY", "OF_CLUSTER", "AuthorizedSetReplicator", "changes_authorized_set", "undoing_error")
 
 _log = logging.getLogger("fdn.keys.keyring")
 KEY: Final = "fdn/authorized"
+# The payload of `fdn.keys.get` that selects the cluster's set instead of the node's.
+OF_CLUSTER: Final = "cluster"
 # A write to any key with this prefix counts as a change of the authorised set.
 _RESERVED: Final = "fdn/"
 _POLL_S: Final = 1.0  # the interval between two checks whether the Raft group exists
@@ -58,6 +61,14 @@ def changes_authorized_set(request: str, payload: Any) -> bool:
 def _touches_reserved_key(operation: Mapping[str, Any]) -> bool:
     key = str(operation.get("key", ""))
     return key.startswith(_RESERVED) or (bool(operation.get("prefix")) and _RESERVED.startswith(key))
+
+
+def undoing_error(revocations: Sequence[str]) -> Conflict:
+    """Return the error for a push that would undo the described revocations."""
+    return Conflict(
+        f"this set would undo revocations that are in force: {first_names(revocations, _NAMES_SHOWN)}",
+        hint="fetch them with `fdn keys pull`, and make your change again",
+    )
 
 
 class AuthorizedSetReplicator:
@@ -97,31 +108,46 @@ class AuthorizedSetReplicator:
         self._timer = loop.call_later(_POLL_S, self._watch_once_bootstrapped)
 
     async def get(self, payload: Any = None) -> str:
-        """Return the set that is in force on this node, as text."""
-        return str(self._keyring.authorized)
+        """Return the set that is in force on this node, as text.
 
-    async def put(self, text: Any, *, overtakes: bool = True) -> int:
+        With `OF_CLUSTER`, return the newer of that set and the stored one, with the revocations of all members.
+        """
+        if payload != OF_CLUSTER:
+            return str(self._own_set())
+        stored = None
+        if self._is_bootstrapped():
+            with contextlib.suppress(Error):  # without a majority, the members' copies are all there is
+                stored = await self._read_stored(_FETCH_TIMEOUT_S)
+        revocations = self._revocations(stored, await self._sets_in_force(self._members()))
+        own = self._own_set()
+        newest = stored if stored is not None and stored.revision > own.revision else own
+        # A push of the result must show that its author has seen each revocation, also to take one back.
+        kept = newest.keeping(revocations)
+        return str(Authorized(kept.entries, kept.revision, kept.rules.all, (*kept.unpushed, *revocations)))
+
+    async def put(self, text: Any, *, may_undo: bool = False) -> int:
         """Replace the cluster's set by compare-and-swap, and return the new revision.
 
         Args:
             text: The new set in the format of the file `authorized`, with the revision on which it is based.
-            overtakes: Whether the set also replaces that of a member with a higher revision.
+            may_undo: Whether the set may undo the members' unpushed revocations.
 
         Raises:
             BadRequest: The text is invalid, or the set would lock out this node or a majority of the voters.
-            Conflict: The set is based on an older revision than the one in force.
+            Conflict: The set is based on an older revision than the one in force, or would undo a revocation.
             NoQuorum: The cluster cannot agree now.
         """
         wanted = _parse_pushed(text)
         self._check_no_lockout(wanted)
-        in_force = await self._sets_in_force(self._members() if overtakes else ())
+        in_force = await self._sets_in_force(self._members())
         highest = max(
             [wanted.revision, *(it.revision for it in in_force.values() if it.revision <= _PASSED_REVISION_MAX)]
         )
         entry = await self._store.read(KEY)
-        # The revision of the set in the store; 0 if none is stored.
-        held = 0 if entry.value is None else Authorized.parse(entry.value.decode()).revision
-        newest = max(held, self._keyring.authorized.revision)
+        stored = None if entry.value is None else Authorized.parse(entry.value.decode())
+        newest = max(stored.revision if stored else 0, self._keyring.authorized.revision)
+        if not may_undo and (undone := self._undone(wanted, stored, in_force)):
+            raise undoing_error(undone)
         agreed = Authorized(wanted.entries, max(newest, highest) + 1, wanted.rules.all)
         # `replace` returns 0 if the entry has changed since it was read.
         if wanted.revision < newest or not await self._store.replace([entry], {KEY: str(agreed).encode()}):
@@ -139,14 +165,7 @@ class AuthorizedSetReplicator:
             BadRequest: The text is invalid.
             NoQuorum: The stored set cannot be read now.
         """
-        wanted = _parse_pushed(text)
-        base = await self._read_stored() or self._at_start
-        names_by_change: dict[str, list[str]] = {}
-        for name, in_force in (await self._sets_in_force(self._members())).items():
-            if in_force.revision >= base.revision:  # a lower revision only lags behind
-                for change in _undone(base.lines, in_force.lines, wanted.lines):
-                    names_by_change.setdefault(change, []).append(name)
-        return [f"{change} (on {first_names(sorted(it), _NAMES_SHOWN)})" for change, it in names_by_change.items()]
+        return self._undone(_parse_pushed(text), await self._read_stored(), await self._sets_in_force(self._members()))
 
     async def catch_up(self) -> None:
         """Adopt the stored set if a member has a higher revision. Without a majority, leave that to the watch."""
@@ -178,6 +197,28 @@ class AuthorizedSetReplicator:
                 node=name,
             )
 
+    def _own_set(self) -> Authorized:
+        """Return the set in force. It also lists the revocations that an operator has made by hand since the start."""
+        own = self._keyring.authorized
+        if own.revision != self._at_start.revision:
+            return own
+        return Authorized(own.entries, own.revision, own.rules.all, (*own.unpushed, *own.revocations(self._at_start)))
+
+    def _revocations(self, stored: Authorized | None, in_force: Mapping[str, Authorized]) -> dict[Line, list[str]]:
+        """Return each unpushed revocation, with the names of the members on which it is in force."""
+        names: dict[Line, list[str]] = {}
+        for name, theirs in in_force.items():
+            if theirs.revision >= (stored or self._keyring.authorized).revision:  # a lower revision only lags behind
+                for revocation in theirs.revocations(stored):
+                    names.setdefault(revocation, []).append(name)
+        return names
+
+    def _undone(self, wanted: Authorized, stored: Authorized | None, in_force: Mapping[str, Authorized]) -> list[str]:
+        names = self._revocations(stored, in_force)
+        undone = wanted.undone(names)
+        places = (first_names(sorted(names[it]), _NAMES_SHOWN) for it in undone)
+        return [f"{text} (on {place})" for text, place in zip(described(undone), places, strict=True)]
+
     def _may_fetch(self) -> bool:
         """Return whether the rules let this node read a member's set. A member logs and audits a refusal."""
         rule = self._keyring.authorized.deciding_rule(self._keyring.name, "admin", "keys.get")
@@ -192,7 +233,7 @@ class AuthorizedSetReplicator:
 
     async def _sets_in_force(self, nodes: Iterable[str]) -> dict[str, Authorized]:
         """Return, by name, the set in force on this node and on each of these members that is alive and replies."""
-        members, found = self._members(), {self._keyring.name: self._keyring.authorized}
+        members, found = self._members(), {self._keyring.name: self._own_set()}
         parsed: dict[str, Authorized] = {}  # by text, because most members have the same set
 
         async def fetch(node: str, name: str) -> None:
@@ -264,10 +305,3 @@ def _parse_pushed(text: Any) -> Authorized:
         return Authorized.parse(str(text), strict=True)
     except ValueError as error:
         raise BadRequest(f"this is not a valid authorised set: {error}") from None
-
-
-def _undone(base: frozenset[str], in_force: frozenset[str], wanted: frozenset[str]) -> list[str]:
-    """Describe each restriction that `in_force` has added to `base`, and that `wanted` lacks."""
-    denials = frozenset(line for line in in_force - base - wanted if line.startswith("deny "))
-    grants = frozenset(line for line in (base - in_force) & wanted if not line.startswith("deny "))
-    return differences(denials, grants)

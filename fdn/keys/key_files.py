@@ -13,19 +13,21 @@ import fcntl
 import os
 import re
 import stat
-from collections.abc import Iterable, Iterator
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from fdn.consensus.storage.files import sync
-from fdn.errors import ConfigError, Conflict, NotFound
-from fdn.keys.authorized import Authorized, AuthorizedKey
+from fdn.errors import BadRequest, ConfigError, Conflict, NotFound
+from fdn.keys.authorized import Authorized, AuthorizedKey, Line, described
 from fdn.keys.rules import Rule, split_comment
-from fdn.values.text import decode
+from fdn.values.text import decode, first_names
 from fdn.values.text_files import user_path
 
 __all__ = (
     "AUTHORIZED",
+    "ClusterSet",
     "KeyFile",
     "KeyFolder",
     "StorageKey",
@@ -41,6 +43,8 @@ _SUFFIX: Final = ".key"
 _FORMER_SUFFIX: Final = ".former"
 _FORMER_KEY: Final = re.compile(r"^([0-9a-f]{64}) ([0-9a-f]{64})$", re.MULTILINE)
 _BYTES_MAX: Final = 16 * 1024 * 1024
+_COMMIT_ATTEMPTS: Final = 5  # other operators may commit at the same time
+_LINES_SHOWN: Final = 5
 _HEAD: Final = "# Secret. Whoever can read this file can pose as {name}.\n"
 _STORAGE_KEYS: Final = "storage-keys"
 _STORAGE_HEAD: Final = "# Secret. These keys decrypt the secrets of the live configuration, also in backups.\n"
@@ -138,11 +142,34 @@ def write_authorized(folder: Path, authorized: Authorized, mode: int = 0o644) ->
     write_atomically(path, text, mode)
 
 
-class KeyFolder:
-    """The operations of `fdn keys` on a key folder. A lock serialises changes, and each file is replaced atomically."""
+class ClusterSet(Protocol):
+    """The authorised set of a running cluster."""
 
-    def __init__(self, path: Path) -> None:
+    def get(self) -> Authorized:
+        """Return the set, with the revocations that are in force on any member."""
+
+    def put(self, wanted: Authorized) -> int:
+        """Replace the set, and return its new revision. Raise `Conflict` if `wanted` is outdated."""
+
+
+class _Change(NamedTuple):
+    added: Sequence[Line] = ()
+    removed: Sequence[Line] = ()
+
+
+# Returns a change, given the keys and the rules that the folder or its cluster has.
+_Plan = Callable[[list[AuthorizedKey], list[Rule]], _Change]
+
+
+class KeyFolder:
+    """The operations of `fdn keys` on a key folder. A lock serialises changes, and each file is replaced atomically.
+
+    With a `cluster`, each change is committed there first. If that fails, the folder stays as it is.
+    """
+
+    def __init__(self, path: Path, cluster: ClusterSet | None = None) -> None:
         self.path = path
+        self._cluster = cluster
 
     def init(self) -> None:
         """Create the folder with an empty authorised set and a storage key.
@@ -169,7 +196,9 @@ class KeyFolder:
         """
         return read_authorized(self.path)
 
-    def issue(self, entry: AuthorizedKey, secret: bytes, *, is_rotation: bool = False) -> Path:
+    def issue(
+        self, entry: AuthorizedKey, secret: bytes, *, is_rotation: bool = False, keeps_expiry: bool = False
+    ) -> Path:
         """Authorise a new key, write its key file, and return the file's path.
 
         Args:
@@ -177,22 +206,38 @@ class KeyFolder:
             secret: The new secret key.
             is_rotation: Whether this is a rotation. The owner's existing keys stay authorised, and the new key takes
                 their role.
+            keeps_expiry: Whether a rotated key takes the expiry of the owner's newest key.
 
         Raises:
+            BadRequest: The new key would have expired, or would be a node's key for a name with allow rules.
             Conflict: The name already has a key, and `is_rotation` is false.
             NotFound: The name has no key, and `is_rotation` is true.
             ConfigError: The files cannot be used.
         """
         name = entry.name
-        with self._changing() as (entries, _):
+        theirs: list[AuthorizedKey] = []
+
+        def plan(entries: list[AuthorizedKey], rules: list[Rule]) -> _Change:
+            nonlocal entry, theirs
             theirs = [each for each in entries if each.name == name]
             if is_rotation and not theirs:
                 raise NotFound(f"{name!r} has no key here", hint="`fdn keys ls` lists the names with a key")
             if theirs and not is_rotation:
                 raise Conflict(f"{name!r} has a key already", hint=f"give it another with `fdn keys rotate {name}`")
-            entry = entry._replace(role=theirs[0].role) if theirs else entry
-            entries.append(entry)
-            storage = _storage_lines(self._storage_keys() if entry.role == "node" else ())
+            if not theirs:
+                _refuse_idle_rules(entry, rules)
+                return _Change([entry])
+            entry = entry._replace(role=theirs[0].role, until=theirs[-1].until if keeps_expiry else entry.until)
+            if keeps_expiry and entry.is_expired(time.time()):
+                raise BadRequest(f"the key of {name} has expired at {entry.until}", hint="pass --days for a new expiry")
+            return _Change([entry])
+
+        # The cluster must not get a key whose file cannot be written.
+        storage_keys = self._storage_keys()
+        if self._cluster is not None and not os.access(self.path, os.W_OK):
+            raise ConfigError(f"{self.path} cannot be written", hint="pass --dir with a copy of the folder", key="key")
+        self._change(plan)
+        storage = _storage_lines(storage_keys if entry.role == "node" else ())
         # Authorise the key before writing its file. A node that starts in between uses its old key, which is still
         # valid.
         path = self.path / f"{name}{_SUFFIX}"
@@ -206,6 +251,8 @@ class KeyFolder:
             )
         except OSError as error:
             raise _unusable(path, error) from error
+        if self._cluster is not None:
+            self.forget_former_keys(Authorized([entry]))
         return path
 
     def _keep_former_keys(self, name: str, authorized: set[bytes]) -> None:
@@ -235,8 +282,8 @@ class KeyFolder:
         Raises:
             ConfigError: The files cannot be used.
         """
-        with self._changing() as (entries, _):
-            paths = {self.path / f"{entry.name}{_SUFFIX}" for entry in entries if entry.role == "node"}
+        with self._locked() as authorized:
+            paths = {self.path / f"{entry.name}{_SUFFIX}" for entry in authorized.entries if entry.role == "node"}
             texts = {path: _read_secret(path) for path in sorted(paths) if path.exists()}
             try:
                 # The nodes' key files may hold storage keys that `storage-keys` lacks, so these are merged in first.
@@ -264,10 +311,16 @@ class KeyFolder:
         """Authorise a public key that was generated elsewhere.
 
         Raises:
-            ConfigError: The key is already authorised, or its name has the other role.
+            BadRequest: It is a node's first key, and its name has allow rules.
+            ConfigError: The key has another owner or expiry, or its name has the other role.
         """
-        with self._changing() as (entries, _):
-            entries.append(entry)
+
+        def plan(entries: list[AuthorizedKey], rules: list[Rule]) -> _Change:
+            if all(each.name != entry.name for each in entries):
+                _refuse_idle_rules(entry, rules)
+            return _Change([entry])
+
+        self._change(plan)
 
     def revoke(self, who: str) -> list[AuthorizedKey]:
         """Revoke all keys of the name `who`, or the one key whose hex digits begin with `who`. Return the revoked keys.
@@ -276,7 +329,8 @@ class KeyFolder:
             NotFound: No key matches.
             Conflict: Several keys begin with these digits.
         """
-        with self._changing() as (entries, _):
+
+        def plan(entries: list[AuthorizedKey], rules: list[Rule]) -> _Change:
             gone = [each for each in entries if each.name == who]
             if not gone:
                 gone = [each for each in entries if len(who) >= 8 and each.key.hex().startswith(who)]
@@ -284,45 +338,140 @@ class KeyFolder:
                     raise Conflict(f"{len(gone)} keys begin with {who}", hint="give more digits")
             if not gone:
                 raise NotFound(f"{who!r} has no key here", hint="give a name, or 8 digits of a key: `fdn keys ls`")
-            entries[:] = [each for each in entries if each not in gone]
-        return gone
+            return _Change(removed=gone)
+
+        return [each for each in self._change(plan).removed if isinstance(each, AuthorizedKey)]
 
     def set_rule(self, rule: Rule, *, remove: bool = False) -> None:
         """Add a rule, replacing any rule with the same WHO, ACT and WHAT. With `remove`, only remove such a rule.
 
         Raises:
+            BadRequest: The rule allows something to a node.
             NotFound: `remove` is set, and no rule matches.
             ConfigError: The files cannot be used.
         """
-        with self._changing() as (_, rules):
+
+        def plan(entries: list[AuthorizedKey], rules: list[Rule]) -> _Change:
             # `[1:]` is a rule without its effect.
-            others = [each for each in rules if each[1:] != rule[1:]]
-            if remove and len(others) == len(rules):
-                raise NotFound(f"no rule matches `{' '.join(rule[1:])}`", hint="`fdn acl ls` lists the rules")
-            rules[:] = others if remove else [*others, rule]
+            same = [each for each in rules if each[1:] == rule[1:]]
+            if remove:
+                if not same:
+                    raise NotFound(f"no rule matches `{' '.join(rule[1:])}`", hint="`fdn acl ls` lists the rules")
+                return _Change(removed=same)
+            if rule.effect == "allow" and rule.who in ("@node", *(it.name for it in entries if it.role == "node")):
+                raise BadRequest(
+                    f"`{rule}` would change nothing: a node's key may do everything that no rule denies",
+                    hint="revoke the key and issue it with --client; `fdn acl set default` removes a deny rule",
+                )
+            return _Change([rule], [each for each in same if each != rule])
+
+        self._change(plan)
+
+    def push(self, cluster: ClusterSet) -> Authorized:
+        """Replace a cluster's set with the folder's, and return it with its new revision.
+
+        Raises:
+            Conflict: The folder is outdated, or its set would undo a revocation.
+        """
+        with self._locked() as own:
+            agreed = Authorized(own.entries, cluster.put(own), own.rules.all)
+            self._write_copy(agreed)
+        self.forget_former_keys(agreed)
+        return agreed
+
+    def pull(self, cluster: ClusterSet) -> Authorized:
+        """Replace the folder's set with a cluster's, and return it.
+
+        Raises:
+            Conflict: The folder has revocations that the cluster lacks.
+        """
+        with self._locked() as own:
+            theirs = cluster.get()
+            # A line that an older folder lacks may be new, so only its comments tell its revocations.
+            is_current = own.revision >= theirs.revision and own.is_related(theirs)
+            if undone := [it for it in own.revocations(theirs if is_current else None) if not theirs.obeys(it)]:
+                remedy = "run `fdn keys push` first" if is_current else "repeat each with `fdn keys` or `fdn acl`"
+                raise Conflict(
+                    f"this pull would drop unpushed revocations: {first_names(described(undone), _LINES_SHOWN)}",
+                    hint=f"{remedy}; to drop them, copy a node's `authorized` to {self.path}",
+                )
+            self._write(theirs)
+        return theirs
+
+    def _change(self, plan: _Plan) -> _Change:
+        """Make one change in the cluster, if there is one, and in the folder."""
+        with self._locked() as own:
+            if self._cluster is None:
+                change = plan([*own.entries], [*own.rules.all])
+                self._write(self._changed(own, change))
+                return change
+            attempts_left = _COMMIT_ATTEMPTS
+            while True:
+                change, wanted, copy = self._drafted(own, self._cluster.get(), plan)
+                try:
+                    revision = self._cluster.put(wanted)
+                    break
+                except Conflict:
+                    attempts_left -= 1
+                    if not attempts_left:
+                        raise
+            unpushed = (it for it in copy.revocations() if not wanted.obeys(it))
+            self._write_copy(Authorized(copy.entries, revision, copy.rules.all, unpushed))
+            return change
+
+    def _drafted(self, own: Authorized, theirs: Authorized, plan: _Plan) -> tuple[_Change, Authorized, Authorized]:
+        """Return a change, and the cluster's and the folder's set with it. The folder's other changes stay unpushed."""
+        if own.revision > theirs.revision:
+            raise Conflict(
+                f"{self.path / AUTHORIZED} has revision {own.revision}, and the cluster only {theirs.revision}",
+                hint="the cluster has lost changes: run `fdn keys push` first",
+            )
+        if own.revision == theirs.revision:
+            copy = own.keeping(theirs.revocations())
+        else:  # an outdated folder becomes a copy of the cluster's set
+            copy = theirs.keeping(own.revocations())
+        entries = {it.key: it for it in (*theirs.entries, *copy.entries)}
+        change = plan([*entries.values()], [*dict.fromkeys((*theirs.rules.all, *copy.rules.all))])
+        return change, self._changed(theirs, change), self._changed(copy, change)
+
+    def _changed(self, authorized: Authorized, change: _Change) -> Authorized:
+        try:
+            return authorized.changed(change.added, change.removed)
+        except ValueError as error:
+            raise ConfigError(f"{self.path / AUTHORIZED} cannot be changed so: {error}", key="key") from None
+
+    def _write(self, authorized: Authorized) -> None:
+        try:
+            write_authorized(self.path, authorized)
+        except OSError as error:
+            raise _unusable(self.path / AUTHORIZED, error) from error
+
+    def _write_copy(self, committed: Authorized) -> None:
+        """Write a set after its commit. A read-only folder keeps its older revision, which no push accepts."""
+        with contextlib.suppress(OSError):
+            write_authorized(self.path, committed)
 
     @contextlib.contextmanager
-    def _changing(self) -> Iterator[tuple[list[AuthorizedKey], list[Rule]]]:
-        """Lock the folder, and yield its entries and rules to change in place. Write them unless the block raises."""
+    def _locked(self) -> Iterator[Authorized]:
+        """Lock the folder, and yield its set."""
         try:
             lock = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)
         except OSError as error:
             raise _unusable(self.path, error) from error
         try:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            before = read_authorized(self.path)
-            entries, rules = list(before.entries), list(before.rules.all)
-            yield entries, rules
-            try:
-                after = Authorized(entries, before.revision, rules)
-            except ValueError as error:
-                raise ConfigError(f"{self.path / AUTHORIZED} cannot be changed so: {error}", key="key") from None
-            try:
-                write_authorized(self.path, after)
-            except OSError as error:
-                raise _unusable(self.path / AUTHORIZED, error) from error
+            yield read_authorized(self.path)
         finally:
             os.close(lock)
+
+
+def _refuse_idle_rules(entry: AuthorizedKey, rules: Iterable[Rule]) -> None:
+    """Refuse a node's key for a name with allow rules, because they show that the name should have fewer rights."""
+    if entry.role == "node" and (idle := [it for it in rules if (it.effect, it.who) == ("allow", entry.name)]):
+        raise BadRequest(
+            f"a node's key may do everything, and {entry.name} has the rule `{idle[0]}`",
+            hint="pass --client, or remove its allow rules with `fdn acl set default`",
+        )
 
 
 def _storage_keys(text: str) -> tuple[StorageKey, ...]:

@@ -12,6 +12,8 @@ directory. The cases:
   common. The key folder is then rewritten.
 - An agreed set with a higher revision comes into force, and is written to both places.
 - An edited file with the same or a higher revision comes into force. Only the data directory is written.
+- A file with the same revision keeps the unpushed revocations of the set in force, and at the start those of the data
+  directory. If it lacks one, it is rewritten.
 - A file with a lower revision is ignored, and is overwritten with the set in force.
 - An unreadable file is ignored, and stays as it is.
 
@@ -31,7 +33,7 @@ from pathlib import Path
 from typing import Final, Literal
 
 from fdn.errors import ConfigError
-from fdn.keys.authorized import Authorized, AuthorizedKey, differences
+from fdn.keys.authorized import Authorized, AuthorizedKey, described, differences
 from fdn.keys.failed_handshakes import FailedHandshakes
 from fdn.keys.key_files import AUTHORIZED, read_authorized, read_key, write_authorized
 from fdn.keys.log_suppression import PeerLogSuppressor
@@ -103,7 +105,7 @@ class Keyring:
                 f"{path} is not the key of an authorised node",
                 hint=f"`fdn keys ls` lists the keys that {own.folder / AUTHORIZED} authorises"
                 if self._authorized is self._persisted
-                else f"the newer set in {Path(data_dir, AUTHORIZED)} lacks it; issue a new key and push it",
+                else f"the newer set in {Path(data_dir, AUTHORIZED)} lacks it; issue a new key in the cluster",
                 key="key",
             )
 
@@ -207,7 +209,7 @@ class Keyring:
             subject=self.name,
             level=level if left_s > 0 else "critical",
             sentence=f"The key of {self.name} {'expires' if left_s > 0 else 'has expired'} at {own.until}",
-            reason=f"peers refuse an expired key; run `fdn keys rotate {self.name} --days N`, push, and restart it",
+            reason=f"peers refuse an expired key; run `fdn keys rotate {self.name} --days N`, and restart it",
             look="fdn keys ls",
             node=self.name,
         )
@@ -280,7 +282,20 @@ class Keyring:
             # This makes `persist` overwrite the stale file with the set in force.
             self._agreed, self._persisted = self._authorized, after
             return False
-        return self._replace(after)
+        if (kept := self._keep_revocations(after, self._authorized)) is not after:
+            self._agreed, self._persisted = kept, after
+        return self._replace(kept)
+
+    def _keep_revocations(self, file: Authorized, former: Authorized) -> Authorized:
+        """Return the key folder's set with the unpushed revocations of a former copy of the same revision."""
+        if file.revision != former.revision or not (undone := file.undone(former.revocations())):
+            return file
+        _log.error(
+            "%s is an old copy, and these revocations stay in force: %s; `fdn keys` and `fdn acl` take them back",
+            self._folder / AUTHORIZED,
+            "; ".join(described(undone[:_CHANGES_SHOWN_MAX])),
+        )
+        return file.keeping(undone)
 
     def _newest(self, beside_key: Authorized) -> Authorized:
         """Return the set in `data_dir` if it is a later revision of the key folder's set, and otherwise that set."""
@@ -295,9 +310,10 @@ class Keyring:
         except ConfigError as error:
             hint = f"update {self._folder / AUTHORIZED} with `fdn keys pull`, then delete {file}"
             raise ConfigError(error.message, hint=hint, key="data_dir") from None
-        is_related = any(stored.owner(entry.key) for entry in beside_key.entries)  # otherwise all keys were reissued
-        if stored.revision <= beside_key.revision or not is_related:
+        if not stored.is_related(beside_key):  # all keys were reissued
             return beside_key
+        if stored.revision <= beside_key.revision:
+            return self._keep_revocations(beside_key, stored)
         _log.warning(
             "%s is outdated: revision %d from %s is in force", self._folder / AUTHORIZED, stored.revision, file
         )

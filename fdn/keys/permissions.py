@@ -60,7 +60,7 @@ class Permissions:
             rule in DEFAULTS.values() and shown.isprintable()
         ):  # the caller has chosen `what`, and an operator may paste it
             quoted = shown.replace("'", "'\\''")
-            hint = f"`fdn acl set allow {name} {act} '{quoted}'`, and then `fdn keys push`, would allow it"
+            hint = f"`fdn acl set allow {name} {act} '{quoted}'` would allow it"
         else:
             hint = f"`fdn acl ls {name}` lists its permissions"
         why = f"{name!r} may not {act} {shown!r}: {cause}"

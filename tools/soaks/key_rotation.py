@@ -95,13 +95,11 @@ class KeyRotation:
 
     @contextlib.contextmanager
     def _rotating(self, name: str) -> Iterator[None]:
-        """Make and push a new key. The block restarts its holder. Then revoke the old key."""
+        """Make and commit a new key. The block restarts its holder. Then revoke the old key."""
         say(f"soak: the key of {name} is rotated")
-        (revoke,) = re.findall(r"keys revoke \w+", self._command(f"keys rotate {name}"))
-        self._command("keys push --timeout 30s")
+        (revoke,) = re.findall(r"keys revoke \w+", self._command(f"keys rotate {name} --timeout 30s"))
         yield
-        self._command(f"{revoke} --yes")
-        self._command("keys push --timeout 30s")
+        self._command(f"{revoke} --yes --timeout 30s")
         before = self._rounds
         eventually(f"the client works after the rotation of {name}", lambda: self._rounds > before + 1, _WAIT_S)
 

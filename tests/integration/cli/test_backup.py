@@ -62,4 +62,6 @@ def test_backups_need_their_permissions_are_audited_and_bring_the_rules_back(tmp
     with fdn.sync.Node(key_file=n1, bind="tcp://127.0.0.1:0") as node:
         assert status(node, n1, "restore a.fdn") == 0
         assert node.kv.get("color").value == b"red"
+        assert status(node, ops, "backup b.fdn") == 7
+        assert status(node, n1, "restore a.fdn --only permissions") == 0
         assert status(node, ops, "backup b.fdn") == 0

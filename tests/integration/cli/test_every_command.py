@@ -247,7 +247,7 @@ PLANS = {
     "keys push": Plan(before=KEYS, statuses=(4,)),  # this cluster has none
     "keys pull": Plan(before=KEYS, statuses=(4,)),
     "acl ls": Plan(talks=False, before=KEYS, missing=("nobody",)),
-    "acl set": Plan(("allow", "n1", "call", "math.>"), talks=False, before=KEYS),
+    "acl set": Plan(("deny", "n1", "call", "math.>"), talks=False, before=KEYS),
     "acl check": Plan(("n1", "call", "math.add"), talks=False, before=KEYS, missing=("nobody", "call", "math.add")),
     "audit tail": Plan(("/dev/null",), talks=False),
     "audit verify": Plan(("/dev/null",), talks=False),

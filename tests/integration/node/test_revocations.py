@@ -1,7 +1,8 @@
-"""A revocation is never undone in silence: not by a push, a pull, a restore or an outdated file."""
+"""A revocation holds: no push, pull, restore or outdated file undoes it."""
 
 import asyncio
 import shutil
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -10,12 +11,35 @@ import fdn
 import fdn.sync
 from fdn.assembly import access_control
 from fdn.cli.root import run
-from fdn.errors import Denied
+from fdn.errors import Conflict, Denied
 from fdn.keys.audit import entries
 from fdn.keys.authorized import Authorized
-from fdn.keys.key_files import AUTHORIZED, KeyFolder, read_authorized, write_authorized
+from fdn.keys.key_files import AUTHORIZED, KeyFolder, read_authorized, write_atomically, write_authorized
 from fdn.keys.rules import Rule
 from tests.integration.node.keyed import HARD_TIMEOUT_S, Keys, until
+
+CONFLICT = 8
+DENIAL = Rule("deny", "shop", "call", "math")
+# Each kind of revocation: its command, and its change of a folder alone.
+REVOCATIONS = {
+    "key": ("keys revoke shop --yes", lambda folder: folder.revoke("shop")),
+    "allow": ("acl set default shop call math", lambda folder: folder.set_rule(DENIAL, remove=True)),
+    "deny": ("acl set deny @client call math", lambda folder: folder.set_rule(DENIAL._replace(who="@client"))),
+}
+
+
+def may_call(authorized: Authorized) -> bool:
+    rule = authorized.deciding_rule("shop", "call", "math")
+    return rule is not None and rule.effect == "allow"
+
+
+def in_force(node: fdn.sync.Node) -> Authorized:
+    return Authorized.parse(node.ask(node.id, "fdn.keys.get"))
+
+
+def revoke_by_hand(folder: KeyFolder) -> None:
+    file = folder.path / AUTHORIZED
+    write_atomically(file, "".join(it for it in file.read_text().splitlines(True) if "client shop" not in it), 0o644)
 
 
 class Site:
@@ -43,16 +67,18 @@ class Site:
 
     def node(self, name: str, *apps: fdn.App, **settings) -> fdn.sync.Node:
         key_file = str(self.path / name / f"{name}.key")
+        if not settings.get("stateless"):
+            settings.setdefault("data_dir", tempfile.mkdtemp(dir=self.path))
         return fdn.sync.Node(*apps, key_file=key_file, bind="tcp://127.0.0.1:0", **settings)
 
     def worker(self, seed: fdn.sync.Node, *apps: fdn.App) -> fdn.sync.Node:
         return self.node("n2", *apps, join=[seed.endpoint], stateless=True)
 
-    def run(self, node: fdn.sync.Node, *words: str) -> str:
-        """Run a command, and return its warnings."""
+    def run(self, node: fdn.sync.Node, *words: str, status: int = 0) -> str:
+        """Run a command, and return its notes and errors."""
         self._capsys.readouterr()
-        assert run([*words, "--join", node.endpoint]) == 0
-        return "\n".join(it for it in self._capsys.readouterr().err.splitlines() if it.startswith("warning"))
+        assert run([*words, "--join", node.endpoint]) == status
+        return self._capsys.readouterr().err
 
     def admits_shop(self, node: fdn.sync.Node) -> bool:
         try:
@@ -97,34 +123,132 @@ def test_a_node_that_ignores_the_pushed_set_is_a_problem_until_the_next_push(sit
             wait(lambda: not site.admits_shop(two) and "keys_ignored" not in kinds(one), "the push mends it")
 
 
-@pytest.mark.parametrize(("edited", "was_pushed"), [("n1", True), ("n2", True), ("n1", False)])
-def test_a_push_names_the_revocation_that_it_undoes(site: Site, edited: str, was_pushed: bool):
+@pytest.mark.parametrize("kind", REVOCATIONS)
+def test_a_command_commits_its_one_change(site: Site, kind: str):
+    site.keys.make("unpushed", "client")
+    with site.node("n1") as one, site.worker(one) as two:
+        site.run(one, *REVOCATIONS[kind][0].split())
+        assert not may_call(in_force(one))
+        wait(lambda: not may_call(in_force(two)), "the worker has the revocation")
+        assert not in_force(one).entries_of("unpushed")
+        assert site.keys.authorized().entries_of("unpushed")
+        assert (site.keys.authorized().revision, may_call(site.keys.authorized())) == (1, False)
+
+
+def test_an_outdated_folder_commits_on_top_of_a_colleagues_changes(site: Site):
+    colleague = str(shutil.copytree(site.keys.path, site.path / "colleague"))
+    with site.node("n1") as one:
+        site.run(one, "keys", "revoke", "shop", "--yes", "--dir", colleague)
+        site.run(one, "keys", "issue", "late", "--client", "--dir", colleague)
+        site.run(one, "keys", "issue", "late", "--client", status=CONFLICT)
+        site.run(one, "keys", "push", status=CONFLICT)
+        site.run(one, "keys", "revoke", "late", "--yes")
+        site.run(one, "keys", "issue", "new", "--client")
+        assert {it.name for it in in_force(one).entries} == {"n1", "n2", "n3", "new"}
+        assert site.keys.authorized().lines == in_force(one).lines
+
+
+def test_an_operator_rotates_the_own_key_and_cannot_revoke_it(site: Site, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("FDN_KEY_FILE", site.keys.of("n3"))
+    (former,) = site.keys.authorized().entries_of("n3")
+    with site.node("n1") as one:
+        site.run(one, "keys", "rotate", "n3")
+        assert not (site.keys.path / "n3.former").exists()
+        site.run(one, "keys", "revoke", former.key.hex(), "--yes")
+        assert "own key" in site.run(one, "keys", "revoke", "n3", "--yes", status=2)
+        assert in_force(one).entries_of("n3") == site.keys.authorized().entries_of("n3") != (former,)
+
+
+@pytest.mark.parametrize(
+    ("key", "revision", "line", "status"),
+    [
+        ("shop", 0, "keys issue late", 7),
+        ("n1", 7, "keys revoke shop --yes", CONFLICT),
+        ("n3", 0, "keys revoke n1 --yes", 2),
+    ],
+)
+def test_a_change_that_the_cluster_refuses_changes_nothing(
+    site: Site, monkeypatch: pytest.MonkeyPatch, key: str, revision: int, line: str, status: int
+):
+    monkeypatch.setenv("FDN_KEY_FILE", site.keys.of(key))
+    site.set_revision("keys", revision)
+    before = {it: it.read_bytes() for it in site.keys.path.iterdir()}
+    with site.node("n1") as one:
+        site.run(one, *line.split(), status=status)
+        assert not in_force(one).revision
+    assert {it: it.read_bytes() for it in site.keys.path.iterdir()} == before
+
+
+def test_a_command_without_a_key_changes_nothing(site: Site, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.delenv("FDN_KEY_FILE")
+    with site.node("n1") as one:
+        words = ("keys", "revoke", "shop", "--yes", "--dir", str(site.keys.path), "--join", "127.0.0.1:1")
+        assert "FDN_KEY_FILE" in site.run(one, *words, status=3)
+    assert may_call(site.keys.authorized())
+
+
+def test_another_clusters_folder_commits_nothing(site: Site):
+    other = Keys(site.path / "other")
+    with site.node("n1") as one:
+        assert "only" in site.run(one, "keys", "issue", "late", "--dir", str(other.path))
+        site.run(one, "keys", "revoke", "shop", "--yes", "--dir", str(other.path), status=2)
+        assert not in_force(one).revision
+
+
+@pytest.mark.parametrize(
+    ("edited", "was_pushed", "kind"),
+    [("n1", True, "key"), ("n2", True, "hand"), ("n2", False, "hand"), ("n1", False, "allow"), ("n2", False, "deny")],
+)
+def test_a_revocation_on_one_node_stops_a_push_and_spreads_with_a_pull(
+    site: Site, edited: str, was_pushed: bool, kind: str
+):
     with site.node("n1") as one, site.worker(one) as two:
         if was_pushed:
-            assert not site.run(one, "keys", "push")
+            site.run(one, "keys", "push")
             wait(lambda: read_authorized(site.path / edited).revision, "the node has written the set")
-        KeyFolder(site.path / edited).revoke("shop")
-        wait(lambda: not site.admits_shop(one if edited == "n1" else two), "the revocation is in force")
-        site.keys.make("late", "client")
-        warning = site.run(one, "keys", "push")
-        assert "added client shop" in warning
-        assert edited in warning
-        assert "late" not in warning
+        (revoke_by_hand if kind == "hand" else REVOCATIONS[kind][1])(KeyFolder(site.path / edited))
+        wait(lambda: not may_call(in_force(one if edited == "n1" else two)), "the revocation is in force")
+        assert f"(on {edited})" in site.run(one, "keys", "push", status=CONFLICT)
+        with pytest.raises(Conflict, match="would undo"):
+            one.ask(one.id, "fdn.keys.put", str(site.keys.authorized()))
+        site.run(one, "keys", "pull")
+        site.run(one, "keys", "push")
+        wait(lambda: not may_call(in_force(one)) and not may_call(in_force(two)), "both have the revocation")
 
 
-def test_a_pull_names_what_it_changes(site: Site):
+def test_a_commit_spreads_a_revocation_that_a_node_had_at_its_start_or_takes_it_back(site: Site):
+    (shop,) = KeyFolder(site.path / "n2").revoke("shop")
+    KeyFolder(site.path / "n2").revoke("n3")
+    with site.node("n1") as one, site.worker(one):
+        site.run(one, "keys", "push", status=CONFLICT)
+        site.run(one, "keys", "authorize", "shop", shop.key.hex(), "--client")
+        assert {it.name for it in in_force(one).entries} == {"n1", "n2", "shop"}
+        assert site.keys.authorized().lines == in_force(one).lines
+
+
+def test_a_member_that_only_lacks_a_new_key_stops_no_push(site: Site):
+    site.keys.make("late", "client")
+    site.ship("n1")
+    with site.node("n1") as one, site.worker(one):
+        site.run(one, "keys", "push")
+
+
+@pytest.mark.parametrize(("kind", "is_outdated"), [("hand", False), *((it, True) for it in REVOCATIONS)])
+def test_a_pull_drops_no_unpushed_revocation(site: Site, kind: str, is_outdated: bool):
     with site.node("n1") as one:
         site.run(one, "keys", "push")
-        assert not site.run(one, "keys", "pull")
-        site.keys.revoke("shop")
-        site.keys.make("late", "client")
-        warning = site.run(one, "keys", "pull")
-        assert "added client shop" in warning
-        assert "revoked client late" in warning
+        (revoke_by_hand if kind == "hand" else REVOCATIONS[kind][1])(site.keys)
+        if is_outdated:
+            site.run(one, "keys", "issue", "late", "--client", "--dir", str(site.path / "n2"))
+        assert "unpushed revocations" in site.run(one, "keys", "pull", status=CONFLICT)
+        assert not may_call(site.keys.authorized())
+        site.run(one, *(REVOCATIONS[kind][0] if is_outdated else "keys push").split())
+        site.run(one, "keys", "pull")
+        assert not may_call(in_force(one))
 
 
 @pytest.mark.parametrize("was_pushed", [True, False])
-def test_a_restore_keeps_a_later_revocation_or_names_the_key(site: Site, was_pushed: bool):
+def test_a_restore_changes_permissions_only_on_request(site: Site, was_pushed: bool):
     backup = str(site.path / "a.fdn")
     with site.node("n1") as one:
         if was_pushed:
@@ -134,9 +258,29 @@ def test_a_restore_keeps_a_later_revocation_or_names_the_key(site: Site, was_pus
     site.keys.revoke("shop")
     site.ship("n1")
     with site.node("n1") as one:
-        warning = site.run(one, "restore", backup)
-        assert ("has newer ones" if was_pushed else "added client shop") in warning
-        assert site.admits_shop(one) is not was_pushed
+        assert "--only permissions" in site.run(one, "restore", backup)
+        assert not site.admits_shop(one)
+        assert "added client shop" in site.run(one, "restore", backup, "--only", "permissions")
+        assert site.admits_shop(one)
+
+
+@pytest.mark.parametrize("is_committed", [True, False])
+def test_an_old_key_folder_undoes_no_revocation(site: Site, is_committed: bool):
+    data_dir, file = str(site.path / "data"), site.path / "n1" / AUTHORIZED
+    with site.node("n1", data_dir=data_dir) as one:
+        site.run(one, "keys", "push")
+        old = file.read_text()
+        if is_committed:
+            site.run(one, "keys", "revoke", "shop", "--yes")
+        else:
+            KeyFolder(file.parent).revoke("shop")
+        wait(lambda: not may_call(read_authorized(Path(data_dir))), "the node has stored the revocation")
+        write_atomically(file, old, 0o644)
+        wait(lambda: not may_call(read_authorized(file.parent)), "the node has rewritten the file")
+        assert not site.admits_shop(one)
+    file.write_text(old)
+    with site.node("n1", data_dir=data_dir) as one:
+        assert not site.admits_shop(one)
 
 
 def test_a_worker_with_an_outdated_file_starts_with_the_pushed_set(site: Site):

@@ -14,6 +14,7 @@ from fdn.cli.connection import connected, send_request
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import note
+from fdn.coordination.backup import PERMISSIONS
 from fdn.errors import Error
 from fdn.runtime.parts.backup_hooks import KEYS
 from fdn.services.backup.backup_restore import selected
@@ -52,7 +53,7 @@ def command(
     The cluster must be running. FILE is the backup, or `-` for standard input.
 
     The whole file is checked before anything changes. Repeat the command after an interruption.
-    `fdn backup verify FILE` lists the names for --only.
+    `fdn backup verify FILE` lists the names for --only. Keys and rules are restored only with `--only permissions`.
     """
     name = "-" if file == "-" else str(Path(file).expanduser().absolute())
     patterns = sorted({_pattern(it.strip()) for text in only for it in text.split(",") if it.strip()})
@@ -63,7 +64,7 @@ def command(
         reader = BackupReader(stream, shown)
         passphrase = backup_io.passphrase_for(invocation, passphrase_file, reader)
         manifest = backup_io.verified(reader, passphrase, patterns)
-        items = selected(manifest.items, patterns)
+        items = [it for it in selected(manifest.items, patterns) if it.name != PERMISSIONS or it.name in patterns]
         with connected(invocation) as client:
             if replace and not dry_run:
                 at = backup_io.format_utc(manifest.at)

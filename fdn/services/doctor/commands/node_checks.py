@@ -196,7 +196,7 @@ def _keys(nodes: _Nodes, now: float) -> Iterator[_Fault]:
         yield Verdict.WARN, f"the authorised sets differ: {sets}", "run `fdn keys push` where the keys are issued"
     # `until` and `utc` give times as text that sorts in order of time
     if ending := {name: it.until for name, it in keyed.items() if it.until and it.until <= utc(now + _EXPIRY_WARN_S)}:
-        hint = f"run `fdn keys rotate NAME` for {_format_names(ending)}, and `fdn keys push`"
+        hint = f"run `fdn keys rotate NAME --days N` for {_format_names(ending)}"
         yield Verdict.WARN, f"authorisations end within two weeks: {_format_by_value(ending)}", hint
 
 

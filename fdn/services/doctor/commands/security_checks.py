@@ -147,7 +147,7 @@ def _own_key(authorized: Authorized, own: AuthorizedKey, now: float) -> CheckRes
             name, Verdict.FAIL, f"nodes refuse the key of {own.name}: `authorized` does not name it", hint
         )
     if entry.is_expired(now):
-        hint = f"`fdn keys rotate {own.name}` where the keys are made, and `fdn keys push`"
+        hint = f"`fdn keys rotate {own.name} --days N` where the keys are made"
         return CheckResult(name, Verdict.FAIL, f"the authorisation of {own.name} ended at {entry.until}", hint)
     return CheckResult(name, Verdict.OK, f"{own.name} is a {entry.role}")
 

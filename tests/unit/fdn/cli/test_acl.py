@@ -86,4 +86,4 @@ def test_a_deny_rule_that_may_miss_its_target_is_stored_with_a_hint(capsys, rule
     assert run(["acl", "set", "deny", "shop", *rule.split()]) == 0
     said = capsys.readouterr().err
     assert hint in said
-    assert bool(said) == bool(hint)
+    assert len(said.splitlines()) == 1 + bool(hint)  # one line says that only the folder has changed

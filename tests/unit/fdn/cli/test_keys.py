@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 
 from fdn.cli.root import run
+from fdn.hosting.processes.ports import free_port
 from fdn.keys.key_files import read_key
 
 
@@ -56,9 +57,55 @@ def test_a_repeated_rotation_names_each_key_to_revoke(capsys: pytest.CaptureFixt
     assert [line.partition("fdn keys revoke ")[2] for line in capsys.readouterr().err.splitlines()] == former
 
 
-@pytest.mark.parametrize(("days", "warns"), [((), True), (("--days", "30"), False), (("--days", "inf"), False)])
-def test_a_rotation_warns_if_it_drops_the_expiry(capsys: pytest.CaptureFixture[str], days: tuple[str], warns: bool):
+@pytest.mark.parametrize(("days", "year"), [((), "2"), (("--days", "36500"), "21"), (("--days", "inf"), "None")])
+def test_a_rotation_keeps_the_expiry(capsys: pytest.CaptureFixture[str], days: tuple[str], year: str):
     keys(capsys, "init")
-    keys(capsys, "issue", "guest", "--client", "--days", "30")
+    before = keys(capsys, "issue", "guest", "--client", "--days", "30")["until"]
     assert run(["keys", "rotate", "guest", *days]) == 0
-    assert ("never expires" in capsys.readouterr().err) is warns
+    capsys.readouterr()
+    after = keys(capsys, "ls")[-1]["until"]
+    assert (str(after).startswith(year), after == before) == (True, not days)
+
+
+def test_the_rotation_of_an_expired_key_needs_a_new_expiry(capsys: pytest.CaptureFixture[str]):
+    keys(capsys, "init")
+    keys(capsys, "issue", "guest", "--client", "--days", "0")
+    assert "--days" in keys(capsys, "rotate", "guest", status=2)["hint"]
+    assert len(keys(capsys, "ls")) == 1
+
+
+@pytest.mark.parametrize(
+    ("first", "refused"),
+    [
+        ("keys issue shop", "acl set allow shop call math"),
+        ("keys issue shop", "acl set allow @node call math"),
+        ("acl set allow shop call math", "keys issue shop"),
+        ("acl set allow shop call math", f"keys authorize shop {'0f' * 32}"),
+    ],
+)
+def test_a_nodes_key_gets_no_allow_rule(capsys: pytest.CaptureFixture[str], first: str, refused: str):
+    keys(capsys, "init")
+    assert run(first.split()) == 0
+    before = {it: it.read_bytes() for it in Path("keys").iterdir()}
+    assert run(refused.split()) == 2
+    assert "--client" in capsys.readouterr().err
+    assert {it: it.read_bytes() for it in Path("keys").iterdir()} == before
+
+
+def test_an_absent_cluster_permits_only_its_first_grants(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setenv("FDN_JOIN", f"127.0.0.1:{free_port()}")
+    monkeypatch.setenv("FDN_KEY_FILE", "keys/ops.key")
+    for line in ("keys init", "keys issue ops", "keys issue shop --client", "acl set allow shop call math"):
+        assert run(line.split()) == 0
+    file = Path("keys/authorized")
+    for revision, line in ((0, "keys revoke shop --yes"), (0, "acl set deny shop call math"), (1, "keys issue n1")):
+        file.write_text(before := file.read_text() + "# revision 1\n" * revision)
+        capsys.readouterr()
+        assert run(line.split()) == 3
+        assert ("FDN_JOIN=[]" in capsys.readouterr().err, file.read_text()) == (True, before)
+    monkeypatch.setenv("FDN_JOIN", "[]")
+    monkeypatch.delenv("FDN_KEY_FILE")
+    assert run(["keys", "revoke", "shop", "--yes"]) == 0
+    assert "fdn keys push" in capsys.readouterr().err

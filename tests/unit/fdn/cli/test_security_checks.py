@@ -31,7 +31,9 @@ class Doctor:
         self.set(FDN_KEY_FILE="keys/n1.key", FDN_JOIN="127.0.0.1:1")
 
     def fdn(self, command: str) -> Any:
-        status = run([*command.split(), "--json"])
+        with self._monkeypatch.context() as patch:
+            patch.setenv("FDN_JOIN", "[]")
+            status = run([*command.split(), "--json"])
         out, err = self._capsys.readouterr()
         assert status == 0, err
         return json.loads(out)
@@ -81,8 +83,8 @@ def test_a_key_that_nobody_authorised(doctor: Doctor):
 def test_an_authorisation_that_has_ended(doctor: Doctor):
     doctor.fdn("keys revoke n1 --yes")
     doctor.fdn("keys issue n1 --days 0")
-    doctor.finds("authorisation", "fail", "the authorisation of n1 ended at 20", "fdn keys rotate n1")
-    doctor.fdn("keys rotate n1")
+    doctor.finds("authorisation", "fail", "the authorisation of n1 ended at 20", "fdn keys rotate n1 --days")
+    doctor.fdn("keys rotate n1 --days 90")
     assert doctor.says("authorisation")["verdict"] == "ok"
 
 
