@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+import zlib
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -24,6 +25,8 @@ __all__ = ("command", "state_folder")
 
 _DEFAULT_PORT = 7400
 _BASE_PORT_MAX = 65500
+_NODES_MAX = 64
+_LABEL_MAX = 40  # the characters of the working directory's name in that of the cluster's folder
 
 
 @examples(
@@ -33,7 +36,7 @@ _BASE_PORT_MAX = 65500
 )
 @click.command("up")
 @output_options
-@click.argument("count", metavar="[N]", type=click.IntRange(1, 64), default=3)
+@click.argument("count", metavar="[N]", type=click.IntRange(1, _NODES_MAX), default=3)
 @click.option("--demo", is_flag=True, help="Put the nodes to work, kill one of them, and check that nothing is lost.")
 @click.option("--exit", "end", is_flag=True, help="With --demo: exit afterwards, with status 10 if a check failed.")
 @click.option(
@@ -63,8 +66,9 @@ def command(
 ) -> int:
     """Run a cluster of N nodes on this machine, until Ctrl-C.
 
-    Each node is a separate process. Other commands find them without flags, by the context that is written here. The
-    first Ctrl-C drains the nodes, the second ends them at once; none outlives this command, however it ends.
+    Each node is a separate process. Other commands find them without flags, by the context that is written here. Each
+    working directory has its own data, which the next `fdn up` finds again. The first Ctrl-C drains the nodes, the
+    second ends them at once; none outlives this command, however it ends.
     """
     if end and not demo:
         raise click.UsageError("--exit ends after the demonstration: pass --demo too")
@@ -78,6 +82,7 @@ def command(
     from fdn.hosting.processes.child_cluster import ClusterPlan
 
     folder = state_folder(invocation.env, name)
+    _check_no_node_is_left_out(folder, count)
     plan = ClusterPlan(
         folder=folder,
         cluster=loaded.settings.cluster,
@@ -99,12 +104,14 @@ def command(
 
 
 def state_folder(env: Mapping[str, str], name: str) -> Path:
-    """Create and return the folder in which the cluster `name` keeps its nodes' identities and logs.
+    """Create and return the folder in which this working directory's cluster `name` keeps its data and logs.
 
     Raises:
         ConfigError: The folder cannot be created.
     """
-    folder = user_folder(env, "XDG_STATE_HOME", ".local/state") / name
+    here = Path.cwd()
+    own = f"{name}-{here.name[:_LABEL_MAX]}-{zlib.crc32(os.fsencode(here)):08x}"
+    folder = user_folder(env, "XDG_STATE_HOME", ".local/state") / own
     try:
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
     except OSError as error:
@@ -113,6 +120,17 @@ def state_folder(env: Mapping[str, str], name: str) -> Path:
             hint="set XDG_STATE_HOME to a directory that this user may write to",
         ) from error
     return folder
+
+
+def _check_no_node_is_left_out(folder: Path, count: int) -> None:
+    """Refuse to start fewer nodes than hold the cluster's data, because they may lack a majority."""
+    from fdn.hosting.data_folders import holds_data
+
+    if left_out := [number for number in range(count + 1, _NODES_MAX + 1) if holds_data(folder / f"n{number}")]:
+        raise ConfigError(
+            f"{folder} holds the data of {left_out[-1]} nodes, and this command starts {count}",
+            hint=f"run `fdn up {left_out[-1]}`; to start afresh, pass another --name, or move that folder aside",
+        )
 
 
 def _ensure_keys(path: Path, count: int) -> Path:

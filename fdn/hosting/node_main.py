@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Final
 from fdn.errors import Error
 from fdn.hosting.data_folders import DEFAULT_ROOT, check_no_data_is_hidden, default_folder
 from fdn.hosting.init_process import leave_pid_1
+from fdn.hosting.log_format import LineFormatter
 from fdn.hosting.node_settings import load_with_arguments
 from fdn.hosting.process_tuning import settle_process
 from fdn.hosting.restarts import RESTART_STATUS, RESTARTERS, ProcessRestarter
@@ -37,7 +38,7 @@ from fdn.runtime.diagnostics.log_limit import LIBRARY_LOGGERS, LogLimit
 from fdn.runtime.loops.fork import ForkGuard
 from fdn.scopes.background import TaskSet, start_task
 from fdn.scopes.process_exits import run_loop
-from fdn.settings import Settings
+from fdn.settings import LogSettings, Settings
 from fdn.values.lost_output import has_controlling_terminal, survive_closed_pipe, survive_closed_terminal
 from fdn.values.pinned_release import RELEASE
 from fdn.values.process_hooks import ProcessHooks
@@ -135,10 +136,7 @@ def run(*apps: "App", settings: Settings | None = None, **arguments: Any) -> Non
     try:
         loaded = load_with_arguments(given) if settings is None else None
         settings = loaded.settings if loaded else dataclasses.replace(settings or Settings(), **given)
-        handler = logging.StreamHandler()
-        handler.addFilter(LogLimit())
-        handler.setFormatter(_TextFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
-        logging.basicConfig(level=settings.log.level.upper(), handlers=[handler])
+        _configure_logging(settings.log)
         for name in loaded.ignored if loaded else ():
             _log.info("%s is not a setting; ignored", name)
         node = make_node(apps, settings, Path(DEFAULT_ROOT).absolute(), _log.info, **arguments)
@@ -151,6 +149,17 @@ def run(*apps: "App", settings: Settings | None = None, **arguments: Any) -> Non
         status = error.code
     if status:
         raise SystemExit(status)
+
+
+def _configure_logging(settings: LogSettings) -> None:
+    """Log to standard error, unless the program has configured logging."""
+    handler = logging.StreamHandler()
+    handler.addFilter(LogLimit())
+    if settings.format == "json":
+        handler.setFormatter(LineFormatter(is_json=True, is_colored=False))
+    else:
+        handler.setFormatter(_TextFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
+    logging.basicConfig(level=settings.level.upper(), handlers=[handler])
 
 
 def _warn_of_second_import(apps: Sequence["App"]) -> None:

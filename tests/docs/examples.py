@@ -115,7 +115,8 @@ class Example:
         assert self._runner.wait() == 0
         assert re.findall(r"(\S+) \| stopped$", printed, re.MULTILINE) == [*self._pids()][::-1]
         assert "Traceback" not in printed
-        assert not [*self._temporary.glob("fdn-example-*")]
+        # Nothing is left, so the next run begins as this one did.
+        assert not [*self._temporary.glob("fdn-example-*"), *self.folder.glob("fdn-data")]
         self._strictness.assert_no_warning()
 
 

@@ -161,8 +161,11 @@ def _refusal(endpoint: str, refused: Refused, has_key: bool, cluster_id: str) ->
             )
             return ConfigError(message, hint=hint)
         case RefusedCode.WRONG_CLUSTER if refused.cluster_id:
-            hint = "correct `join`; if that cluster replaces this node's, as after a restore, move the data_dir aside"
-            return ConfigError(message, hint=f"{hint} and keep it; `fdn problems` there tells which cluster to keep")
+            hint = (
+                "correct `join`; to start afresh in that cluster, as after a restore, move the data_dir aside and keep "
+                "it; `fdn problems` there tells which cluster to keep"
+            )
+            return ConfigError(message, hint=hint)
         case RefusedCode.WRONG_CLUSTER:
             return ConfigError(message, hint="correct `cluster`, or join nodes of this cluster")
         case RefusedCode.NO_COMMON_VERSION:

@@ -44,10 +44,29 @@ def test_settings_are_checked_before_anything_starts(capsys: pytest.CaptureFixtu
 
 def test_the_state_folder_follows_xdg(tmp_path: Path):
     state = tmp_path / "state"
-    assert state_folder({"XDG_STATE_HOME": str(state), "HOME": str(tmp_path)}, "up") == state / "fdn" / "up"
-    assert (state / "fdn" / "up").is_dir()
+    folder = state_folder({"XDG_STATE_HOME": str(state), "HOME": str(tmp_path)}, "up")
+    assert folder.parent == state / "fdn"
+    assert folder.is_dir()
     home = {"XDG_STATE_HOME": "relative", "HOME": str(tmp_path)}
-    assert state_folder(home, "mine") == tmp_path / ".local" / "state" / "fdn" / "mine"
+    assert state_folder(home, "mine").parent == tmp_path / ".local" / "state" / "fdn"
+
+
+def test_each_working_directory_has_its_own_state_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    folders = []
+    for project in ("a/shop", "b/shop", "a/shop"):
+        (tmp_path / project).mkdir(parents=True, exist_ok=True)
+        monkeypatch.chdir(tmp_path / project)
+        folders.append(state_folder({"HOME": str(tmp_path)}, "up"))
+    assert folders[0] == folders[2] != folders[1]
+
+
+def test_fewer_nodes_than_hold_the_data_are_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    (state_folder({"XDG_STATE_HOME": str(tmp_path)}, "up") / "n3" / "consensus").mkdir(parents=True)
+    assert run(["up", "1"]) == 2
+    assert "run `fdn up 3`; to start afresh" in capsys.readouterr().err
 
 
 def test_a_state_folder_that_cannot_be_made(tmp_path: Path):

@@ -9,14 +9,14 @@ import pytest
 
 import fdn
 from fdn.cli.exit_codes import report
-from fdn.cli.log_setup import _LineFormatter
 from fdn.cli.output import Output, Printer, note, write_raw
+from fdn.hosting.log_format import LineFormatter
 
 TEXT = "bob\x1b[2J\x9b\u202e\r\nforged"
 
 
 def logged(**fields):
-    print(_LineFormatter(is_json=False, is_colored=False).format(logging.makeLogRecord({"name": "shop", **fields})))
+    print(LineFormatter(is_json=False, is_colored=False).format(logging.makeLogRecord({"name": "shop", **fields})))
 
 
 @pytest.mark.parametrize(

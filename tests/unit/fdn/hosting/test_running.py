@@ -1,5 +1,6 @@
 import asyncio
 import fcntl
+import json
 import logging
 import os
 import signal
@@ -138,7 +139,7 @@ def test_hangup_and_usr1_go_on(caplog: pytest.LogCaptureFixture) -> None:
 
 
 APP = """
-import os, signal, sys, threading, fdn
+import os, signal, sys, threading, fdn, fdn.settings
 app = fdn.App()
 
 @app.service("one")
@@ -220,6 +221,11 @@ def test_an_app_that_cannot_start_reports_why() -> None:
     assert done.returncode == 2
     assert "error: bind" in done.stderr
     assert "hint: " in done.stderr
+
+
+def test_an_app_logs_in_the_format_of_its_settings() -> None:
+    done = program("signal.raise_signal(signal.SIGTERM)", "{'log': fdn.settings.LogSettings(format='json')}")
+    assert any(" runs at " in json.loads(line)["event"] for line in done.stderr.splitlines())
 
 
 FAILING_APP = """
