@@ -145,7 +145,7 @@ class _Commands:
     async def trial(self, values: dict[str, Any], watch_s: float) -> dict[str, Any]:
         # `first` is the share of the nodes that try the values.
         began, release = time.monotonic(), await self._config.set(values, first=0.2, watch=watch_s)
-        while release.state == "trial":
+        while release.state == "trial" and not release.evidence:  # a halted trial has evidence
             await asyncio.sleep(0.1)
             (release,) = await self._config.history(1)
         took_s = time.monotonic() - began

@@ -37,7 +37,7 @@ from fdn.scopes.context import Scope, scope_var
 from fdn.transports.wire.envelope import Envelope
 from fdn.warnings.log import WarningLog
 
-__all__ = ("OTHER", "FoldedSubject", "Meter", "MeterTable", "Recorder", "RunTimer")
+__all__ = ("OTHER", "FoldedSubject", "Meter", "MeterTable", "Recorder", "RunTimer", "WorkMeters")
 
 T = TypeVar("T")
 # The name under which targets and error kinds beyond their limits are counted.
@@ -188,6 +188,12 @@ class Meter(HistogramMetric):
             with self._lock:
                 self._folded.add(seconds / messages, messages)
 
+    def ended(self, began: float, error: BaseException | None = None) -> None:
+        """Record a run that has just ended, without a span."""
+        self.observe(self._now() - began)
+        if error is not None:
+            self.count_exception(error)
+
     def absorb(self, other: "Meter") -> None:
         """Add everything that another meter has recorded."""
         samples = other.read()
@@ -334,6 +340,28 @@ class MeterTable:
         return Meter(self._activity, name, self.now, self._spans)
 
 
+class WorkMeters:
+    """The meters of work that is no message: tasks, steps of workflows, alarms of actors, and timers.
+
+    Args:
+        meters_max: The number of meters that `meters` lists. A further one only records its spans.
+        spans: Takes the span of each run.
+    """
+
+    def __init__(self, meters_max: int = 0, spans: SpanRing | None = None) -> None:
+        self._meters_max = meters_max
+        self._spans = spans or SpanRing()
+        self.meters: dict[tuple[str, str], Meter] = {}
+
+    def get(self, activity: str, target: str, now: Callable[[], float]) -> Meter:
+        """Return the meter of an activity and a target. `now` is the clock of a new one."""
+        if (meter := self.meters.get((activity, target))) is None:
+            meter = Meter(activity, target, now, self._spans)
+            if len(self.meters) < self._meters_max:
+                self.meters[activity, target] = meter
+        return meter
+
+
 class Recorder(Observer):
     """The meters of one node.
 
@@ -347,6 +375,7 @@ class Recorder(Observer):
         drops: Takes the casts and events that this node drops, also while the recorder is off.
         superseded: The number of waiting casts and events that a newer one with `latest=` has replaced.
         otel: The observer that gives spans to OpenTelemetry, for work that is no message. None without the SDK.
+        work: The meters of work that is no message.
     """
 
     def __init__(
@@ -365,6 +394,7 @@ class Recorder(Observer):
         )
         self.superseded = 0
         self.otel: Observer | None = None
+        self.work = WorkMeters(targets_max, self.spans)
         self.tables = {
             activity: MeterTable(activity, targets_max, self.now, self.spans) for activity in get_args(Activity)
         }
@@ -408,7 +438,7 @@ class Recorder(Observer):
         return send_timed if self.is_on else send
 
     def meters(self) -> list[Meter]:
-        """Return every meter."""
+        """Return the meters of all messages."""
         return [meter for table in self.tables.values() for meter in table.meters.copy().values() if self.is_on]
 
 

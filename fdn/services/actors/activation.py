@@ -597,12 +597,15 @@ class Activation:
         turn.method, target = alarm.method, f"{host.declared.name}.{alarm.method}"
         trace = scope.trace_id.hex(), scope.span_id.hex()
         turn.context = Context(host.peers.name, host.peers.node, target, *trace, scope.deadline_at, alarm.headers or {})
+        meter = host.peers.meters.get("alarm.in", target, self._loop.time)
         try:
             if (method := host.declared.methods.get(alarm.method)) is None:
                 raise BadRequest(f"actor {host.declared.name} has no method {alarm.method}")
             turn.arguments = method.name_arguments(alarm.args, {}, alarm.parameters, host.peers.warnings.warn)
             await self._run_method(turn)
+            meter.ended(turn.began_at)
         except Exception as error:
+            meter.ended(turn.began_at, error)
             backoff_s = _ALARM_BACKOFF.delay_s(alarm.failures + 1)
             _log.error(
                 "alarm %s of actor %s failed; next try in %g s", turn.alarm, self.actor, backoff_s, exc_info=error

@@ -30,6 +30,7 @@ from fdn.errors import (
     is_outage,
     may_have_run,
 )
+from fdn.messages.message_metrics import WorkMeters
 from fdn.runner.function_runner import Runner
 from fdn.scopes.background import cancel, start_task
 from fdn.scopes.context import Context
@@ -91,6 +92,7 @@ class ActorPeers(Protocol):
     runner: Runner
     limits: ActorLimits
     warnings: WarningLog
+    meters: WorkMeters
 
     def wall(self) -> float:
         """Return the seconds since 1970."""

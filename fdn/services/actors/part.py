@@ -108,6 +108,7 @@ class ActorsPart(Part):
         self.rng = kernel.rng
         self.injected = kernel.injected
         self.runner = kernel.runner
+        self.meters = kernel.recorder.work
         self.hosts: dict[str, ActorHost] = {}
         self._settings: ActorSettings = kernel.settings.section("actors")
         self.limits = ActorLimits(self.hosts, self._settings.active_max, self._settings.active_bytes_max)

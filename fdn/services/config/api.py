@@ -149,8 +149,7 @@ class ClusterConfig(Handle, Generic[_C]):
         """Return all sections to a release. Without a number, revert the trial or undo the last release.
 
         Raises:
-            Conflict: There is no number, and the last hour's last change is another author's rollback, or a
-                trial that fdn has reverted.
+            Conflict: There is no number, and the last change is a rollback, or has reverted a trial in the last hour.
         """
         return await self._write(RollbackConfig(release=release, why=why))
 

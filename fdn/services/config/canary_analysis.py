@@ -17,9 +17,19 @@ from fdn.metrics.distribution import Distribution, bound
 from fdn.services.config.settings import ConfigSettings
 from fdn.values.units import format_duration
 
-__all__ = ("CallSample", "GroupComparison", "Samples", "compare", "count_above", "pooled", "samples_since")
+__all__ = (
+    "CallSample",
+    "GroupComparison",
+    "Samples",
+    "compare",
+    "count_above",
+    "pooled",
+    "samples_since",
+    "unexplained_failures",
+)
 
 _CALLS_MIN: Final = 20
+_MOSTLY: Final = 0.5
 _ALPHA_EARLY: Final = 0.0001  # stricter than the final level, because a trial is tested many times
 _ALPHA_LATE: Final = 0.002
 # the shares of `worse_errors`, and of the rise that `worse_p99` allows, that an observed difference must reach
@@ -93,6 +103,20 @@ def compare(changed: Samples, others: Samples, settings: ConfigSettings, *, is_l
         return GroupComparison("worse", evidence)
     is_better = _is_faster(pairs.values()) or (excess < 0 and _fails_more(theirs, ours, settings, alpha))
     return GroupComparison("better" if is_better else "same", evidence)
+
+
+def unexplained_failures(changed: Samples, others: Samples) -> str:
+    """Describe a method that mostly fails in the changed group alone, or return "".
+
+    `compare` passes such a method if it has run too rarely, or only on one node, as a singleton timer does.
+    """
+    for name, one in sorted(changed.items()):
+        other = others.get(name)
+        if _error_rate(one) >= _MOSTLY > (_error_rate(other) if other else 0.0) and (
+            other is None or min(one.seconds.count, other.seconds.count) < _CALLS_MIN
+        ):
+            return f"{name}: {_format_sample(one)}, against {_format_sample(other) if other else 'no calls'}"
+    return ""
 
 
 def _error_rate(sample: CallSample) -> float:

@@ -134,7 +134,7 @@ class StoredRelease(msgspec.Struct, frozen=True):
         changes: The keys that the release sets or unsets, with their values before and after.
         conflicts: The conflicts, if the release merges edits that were made without a majority.
         state: Whether the release is or was stable, is on trial, or was reverted.
-        evidence: The reason why its trial ended.
+        evidence: The reason why its trial has ended or halted.
     """
 
     number: int = 0
@@ -211,6 +211,11 @@ class ConfigTrial(msgspec.Struct, frozen=True):
     def is_by_healer(self) -> bool:
         """Whether this is the healer's trial, which only the healer judges."""
         return self.experiment == HEALER_EXPERIMENT
+
+    @property
+    def is_halted(self) -> bool:
+        """Whether the observation period has ended without a measurement, so that an operator must decide."""
+        return bool(self.release.evidence)
 
 
 class LearningPlan(msgspec.Struct, frozen=True):

@@ -130,6 +130,11 @@ class ConfigPart(Part):
             if it.problem:
                 sentence = f"Node {name} refuses the released values of {section}, and keeps its last good values"
                 yield problem(kind="config_misfit", subject=f"{section}@{name}", sentence=sentence, reason=it.problem)
+        if (trial := self._replica.state.head.trial) and trial.is_halted and self.is_controller():
+            number = trial.release.number
+            sentence = f"The trial of release {number} has halted, and the other nodes keep the stable values"
+            reason = f"{trial.release.evidence}; run `fdn config promote` or `fdn config rollback`"
+            yield problem(kind="config_halted", subject=f"release {number}", sentence=sentence, reason=reason)
 
     async def hand_over(self) -> Sequence[PendingMove]:
         """Make sure that another member has saved the overrides and unmerged edits, which consensus does not store."""
@@ -351,12 +356,12 @@ class ConfigPart(Part):
             return self._save_error
 
     def samples(self) -> Samples:
+        recorder = self.kernel.recorder
+        messages = (it for it in recorder.meters() if it.activity in _COMPARED_ACTIVITIES)
         return {
             f"{meter.activity} {meter.target}": CallSample(sum(meter.errors.copy().values()), seconds)
-            for meter in self.kernel.recorder.meters()
-            if meter.activity in _COMPARED_ACTIVITIES
-            and not meter.target.startswith("fdn.")
-            and (seconds := meter.read()).count
+            for meter in (*messages, *recorder.work.meters.copy().values())
+            if not meter.target.startswith("fdn.") and (seconds := meter.read()).count
         }
 
     def blocked_s(self) -> float:

@@ -8,16 +8,16 @@ from msgspec import UNSET
 
 from fdn.errors import Conflict, NotFound
 from fdn.keys.sealed_secrets import unseal
-from fdn.services.config.model import HEALER, ROLLBACK_TO, ROLLED_BACK_BY, ConfigHead, StoredRelease
+from fdn.services.config.model import HEALER, ROLLBACK_TO, ConfigHead, StoredRelease
 from fdn.services.config.replica import masked_text
 
 __all__ = (
+    "already_reverted",
     "has_applied",
     "have_one_value",
     "is_retried_release",
     "is_retried_rollback",
     "just_reverted",
-    "refuse_after_revert",
     "refuse_overlap",
     "refuse_second_rollback",
     "tuner_notes",
@@ -43,25 +43,22 @@ def refuse_overlap(base: StoredRelease, current: StoredRelease, release: StoredR
             )
 
 
-def refuse_second_rollback(stable: StoredRelease, author: str, wall: float) -> None:
-    """Raise `Conflict` if the stable release is a recent rollback by the healer or by another author."""
-    by = stable.by
-    is_rollback = stable.is_rollback or (by.author == HEALER and not by.is_drift_repair)
-    if is_rollback and by.author != author and wall - by.at < _RECENT_S:
+def refuse_second_rollback(stable: StoredRelease) -> None:
+    """Raise `Conflict` if the stable release is a rollback, or the healer has taken another release back with it."""
+    if stable.is_rollback or (stable.by.author == HEALER and not stable.by.is_drift_repair):
         raise Conflict(
-            f"release {stable.number} is a rollback that {by.author} has made within the last hour",
+            f"release {stable.number} is a rollback that {stable.by.author} has made",
             hint=f"nothing has changed; to undo that rollback, run `fdn config rollback {stable.parent}`",
         )
 
 
-def refuse_after_revert(trial: StoredRelease, stable: StoredRelease, author: str) -> None:
-    """Raise `Conflict` unless this author's own rollback has reverted the trial."""
-    if not f"{trial.evidence}: ".startswith(f"{ROLLED_BACK_BY}{author}: "):
-        hint = f"to undo release {stable.number} too, run `fdn config rollback {stable.parent}`"
-        raise Conflict(
-            f"the trial of release {trial.number} is already reverted",
-            hint=f"nothing has changed; {hint}" if stable.number else "nothing has changed",
-        )
+def already_reverted(trial: StoredRelease, stable: StoredRelease) -> Conflict:
+    """Return the error for a rollback without a number that follows the revert of a trial."""
+    hint = f"to undo release {stable.number} too, run `fdn config rollback {stable.parent}`"
+    return Conflict(
+        f"the trial of release {trial.number} is already reverted",
+        hint=f"nothing has changed; {hint}" if stable.number else "nothing has changed",
+    )
 
 
 def is_retried_release(release: StoredRelease, parent: StoredRelease) -> bool:

@@ -16,9 +16,9 @@ A rollback undoes what the operator has seen, so it treats the head as follows:
 - Otherwise a new release restores the values of the named release, or of the stable release's parent.
 - Without a number, a release by another writer between two attempts is a `Conflict`. The exception is the healer's
   release directly on top of the one to undo.
-- Without a number, it is also a `Conflict` to undo another author's recent rollback.
+- Without a number, it is also a `Conflict` to undo a rollback.
 - Without a number, a rollback with the author and reason of the recent one is a retry, and returns that release.
-- Without a number, it is a `Conflict` if fdn or another author has just reverted an operator's trial.
+- Without a number, it is a `Conflict` if an operator's trial has just been reverted.
 - Without a number, a release that has a reason is undone together with its retries.
 - Without a number, a release of self-tuning is undone like any other. A note names the recent release before it.
 - The healer undoes exactly its own release, which `base` names.
@@ -78,12 +78,12 @@ from fdn.services.config.model import (
 )
 from fdn.services.config.own_settings import at_next_start
 from fdn.services.config.release_checks import (
+    already_reverted,
     has_applied,
     have_one_value,
     is_retried_release,
     is_retried_rollback,
     just_reverted,
-    refuse_after_revert,
     refuse_overlap,
     refuse_second_rollback,
     tuner_notes,
@@ -231,17 +231,14 @@ class Releaser:
                     if request.why and trial.evidence == evidence:
                         notes.append(_retry_note(head.stable))
                         return head, [*ended, trial]
-                    refuse_after_revert(trial, head.stable, request.author)
-                    if stable := head.stable.number:
-                        hint = f"to restore it, run `fdn config rollback {stable}`"
-                        notes.append(f"the trial was already reverted, so release {stable} is undone; {hint}")
+                    raise already_reverted(trial, head.stable)
                 undone = head.stable
                 while undone.by.is_drift_end:
                     undone = await self.read_release(undone.parent, request.timeout_s)
                 if is_retried_rollback(undone, request.author, request.why, self._port.wall()):
                     notes.append(_retry_note(undone))
                     return head, [*ended, undone]
-                refuse_second_rollback(undone, request.author, self._port.wall())
+                refuse_second_rollback(undone)
                 undone = await self._first_attempt(undone, request.timeout_s)
                 notes.extend(await self._undo_notes(undone, request.timeout_s))
                 number = undone.parent
@@ -272,8 +269,7 @@ class Releaser:
     async def _undo_notes(self, undone: StoredRelease, timeout_s: float) -> list[str]:
         """Return the notes for a rollback without a number that may miss its author's intent."""
         if undone.changes_values:
-            hint = f"to restore it, run `fdn config rollback {undone.number}`"
-            return [f"release {undone.number} was a rollback too, and is undone; {hint}"] if undone.is_rollback else []
+            return []
         effective = undone
         with contextlib.suppress(NotFound):  # the history ends
             for _ in range(_IDLE_RELEASES_MAX):

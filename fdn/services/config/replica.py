@@ -148,7 +148,7 @@ class ConfigReplica:
         trial = head.trial
         if (number := trial.release.number if trial else 0) != self._trial.number:
             self._trial = _TrialStart(number, self.port.now(), self.port.samples() if trial else {})
-        if trial is not None and self.port.now() - self._trial.at > trial.watch_s + _VERDICT_GRACE_S:
+        if trial and not trial.is_halted and self.port.now() - self._trial.at > trial.watch_s + _VERDICT_GRACE_S:
             self.tree.abandoned_trial = number
 
     def _journal_problems(self) -> None:
@@ -265,12 +265,15 @@ class ConfigReplica:
 
     def journal_release(self, release: StoredRelease) -> None:
         """Write a release and its conflicts to the journal."""
-        subject, by, state = f"release {release.number}", release.by, release.state
+        subject, by = f"release {release.number}", release.by
+        state: str = release.state
         changes = ", ".join(f"{it.path} = {masked_text(it.after)}" for it in release.changes[:5]) or "no change"
         changes += f" and {len(release.changes) - 5} more" if release.changes[5:] else ""
         outcome = {"trial": "is on trial", "reverted": "is reverted", "stable": "is in force"}[state]
-        level = "warning" if state == "reverted" or release.evidence.startswith("not measured") else "info"
-        if by.author == HEALER:
+        level = "warning" if state == "reverted" else "info"
+        if state == "trial" and release.evidence:
+            state, outcome, level, event = "halted", "has halted", "warning", ""
+        elif by.author == HEALER:
             # the healer's release undoes an operator's change once it is stable
             event = "undone" if state == "stable" else ""
         else:

@@ -57,7 +57,7 @@ class ConfigRelease(msgspec.Struct, frozen=True):
         at: The time of the change, in seconds since 1970.
         author: The name of the key that made the change. Without keys, the caller's own description.
         why: The author's reason.
-        evidence: The reason why a trial ended, with its figures.
+        evidence: The reason why a trial has ended or halted, with its figures.
         changes: Each `path` with `before` and `after`. `msgspec.UNSET` means that the layer has no value.
         conflicts: Each merged `path` with its `policy`, and the values `ours`, `theirs` and `kept`.
         nodes: The nodes that have applied the change. Empty in the history.

@@ -1,7 +1,7 @@
 """The controller that advances the configuration without an operator.
 
-It promotes or reverts trials by canary analysis, merges the edits that were made without a majority, and runs the
-experiments of `fdn config learn`. It also compares a newly deployed service with its other versions.
+It promotes, reverts or halts trials by canary analysis, merges the edits that were made without a majority, and runs
+the experiments of `fdn config learn`. It also compares a newly deployed service with its other versions.
 
 A *trial* is a release that only the canary nodes run; `trial.others` is its control group. The *head* is the stored
 record with the stable release and the trial. A *boot* identifies one incarnation of a node. The merge of edits happens
@@ -15,7 +15,14 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from fdn.errors import BadRequest, ConfigError, Conflict, Error
-from fdn.services.config.canary_analysis import GroupComparison, Samples, compare, pooled, samples_since
+from fdn.services.config.canary_analysis import (
+    GroupComparison,
+    Samples,
+    compare,
+    pooled,
+    samples_since,
+    unexplained_failures,
+)
 from fdn.services.config.hill_climbing import best_values, load_class, next_value
 from fdn.services.config.model import ConfigHead, ConfigTrial, Experiment, LearningPlan, end_trial
 from fdn.services.config.releases import DEFAULT_CANARY_SHARE, DEFAULT_WATCH_S, HeadUpdate, Releaser
@@ -61,6 +68,8 @@ class RolloutController:
             try:
                 head, _ = await self._releaser.update_head(self._judge, _STORE_TIMEOUT_S)
                 wait_s = _poll_interval_s(head.trial.watch_s) if head.trial else _RETRY_S
+                if head.trial and head.trial.is_halted:
+                    wait_s = _POLL_S_MAX
                 if head.learning is not None and head.trial is None:
                     await self._start_experiment(head.learning)
                     wait_s = max(_RETRY_S, head.learning.watch_s)
@@ -146,7 +155,8 @@ class RolloutController:
     async def _judge(self, head: ConfigHead) -> HeadUpdate:
         """Return the head after the trial's verdict, or unchanged while there is none.
 
-        An experiment is kept only if it is better. An operator's trial is kept unless it is worse.
+        An experiment is kept only if it is better. An operator's trial is kept if it is no worse, and halts if it
+        is not measured. Self-tuning has measured its value before the trial, which therefore never halts.
         """
         trial = head.trial
         if trial is None or (result := await self._evaluate(trial)) is None:
@@ -156,6 +166,9 @@ class RolloutController:
         evidence = (
             f"{words.get(result.outcome, result.outcome)} on {', '.join(list(trial.nodes)[:5])}: {result.evidence}"
         )
+        if result.outcome == "unknown" and trial.experiment is None and not trial.release.is_by_tuner:
+            halted = replace(trial.release, evidence=evidence)
+            return replace(head, trial=replace(trial, release=halted)), [halted]
         if trial.experiment is not None and result.outcome != "unknown":
             head = _with_experiment(head, replace(trial.experiment, kept=keep, evidence=evidence))
         return end_trial(head, keep, evidence)
@@ -163,7 +176,8 @@ class RolloutController:
     async def _evaluate(self, trial: ConfigTrial) -> GroupComparison | None:
         """Return the result of a trial, or None while it has to go on.
 
-        A canary that has restarted, is dead or reports a problem makes the result "worse" at once.
+        A canary that has restarted, is dead or reports a problem makes the result "worse" at once. A halted trial has
+        no other result than "worse".
         """
         replica = self._replica
         found, missing = await replica.measure([*trial.nodes, *trial.others, replica.name], trial=trial.release.number)
@@ -174,6 +188,8 @@ class RolloutController:
         if trial.is_by_healer:
             is_over = progress >= 1 or trial.release.parent != replica.state.head.stable.number
             return GroupComparison("unknown", "the healer has given no verdict") if is_over else None
+        if trial.is_halted:  # it is tested many more times, as at its start
+            progress = 0.0
         for name, boot in trial.nodes.items():
             if name in found and (found[name].problem or found[name].boot != boot):
                 return GroupComparison("worse", f"{name} {found[name].problem or 'has restarted'}")
@@ -181,7 +197,12 @@ class RolloutController:
                 return GroupComparison("worse", f"{name} does not answer ({missing.get(name, 'behind')})")
         ours, theirs = (pooled(found[it].samples for it in side if it in found) for side in (trial.nodes, trial.others))
         result = compare(ours, theirs, replica.settings, is_late=progress >= _LATE)
-        return result if result.outcome == "worse" or progress >= 1 else None
+        if result.outcome == "worse":
+            return result
+        if progress < 1:
+            return None
+        failures = unexplained_failures(ours, theirs)
+        return GroupComparison("unknown", failures) if failures else result
 
     async def _start_experiment(self, plan: LearningPlan) -> None:
         """Start a trial of the next value, unless there is no load or no value left to try."""

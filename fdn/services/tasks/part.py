@@ -95,7 +95,7 @@ class TasksPart(Part):
             self._send,
             kernel.rng,
             supplied=kernel.injected,
-            spans=kernel.recorder.spans,
+            meters=kernel.recorder.work,
             otel=kernel.recorder.otel,
             runner=kernel.runner,
             clock=kernel.boottime,

@@ -25,7 +25,7 @@ class TimersPart(Part):
         super().__init__(kernel, declared)
         identity = kernel.identity
         self._timers = Timers(
-            identity.name, identity.node, kernel.loop, kernel.wall, kernel.rng, kernel.injected, kernel.recorder.spans
+            identity.name, identity.node, kernel.loop, kernel.wall, kernel.rng, kernel.injected, kernel.recorder.work
         )
         self._singletons: dict[str, SingletonGroup] = {}
 

@@ -28,8 +28,7 @@ from collections.abc import Callable, Container, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.handlers.injection import injectable_parameters
-from fdn.messages.message_metrics import Meter
-from fdn.messages.spans import SpanRing
+from fdn.messages.message_metrics import Meter, WorkMeters
 from fdn.runtime.clocks.schedule import Schedule
 from fdn.runtime.parts.part_stats import TimersStats
 from fdn.runtime.parts.trends import counted, rough_duration
@@ -70,7 +69,7 @@ class Timers:
         wall: The clock of cron timers: returns the seconds since 1970.
         rng: The source of jitter.
         injected: The values that handlers can request by annotation, by type. `fdn.Context` is always available.
-        spans: Records the span of each run.
+        meters: Records the outcome and the span of each run.
     """
 
     def __init__(
@@ -81,9 +80,9 @@ class Timers:
         wall: Callable[[], float],
         rng: random.Random,
         injected: Mapping[type, object],
-        spans: SpanRing | None = None,
+        meters: WorkMeters | None = None,
     ) -> None:
-        self._spans = spans or SpanRing()
+        self._meters = meters or WorkMeters()
         self._node_name = node_name
         self._node = node
         self._loop = loop
@@ -139,7 +138,7 @@ class Timers:
             )
             return handler(**given, **dict.fromkeys(contexts, context))
 
-        meter = Meter("timer.in", name, self._loop.time, self._spans)
+        meter = self._meters.get("timer.in", name, self._loop.time)
         timer = _Timer(name, call, schedule, jitter_s, at_once, may_run, self._loop, clock, self._rng, meter)
         timer.may_wait, timer.progress, timer.wall = may_wait, progress, self._wall
         self._timers.append(timer)

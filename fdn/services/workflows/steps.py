@@ -163,7 +163,15 @@ class StepWorkers:
                 supplied = tuple(step_signature(step.name, step.function).supplied)
                 about._note(rule=step.retry_rule(context.attempt - 1), supplied=supplied)
             on_start()
-            return await contain_exits(executor.run(about, step.function, args, kwargs, limits))
+            now = task.get_loop().time
+            meter, began = self._host.meters.get("step.in", f"{self._workflow.name}.{step.name}", now), now()
+            try:
+                result = await contain_exits(executor.run(about, step.function, args, kwargs, limits))
+            except Exception as error:
+                meter.ended(began, error)
+                raise
+            meter.ended(began)
+            return result
         except asyncio.CancelledError as error:
             if task.cancelling():
                 raise

@@ -157,6 +157,8 @@ def status(invocation: Invocation, /) -> None:
     lines = [f"release {reply['release']} is stable" if reply["release"] else "there is no stable release"]
     if trial := reply["trial"]:
         ends = _time(trial["at"] + trial["watch_s"])
+        if trial["evidence"]:
+            ends = f"`fdn config promote` or `fdn config rollback`, because it has halted: {trial['evidence']}"
         lines.append(f"release {trial['release']} is on trial on {', '.join(trial['nodes']) or 'no node'} until {ends}")
     lines += [f"{reply['learning']} is being learned"] if reply["learning"] else []
     lines += [f"{it['path']} = {format_json(it['value'])} waits for a majority" for it in reply["pending"]]

@@ -77,11 +77,12 @@ const driftCards = ({ drift, unread }) => [
     ),
 ];
 
-function trialCard({ release, nodes, at, watch_s, author, why }) {
+function trialCard({ release, nodes, at, watch_s, author, why, evidence }) {
   const about = `release ${release}`;
+  const end = evidence ? { Halted: evidence } : { Until: time(at + watch_s) };
   return ui.card(
     `Release ${release} is on trial`,
-    ui.facts({ Nodes: ui.several(nodes), Until: time(at + watch_s), By: author, Reason: why }),
+    ui.facts({ Nodes: ui.several(nodes), ...end, By: author, Reason: why }),
     reasoned("Promote", "promote", { trial: release }, about),
     reasoned("Abort", "rollback", { trial: release }, about),
   );

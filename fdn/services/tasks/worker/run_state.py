@@ -14,8 +14,8 @@ from fdn.errors import (
     Conflict,
     Error,
 )
+from fdn.messages.message_metrics import WorkMeters
 from fdn.messages.observers import Observer
-from fdn.messages.spans import SpanRing
 from fdn.runner.function_runner import Runner
 from fdn.runner.slots import HeldSlots, Slots
 from fdn.scopes.background import cancel
@@ -69,7 +69,7 @@ class RunnerHost:
     send_request: Callable[[messages.ToTaskLeader, float], Awaitable[bytes]]
     rng: random.Random
     supplied: Mapping[type, object] = dataclasses.field(default_factory=dict)
-    spans: SpanRing = dataclasses.field(default_factory=SpanRing)
+    meters: WorkMeters = dataclasses.field(default_factory=WorkMeters)
     otel: Observer | None = None  # gives the spans of runs to OpenTelemetry, if the program has the SDK
     quarantine: Slots = dataclasses.field(default_factory=lambda: Slots(1, lent_max=math.inf))
     runner: Runner = dataclasses.field(default_factory=Runner)

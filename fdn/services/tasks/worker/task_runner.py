@@ -47,7 +47,6 @@ from fdn.errors import (
 )
 from fdn.messages import observers
 from fdn.messages.interceptors import FunctionRun, RunKind
-from fdn.messages.message_metrics import Meter
 from fdn.runner.function_executor import FunctionExecutor
 from fdn.runner.slot_lending import holding_var
 from fdn.runner.slots import HeldSlots, Slots
@@ -151,7 +150,7 @@ class TaskRunner:
         self._watching: asyncio.Task[None] | None = None
         self.deadlocks = DeadlockDetector(self._name, host.send_request, self._awaited)
         self.outcomes: collections.Counter[str] = collections.Counter()
-        self._meter = Meter("task.in", self._name, self._loop.time, host.spans)
+        self._meter = host.meters.get("task.in", self._name, self._loop.time)
         self.run_s = 0.0
         self.refusal: Error | None = None
 

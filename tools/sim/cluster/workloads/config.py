@@ -215,6 +215,8 @@ class Config(Workload):
         if requests := self._bursts.unfinished or self._edits.unfinished:
             return requests
         status = await self._request(process, "status", {})
+        if status and status["trial"] and status["trial"]["evidence"]:  # a halted trial waits for an operator
+            await self._request(process, "promote", {})
         if status is None or status["trial"] or status["pending"]:
             return f"a trial or an edit is open: {status}"
         running = {it.id: self._sample(it) for it in living_nodes(self.world)}

@@ -76,19 +76,17 @@ async def test_the_stored_values_of_a_field_that_becomes_a_secret_are_sealed():
         assert old.now.token == new.now.token.reveal() == "hush-1"
 
 
-@pytest.mark.parametrize("way", ["numbered", "same user", "an hour later"])
+@pytest.mark.parametrize(("author", "wait_s"), [("bob", 0), ("ann", 3601)])
 @virtual
-async def test_a_rollback_does_not_undo_another_users_rollback_by_accident(way):
+async def test_only_a_numbered_rollback_undoes_a_rollback(author, wait_s):
     async with started(1) as (cluster, (config,)):
         await config.set(batch=5)
         await ask(cluster[0], "rollback", author="ann")
+        await cluster.advance(wait_s)
         with pytest.raises(fdn.Conflict, match="fdn config rollback 1"):
-            await ask(cluster[0], "rollback", author="bob")
+            await ask(cluster[0], "rollback", author=author)
         assert config.now.batch == 1
-        if way == "an hour later":
-            await cluster.advance(3601)
-        author = "ann" if way == "same user" else "bob"
-        await ask(cluster[0], "rollback", author=author, release=1 if way == "numbered" else None)
+        await ask(cluster[0], "rollback", author=author, release=1)
         assert config.now.batch == 5
 
 

@@ -33,7 +33,7 @@ async def test_releases_are_checked_everywhere_and_can_be_undone():
         assert [it.path for it in await one.diff(1)] == ["shop.mode", "shop.open"]
         await two.rollback(1)
         assert (one.now.mode, one.now.db.pool) == ("safe", 20)
-        await two.rollback()
+        await two.rollback(3)
         assert ([it.number for it in await one.history()], one.now.mode) == ([5, 4, 3, 2], "fast")
         assert len(await cluster[0].kv.list("fdn.config/releases/")) == 4
         releases = await asyncio.gather(*(one.set(cache_bytes=size) for size in range(6)))

@@ -14,8 +14,6 @@ async def test_a_retried_rollback_acts_once():
         first, retry = [await config.rollback(why="build 17: failed") for _ in range(2)]
         assert (retry.number, retry.nodes, config.now.batch) == (first.number, ("n1",), 1)
         assert "`fdn config rollback 1`" in retry.notes[0]
-        assert "`fdn config rollback 2`" in (await config.rollback(why="a mistake")).notes[0]
-        assert config.now.batch == 5
 
 
 @virtual
@@ -55,8 +53,7 @@ async def test_a_rollback_of_a_release_without_effect_names_the_real_change(wait
         await config.set(batch=5)
         await cluster.advance(wait_s)
         await config.set(batch=5, why=why)
-        for _ in range(2):
-            assert "`fdn config rollback 0`" in (await config.rollback()).notes[0]
+        assert "`fdn config rollback 0`" in (await config.rollback()).notes[0]
         assert config.now.batch == 5
 
 
@@ -84,14 +81,16 @@ async def test_a_rollback_after_a_reverted_trial_spares_the_stable_release(endin
 
 
 @pytest.mark.parametrize("reasons", [("", ""), ("the trial", "its base")])
+@pytest.mark.parametrize("staging", [{}, {"first": 0.3, "watch": 60}])
 @virtual
-async def test_the_author_who_has_reverted_a_trial_can_undo_the_stable_release_too(reasons):
+async def test_a_second_rollback_without_a_number_is_refused(reasons, staging):
     async with started() as (_, (config, *_)):
         await config.set(timeout_s=3)
-        await config.set(batch=5, first=0.3, watch=60)
-        _, second = [await config.rollback(why=why) for why in reasons]
-        assert (config.now.timeout_s, config.now.batch) == (2, 1)
-        assert "`fdn config rollback 1`" in second.notes[0]
+        await config.set(batch=5, **staging)
+        await config.rollback(why=reasons[0])
+        with pytest.raises(fdn.Conflict, match=r"nothing has changed; .* run `fdn config rollback \d`"):
+            await config.rollback(why=reasons[1])
+        assert (config.now.timeout_s, config.now.batch) == (3, 1)
 
 
 @virtual
