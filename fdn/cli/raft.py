@@ -15,7 +15,6 @@ from fdn.cli.options import Invocation, cluster_options, output_options
 from fdn.cli.output import Column, note
 from fdn.cli.watch_loop import retry_conflicts
 from fdn.errors import Conflict, Error, NotFound
-from fdn.values.text import first_names
 
 __all__ = ("command",)
 
@@ -181,7 +180,7 @@ def remove(invocation: Invocation, /, node: str, yes: bool) -> None:
 @output_options
 @click.option("--dry-run", is_flag=True, help="Only show each directory's log, and which one would be chosen.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
-@click.option("--skip-sequences", is_flag=True, help="Make sequences and tokens skip to 16 digits, so none repeats.")
+@click.option("--skip-sequences", is_flag=True, hidden=True, expose_value=False)  # sequences always skip
 @click.option("--into", metavar="CLUSTER_ID", help="Let the directories join a cluster that is recovered already.")
 @click.argument("folders", nargs=-1, required=True, metavar="DATA_DIR...", type=click.Path(path_type=Path))
 @click.pass_obj
@@ -191,7 +190,6 @@ def recover(
     folders: tuple[Path, ...],
     dry_run: bool,
     yes: bool,
-    skip_sequences: bool,
     into: str | None,
 ) -> int:
     """Rebuild consensus from the longest surviving log, after the permanent loss of a majority.
@@ -201,8 +199,9 @@ def recover(
     directories, which keep their streams. For a directory on another machine, run the command there with --into.
     Then run `fdn stream recover '*'`, and
     `fdn partition recover` for tasks and actors. Writes that only the lost voters stored are lost.
+    Sequences and fencing tokens skip ahead to 16 digits, so that none repeats.
     """
-    from fdn.coordination.raft_group.recovery import SurvivingLogs, follow_recovery, recover_from, repeating_sequences
+    from fdn.coordination.raft_group.recovery import SurvivingLogs, follow_recovery, recover_from
 
     if into is not None:
         invocation.emit([_join_recovered(folder, into.strip().lower(), dry_run, yes) for folder in folders])
@@ -211,15 +210,12 @@ def recover(
         rows = survivors.survey()
         if rows and (reach := survivors.describe_newest()):
             note(reach)
-        if rows and survivors.best and not skip_sequences and (names := repeating_sequences(survivors.best)):
-            note(f"if this log is behind, counters lose additions and sequences may repeat: {first_names(names, 20)}")
-            note("pass --skip-sequences if programs store 64 bits; or raise each sequence with `counter(NAME).add`")
         if survivors.best is None:
             note(survivors.why_none)
         elif not dry_run:
             others = survivors.others()
             confirm(f"Rebuild the cluster from the log of {survivors.best.identity.name}?", yes)
-            cluster_id = recover_from(survivors.best, skips_sequences=skip_sequences)
+            cluster_id = recover_from(survivors.best)
             note(f"recovered as cluster {cluster_id}: start {survivors.best.identity.name} first")
             for identity in others:
                 follow_recovery(identity, cluster_id)

@@ -55,7 +55,7 @@ class Counter(Handle):
 class Sequence(Handle):
     """A generator of unique numbers from 1. A stopped process leaves the rest of its block as a gap.
 
-    After a restore, or a recovery with `--skip-sequences`, the numbers exceed all numbers of the former cluster.
+    After a restore or a recovery, the numbers exceed all numbers of the former cluster.
     """
 
     _NEEDS_LOCK = True

@@ -2,9 +2,8 @@
 
 `fdn raft recover` chooses the best surviving log, and makes its node the only member of a new group. The other
 directories then join that group. `fdn.consensus.recovery` explains which writes can be lost, and which unacknowledged
-writes can take effect. The lost voters may have issued numbers that no survivor knows, so revisions skip ahead.
-
-A sequence can only skip to a 64-bit number, which a program may be unable to store. So the operator must ask for that.
+writes can take effect. The lost voters may have issued numbers that no survivor knows, so revisions and sequences skip
+ahead, as in a restore.
 """
 
 import re
@@ -39,10 +38,10 @@ from fdn.runtime.membership.identity import (
 )
 from fdn.values.entropy import wall_ms
 
-__all__ = ("SurvivingLog", "SurvivingLogs", "follow_recovery", "recover_from", "repeating_sequences")
+__all__ = ("SurvivingLog", "SurvivingLogs", "follow_recovery", "recover_from")
 
 _SESSION_TTL_S: Final = 10.0
-_SKIPPED_REVISIONS: Final = 100_000_000  # 20 recoveries leave a fencing token within a signed 32-bit column
+_SKIPPED_REVISIONS_MIN: Final = 100_000_000  # for a clock that is behind the last restore or recovery
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,26 +159,15 @@ class SurvivingLogs:
         ]
 
 
-def repeating_sequences(survivor: SurvivingLog) -> list[str]:
-    """Return the names of the counters whose sequences skip ahead only with `skips_sequences`."""
-    rows = survivor.stored.replay().entries()
-    keys = (row.key for row in rows if row.key.startswith(COUNTER_PREFIX) and row.created < RESTORED_MIN)
-    return [key.removeprefix(COUNTER_PREFIX) for key in keys]
-
-
-def recover_from(survivor: SurvivingLog, *, skips_sequences: bool = False) -> str:
+def recover_from(survivor: SurvivingLog) -> str:
     """Make this directory's node the only member of a new cluster, and return that cluster's id.
-
-    Args:
-        survivor: The directory with the chosen log.
-        skips_sequences: Whether all numbers skip to the time in microseconds, as in a restore.
 
     Raises:
         ConfigError: The directory cannot be written.
     """
     cluster_id = new_cluster_id(wall_ms() / 1000, recovered=True)
     try:
-        commands = list(_skip_commands(survivor.stored.replay(), skips_sequences))
+        commands = list(_skip_commands(survivor.stored.replay()))
         survivor.identity.set_cluster(cluster_id, has_log=True)
         survivor.stored.storage.force_new_group(commands)
         assert survivor.identity.folder is not None
@@ -189,18 +177,15 @@ def recover_from(survivor: SurvivingLog, *, skips_sequences: bool = False) -> st
     return cluster_id
 
 
-def _skip_commands(machine: Machine, skips_sequences: bool) -> Iterator[bytes]:
-    """Yield the commands that make numbers skip ahead. A number that already needs 64 bits always skips."""
-    floor = machine.index + _SKIPPED_REVISIONS
-    if skips_sequences or machine.index >= RESTORED_MIN:
-        # The time in microseconds is above any number that was issued.
-        floor = max(floor, int(wall_ms() * 1000), RESTORED_MIN)
+def _skip_commands(machine: Machine) -> Iterator[bytes]:
+    """Yield the commands that make numbers skip ahead."""
+    # The time in microseconds is above any number that was issued.
+    floor = max(machine.index + _SKIPPED_REVISIONS_MIN, int(wall_ms() * 1000), RESTORED_MIN)
     operations: list[Operation] = [SkipRevisions(floor)]
     rows = {row.key: row for row in machine.entries()}
     for key, row in rows.items():
-        is_skipping = key.startswith(COUNTER_PREFIX) and (skips_sequences or row.created >= RESTORED_MIN)
         # A sequence continues from the revision that has created its key. A new key would lose its session or expiry.
-        if is_skipping and not row.session and EXPIRY_PREFIX + key not in rows:
+        if key.startswith(COUNTER_PREFIX) and not row.session and EXPIRY_PREFIX + key not in rows:
             operations.append(Txn(then=(Delete(key), Put(key, row.value))))
     # The session's handle is the revision that opens it. The new group's configuration takes the revision before.
     session = machine.index + 2

@@ -138,29 +138,13 @@ async def test_tokens_and_sequences_do_not_repeat_after_a_recovery_from_a_laggin
         cluster.kill("n3")
         for _ in range(6):
             last = await draw(cluster[0])
-        survivor = await recover_alone(cluster, "n3", "--skip-sequences")
+        survivor = await recover_alone(cluster, "n3")
         assert [new > old for new, old in zip(await draw(survivor), last, strict=True)] == [True] * 3
         assert await survivor.counter("visits").get() == 7
 
 
 @virtual
-async def test_a_plain_recovery_keeps_numbers_within_32_bits_and_names_the_sequences(capsys) -> None:
-    async with three_voters() as cluster:
-        await cluster[0].sequence("invoice", block=1).next()
-        await cluster.advance(1)
-        cluster.kill("n3")
-        for _ in range(6):
-            async with cluster[0].lock("books") as hold:
-                token = hold.token
-        survivor = await recover_alone(cluster, "n3")
-        async with survivor.lock("books") as hold:
-            assert token < hold.token < 2**31
-        assert [await survivor.sequence(it, block=1).next() for it in ("invoice", "order")] == [2, 1]
-        assert "invoice" in capsys.readouterr().err
-
-
-@virtual
-async def test_a_plain_recovery_skips_the_sequences_that_have_skipped_before() -> None:
+async def test_a_second_recovery_skips_the_sequences_again() -> None:
     async with three_voters() as cluster:
         await cluster[0].sequence("invoice", block=1).next()
         await cluster.advance(1)
