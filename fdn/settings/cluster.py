@@ -234,9 +234,8 @@ class ConsensusSettings:
     # `voters_target`.
     witness: bool = False
 
-    # Seconds that `expect` nodes wait for silent addresses in `join` or from discovery before they bootstrap without
-    # them. A partition at the first start that lasts longer can give two groups, unless `expect` is above half of all
-    # nodes.
+    # Seconds that `expect` nodes wait for silent addresses from discovery before they bootstrap without them. A
+    # partition at the first start that lasts longer can give two groups, unless `expect` is above half of all nodes.
     founding_wait_s: Seconds = duration(30.0, 0.0, 86400.0)
 
     # Seconds that a voter must be dead before a learner replaces it. Lower also replaces voters that are only

@@ -10,7 +10,7 @@ bootstraps the group when its backers, itself included, are
 - a majority of the addresses in `join` and from discovery. Half of them suffices if it includes the lowest address.
 
 Nodes with the same settings have the same addresses, so any two such majorities have a backer in common.
-`BootstrapRule` leaves out the unanswered addresses once it has waited long enough for them.
+`BootstrapRule` leaves out the unanswered addresses from discovery once it has waited long enough for them.
 
 A candidacy is a string that begins with the candidate's node id and a slash.
 """
@@ -114,7 +114,6 @@ class BootstrapElectorate:
             return (
                 f"it begins when most of the {len(seeds)} addresses from `join` and discovery have answered; "
                 f"start the nodes at {', '.join(absent[:8])}, or remove those addresses"
-                "; consensus.founding_wait_s limits this wait"
             )
         return ""
 

@@ -17,7 +17,7 @@ from collections.abc import Mapping
 
 from fdn._dataclass import dataclass
 from fdn.coordination.founding.candidacy import BootstrapElectorate
-from fdn.runtime.membership.join_attempt import VACANT
+from fdn.runtime.membership.join_attempt import VACANT, coordination_endpoint
 from fdn.runtime.membership.view import Member
 from fdn.settings import Settings
 
@@ -85,7 +85,8 @@ class BootstrapRule:
         # The ids of the members whose Raft status this process has seen while they were reachable.
         self._met = {me}
         self.obstacle = obstacle_to_bootstrap(settings, joins_only_itself=False)
-        # How long the election waits for addresses at which nothing listens (`VACANT`), and for silent addresses.
+        self._listed = {coordination_endpoint(seed): "" for seed in settings.join}
+        # How long the election waits for discovered addresses at which nothing listens (`VACANT`), and for silent ones.
         self._vacant_wait_s = settings.links.redial_max_s
         self._silent_wait_s = settings.consensus.founding_wait_s
         # The time since which N nodes with `expect=N` have been known.
@@ -170,7 +171,7 @@ class BootstrapRule:
     def _counted_seeds(
         self, electorate: BootstrapElectorate, seeds: Mapping[str, str] | None, now: float
     ) -> Mapping[str, str] | None:
-        """Return the addresses that still count. A list may be mostly dead, so the wait for it is bounded."""
+        """Return the addresses that still count. Those in `join` always do, whereas discovery may list stale ones."""
         if not electorate.has_enough_nodes():
             self._enough_since = None
             return seeds
@@ -181,7 +182,8 @@ class BootstrapRule:
         are_vacant = seeds is not None and all(seeds[it] == VACANT for it in unanswered)
         if now - self._enough_since < min(self._silent_wait_s, self._vacant_wait_s if are_vacant else math.inf):
             return seeds
-        return {address: node for address, node in (seeds or {}).items() if address not in unanswered}
+        stale = unanswered - self._listed.keys()
+        return {address: node for address, node in (seeds or self._listed).items() if address not in stale}
 
 
 def _not_begun(why: str) -> BootstrapDecision:

@@ -36,27 +36,18 @@ async def test_a_minority_of_the_listed_addresses_waits_and_names_the_others():
     async with Cluster(expect=2) as cluster:
         join = [f"memory://n{number}" for number in range(1, 6)]
         first, _ = [await cluster.start(join=join) for _ in range(2)]
+        await cluster.advance(35)
         with pytest.raises(fdn.NoQuorum, match="start the nodes at memory://n3"):
             await first.kv.put("k", "v", timeout=1)
         await cluster.start(join=join)
         await first.kv.put("k", "v")
 
 
-@virtual
-async def test_a_mostly_vacant_list_bootstraps_within_the_default_timeout():
-    async with Cluster(expect=3) as cluster:
-        join = [f"memory://n{number}" for number in range(1, 8)]
-        nodes = [await cluster.start(join=join) for _ in range(3)]
-        await nodes[0].kv.put("k", "v")
-        nodes += [await cluster.start(join=join) for _ in range(4)]
-        assert (await nodes[-1].kv.get("k")).value == b"v"
-
-
 @pytest.mark.parametrize(
     ("seeds", "wait_s"),
     [({"a": VACANT, "b": VACANT}, 2.0), ({"a": VACANT, "b": ""}, 30.0), ({"a": "", "b": ""}, 30.0), (None, 30.0)],
 )
-def test_the_wait_for_dead_addresses_is_bounded(seeds, wait_s):
+def test_the_wait_for_dead_discovered_addresses_is_bounded(seeds, wait_s):
     members = {"me": Member("me", "me", "alive", (1, 0), {}, {}, reachable=True, standing=Standing(expect=1))}
     rule = BootstrapRule("me", fdn.Settings(expect=1), 0.0)
     voters = [rule.decide("", members, {}, 100 + it, "", seeds).voters for it in (0.0, wait_s - 0.1, wait_s)]
