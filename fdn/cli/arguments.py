@@ -13,7 +13,7 @@ import click
 from fdn.cli.input_files import read_stdin
 from fdn.cli.output import note
 
-__all__ = ("fields_of", "is_field", "protect_values", "value_bytes")
+__all__ = ("fields_of", "is_field", "protect_values", "refuse_empty_selectors", "value_bytes")
 
 _OPTION: Final = re.compile(r"-[A-Za-z].*|--[A-Za-z][\w-]*(=.*)?", re.DOTALL)
 _FIELD: Final = re.compile(r"(\w[\w.-]*)(:?=)(.*)", re.DOTALL)
@@ -24,6 +24,25 @@ _LABEL: Final = re.compile(
     r"(^|[_.-])(v|ver|version|release|revision|rev|build|tag|firmware|python|api|sdk|schema|sha|hash|commit|id|ref|"
     r"code|sku|name|label|section|chapter)s?$"
 )
+# The parameters that select what a command acts on, by their names in the code. Without them, it selects all or any.
+_SELECTORS: Final = re.compile(
+    "apps|error|group|ids|kinds|match|name[ds]?|nodes?|only|origin|path|patterns?|selection|service|state|step|subject|"
+    "target|to|trace_ids?"
+)
+
+
+def refuse_empty_selectors(
+    root: click.Context, path: Sequence[str], command: click.Command, words: Sequence[str]
+) -> None:
+    """Raise `click.BadParameter` for a selector that is given, but empty, as an unset shell variable makes it."""
+    context = click.Context(command, root, " ".join(path), resilient_parsing=True, **command.context_settings)
+    given, _, _ = command.make_parser(context).parse_args(list(words))
+    for parameter in command.params:
+        if parameter.name and _SELECTORS.fullmatch(parameter.name):
+            value = given.get(parameter.name)
+            texts = value if isinstance(value, list | tuple) else [value]
+            if any(isinstance(it, str) and not it.strip() for it in texts):
+                raise click.BadParameter("the value is empty; give one, or leave it out", context, parameter)
 
 
 def protect_values(command: click.Command, words: Sequence[str]) -> list[str]:

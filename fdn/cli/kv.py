@@ -9,6 +9,7 @@ from typing import Any, Final
 import click
 
 from fdn.cli.arguments import value_bytes
+from fdn.cli.confirmation import confirm
 from fdn.cli.connection import connected, send_request
 from fdn.cli.examples import examples
 from fdn.cli.input_files import read_stdin, text_of
@@ -113,10 +114,13 @@ def put(invocation: Invocation, /, key: str, value: str, revision: int | None, t
 @command.command("del")
 @cluster_options
 @click.option("--prefix", is_flag=True, help="All keys that begin with KEY. Spares fdn's own unless KEY names them.")
+@click.option("--yes", is_flag=True, help="Do not ask before an empty prefix removes all keys.")
 @click.argument("key")
 @click.pass_obj
-def delete(invocation: Invocation, /, key: str, prefix: bool) -> None:
+def delete(invocation: Invocation, /, key: str, prefix: bool, yes: bool) -> None:
     """Remove KEY."""
+    if prefix and not key:
+        confirm("The prefix is empty. Remove all keys?", yes)
     try:
         result = _txn(invocation, {"then": [{"op": "delete", "key": key, "prefix": prefix}]})
     except BadRequest as error:

@@ -15,7 +15,7 @@ from typing import Any, Final
 import click
 
 import fdn
-from fdn.cli.arguments import protect_values
+from fdn.cli.arguments import protect_values, refuse_empty_selectors
 from fdn.cli.command_aliases import advice_for, find_command
 from fdn.cli.completers import COMPLETE_VARIABLE
 from fdn.cli.examples import examples
@@ -121,7 +121,9 @@ class _LazyGroup(click.Group):
             click.echo(ctx.get_help())
             ctx.exit()
         ctx.meta[_TYPED_COMMAND_KEY] = path, arguments
-        return super().resolve_command(ctx, [*path, *protect_values(command, arguments)])
+        arguments = protect_values(command, arguments)
+        refuse_empty_selectors(ctx, path, command, arguments)
+        return super().resolve_command(ctx, [*path, *arguments])
 
     def invoke(self, ctx: click.Context) -> Any:
         try:

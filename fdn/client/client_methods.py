@@ -200,7 +200,9 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             VersionMismatch: The connected node is older than 0.6.0.
         """
         from fdn.client.call_all import call_all, converted
+        from fdn.values.raw_values import refuse_empty
 
+        refuse_empty(match=match)
         convert = None if returns is None else converter(returns)
         timeout = within_deadline(target, timeout, self._operations.timeout_s)
         steps = call_all(self, target, payload, timeout, headers, meta_of(self, target, headers, None, 0, match))

@@ -260,7 +260,7 @@ def _change(server: _ConfigServerState, path: list[str], value: Any, node: str, 
         if isinstance(checked := config_rules.check_update(path, value), Err):
             return checked
         name, previous = ".".join(path), config_value(server.session, *path)
-        server.section.set({name: value}, node=node, why=why)
+        server.section.set({name: value}, node=node or None, why=why)
         # this node's own layer overrides the new cluster value
         if not node and config_value(server.session, *path) != value:
             server.section.set(unset=[name], node=server.session.name, why=why)

@@ -4,7 +4,7 @@ from typing import Any, Final
 
 from fdn.errors import BadRequest
 
-__all__ = ("EXPIRY_PREFIX", "bytes_of", "valid_text")
+__all__ = ("EXPIRY_PREFIX", "bytes_of", "refuse_empty", "valid_text")
 
 EXPIRY_PREFIX: Final = "fdn.ttl/"  # followed by a key: the metadata record that holds this key's expiry time
 
@@ -16,6 +16,13 @@ def valid_text(what: str, text: object) -> str:
     if not text.isascii():
         bytes_of(text)
     return text
+
+
+def refuse_empty(**selectors: object) -> None:
+    """Raise `BadRequest` for a selector that is empty text. It would select everything, as None does."""
+    for name, value in selectors.items():
+        if isinstance(value, str) and not value.strip():
+            raise BadRequest(f"{name}={value!r} is empty", hint="give a value, or leave it out to select all")
 
 
 def bytes_of(value: Any, hint: str = "expected bytes, or a string") -> bytes:

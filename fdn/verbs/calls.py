@@ -40,6 +40,7 @@ from fdn.scopes.scope_blocks import ScopeBlock
 from fdn.settings.policy import Policy
 from fdn.values.arrays import plain_integer
 from fdn.values.durations import Duration, to_seconds
+from fdn.values.raw_values import refuse_empty
 from fdn.verbs.options import T, WhenFull, check_timeout, send_options, with_headers
 from fdn.warnings.messages import LIMIT_SKIPS_STREAMS, MESSAGE_OPTION_IGNORED
 
@@ -244,6 +245,7 @@ class NodeCallMethods(Assembly):
         self._check_running()
         timeout_s = self.settings.calls.timeout_s if (timeout := check_timeout(timeout)) is None else timeout
         valid_target(target)
+        refuse_empty(match=match)
         body = self._caller.checked_body(target, payload)
         results: dict[str, T | Error] = {}
 

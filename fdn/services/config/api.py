@@ -35,6 +35,7 @@ from fdn.system_requests.handle import Handle
 from fdn.system_requests.typed import A, Port
 from fdn.system_requests.watch_iterator import WatchIterator
 from fdn.values.durations import Duration, to_seconds
+from fdn.values.raw_values import refuse_empty
 
 __all__ = ("ClusterConfig", "ConfigRelease", "LiveConfig")
 
@@ -98,7 +99,7 @@ class ClusterConfig(Handle, Generic[_C]):
         *,
         why: str = "",
         unset: Collection[str] = (),
-        node: str = "",
+        node: str | None = None,
         base: int | None = None,
         first: float | None = None,
         watch: Duration | None = None,
@@ -124,10 +125,11 @@ class ClusterConfig(Handle, Generic[_C]):
             Conflict: A path has changed since `base`, or is on trial.
             NoQuorum: There is no majority, and a path is not `eventual`.
         """
+        refuse_empty(node=node)
         options = {"why": why, "unset": unset, "node": node, "base": base, "first": first, "watch": watch}
         paths = tuple(map(self._schema.path, [unset] if isinstance(unset, str) else unset))
         written, watch_s = self._encode_values(values, fields, options), to_seconds("watch", watch)
-        request = SetConfig(written, paths, why=why, node=node, base=base, first=first, watch_s=watch_s)
+        request = SetConfig(written, paths, why=why, node=node or "", base=base, first=first, watch_s=watch_s)
         request.never_take_back = never_take_back
         return await self._write(request)
 
@@ -138,12 +140,13 @@ class ClusterConfig(Handle, Generic[_C]):
         *,
         ttl: Duration = 3600.0,
         why: str = "",
-        node: str = "",
+        node: str | None = None,
         **fields: Any,
     ) -> ConfigRelease:
         """Set values above all layers for `ttl`, on `node` or on all nodes; without a majority, on reachable ones."""
+        refuse_empty(node=node)
         written = self._encode_values(values, fields, {"ttl": ttl, "why": why, "node": node})
-        return await self._write(OverrideConfig(written, ttl_s=to_seconds("ttl", ttl), why=why, node=node))
+        return await self._write(OverrideConfig(written, ttl_s=to_seconds("ttl", ttl), why=why, node=node or ""))
 
     async def rollback(self, release: int | None = None, *, why: str = "") -> ConfigRelease:
         """Return all sections to a release. Without a number, revert the trial or undo the last release.

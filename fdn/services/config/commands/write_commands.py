@@ -8,7 +8,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import click
-from click.core import ParameterSource
 
 from fdn.cli.examples import examples
 from fdn.cli.input_files import read_stdin
@@ -226,8 +225,6 @@ def learn(invocation: Invocation, /, path: str, stop: bool, **options: Any) -> N
 def _send_write(invocation: Invocation, change: ConfigWrite) -> None:
     """Send a write request, and print its changes, its outcome and the members that did not reply."""
     change.author = author(invocation)
-    if not change.node and click.get_current_context().get_parameter_source("node") is ParameterSource.COMMANDLINE:
-        note("warning: --node is empty, so the change applies to all nodes")
     row = request(invocation, change)
     if invocation.is_json:
         invocation.emit(row)

@@ -126,16 +126,9 @@ def _labels(ctx: click.Context, param: click.Parameter, values: tuple[str, ...])
     return {key: value for key, _, value in pairs}
 
 
-def _not_blank(ctx: click.Context, param: click.Parameter, text: str | None) -> str:
-    """Refuse an empty filter value. An unset shell variable produces one, and it would select every task."""
-    if text is not None and not text.strip():
-        raise click.BadParameter("the value is empty; leave the option out to select all tasks")
-    return text or ""
-
-
 def name_option(function: _Command) -> _Command:
     """Add `--name`."""
-    return click.option("--name", callback=_not_blank, help="The name of the task's function.")(function)
+    return click.option("--name", default="", help="The name of the task's function.")(function)
 
 
 def _filter_options(function: _Command) -> _Command:
@@ -145,10 +138,8 @@ def _filter_options(function: _Command) -> _Command:
         function,
         name_option,
         click.option("--state", multiple=True, metavar="STATE,STATE", callback=_states, help=states),
-        click.option(
-            "--error", callback=_not_blank, metavar="TEXT", help="Only tasks whose last error contains this text."
-        ),
-        click.option("--node", callback=_not_blank, help="Only tasks that this node runs, or ran last."),
+        click.option("--error", default="", metavar="TEXT", help="Only tasks whose last error contains this text."),
+        click.option("--node", default="", help="Only tasks that this node runs, or ran last."),
         click.option(
             "--label",
             "labels",
@@ -494,7 +485,7 @@ def _change_options(function: _Command) -> _Command:
 )
 @command.command("retry")
 @_change_options
-@click.option("--step", callback=_not_blank, help="Repeat a workflow from the first step of this name. Needs ids.")
+@click.option("--step", default="", help="Repeat a workflow from the first step of this name. Needs ids.")
 @click.pass_obj
 def retry(invocation: Invocation, /, **options: Any) -> None:
     """Run failed, cancelled or scheduled tasks now.

@@ -42,6 +42,7 @@ from fdn.services.tasks.requests import (
 from fdn.services.tasks.time_filter import TIME_FILTER_PAGE_MAX, skipped_text
 from fdn.system_requests.typed import Port
 from fdn.values.durations import Duration
+from fdn.values.raw_values import refuse_empty
 from fdn.values.time_parsing import Moment, read_moment
 from fdn.warnings.work import TASK_MERGED_INTO_ITSELF
 
@@ -395,21 +396,23 @@ class Tasks(TaskNameMethods):
         """Run a failed, cancelled or scheduled task now. Return False in any other state."""
         return await self.run(name or (await self.get(id)).name, id).retry()
 
-    async def cancel_all(self, name: Callable[..., Any] | str = "", **filters: Unpack[_TaskFilters]) -> int:
+    async def cancel_all(self, name: Callable[..., Any] | str | None = None, **filters: Unpack[_TaskFilters]) -> int:
         """Cancel the unfinished tasks that the filters of `list` select, and return their number.
 
         A scheduled task is skipped unless `since` and `until` match both its due time and the time at which it became
         scheduled. The number of skipped tasks is logged.
         """
+        refuse_empty(name=name, **filters)
         # A task moves through the states in this order, so none escapes between two pages.
         states = _states_of(filters.get("state") or ("scheduled", "waiting", "running"))
         return await self._change_all(CancelTasks, name, [filters | {"state": it} for it in states])
 
-    async def retry_all(self, name: Callable[..., Any] | str = "", **filters: Unpack[_TaskFilters]) -> int:
+    async def retry_all(self, name: Callable[..., Any] | str | None = None, **filters: Unpack[_TaskFilters]) -> int:
         """Retry the tasks that the filters of `list` select, by default the failed ones, and return their number.
 
         The tasks become ready in the order of their submission. `since` and `until` skip tasks as in `cancel_all`.
         """
+        refuse_empty(name=name, **filters)
         return await self._change_all(RetryTasks, name, [filters])
 
     async def forget(self, name: Callable[..., Any] | str) -> None:
@@ -423,7 +426,10 @@ class Tasks(TaskNameMethods):
             await self._sender.send_request(ForgetTaskName(each))
 
     async def _change_all(
-        self, kind: type[CancelTasks | RetryTasks], name: Callable[..., Any] | str, filters: Sequence[_TaskFilters]
+        self,
+        kind: type[CancelTasks | RetryTasks],
+        name: Callable[..., Any] | str | None,
+        filters: Sequence[_TaskFilters],
     ) -> int:
         changed, skipped = set[tuple[str, str]](), 0
         for each, selection in itertools.product(await self._queue_names(name) if name else [""], filters):

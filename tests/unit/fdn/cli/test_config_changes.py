@@ -1,4 +1,5 @@
 import io
+import shlex
 
 import pytest
 
@@ -92,10 +93,37 @@ def test_a_commit_message_serves_as_a_reason(node, capsys):
     assert len(node.config(Shop).set(batch=3, why=why).why) == 500
 
 
-def test_an_empty_node_option_gets_a_warning(node, capsys):
-    for option, is_warned in (("--node=", True), ("", False)):
-        assert typed(node, f"set shop.mode=fast {option}") == 0
-        assert ("--node is empty" in capsys.readouterr().err) == is_warned
+@pytest.mark.parametrize(
+    "words",
+    [
+        "config set shop.mode=fast --node=",
+        "config override shop.mode=fast --node ' '",
+        "config drift '' --fix",
+        "leave ''",
+        "upgrade run --node '' -- true",
+        "restore backup.fdn --only ''",
+        "task cancel --name=",
+        "service call work --match ''",
+        "heal disable ''",
+        "kv del '' --prefix",
+    ],
+)
+def test_an_empty_selector_is_refused(words, capsys):
+    assert run(shlex.split(words)) == 2
+    assert " is empty" in capsys.readouterr().err
+
+
+def test_the_api_refuses_an_empty_selector(node):
+    for request in (
+        lambda: node.config(Shop).set(mode="fast", node=""),
+        lambda: node.config(Shop).override(mode="fast", node=""),
+        lambda: node.tasks.cancel_all(""),
+        lambda: node.tasks.retry_all(node=" "),
+        lambda: node.call_all("work", match=""),
+    ):
+        with pytest.raises(fdn.BadRequest, match="is empty"):
+            request()
+    assert node.config(Shop).now.mode == "safe"
 
 
 def test_an_edit_in_another_encoding_is_refused(node, capsys, monkeypatch):
