@@ -258,7 +258,8 @@ class App(AppContents, AppDecorators):
         A node with this app creates or updates the stream when it starts. It stores each event of these subjects, or
         raises an error. `[streams.NAME]` in the node's settings overrides this declaration.
 
-        If apps with different names declare one stream, their subjects combine, and an omitted option keeps its value.
+        If apps with different names declare one stream, their subjects combine. An omitted option keeps its value. A
+        start lowers no option of an existing stream: `fdn stream update` does.
 
         Raises:
             ConfigError: A value is invalid, or the app declares the stream twice.

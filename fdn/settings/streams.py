@@ -18,7 +18,7 @@ _CENTURY_S: Final = 36_500 * 86_400.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StreamSettings:
-    """`streams.NAME`: a durable stream. A node creates or updates its declared streams when it starts.
+    """`streams.NAME`: a durable stream. A node's start creates or updates its declared streams, but lowers no limit.
 
     Raises:
         ConfigError: A value is invalid.

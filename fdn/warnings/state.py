@@ -25,7 +25,6 @@ __all__ = (
     "LOOP_ACKNOWLEDGES",
     "MAP_IGNORES_OPTIONS",
     "OUTBOX_NAME_SHARED",
-    "STREAM_OPTION_REPLACED",
     "TXN_ALWAYS_TRUE",
     "TXN_IGNORES_FIELD",
     "UPDATE_DROPS_EXPIRY",
@@ -75,13 +74,6 @@ BATCH_ACKNOWLEDGED: Final = WarningKind(
     "A loop that only caches finished payloads gets this warning too, and loses nothing.",
     remedy="finish each event before the next read; for a batch, subscribe with a handler and concurrency=, "
     "and let each run wait for the batch's write",
-)
-STREAM_OPTION_REPLACED: Final = WarningKind(
-    id="stream_option_replaced",
-    harm="An app's declaration of a stream replaces a value that another app or an operator has set. "
-    "A lower limit removes events at once. `strict` refuses only a new declaration that contradicts another app.",
-    remedy="omit the option in app.stream, or declare the stored value; `fdn stream update` changes that value",
-    is_refused=True,
 )
 EVENT_ID_REUSED: Final = WarningKind(
     id="event_id_reused",

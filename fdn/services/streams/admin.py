@@ -13,7 +13,6 @@ import asyncio
 import contextlib
 import functools
 import logging
-import math
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
@@ -23,7 +22,7 @@ from fdn.errors import Conflict, Denied, Error, NoQuorum, NotFound, Overloaded
 from fdn.runtime.control.request_dispatch import responds_to
 from fdn.services.log.placement import REPLICAS_DEFAULT, ranked, with_survivors
 from fdn.services.log.records import AppDeclaration, LogMetadata, StreamPolicy, includes
-from fdn.services.streams.declaration_merge import policy_of, replaced_values, with_declaration
+from fdn.services.streams.declaration_merge import lowered_options, policy_of, with_declaration
 from fdn.services.streams.requests import (
     AwaitCatalog,
     CreateStream,
@@ -39,7 +38,6 @@ from fdn.services.streams.withdrawn_subjects import is_abandoned, with_subjects,
 from fdn.settings.streams import checked_stream
 from fdn.system_requests.retry import with_retries
 from fdn.values.entropy import random_bytes
-from fdn.warnings.state import STREAM_OPTION_REPLACED
 
 if TYPE_CHECKING:
     from fdn.services.streams.part import StreamsPart
@@ -49,7 +47,6 @@ __all__ = ("StreamDeclarations", "no_such_stream")
 _log = logging.getLogger(__name__)
 _REQUEST_TIMEOUT_S: Final = 3.0
 _RETRY_S: Final = 0.25
-_LIMITS: Final = ("keep", "events_max", "bytes_max")
 _WARN_AFTER_S: Final = 10.0  # the other nodes of a new cluster may still be starting
 
 
@@ -216,6 +213,7 @@ class StreamDeclarations:
                 self.pending[name], errors[name] = error.message, error
             else:
                 del self.pending[name]
+                self._report_kept(name)
                 self._part.route(name)
         return errors
 
@@ -239,14 +237,17 @@ class StreamDeclarations:
 
         def decide(row: LogMetadata) -> LogMetadata:
             nonlocal is_outdated
-            if (wanted := _declared(row, policy, apps)) == row:
+            if (wanted := (_declared if replaces else _merged)(row, policy, apps)) == row:
                 return row
             self._check_subjects(name, wanted.policy)
             if row.uid:
                 if not replaces:
                     text = f"stream {name} exists with {_differing(row.policy, policy)}"
                     raise Conflict(text, hint="use `update` to change it")
-                self._report_replaced(row, wanted.policy, apps)
+                if differing := _differing(row.policy, wanted.policy):
+                    text = f"{differing} with {_differing(wanted.policy, row.policy)}"
+                    level = logging.INFO if apps else logging.WARNING
+                    _log.log(level, "[streams.%s] of this node replaces %s", name, text, extra={"stream": name})
                 kernel, identity = self._part.kernel, self._part.kernel.identity
                 return with_withdrawals(row, wanted.next_version(), kernel.wall(), identity.node, identity.generation)
             if name not in catalog and len(catalog) >= limit:
@@ -288,30 +289,18 @@ class StreamDeclarations:
             for app, stated in self._part.kernel.node._app_streams.get(name, {}).items()
         )
 
-    def _report_replaced(self, row: LogMetadata, policy: StreamPolicy, apps: tuple[AppDeclaration, ...]) -> None:
-        """Log the values that a declaration replaces. Under `strict`, raise `Conflict` if it contradicts an app."""
-        warnings = self._part.kernel.warnings
-        # Whether this node's settings or apps have changed, which makes the log line a warning.
-        is_own_change = not apps
-        for new in apps:
-            # this node's other apps, whose stored declarations are about to change too
-            other_apps = {it.app for it in apps} - {new.app}
-            records = tuple(it for it in row.apps if it.app not in other_apps)
-            is_own_change |= any(it.app == new.app and it != new for it in records)
-            replaced = list(replaced_values(msgspec.structs.replace(row, apps=records), new))
-            place = f"stream {row.name} of the app {new.app}"
-            detail = "; ".join(it.detail for it in replaced)
-            if any(it.is_new_conflict for it in replaced):
-                warnings.warn_or_refuse(STREAM_OPTION_REPLACED, place, detail, Conflict)
-            elif replaced:
-                warnings.warn(STREAM_OPTION_REPLACED, place, detail)
-        if differing := _differing(row.policy, policy):
-            level = logging.WARNING if is_own_change else logging.INFO
-            text = f"{differing} with {_differing(policy, row.policy)}"
-            # A limit of 0 is no limit.
-            if any(0 < getattr(policy, key) < (getattr(row.policy, key) or math.inf) for key in _LIMITS):
-                text += ", which removes the events beyond the lower limit"
-            _log.log(level, "[streams.%s] of this node replaces %s", row.name, text, extra={"stream": row.name})
+    def _report_kept(self, name: str) -> None:
+        """Log the options that this node declares lower than they are stored."""
+        row, policy = self._catalog.metadata(name), policy_of(self._part.kernel.settings.streams[name])
+        wanted = _merged(row, policy, self._declared_by_apps(name)).policy
+        if kept := lowered_options(row.policy, wanted):
+            _log.warning(
+                "stream %s keeps %s, because a start lowers no limit; `fdn stream update %s` does",
+                name,
+                ", ".join(f"{key}={value}" for key, value in kept.items()),
+                name,
+                extra={"stream": name},
+            )
 
     async def _purge(self, name: str) -> None:
         """Have the leader forget the events' ids, and then record the purge point in the catalog."""
@@ -402,7 +391,14 @@ class StreamDeclarations:
 
 
 def _declared(row: LogMetadata, policy: StreamPolicy, apps: tuple[AppDeclaration, ...]) -> LogMetadata:
-    """Return a record after a declaration. Apps merge into an existing stream; other declarations set its policy."""
+    """Return a record after a node's start has applied its declaration, which lowers no option."""
+    wanted = _merged(row, policy, apps)
+    kept = lowered_options(row.policy, wanted.policy) if row.uid else {}
+    return msgspec.structs.replace(wanted, policy=msgspec.structs.replace(wanted.policy, **kept))
+
+
+def _merged(row: LogMetadata, policy: StreamPolicy, apps: tuple[AppDeclaration, ...]) -> LogMetadata:
+    """Return a record as declared. Apps merge into an existing stream; other declarations set its policy."""
     if apps and row.uid:
         return functools.reduce(with_declaration, apps, row)
     return msgspec.structs.replace(row, policy=policy)

@@ -1,36 +1,30 @@
 """Merging of the declarations of several apps that share one stream. Pure.
 
-A stream's metadata record stores each app's last declaration. A new declaration changes only the values that its app
-states, or has stated before. This is a three-way merge of the former declaration, the new one and the stored policy:
+A stream's metadata record stores each app's last declaration. A new declaration is merged into the stored policy:
 
-- A subject or option that the app states is stored.
+- A subject that the app states is stored.
 - A subject that the app no longer states is removed, unless another app states it.
-- An option that the app no longer states falls back to another app's value, or else to the default. It stays if the
-  stored value is not the app's former one.
+- An option that the app omits keeps its value.
+- An option that the app states is stored, unless it lowers the stored value. An older release may start at any time,
+  and must not remove events.
 
-An older node or a restore drops the stored declarations. The stored values then belong to no app, so a lost declaration
-never removes a subject or lowers a limit.
+An older node or a restore drops the stored declarations. The stored subjects then belong to no app, so a lost
+declaration never removes one.
 """
 
 import dataclasses
-from collections.abc import Iterator
-from typing import Final, NamedTuple
+import math
+from typing import Final
 
 import msgspec
 
+from fdn.services.log.placement import REPLICAS_DEFAULT
 from fdn.services.log.records import AppDeclaration, LogMetadata, StreamPolicy
 from fdn.settings.streams import StreamSettings
 
-__all__ = ("ReplacedValue", "policy_of", "replaced_values", "with_declaration")
+__all__ = ("lowered_options", "policy_of", "with_declaration")
 
 _APPS_MAX: Final = 32  # declarations stored for one stream; the oldest is dropped first
-
-
-class ReplacedValue(NamedTuple):
-    """A stored value that a declaration replaces, although its app has not set that value."""
-
-    detail: str
-    is_new_conflict: bool = False  # whether a changed declaration contradicts another app
 
 
 def policy_of(settings: StreamSettings) -> StreamPolicy:
@@ -38,40 +32,22 @@ def policy_of(settings: StreamSettings) -> StreamPolicy:
     return StreamPolicy(**dataclasses.asdict(settings) | {"subjects": tuple(sorted(set(settings.subjects)))})
 
 
-_DEFAULTS: Final = policy_of(StreamSettings())
-
-
 def with_declaration(row: LogMetadata, new: AppDeclaration) -> LogMetadata:
     """Return a stream's record with a declaration merged in. The record's version is unchanged."""
-    former, others = _split_declarations(row, new.app)
+    former = next((it for it in row.apps if it.app == new.app), AppDeclaration(new.app))
+    others = [it for it in row.apps if it.app != new.app]
     withdrawn = set(former.subjects).difference(*(it.subjects for it in others))
     subjects = set(row.policy.subjects) - withdrawn | set(new.subjects)
-    values = msgspec.structs.asdict(row.policy)
-    of_others = dict(option for it in others for option in it.options)
-    for key, value in former.options:
-        if values.get(key) == value:
-            values[key] = of_others.get(key, getattr(_DEFAULTS, key))
-    values.update(new.options, subjects=tuple(sorted(subjects)))
+    policy = msgspec.structs.replace(row.policy, subjects=tuple(sorted(subjects)), **dict(new.options))
     apps = row.apps if new == former else (*others, new)[-_APPS_MAX:]
-    return msgspec.structs.replace(row, policy=StreamPolicy(**values), apps=apps)
+    return msgspec.structs.replace(row, policy=policy, apps=apps)
 
 
-def replaced_values(row: LogMetadata, new: AppDeclaration) -> Iterator[ReplacedValue]:
-    """Yield the decisions of other apps and of operators that a declaration undoes."""
-    former, others = _split_declarations(row, new.app)
-    if removed := set(former.subjects).intersection(new.subjects).difference(row.policy.subjects):
-        yield ReplacedValue(f"it brings back the removed subjects {', '.join(sorted(removed))}")
-    for key, value in new.options:
-        if (stored := getattr(row.policy, key)) == value:
-            continue
-        detail = f"{key}={value} replaces {key}={stored}"
-        if rivals := [it.app for it in others if (key, stored) in it.options]:
-            yield ReplacedValue(f"{detail} of the app {rivals[-1]}", (key, value) not in former.options)
-        elif stored != dict(former.options).get(key, getattr(_DEFAULTS, key)):
-            yield ReplacedValue(detail)
+def lowered_options(stored: StreamPolicy, wanted: StreamPolicy) -> dict[str, float]:
+    """Return the stored value of each option that `wanted` would lower."""
 
+    def size(policy: StreamPolicy, key: str) -> float:
+        return getattr(policy, key) or (REPLICAS_DEFAULT if key == "copies" else math.inf)
 
-def _split_declarations(row: LogMetadata, app: str) -> tuple[AppDeclaration, list[AppDeclaration]]:
-    """Return an app's former declaration, and those of the other apps."""
-    records = {it.app: it for it in row.apps}
-    return records.pop(app, AppDeclaration(app)), list(records.values())
+    keys = (it for it in StreamPolicy.__struct_fields__ if it != "subjects")
+    return {key: getattr(stored, key) for key in keys if size(wanted, key) < size(stored, key)}

@@ -17,8 +17,6 @@ from fdn.warnings.kinds import AREAS, kinds_of
 ZONED = datetime.datetime.fromisoformat("2030-01-01T00:30+01:00")
 app = fdn.App("correct")
 app.stream("orders", "orders.>", keep="1h")
-neighbour = fdn.App("neighbour")
-neighbour.stream("orders", "refunds.>", keep=3600)
 
 
 class Note(pydantic.BaseModel):
@@ -147,12 +145,6 @@ async def put_without_value(face, cluster):
 async def signal_id_reused(face, cluster):
     run = await face.submit("order")
     await twice(lambda: run.signal("paid", {"cents": 1}, id="payment-1"))
-
-
-async def stream_option_replaced(face, cluster):
-    await cluster.start("", neighbour)
-    await cluster.advance(5)
-    await face.publish("refunds.new", 1)
 
 
 async def task_id_reused(face, cluster):

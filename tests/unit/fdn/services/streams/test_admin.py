@@ -12,9 +12,9 @@ async def test_one_of_two_overlapping_streams_is_created_and_settings_update_it(
         racing = (node.streams.create(node.name, "orders.>") for node in cluster.nodes)
         results = {type(it): it for it in await asyncio.gather(*racing, return_exceptions=True)}
         assert set(results) == {fdn.StreamInfo, fdn.Conflict}
-        await cluster.start(streams={results[fdn.StreamInfo].name: {"subjects": "orders.>", "keep": "1h"}})
+        await cluster.start(streams={results[fdn.StreamInfo].name: {"subjects": "orders.>", "keep": "10d"}})
         await cluster.advance(1)
-        assert [info.keep for info in await cluster[0].streams.list()] == [3600]
+        assert [info.keep for info in await cluster[0].streams.list()] == [864_000]
         with pytest.raises(fdn.ConfigError, match="overlap"):
             await cluster.start(streams={"a": {"subjects": "a.*"}, "b": {"subjects": "*.b"}})
 

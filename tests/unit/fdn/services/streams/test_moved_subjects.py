@@ -132,17 +132,6 @@ async def test_a_group_warns_of_one_key_in_two_streams(second_key, warns, caplog
 
 
 @virtual
-async def test_a_declaration_logs_both_values_of_a_replaced_option(caplog):
-    longer = fdn.App("shop")
-    longer.stream("shop", "a", keep="90d")
-    async with Cluster(1) as cluster:
-        for app in (longer, release(shop="a")):
-            await cluster.start("", app)
-            await cluster.advance(2)
-        assert "replaces keep=7776000.0 with keep=604800.0, which removes the events beyond" in caplog.text
-
-
-@virtual
 async def test_a_stream_warns_of_a_foreign_wildcard(caplog):
     async with Cluster(1) as cluster:
         await cluster[0].streams.create("orders", "orders.#")

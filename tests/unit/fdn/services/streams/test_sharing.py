@@ -35,31 +35,40 @@ async def declared(steps, **settings):
 
 
 @pytest.mark.parametrize(
-    ("steps", "expected", "warns"),
+    ("steps", "expected", "is_kept"),
     [
         ([OWNER, ("shop", "c", None)], ("a,b,c", 900), False),
-        ([("shop", "c", None), OWNER], ("a,b,c", 900), False),
-        ([OWNER, ("shop", "c", 60)], ("a,b,c", 60), True),
-        ([OWNER, ("billing", "a", None)], ("a", WEEK), False),
-        ([OWNER, ("billing", "a", 60)], ("a", 60), False),
+        ([("shop", "c", None), OWNER], ("a,b,c", WEEK), True),
+        ([OWNER, ("shop", "c", 60)], ("a,b,c", 900), True),
+        ([OWNER, ("shop", "c", 0)], ("a,b,c", 0), False),
+        ([("billing", "a,b", 2 * WEEK), ("billing", "a", None)], ("a", 2 * WEEK), False),
+        ([OWNER, ("billing", "a", 60)], ("a", 900), True),
         ([OWNER, ("shop", "b", 900), ("billing", "c", None)], ("b,c", 900), False),
         ([OWNER, ("file", "c", None)], ("c", WEEK), False),
+        ([("create", "a", 0), ("file", "a", None)], ("a", 0), True),
         ([("create", "a", 900), ("shop", "c", None)], ("a,c", 900), False),
-        ([OWNER, ("update", "a,b", 60), OWNER], ("a,b", 900), True),
-        ([OWNER, ("update", "a", 900), OWNER], ("a,b", 900), True),
+        ([OWNER, ("update", "a,b", 60), OWNER], ("a,b", 900), False),
+        ([OWNER, ("update", "a", 900), OWNER], ("a,b", 900), False),
         ([("shop", "c", None), ("update", "c,d", 60), ("shop", "c", None)], ("c,d", 60), False),
     ],
 )
 @virtual
-async def test_a_declaration_changes_only_what_its_app_states(steps, expected, warns, caplog):
+async def test_a_declaration_changes_only_what_its_app_states_and_lowers_nothing(steps, expected, is_kept, caplog):
     assert await declared(steps) == expected
-    assert ("stream_option_replaced" in caplog.text) == warns
+    assert ("a start lowers no limit" in caplog.text) == is_kept
 
 
+@pytest.mark.parametrize("limit", [{"keep": 1}, {"events_max": 1}, {"bytes_max": 1}])
 @virtual
-async def test_strict_refuses_to_contradict_another_app(caplog):
-    assert await declared([OWNER, ("shop", "a", 60)], strict=True) == ("a,b", 900)
-    assert "strict refuses stream_option_replaced" in caplog.text
+async def test_a_start_with_a_lower_limit_removes_no_event(limit):
+    async with Cluster(1, app=app_of("shop", "a")) as cluster:
+        for number in range(3):
+            await cluster[0].publish("a", number)
+        older = fdn.App("shop")
+        older.stream("s", "a", **limit)
+        await cluster.start("", older)
+        await cluster.advance(10)
+        assert (await cluster[0].streams.info("s")).events == 3
 
 
 def test_the_apps_of_one_node_combine_unless_they_contradict():
