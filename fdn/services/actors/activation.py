@@ -487,11 +487,12 @@ class Activation:
         """Run a call and keep its outcome, or return the kept outcome if the call is a duplicate."""
         call, replies, wall = turn.call, self._replies, self._host.peers.wall
         digest = replies.digest_of(call, turn.method, turn.arguments)
+        headers = turn.context.headers
         left_s = turn.context.deadline_at - turn.began_at
         if call.is_repeated:
             repeated_var.set(turn.number)
             replies.prolong(call, wall(), self._next_commit.replies)
-        if (result := replies.find(call, digest, wall())) is not None:
+        if (result := replies.find(call, digest, headers, wall())) is not None:
             if call.is_repeated and call.handle is not None:
                 replies.keep_for_duplicates(call, digest, result, wall(), left_s, self._next_commit.replies)
             return result
@@ -501,7 +502,7 @@ class Activation:
             replies.keep_error(call, digest, error, wall(), left_s, self._next_commit.replies)
             raise
         is_read = self._host.declared.is_saved and effects.state is None and not effects.alarms and not effects.outbox
-        replies.keep(call, digest, effects.result, is_read, wall(), left_s, self._next_commit.replies)
+        replies.keep(call, digest, headers, effects.result, is_read, wall(), left_s, self._next_commit.replies)
         return effects.result
 
     async def _run_method(self, turn: ActorTurn) -> TurnEffects:

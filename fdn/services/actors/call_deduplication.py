@@ -17,6 +17,7 @@ A reply is *short-term* by default. It is *long-term* if its call was retried, b
 duplicate much later. It is also long-term if it belongs to a task that may run again.
 """
 
+import hashlib
 import heapq
 import zlib
 from collections.abc import Collection, Mapping
@@ -38,6 +39,10 @@ _REVIEWED_MAX: Final = 1000
 _REVIEW_S_MAX: Final = 86_400.0
 # The reply to store, by call id. None deletes the stored reply.
 _Changes = dict[str, KeptReply | None]
+
+
+def _checksum(headers: Mapping[str, str]) -> int:
+    return int.from_bytes(hashlib.blake2b(pack(sorted(headers.items())), digest_size=7).digest()) if headers else 0
 
 
 class _ReplyCache:
@@ -110,18 +115,23 @@ class KeptReplies:
                 return digest
         return zlib.crc32(pack((method, {name: without_marks(it) for name, it in arguments.items()})))
 
-    def find(self, call: ActorCall, digest: int, now: float) -> bytes | None:
+    def find(self, call: ActorCall, digest: int, headers: Mapping[str, str], now: float) -> bytes | None:
         """Return the result of a call that has run before, or None.
 
         Raises:
-            Conflict: The id belongs to another call, or the outcome was too large to keep.
+            Conflict: The id belongs to another call or to other headers, or the outcome was too large to keep.
             Error: The method has raised this error for an earlier attempt of the call.
         """
         # With a user's id, `handle` holds the handle's own (id, number). That entry is tried first, because it also
         # keeps errors.
         if call.handle is not None and (result := self._find(*call.handle, None, digest, now)) is not None:
             return result
-        return self._find(call.id, call.number, call.task, digest, now)
+        if (result := self._find(call.id, call.number, call.task, digest, now)) is not None and not call.number:
+            kept = self._short_term.replies.get(call.id) or self._long_term.replies[call.id]
+            if kept.headers not in (None, _checksum(headers)):
+                hint = "put the header's value into the id, or give each attempt the same value with fdn.headers"
+                raise Conflict(f"actor {self._actor} has run the call {call.id!r} with other headers", hint=hint)
+        return result
 
     def _find(self, call_id: str, number: int, task: TaskKey | None, digest: int, now: float) -> bytes | None:
         kept = self._short_term.replies.get(call_id) or self._long_term.replies.get(call_id)
@@ -140,14 +150,24 @@ class KeptReplies:
         return kept.result
 
     def keep(
-        self, call: ActorCall, digest: int, result: bytes, is_read: bool, now: float, left_s: float, changes: _Changes
+        self,
+        call: ActorCall,
+        digest: int,
+        headers: Mapping[str, str],
+        result: bytes,
+        is_read: bool,
+        now: float,
+        left_s: float,
+        changes: _Changes,
     ) -> None:
         """Keep the result of a call that has `left_s` until its deadline. `is_read` says that it changed nothing."""
         if is_read and (len(result) > _READ_BYTES_MAX or self._short_term.size + len(result) > self._bytes_max):
             return  # an earlier reply under this id stays, and still bars duplicates of its own call
         # The number 0 marks a user's id.
         if not call.number:
-            reply = KeptReply(0, digest, now + self._settings.dedup_window_s, result, call.task, now)
+            reply = KeptReply(
+                0, digest, now + self._settings.dedup_window_s, result, call.task, now, _checksum(headers)
+            )
             self._put(call.id, reply, call.task is not None, now, changes)
         if call.number or call.is_repeated:
             self.keep_for_duplicates(call, digest, result, now, left_s, changes)
@@ -226,7 +246,13 @@ class KeptReplies:
                 self._long_term.replies[call_id] = renewed(reply, now, self._settings.dedup_window_s)
             elif (ends_at := reply.since + self._settings.dedup_window_s) > now:
                 # The task has ended, so the reply becomes an ordinary short-term reply of a user's id (number 0).
-                self._put(call_id, KeptReply(0, reply.digest, ends_at, reply.result), False, now, changes)
+                self._put(
+                    call_id,
+                    KeptReply(0, reply.digest, ends_at, reply.result, headers=reply.headers),
+                    False,
+                    now,
+                    changes,
+                )
             else:
                 self._long_term.drop(call_id)
 

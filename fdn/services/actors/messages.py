@@ -117,6 +117,7 @@ class KeptReply(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
         result: The encoded result or error; None if it was too large to keep.
         task: The task or workflow that keeps the reply renewed while it lives.
         since: The time of the call, if it had a user's id.
+        headers: The checksum of the headers of a call with a user's id. An earlier release has stored None.
     """
 
     number: int
@@ -125,6 +126,7 @@ class KeptReply(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     result: bytes | None
     task: TaskKey | None = None
     since: float = 0.0
+    headers: int | None = None
 
 
 class ActorRecord(msgspec.Struct, omit_defaults=True):

@@ -6,6 +6,7 @@ first checks the permissions of the requester's key, and checks again after a lo
 
 import asyncio
 import dataclasses
+import hashlib
 import logging
 from collections.abc import AsyncGenerator, Callable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -34,7 +35,7 @@ from fdn.services.gateway.bodies import (
 )
 from fdn.services.gateway.openapi import openapi_of
 from fdn.services.gateway.requests import ForwardReport, ReportKind
-from fdn.services.gateway.routes import RunFailure
+from fdn.services.gateway.routes import KEY_CHARACTERS_MAX, RunFailure
 from fdn.services.gateway.workers import LeasedRun, PollingWorkers, node_of_run, unknown_run
 from fdn.services.schema.requests import DescribeCluster
 from fdn.services.schema.signature_document import merge
@@ -103,7 +104,8 @@ class GatewayOperations:
     A handler returns a value, or yields server-sent events.
     """
 
-    def __init__(self, kernel: "Kernel", *, has_tokens: bool) -> None:
+    def __init__(self, kernel: "Kernel", may_use: Callable[[str], bool], *, has_tokens: bool) -> None:
+        self._may_use = may_use
         self._kernel = kernel
         self._node: Any = kernel.node  # a `Node`, which is a layer above
         self._has_tokens = has_tokens
@@ -165,6 +167,7 @@ class GatewayOperations:
     async def submit(self, incoming: GatewayRequest) -> dict[str, str]:
         name = incoming.path["name"]
         task = NewTask(incoming.idempotency_key, **msgspec.structs.asdict(incoming.query))
+        task.submitter = incoming.requester if task.id else ""
         task.at = incoming.query.at.timestamp() if incoming.query.at else 0.0
         # "true" and "false" become flags, and any other text is passed on as it is
         task.unique = {"true": True, "false": False}.get(incoming.query.unique, task.unique)
@@ -204,7 +207,7 @@ class GatewayOperations:
 
     async def signal(self, incoming: GatewayRequest) -> dict[str, str]:
         path = incoming.path
-        signal_id = incoming.idempotency_key or new_task_id()
+        signal_id = self._own_id(incoming) or new_task_id()
         packed = pack_value("the signal", self._marked(incoming.body, f"the signal {path['signal']}"))
         request = SignalWorkflow(path["name"], path["id"], path["signal"], signal_id, packed)
         await self._kernel.parts.respond(
@@ -212,7 +215,7 @@ class GatewayOperations:
             "tasks",
             self._authorize(incoming, SignalWorkflow.from_payload(request.to_payload())),
         )
-        return {"id": signal_id}
+        return {"id": incoming.idempotency_key or signal_id}
 
     async def actor(self, incoming: GatewayRequest) -> Any:
         name, method = incoming.path["name"], incoming.path["method"]
@@ -221,7 +224,7 @@ class GatewayOperations:
         self.check(incoming, ("call", target := valid_name(f"{name}.{method}")))
         args, kwargs = await self._arguments("actors", target, incoming.body)
         actor = self._node.actor(
-            name, incoming.path["key"], timeout=incoming.query.timeout_s, id=incoming.idempotency_key
+            name, incoming.path["key"], timeout=incoming.query.timeout_s, id=self._own_id(incoming)
         )
         return self._convert_result("actors", target, await getattr(actor, method)(*args, **kwargs))
 
@@ -229,7 +232,7 @@ class GatewayOperations:
         subject = valid_subject(incoming.path["name"])
         self.check(incoming, ("publish", subject))
         pattern = next((it for it in (await self._schema())["events"] if _matches(it, subject)), "")
-        options = {"key": incoming.query.key, "id": incoming.idempotency_key or None, "durable": incoming.query.durable}
+        options = {"key": incoming.query.key, "id": self._own_id(incoming) or None, "durable": incoming.query.durable}
         # One signature does not speak for every subscriber, so an event always gets the mark.
         payload = await self._convert_body("events", pattern, incoming.body)
         published = await self._node.publish(subject, self._marked(payload, f"the event {subject}"), **options)
@@ -348,6 +351,17 @@ class GatewayOperations:
         # `rule` is the permission that the worker needs, if it has one
         self.check(incoming, *filter(None, [leased.worker.rule]))
         return leased
+
+    def _own_id(self, incoming: GatewayRequest) -> str:
+        """Return the id of a signal, an actor's call or an event, which the equal key of another token does not give.
+
+        During an upgrade the id is the key, because a repeated request may reach a gateway of the earlier release.
+        """
+        key = incoming.idempotency_key
+        if not (key and incoming.requester and self._may_use("0.7.0")):
+            return key
+        own = f"{incoming.requester}:{key}"
+        return own if len(own) <= KEY_CHARACTERS_MAX else hashlib.sha256(own.encode()).hexdigest()
 
     def _target(self, incoming: GatewayRequest) -> str:
         """Return the call target that the path names, after checking the permission to call it.

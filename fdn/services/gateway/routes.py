@@ -10,7 +10,9 @@ import msgspec
 
 from fdn.errors import BadRequest, NotFound
 
-__all__ = ("ROUTES", "GatewayRoute", "RunFailure", "find_route", "read_query")
+__all__ = ("KEY_CHARACTERS_MAX", "ROUTES", "GatewayRoute", "RunFailure", "find_route", "read_query")
+
+KEY_CHARACTERS_MAX: Final = 128  # of `Idempotency-Key`, and of the id of an actor's call
 
 
 class _NoQuery(msgspec.Struct):

@@ -7,6 +7,7 @@ import functools
 import logging
 import math
 import urllib.parse
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -19,7 +20,7 @@ from fdn.scopes.background import as_future, cancel_all
 from fdn.scopes.tracing import trace
 from fdn.services.gateway.bodies import read_json, write_json, write_reply
 from fdn.services.gateway.operations import Events, GatewayOperations, GatewayRequest
-from fdn.services.gateway.routes import GatewayRoute, find_route, read_query
+from fdn.services.gateway.routes import KEY_CHARACTERS_MAX, GatewayRoute, find_route, read_query
 from fdn.services.gateway.settings import GatewaySettings
 from fdn.services.gateway.tokens import GatewayTokens
 from fdn.services.http.listener import HttpListener, is_this_machine
@@ -32,7 +33,6 @@ __all__ = ("GatewayServer",)
 _log = logging.getLogger(__name__)
 _HEARTBEAT_S: Final = 10.0
 _KEEPALIVE_S: Final = 30.0
-_KEY_CHARACTERS_MAX: Final = 128
 # the HTTP status for each `Error.wire_code`; any other code gives 500
 _STATUS: Final = {
     **dict.fromkeys(("bad_request", "config"), 400),
@@ -68,7 +68,9 @@ class GatewayServer:
         is_serving: Whether the node has started, and the gateway's own stage of a drain has not ended.
     """
 
-    def __init__(self, kernel: "Kernel", settings: GatewaySettings, tokens: GatewayTokens | None) -> None:
+    def __init__(
+        self, kernel: "Kernel", settings: GatewaySettings, tokens: GatewayTokens | None, may_use: Callable[[str], bool]
+    ) -> None:
         self.listener = HttpListener(
             self._handle,
             "gateway.listen",
@@ -85,7 +87,7 @@ class GatewayServer:
         self._kernel = kernel
         self._settings = settings
         self._tokens = tokens
-        self.operations = GatewayOperations(kernel, has_tokens=tokens is not None)
+        self.operations = GatewayOperations(kernel, may_use, has_tokens=tokens is not None)
         # open requests by `is_long` and requester
         self._open_counts: collections.Counter[tuple[bool, str]] = collections.Counter()
 
@@ -318,8 +320,8 @@ def _idempotency_key(request: web.BaseRequest, route: GatewayRoute) -> str:
     if not route.is_idempotent:
         raise BadRequest("a call of a service cannot honour Idempotency-Key", hint="submit a task, or call an actor")
     key = header.strip().removeprefix('"').removesuffix('"')
-    if not (key.strip() and len(key) <= _KEY_CHARACTERS_MAX and key.isprintable()):
-        raise BadRequest("Idempotency-Key is invalid", hint=f"expected 1 to {_KEY_CHARACTERS_MAX} printable characters")
+    if not (key.strip() and len(key) <= KEY_CHARACTERS_MAX and key.isprintable()):
+        raise BadRequest("Idempotency-Key is invalid", hint=f"expected 1 to {KEY_CHARACTERS_MAX} printable characters")
     return key
 
 

@@ -31,6 +31,7 @@ __all__ = (
     "as_declared",
     "canonical_key",
     "conflicting_id",
+    "differing_headers",
     "has_equal_arguments",
     "has_equal_files",
     "has_moved_arguments",
@@ -82,6 +83,12 @@ def has_equal_arguments(known: TaskRecord | NewTask, task: NewTask, policy: Queu
     )
 
 
+def differing_headers(one: TaskRecord | NewTask, other: TaskRecord | NewTask, policy: QueuePolicy) -> list[str]:
+    """Return the headers that forbid two submissions to share a result. If `unique=` names headers, only they count."""
+    differing = {name for name, _ in (one.headers or {}).items() ^ (other.headers or {}).items()}
+    return sorted(differing.intersection(policy.unique_headers or differing))
+
+
 def has_moved_arguments(known: TaskRecord | NewTask, task: NewTask) -> bool:
     """Return whether two submissions have equal values at equal positions, but for different parameters."""
     if known.packed != task.packed or task.parameters in NAMELESS:
@@ -123,12 +130,14 @@ def legacy_encodings(task: NewTask, policy: QueuePolicy) -> Iterator[bytes]:
 
 
 def conflicting_id(task: NewTask) -> str:
-    """Return a substitute id for a promised task whose id is taken by a task with other arguments.
+    """Return a substitute id for a promised task whose id is taken by a task with other arguments or headers.
 
     A promised task is one that the leader must not refuse. The id is deterministic, so a duplicate gets the same id.
     """
+    arguments = _digest_of(task).hex()
+    suffix = _digest((arguments, sorted(task.headers.items())), 6) if task.headers else arguments[:12]
     # The id is cut, so that the result stays within the length limit of ids.
-    return f"{task.id[:230]}~{_digest_of(task).hex()[:12]}"
+    return f"{task.id[:230]}~{suffix}"
 
 
 def apply_declared_times(task: NewTask, policy: QueuePolicy) -> None:

@@ -311,6 +311,7 @@ class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
         parameters: The names for the positional arguments, or empty; see `fdn.values.stored_arguments`.
         is_last_run: Whether the task is cancelled if its present run does not end it.
         paused_until: The end of a pause that `RetryAfter` has requested, or 0. Debounced submissions wait for it.
+        submitter: The `submitter` of the submission.
     """
 
     id: str
@@ -365,6 +366,7 @@ class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
     parameters: str = ""
     is_last_run: bool = False
     paused_until: float = 0.0
+    submitter: str = ""
 
     @property
     def entered_position(self) -> str:

@@ -123,6 +123,7 @@ class NewTask(msgspec.Struct, omit_defaults=True):
         group_size: The number of tasks that the submitter knew of in this task's named group.
         filled: The defaults that the submitter has filled into received dataclasses. An equal task may lack them.
         parameters: The names for the positional arguments, or empty; see `fdn.values.stored_arguments`.
+        submitter: The name of the gateway's token that has chosen `id`, or empty. Another token cannot reuse the id.
     """
 
     id: str = ""
@@ -143,6 +144,7 @@ class NewTask(msgspec.Struct, omit_defaults=True):
     group_size: Annotated[int, msgspec.Meta(ge=0)] = 0
     filled: Annotated[list[FilledDefault], msgspec.Meta(max_length=FILLED_MAX)] = []
     parameters: _Parameters = ""
+    submitter: Annotated[str, msgspec.Meta(max_length=256)] = ""
 
     @property
     def needs_upgrade(self) -> bool:

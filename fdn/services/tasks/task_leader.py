@@ -595,14 +595,6 @@ class TaskLeader:
             self._timer, self._timer_at = self._loop.call_later(delay_s, self.on_clock, context=self._context), at
 
     def _warn_of_headers(self, name: str, queue: TaskQueue) -> None:
-        if (headers := queue.admission.mixed_headers) and (name, "unique") not in self._warned:
-            self._warned.add((name, "unique"))
-            text = (
-                "task %s has merged submissions that differ in the header %s; to keep them apart, "
-                'add "%s" to unique= of @app.task. A text in unique= of submit is a literal key: '
-                "put the header's value into it"
-            )
-            _log.warning(text, name, ", ".join(headers), HEADER + headers[0], extra={"task": name})
         if (header := queue.granter.keys.missing_header) and (name, "per") not in self._warned:
             self._warned.add((name, "per"))
             text = 'task %s has per="%s", but a submission lacks that header; all such submissions share one key'

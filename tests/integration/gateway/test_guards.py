@@ -248,3 +248,18 @@ def test_a_connection_above_the_limit_is_closed_and_a_stream_does_not_delay_the_
             with pytest.raises(ConnectionError):
                 gateway.ask(ADD, [1, 2])
         assert not list(news)
+
+
+@pytest.mark.parametrize("key", ["1", "1" * 128])
+def test_two_tokens_share_no_idempotency_key(tmp_path, key):
+    write_tokens(tokens := tmp_path / "tokens", "alpha", "bravo")
+    tokens.chmod(0o600)
+    streams = {"stored": {"subjects": ["stored.>"]}}
+    with gateway_of({"tokens_file": str(tokens)}, data_dir=str(tmp_path / "data"), streams=streams) as gateway:
+        for name, count, is_repeated in (("alpha", 2, False), ("bravo", 4, False), ("alpha", 2, True)):
+            headers = bearer(name) | {"Idempotency-Key": key}
+            assert gateway.ask("POST /v1/actors/cart/a/add", [2], headers) == (200, count)
+            assert gateway.ask("POST /v1/events/stored.a", 1, headers) == (202, {"duplicate": is_repeated})
+            assert gateway.ask("POST /v1/tasks/approve", ["a"], headers)[0] == (202 if name == "alpha" else 409)
+            assert gateway.ask(f"POST /v1/tasks/approve/{key}/signals/other", 1, headers) == (202, {"id": key})
+        assert gateway.ask(f"GET /v1/tasks/approve/{key}", None, headers)[1]["unread"] == {"signal other": 2}

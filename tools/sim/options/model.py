@@ -208,7 +208,7 @@ class Model:
         options = name.options
         if known := name.tasks.get(id):
             is_repeated = any((call.key, call.version) == (it.key, it.version) for it in (known.call, known.first_call))
-            return id if is_repeated else "Conflict"
+            return id if is_repeated and call.tenant == known.call.tenant else "Conflict"
         debounce = options.debounce if debounce is None else debounce
         expires = options.expires if expires is None else expires
         parts = set(options.unique or ())
@@ -219,7 +219,7 @@ class Model:
         due_at = max(start_at, self.now + (debounce or 0.0))
         first_due_at = scheduled_at + (debounce or 0.0) if scheduled_at else due_at
         expires_at = math.inf if expires is None else first_due_at + expires
-        line = self._line(name, key)
+        line = [it for it in self._line(name, key) if it.call.tenant == call.tenant]
         if not scheduled_at and line and (debounce is None or not line[-1].is_fixed):
             twin = line[-1]
             twin.expires_at = max(twin.expires_at, expires_at)
@@ -245,6 +245,9 @@ class Model:
 
     def _replace(self, task: Task, call: Call, start_at: float, debounce: float) -> None:
         self._leave_queue(task)  # under its former key
+        unfinished = self.names[task.name].unfinished
+        if self._line(self.names[task.name], task.unique_key)[-1] is not task:  # the newest arguments run last
+            unfinished.append(unfinished.pop(unfinished.index(task)))
         task.errors = 0
         task.holds_key = False
         task.call = call
@@ -257,6 +260,7 @@ class Model:
     def _drop_stale_retry(self, task: Task) -> None:
         """A retry with older arguments does not hold a debounced submission up. The later expiry holds."""
         first, *later = self._line(self.names[task.name], task.unique_key) or [task]
+        later = [it for it in later if it.call.tenant == first.call.tenant]
         newer = [it for it in later if it.debounced_as > max(first.number, first.debounced_as)]
         if newer and first.errors and first.state != "running":
             newer[-1].expires_at = max(newer[-1].expires_at, first.expires_at)

@@ -63,7 +63,7 @@ def ignored_for_known_id(known: TaskRecord | NewTask, task: NewTask, policy: Que
     if moved_s >= _SAME_START_S and max(abs(task.after_s - after_s), abs(task.at - at)) >= _SAME_START_S:
         ignored.append("start")
     for header, _ in sorted((task.headers or {}).items() - (known.headers or {}).items()):
-        if header in policy.unique_headers or HEADER + header == policy.per:
+        if HEADER + header == policy.per:
             ignored.append(f"header {header}")
     return f"a submission has a known id, so fdn ignores its new {' and '.join(ignored)}" if ignored else ""
 

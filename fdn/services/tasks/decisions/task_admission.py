@@ -4,7 +4,7 @@ A *promised* task is one that its submitter has already committed to, such as a 
 Nobody could handle its refusal, so no limit refuses it.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Protocol
 
 import msgspec
@@ -13,6 +13,7 @@ from fdn.errors import BadRequest, Cancelled, Conflict, Error, Overloaded, to_wi
 from fdn.services.tasks.arguments import (
     arguments_digest,
     conflicting_id,
+    differing_headers,
     has_equal_arguments,
     has_equal_files,
     has_moved_arguments,
@@ -21,7 +22,7 @@ from fdn.services.tasks.decisions.declared_names import name_arguments
 from fdn.services.tasks.decisions.ignored_options import ignored_for_known_id, ignored_for_new_ids, submitted_options
 from fdn.services.tasks.decisions.task_assignment import Granter
 from fdn.services.tasks.decisions.task_store import TaskStore
-from fdn.services.tasks.decisions.unique_keys import UniqueKeys, debounced_until, expiry_of
+from fdn.services.tasks.decisions.unique_keys import QUEUED_MAX, UniqueKeys, debounced_until, expiry_of
 from fdn.services.tasks.records import TaskRecord
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, NewSchedule, NewTask, TaskState
 from fdn.services.tasks.settings import TaskSettings
@@ -52,13 +53,9 @@ class TaskAdmission:
 
     Args:
         is_upgraded: Returns whether the upgrade to version 0.3.0 is confirmed.
-
-    Attributes:
-        mixed_headers: The headers that last differed between a merged submission and its task, for a warning.
     """
 
     def __init__(self, queue: _Queue, settings: TaskSettings, is_upgraded: Callable[[], bool]) -> None:
-        self.mixed_headers: list[str] = []
         self._queue = queue
         self._store = queue.store
         self._unique = queue.unique
@@ -90,8 +87,8 @@ class TaskAdmission:
             For each merged submission, the id of the task into which it has merged, by submitted id.
 
         Raises:
-            Conflict: An id is known with other arguments. A promised task is stored as failed instead.
-            Overloaded: The name has too many unfinished tasks.
+            Conflict: An id belongs to another submission. A promised task is stored as failed instead.
+            Overloaded: The name or a unique key has too many unfinished tasks.
             BadRequest: A task names a file that is incomplete.
             Error: `refusal`, if a task is new.
         """
@@ -101,12 +98,11 @@ class TaskAdmission:
             known = new.get(task.id) or store.get(task.id)
             if known is None:
                 new[task.id] = task
-            elif not self._is_duplicate(known, task):
-                message = f"task {store.name} has the id {task.id!r} already, with other arguments"
+            elif conflict := self._conflict(known, task):
                 if not is_promised:
-                    raise Conflict(message, hint="use another id; an id is free again when its task has passed keep=")
+                    raise conflict
                 if store.get(own_id := conflicting_id(task)) is None:
-                    error = Conflict(message, hint="this task has not run; a retry runs it")
+                    error = Conflict(conflict.message, hint="this task has not run; a retry runs it")
                     self.store_task(msgspec.structs.replace(task, id=own_id), now, is_promised=True, error=error)
             elif on_warning and (detail := ignored_for_known_id(known, task, self._store.row.policy, now)):
                 on_warning(TASK_ID_REUSED, detail)
@@ -166,7 +162,7 @@ class TaskAdmission:
             # microseconds left.
             record.expires_at = expiry_of(msgspec.structs.replace(task, at=record.start_at), target, received_at)
             if target is not None:
-                self._merge(task, target, record.expires_at)
+                self._merge(task, target, record.expires_at, now)
                 if task.debounce_s is None:
                     return target.id
                 record = target
@@ -176,6 +172,7 @@ class TaskAdmission:
         record.packed, record.file = task.packed, task.file
         record.parameters = task.parameters
         record.headers = task.headers
+        record.submitter = task.submitter if target is None else record.submitter
         record.is_checked = task.is_checked
         record.is_unvalidated = record.is_constrained and not task.is_checked
         if task.file is not None:
@@ -221,7 +218,7 @@ class TaskAdmission:
                 stale.id, now, error=Cancelled(text, hint="wait for the newer task", replaced_by=newer.id)
             )
 
-    def _admit(self, tasks: Iterable[NewTask], refusal: Error | None) -> None:
+    def _admit(self, tasks: Collection[NewTask], refusal: Error | None) -> None:
         """Raise an error unless the partition and the name can accept all of these new tasks."""
         if refusal is not None:
             raise refusal
@@ -232,9 +229,27 @@ class TaskAdmission:
                 f"tasks.unfinished_max is {self._settings.unfinished_max:,}",
                 hint="start more nodes that run it, cancel tasks, or raise the setting",
             )
+        if self._queue.unfinished >= QUEUED_MAX and any(it.headers and self._unique.is_full(it) for it in tasks):
+            raise Overloaded(
+                f"task {self._store.name} has {QUEUED_MAX:,} unfinished tasks with this unique key and other headers",
+                hint='name the headers that count, as in unique=["header:tenant"], or equalise them with fdn.headers',
+            )
         for file in filter(None, files):
             if not self._store.files.is_complete(file) or files.count(file) > 1:
                 raise BadRequest(f"file {file.id} is incomplete or taken", hint="upload each task's file before it")
+
+    def _conflict(self, known: TaskRecord | NewTask, task: NewTask) -> Conflict | None:
+        """Return the error for a submission that is no duplicate of the task with its id."""
+        taken = f"task {self._store.name} has the id {task.id!r} already"
+        hint = "use another id; an id is free again when its task has passed keep="
+        if known.submitter and task.submitter and known.submitter != task.submitter:
+            return Conflict(f"{taken}, from another token", hint=hint)
+        if not self._is_duplicate(known, task):
+            return Conflict(f"{taken}, with other arguments", hint=hint)
+        if headers := differing_headers(known, task, self._store.row.policy):
+            hint = "put that header's value into the id, or give each attempt the same value with fdn.headers"
+            return Conflict(f"{taken}, with another header {headers[0]!r:.100}", hint=hint)
+        return None
 
     def _is_duplicate(self, known: TaskRecord | NewTask, task: NewTask) -> bool:
         """Return whether a submission is a duplicate of the task with its id.
@@ -252,7 +267,7 @@ class TaskAdmission:
             return True
         return has_equal_files(known, task, self._store.row.policy, self._store.files.content)
 
-    def _merge(self, task: NewTask, target: TaskRecord, expires_at: float) -> None:
+    def _merge(self, task: NewTask, target: TaskRecord, expires_at: float, now: float) -> None:
         """Merge a submission into the unfinished task `target`.
 
         Under `debounce`, this leaves `target` unindexed and without its file. The caller then stores the new arguments.
@@ -264,8 +279,6 @@ class TaskAdmission:
         if not (task.group_size and task.id.rpartition("/")[0] == target.id.rpartition("/")[0]):
             target.merges += 1
             store.touch(target)
-        if differing := (task.headers or {}).items() ^ (target.headers or {}).items():
-            self.mixed_headers = sorted({header for header, _ in differing})
         if task.debounce_s is None and expires_at == target.expires_at:
             return
         store.unindex(target)
@@ -277,6 +290,10 @@ class TaskAdmission:
         target.errors = 0
         store.files.delete(target.file)
         self._keys.release_key(target)
+        # The newest arguments must run last, so the task goes behind those with other headers.
+        if not self._unique.is_last(target) and (successor := self._unique.leave(target)) is not None:
+            store.unindex(successor)
+            self._queue.transition(successor, "waiting", now, successor.due_at)
 
 
 def _pause_end(record: TaskRecord) -> float:

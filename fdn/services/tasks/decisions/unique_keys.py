@@ -3,9 +3,9 @@
 A submission normally *merges* into the unfinished task with the same key, and no new task is stored. Under `debounce`,
 that task takes the new arguments and a later start.
 
-Some tasks cannot merge: a schedule's run, a workflow's child, a retried task, or a debounced submission whose
-predecessor is running. So each key has a stored FIFO queue of its unfinished tasks. Invariant: only the first task of
-that queue may run, so two tasks with one key never run at once.
+Some tasks cannot merge: a submission with other headers, a schedule's run, a workflow's child, a retried task, or a
+debounced submission whose predecessor is running. So each key has a stored FIFO queue of its unfinished tasks.
+Invariant: only the first task of that queue may run, so two tasks with one key never run at once.
 
 `resolve_key` finds a submission's key from its `unique`:
 
@@ -21,18 +21,26 @@ from typing import Final
 
 import msgspec
 
-from fdn.services.tasks.arguments import apply_declared_times, canonical_key, legacy_encodings, unique_key
+from fdn.services.tasks.arguments import (
+    apply_declared_times,
+    canonical_key,
+    differing_headers,
+    legacy_encodings,
+    unique_key,
+)
 from fdn.services.tasks.decisions.key_aliases import KeyAliases
 from fdn.services.tasks.decisions.task_store import TaskStore
 from fdn.services.tasks.records import TaskRecord
 from fdn.services.tasks.requests import ENDED, NewTask
 
-__all__ = ("DIGEST_CHARACTERS", "UniqueKeys", "debounced_until", "expiry_of")
+__all__ = ("DIGEST_CHARACTERS", "QUEUED_MAX", "UniqueKeys", "debounced_until", "expiry_of")
 
 # the longest postponement, in multiples of the debounce, so that steady submissions cannot starve a task
 _POSTPONED_MAX: Final = 10
 # The length of a key that is derived from arguments. A given key of another length is always literal.
 DIGEST_CHARACTERS: Final = 32
+# The tasks that may queue behind one key. Each submission of that key reads them.
+QUEUED_MAX: Final = 1000
 _decode = msgspec.msgpack.Decoder(list[str]).decode
 
 
@@ -106,10 +114,11 @@ class UniqueKeys:
     def merge_target(self, task: NewTask) -> TaskRecord | None:
         """Return the unfinished task into which a submission merges, or None.
 
-        Under `debounce`, that task must be able to take new arguments.
+        That is the key's last task with the submission's headers. Under `debounce`, it must be able to take new
+        arguments.
         """
-        ids = self._queued_ids(str(task.unique))
-        last = self._store.get(ids[-1]) if ids else None
+        queued = filter(None, map(self._store.get, reversed(self._queued_ids(str(task.unique)))))
+        last = next((it for it in queued if not differing_headers(it, task, self._store.row.policy)), None)
         if last is None or last.state in ENDED:
             return None
         if last.is_last_run or self._store.workflows.head(last.id).is_cancelling:  # the submission would end with it
@@ -119,18 +128,28 @@ class UniqueKeys:
         return None if task.debounce_s is not None and is_fixed else last
 
     def stale_retry(self, key: str) -> tuple[TaskRecord, TaskRecord] | None:
-        """Return a key's first task and its last task with newer arguments, if the first waits for a retry."""
+        """Return a key's first task and its last task with newer arguments and equal headers, if the first retries."""
         ids = self._queued_ids(key)
         first = self._store.get(ids[0]) if ids[1:] else None
         if first is None or not first.errors or not self._is_replaceable(first):
             return None
-        later = filter(None, map(self._store.get, ids[1:]))
+        queued = filter(None, map(self._store.get, ids[1:]))
+        later = (it for it in queued if not differing_headers(it, first, self._store.row.policy))
         newer = [it for it in later if it.debounced_at > max(first.submitted_at, first.debounced_at)]
         return (first, newer[-1]) if newer else None
 
     def first(self, key: str) -> str:
         """Return the id of the first task in a key's queue, or an empty string."""
         return next(iter(self._queued_ids(key)), "")
+
+    def is_full(self, task: NewTask) -> bool:
+        """Return whether a submission would queue behind `QUEUED_MAX` tasks of its key."""
+        task = self.resolved_copy(task)
+        return len(self._queued_ids(str(task.unique))) >= QUEUED_MAX and self.merge_target(task) is None
+
+    def is_last(self, record: TaskRecord) -> bool:
+        """Return whether no task queues behind this one."""
+        return self._queued_ids(record.unique)[-1:] == [record.id]
 
     def join(self, record: TaskRecord) -> bool:
         """Append a task to its key's queue, unless it is there. Return whether it is the first."""

@@ -4,7 +4,6 @@ import asyncio
 import dataclasses
 import datetime
 import decimal
-import logging
 import uuid
 from typing import Any
 
@@ -185,7 +184,7 @@ async def test_the_priority_counts_among_many_equal_starts():
 
 
 @virtual
-async def test_a_replaced_retry_has_the_newer_result_and_a_merge_across_tenants_warns_once(caplog):
+async def test_a_replaced_retry_has_the_newer_result():
     app, may_fail = fdn.App(), asyncio.Event()
 
     @app.task(unique="page", debounce=0, retries=3, backoff="1h")
@@ -196,14 +195,10 @@ async def test_a_replaced_retry_has_the_newer_result_and_a_merge_across_tenants_
     async with Cluster(1, app=app) as cluster:
         first = await cluster[0].submit(reindex, "home", 0)
         await asyncio.sleep(1)
-        for tenant, version in (("acme", 1), ("bolt", 2), ("acme", 3)):
-            with fdn.headers({"tenant": tenant}):
-                await cluster[0].submit(reindex, "home", version)
+        for version in (1, 2, 3):
+            await cluster[0].submit(reindex, "home", version)
         may_fail.set()
         assert (await first.result(timeout=10), await first.status()) == (2, "cancelled")
-    (warning,) = (it.getMessage() for it in caplog.records if it.levelno == logging.WARNING and "merged" in it.msg)
-    assert 'add "header:tenant" to unique= of @app.task' in warning
-    assert "unique= of submit is a literal key" in warning
 
 
 @pytest.mark.parametrize(

@@ -107,8 +107,6 @@ async def test_a_second_request_that_loses_something_warns_its_sender_or_is_refu
         await expect("priority_ignored", tasks.submit(book, ["ann"], priority=1))
         for target in ("declared", declared):
             await expect("", tasks.submit(target, id=1))
-        with fdn.headers({"tenant": "acme"}):
-            await expect("task_id_reused", tasks.submit(declared, id=1))
         together = [tasks.submit("batch", unique=True, after=it) for it in ("1d", 0)]
         await expect("merge_ignores_option", asyncio.gather(*together))
         notices = [it for it in await cluster[0].problems.ls() if it.kind == "code_warning"]
