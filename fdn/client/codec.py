@@ -25,6 +25,7 @@ __all__ = (
     "ReceivedEnvelope",
     "array",
     "batch",
+    "check_depth",
     "conflated",
     "decode",
     "encode",
@@ -147,7 +148,7 @@ def encode(value: Any) -> bytes:
             packed = _packed(contiguous(value))
         # Each level of nesting takes at least one byte, so a shorter value cannot be too deep.
         if len(packed) > _DEPTH_MAX and not isinstance(value, (bytes, str)) and not is_array(value):
-            _check_depth(packed)
+            check_depth(packed)
     except MemoryError:
         raise BadRequest("the body is too large for this process's memory", hint="send it in parts") from None
     except UnicodeEncodeError as error:
@@ -294,7 +295,7 @@ def _is_utf8(text: str) -> bool:
     return True
 
 
-def _check_depth(packed: bytes) -> None:
+def check_depth(packed: bytes) -> None:
     """Raise `ValueError` if an encoded value is nested more than `_DEPTH_MAX` levels deep."""
     unpacker = msgpack.Unpacker(None, max_buffer_size=len(_DEPTH_PADDING) + len(packed))
     unpacker.feed(_DEPTH_PADDING)

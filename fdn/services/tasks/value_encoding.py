@@ -5,6 +5,7 @@ verify.
 """
 
 import hashlib
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
@@ -20,6 +21,8 @@ from fdn.values.units import format_size
 __all__ = ("chunks_of", "file_of", "join_file_chunks", "outline_of", "pack_arguments", "pack_value", "too_large")
 
 _OUTLINED_BYTES_MAX: Final = 1024
+# From Python 3.12 on, the recursion limit does not stop the encoder, so it writes values that no reader can follow.
+_UNCHECKED_BYTES_MAX: Final = 1024 if sys.version_info >= (3, 12) else sys.maxsize  # each level takes a byte
 _SETS: Final = frozenset((set, frozenset))
 
 
@@ -30,13 +33,18 @@ def pack_value(what: str, value: Any) -> bytes:
         BadRequest: The value cannot be stored.
     """
     try:
-        return encode_inline(value)
+        packed = encode_inline(value)
+        if len(packed) > _UNCHECKED_BYTES_MAX:
+            from fdn.client.codec import check_depth
+
+            check_depth(packed)
     except (TypeError, OverflowError, ValueError, RecursionError, NotImplementedError) as error:
         raise BadRequest(
             f"{what} cannot be stored: {error}",
             hint="use plain values, dataclasses, Structs, pydantic models or arrays; pass a file or an fdn.Blob as "
             "bytes, because an open file or a blob does not outlive its node; return None if no result is needed",
         ) from None
+    return packed
 
 
 def pack_arguments(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:

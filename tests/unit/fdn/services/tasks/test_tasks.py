@@ -430,3 +430,13 @@ async def test_a_submission_outlasts_an_outage_within_the_clients_timeout():
         cluster.partition([0])
         asyncio.get_running_loop().call_later(20, cluster.heal)
         assert await (await client.submit("mail")).status() == "waiting"
+
+
+@virtual
+async def test_arguments_that_are_too_deep_to_read_are_refused():
+    deep: list[Any] = []
+    for _ in range(1200):
+        deep = [deep]
+    async with Cluster(1) as cluster:
+        with pytest.raises(fdn.BadRequest, match="cannot be stored"):
+            await cluster[0].submit("keep", deep)
