@@ -194,6 +194,15 @@ def _is_module_level(primitive: object, caller: types.FrameType, tasks: Iterator
         return False
     waiters = set(getattr(primitive, "_waiters", None) or ())
     others = (it for it in tasks if it._fut_waiter not in waiters)
-    held = (it for task in others for coroutine, _ in _stack(task) for it in gc.get_referents(coroutine))
-    # A coroutine inside `async with` keeps the primitive's bound `__aexit__`.
-    return not any(type(it) is types.MethodType and it.__self__ is primitive for it in held)
+    held = (it for task in others for coroutine, _ in _stack(task) for it in _entered_by(coroutine))
+    return not any(it is primitive for it in held)
+
+
+def _entered_by(coroutine: object) -> Iterator[object]:
+    """Yield the context managers whose `async with` a suspended coroutine is inside."""
+    # Its stack keeps the bound `__aexit__`. From Python 3.14 on, it keeps the function, followed by the object.
+    for before, kept in itertools.pairwise([None, *gc.get_referents(coroutine)]):
+        if type(kept) is types.MethodType:
+            yield kept.__self__
+        elif type(before) is types.FunctionType and before is getattr(type(kept), "__aexit__", None):
+            yield kept

@@ -187,6 +187,7 @@ async def test_a_numpy_integer_counts_as_a_whole_number():
                 await sender.submit("later", priority=numpy.float64(1.5))
 
 
+@pytest.mark.filterwarnings("ignore:The 'generic' unit for NumPy timedelta is deprecated")
 def test_a_numpy_time_span_is_a_duration_in_its_own_unit():
     for span in (numpy.timedelta64(3600 * 10**9, "ns"), numpy.timedelta64(1, "h"), numpy.timedelta64(3600)):
         assert to_seconds("after", span) == 3600

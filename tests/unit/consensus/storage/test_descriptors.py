@@ -3,6 +3,7 @@
 import errno
 import os
 from pathlib import Path
+from types import SimpleNamespace
 
 from fdn.consensus.raft.configuration import Configuration
 from fdn.consensus.raft.interface import Persist, StoreChunk
@@ -23,7 +24,7 @@ def test_the_log_of_consensus_outlasts_a_shortage_at_each_open(tmp_path, monkeyp
         lacking[0] = False
 
     monkeypatch.setattr(os, "open", lambda *arguments: (refuse if lacking[0] else plain_open)(*arguments))
-    monkeypatch.setattr(descriptors.time, "sleep", pass_time)
+    monkeypatch.setattr(descriptors, "time", SimpleNamespace(sleep=pass_time))  # other threads sleep too
     storage = SqliteStorage(tmp_path, "n1", Snapshot(0, 0, Configuration(("n1",))))
     for step in (storage.open, lambda: storage.write([StoreChunk(1, Snapshot(1, 1, Configuration(())), 0, b"piece")])):
         lacking[0] = True
