@@ -193,7 +193,7 @@ class Authorized:
         return _HEAD + revision + "".join(f"{line}\n" for line in lines)
 
     def _unpushed_comments(self) -> list[str]:
-        return [f"# {_verb(line)}, not pushed: {line}" for line in self.unpushed]
+        return [f"# {_wording(line)}, not pushed: {line}" for line in self.unpushed]
 
     def changed(self, added: Collection[Line], removed: Collection[Line]) -> "Authorized":
         """Return this set without the lines `removed`, and with the lines `added`. Its revocations count as unpushed.
@@ -222,7 +222,8 @@ class Authorized:
         """Return the unpushed revocations in force, and all others that lead from an `earlier` set to this set."""
         lines = [*self.unpushed]
         if earlier is not None:
-            lines += [it for it in (*earlier.entries, *earlier.rules.all, *self.rules.all) if not earlier.obeys(it)]
+            candidates: list[Line] = [*earlier.entries, *earlier.rules.all, *self.rules.all]
+            lines += [it for it in candidates if not earlier.obeys(it)]
         return [it for it in dict.fromkeys(lines) if self.obeys(it)]
 
     def undone(self, revocations: Iterable[Line]) -> list[Line]:
@@ -287,7 +288,7 @@ def differences(before: frozenset[str], after: frozenset[str]) -> list[str]:
 
 def described(revocations: Sequence[Line]) -> list[str]:
     """Describe each revocation as `differences` does."""
-    return [f"{_verb(line)} {_KEY_TAIL.sub('...', str(line))}" for line in revocations]
+    return [f"{_wording(line)} {_KEY_TAIL.sub('...', str(line))}" for line in revocations]
 
 
 def utc(at: float) -> str:
@@ -299,7 +300,7 @@ def _is_denial(line: Line) -> bool:
     return isinstance(line, Rule) and line.effect == "deny"
 
 
-def _verb(revocation: Line) -> str:
+def _wording(revocation: Line) -> str:
     return "added" if _is_denial(revocation) else "revoked"
 
 
