@@ -31,6 +31,7 @@ _CLOCK_BEHIND_S_MAX: Final = 60.0
 _PROGRESS_S: Final = 2.0  # between two writes of the progress
 _READ_BACK_S_MAX: Final = 200.0  # the command waits only 300 s for the end of a restore
 _NAMES_SHOWN: Final = 5
+_ORIGINS_MAX: Final = 16
 
 
 def selected(items: Collection[BackupItem], only: Collection[str]) -> list[BackupItem]:
@@ -78,6 +79,15 @@ class BackupRestore:
         self.is_finishing = False
         self.selection = (request.manifest.id, *request.only)  # as in `LastBackup.restored`
         self._began = 0  # as in `UnfinishedRestore`
+
+    @property
+    def origins(self) -> dict[str, float]:
+        """The cluster's `LastBackup.origins` after this restore; empty if it restores only some items."""
+        if self._request.only:
+            return {}
+        manifest = self._request.manifest
+        origins = manifest.origins | {manifest.cluster_id: manifest.at}
+        return dict(list(origins.items())[-_ORIGINS_MAX:])
 
     async def check(self) -> None:
         """Raise if the restore must not start. This changes nothing.

@@ -141,7 +141,10 @@ class BackupPart(Part):
 
     async def _new_export(self) -> BackupExport:
         await self._check_no_restore()
-        return BackupExport(self._new_run(), self._check_no_restore)
+        export = BackupExport(self._new_run(), self._check_no_restore)
+        last, _ = await self._last_record.read(_TIMEOUT_S)
+        export.manifest.origins = last.origins if last else {}
+        return export
 
     async def _check_no_restore(self) -> None:
         if (unfinished := (await self._restore_record.read(_TIMEOUT_S))[0]) is not None:
@@ -181,7 +184,7 @@ class BackupPart(Part):
         # Reset the last backup, because it holds the data from before the restore.
         fresh = LastBackup(due=self.kernel.wall(), is_due=True, restored=restore.selection)
         try:
-            await update_last(self._last_record, lambda _: fresh)
+            await update_last(self._last_record, lambda it: replace(fresh, origins=restore.origins or it.origins))
         except Error as error:
             restore.run.notes.append(f"the schedule has not noted the restore, so make a backup: {error.message}")
         return restore.run.notes

@@ -1,5 +1,6 @@
 """The `fdn.backup.*` requests, and the values that describe a backup."""
 
+import math
 from typing import Any, Final
 
 import msgspec
@@ -54,6 +55,7 @@ class BackupManifest(msgspec.Struct):
         version: The version of fdn that made the backup.
         paused_s: How long the cut paused the commits of streams, tasks and actors.
         notes: Warnings about data that the backup lacks.
+        origins: The cluster's `LastBackup.origins`.
     """
 
     id: str
@@ -65,6 +67,13 @@ class BackupManifest(msgspec.Struct):
     paused_s: float = 0.0
     items: list[BackupItem] = []
     notes: list[str] = []
+    origins: dict[str, float] = {}
+
+    def succeeds(self, former: "BackupManifest") -> bool:
+        """Return whether this backup's state has developed from that of `former`, directly or through restores."""
+        if former.cluster_id == self.cluster_id:
+            return former.revision <= self.revision
+        return former.at <= self.origins.get(former.cluster_id, -math.inf)
 
 
 class BackupTarget(msgspec.Struct, frozen=True):
@@ -98,6 +107,7 @@ class LastBackup(msgspec.Struct, frozen=True):
         is_due: Whether a restore has ended since the last scheduled attempt began, which makes a backup due.
         target: Where the last complete scheduled backup was written; None if unknown.
         restored: The backup's id and the patterns of `--only`, of the last finished restore.
+        origins: By cluster id, the time of each backup from which whole restores have led to this cluster's state.
     """
 
     at: float = 0.0
@@ -114,6 +124,7 @@ class LastBackup(msgspec.Struct, frozen=True):
     is_due: bool = False
     target: BackupTarget | None = None
     restored: tuple[str, ...] = ()
+    origins: dict[str, float] = {}
 
 
 class UnfinishedRestore(msgspec.Struct, frozen=True):

@@ -1,6 +1,7 @@
 """`fdn backup` and `fdn restore` as processes, with pipes, a passphrase and real nodes."""
 
 import json
+import shutil
 import subprocess
 import sys
 
@@ -65,3 +66,46 @@ def test_backups_need_their_permissions_are_audited_and_bring_the_rules_back(tmp
         assert status(node, ops, "backup b.fdn") == 7
         assert status(node, n1, "restore a.fdn --only permissions") == 0
         assert status(node, ops, "backup b.fdn") == 0
+
+
+@pytest.mark.parametrize("passphrase", ["", "secret"])
+def test_a_backup_replaces_only_a_state_from_which_its_cluster_descends(tmp_path, monkeypatch, passphrase):
+    monkeypatch.chdir(tmp_path)
+    if passphrase:
+        monkeypatch.setenv("FDN_BACKUP_PASSPHRASE", passphrase)
+
+    def statuses(node, *lines):
+        return [run([*line.split(), "--join", node.endpoint]) for line in lines]
+
+    def refuses(node, file):
+        before = {it: it.read_bytes() for it in tmp_path.glob("*.fdn*")}
+        return statuses(node, f"backup {file}") == [8] and before == {
+            it: it.read_bytes() for it in tmp_path.glob("*.fdn*")
+        }
+
+    with fdn.sync.Node(data_dir="lost", bind="tcp://127.0.0.1:0") as node:
+        node.kv.put("color", "red")
+        assert statuses(node, *(f"backup {day}.fdn" for day in ("sun", "sun", "mon", "tue", "wed"))) == [0] * 5
+    with fdn.sync.Node(data_dir="second", bind="tcp://127.0.0.1:0") as node:
+        assert refuses(node, "tue.fdn")
+        assert statuses(node, "restore tue.fdn --only kv/color") == [0]
+        assert refuses(node, "tue.fdn")
+        lines = ("restore tue.fdn --replace --yes", "restore tue.fdn --only kv --replace --yes", "backup tue.fdn")
+        assert statuses(node, *lines, "backup mon.fdn") == [0] * 4
+        assert refuses(node, "wed.fdn")
+    with fdn.sync.Node(data_dir="third", bind="tcp://127.0.0.1:0") as node:
+        assert statuses(node, "restore mon.fdn", "backup sun.fdn", "backup wed.fdn --force") == [0] * 3
+        monkeypatch.setenv("FDN_BACKUP_PASSPHRASE", "another")
+        assert refuses(node, "wed.fdn") is bool(passphrase)
+
+
+def test_an_older_copy_of_a_data_directory_does_not_replace_a_later_backup(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with fdn.sync.Node(data_dir="data", bind="tcp://127.0.0.1:0") as node:
+        node.kv.put("color", "red")
+    shutil.copytree("data", "copy")
+    for data_dir, writes, status in (("data", 50, 0), ("copy", 0, 8)):
+        with fdn.sync.Node(data_dir=data_dir, bind="tcp://127.0.0.1:0") as node:
+            for number in range(writes):
+                node.kv.put("count", str(number))
+            assert run(["backup", "a.fdn", "--join", node.endpoint]) == status

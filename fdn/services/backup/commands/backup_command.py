@@ -61,16 +61,18 @@ def command() -> None:
 @command.command("create")
 @click.argument("file")
 @backup_io.passphrase_option
-@click.option("--force", "-f", is_flag=True, help="Replace FILE although it is no backup.")
+@click.option("--force", "-f", is_flag=True, help="Replace FILE although it is no earlier backup of this cluster.")
 @cluster_options
 @click.pass_obj
 def create(invocation: Invocation, /, file: str, passphrase_file: str | None, force: bool) -> None:
     """Write a backup of the running cluster to FILE, or to standard output for `-`.
 
     A passphrase encrypts the backup. An earlier backup named FILE stays until the new one is complete.
+    Another cluster's backup is replaced only once this cluster has been restored from it, or from a later one.
     """
     passphrase, began_at = backup_io.passphrase_of(invocation, passphrase_file), time.monotonic()
     name = "standard output" if file == "-" else str(Path(file).expanduser().absolute())
+    former = None if force else _former_backup(file, passphrase)
     with connected(invocation) as client:
         try:
             id = send_request(client, BeginBackup(), timeout=backup_io.REQUEST_TIMEOUT_S)
@@ -81,10 +83,12 @@ def create(invocation: Invocation, /, file: str, passphrase_file: str | None, fo
         # Without a file name, the request only ends the run. With one, the cluster notes the backup as its last.
         end = EndBackup(id)
         try:
-            with _target(file, force) as stream:
+            with _target(file) as stream:
                 is_discarded = _is_null(stream)
                 writer = BackupWriter(stream, passphrase)
                 manifest = _transfer(client, id, writer)
+                if former is not None and not manifest.succeeds(former):
+                    raise _replacement_error(file, former, manifest)
             end = end if is_discarded else EndBackup(id, name, writer.size)
         except OSError as error:
             raise Error(f"{name} cannot be written: {error.strerror or error}", hint="no backup was made") from None
@@ -107,8 +111,34 @@ def create(invocation: Invocation, /, file: str, passphrase_file: str | None, fo
         backup_io.report(invocation, manifest, manifest.items, sentence, **facts)
 
 
+def _former_backup(file: str, passphrase: bytes) -> BackupManifest | None:
+    """Return the manifest of the backup that writing to `file` would replace; None if that would replace nothing.
+
+    Raises:
+        Conflict: The file has other content, is damaged, or needs another passphrase.
+    """
+    path = Path(file).expanduser()
+    if file == "-" or not os.path.isfile(path) or not path.stat().st_size:
+        return None
+    try:
+        with backup_io.opened(file) as stream:
+            return backup_io.verified(BackupReader(stream, file), passphrase)
+    except Error as error:
+        why = f"{file} exists, and is no readable backup: {error.message}"
+        raise Conflict(why, hint="name another file, or pass --force") from None
+
+
+def _replacement_error(file: str, former: BackupManifest, new: BackupManifest) -> Conflict:
+    whose = "a later state of this cluster" if former.cluster_id == new.cluster_id else "another cluster"
+    return Conflict(
+        f"{file} holds {whose}: {printable(former.cluster)} ({printable(former.cluster_id)}) "
+        f"as of {backup_io.format_utc(former.at)}",
+        hint=f"if this cluster has lost its data, run `fdn restore {file}`; or name another file, or pass --force",
+    )
+
+
 @contextlib.contextmanager
-def _target(file: str, force: bool) -> Iterator[BinaryIO]:
+def _target(file: str) -> Iterator[BinaryIO]:
     """Open the backup's destination: standard output, a pipe or device, or a file that is replaced atomically."""
     if file == "-":
         if sys.stdout.isatty():
@@ -120,13 +150,6 @@ def _target(file: str, force: bool) -> Iterator[BinaryIO]:
         with path.open("wb") as stream:
             yield stream
         return
-    if path.exists() and path.stat().st_size and not force:
-        with path.open("rb") as former:
-            try:
-                # raises unless the file has a backup's header
-                BackupReader(former, file)
-            except Error:
-                raise Conflict(f"{file} exists, and is no backup", hint="name another file, or pass --force") from None
     with contextlib.closing(AtomicFile(path.resolve())) as new:
         yield new.stream
         new.commit()

@@ -69,3 +69,16 @@ async def test_a_vanished_mount_is_a_problem_until_it_returns(tmp_path, monkeypa
             mounts.add(str(folder))
         await asyncio.sleep(30)
         assert await problem_ids(cluster[0]) == {}
+
+
+@virtual
+async def test_a_new_cluster_deletes_no_backup_of_a_lost_one(tmp_path):
+    folder, files = tmp_path / "backups", []
+    parts = {"backup": {"dir": str(folder), "every_s": 20, "keep": 1}}
+    for name in ("lost", "new"):
+        async with Cluster(1, data_dir=str(tmp_path / name), parts=parts, seed=len(files)) as cluster:
+            await cluster[0].kv.put("limit", name)
+            await asyncio.sleep(120)
+        files.append({it: it.read_bytes() for it in folder.iterdir()})
+    assert [len(it) for it in files] == [1, 2]
+    assert files[0].items() < files[1].items()
