@@ -112,7 +112,6 @@ $variables
             - {name: FDN_DISCOVERY__SOURCES, value: "dns://$cluster:7400"}
 ?clears_join             - {name: FDN_JOIN, value: "[]"}  # overrides the loopback address in fdn.toml
             - {name: FDN_HTTP, value: "*:$http"}
-            - {name: FDN_OPEN_CATALOG, value: "true"}
             - {name: XDG_CACHE_HOME, value: /var/cache/fdn}  # model weights
 ?!metrics             # - {name: FDN_METRICS__PUBLIC, value: "true"}  # lets every pod read /metrics
           ports:

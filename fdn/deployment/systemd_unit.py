@@ -86,7 +86,7 @@ def unit_of(deployment: Deployment, program: str, directory: str = "", role: str
     if group.role == "node":
         del variables["FDN_EXPECT"]  # a unit may run the only node, so fdn.toml decides
     if deployment.metrics:
-        variables |= {"FDN_HTTP": f"*:{HTTP_PORT}", "FDN_OPEN_CATALOG": "true"}
+        variables |= {"FDN_HTTP": f"*:{HTTP_PORT}"}
     return render_template(
         _UNIT,
         cluster=deployment.name,

@@ -147,8 +147,8 @@ class Settings:
     # takes the next free port. Empty disables DNS.
     dns: str = ""
 
-    # Allow `http` and `dns` to listen beyond loopback. They check no keys, so any program can list the services and
-    # their addresses. `insecure` also allows this.
+    # Let `http` and `dns` serve the catalog beyond loopback. They check no keys, so any program can list the services
+    # and their addresses. `insecure` also allows this. The health checks need neither.
     open_catalog: bool = False
 
     # Timings of the failure detector. A faster one (`local`) finds a dead machine sooner, and suspects one that is
@@ -246,14 +246,12 @@ class Settings:
                 hint="name a key_file too, or leave audit_file out",
                 key="audit_file",
             )
-        for key in ("http", "dns"):
-            address = getattr(self, key)
-            if address and not (parse_listen(address).base.is_loopback or self.open_catalog or self.insecure):
-                raise ConfigError(
-                    f'{key} = "{address}" can be reached from other machines, and checks no keys',
-                    hint="use 127.0.0.1, or make the service catalog public: open_catalog = true",
-                    key=key,
-                )
+        if self.dns and not (parse_listen(self.dns).base.is_loopback or self.open_catalog or self.insecure):
+            raise ConfigError(
+                f'dns = "{self.dns}" can be reached from other machines, and checks no keys',
+                hint="use 127.0.0.1, or make the service catalog public: open_catalog = true",
+                key="dns",
+            )
         for source in map(parse_source, self.discovery.sources):
             if source.is_open_to_anyone and not self.insecure:
                 raise ConfigError(

@@ -7,7 +7,7 @@ from typing import Final
 from fdn.errors import ConfigError
 from fdn.values.text import check_encoding, decode, unquote
 
-__all__ = ("read_text", "user_path")
+__all__ = ("read_text", "refuse_shared", "user_path")
 
 _BYTES_MAX: Final = 1024 * 1024
 
@@ -35,6 +35,22 @@ def user_path(written: str | os.PathLike[str]) -> str:
     if any(character < " " for character in path):
         raise ValueError(f"{path!r} has a control character; check the line ends, and write folders with /")
     return path
+
+
+def refuse_shared(path: str, key: str) -> None:
+    """Refuse a secret file that other users can access. `key` is the setting that names the file.
+
+    A read-only mount may be readable for all, because a container's user seldom owns the file.
+
+    Raises:
+        ConfigError: The file's mode gives its group or others a permission.
+    """
+    try:
+        is_shared = os.stat(path).st_mode & 0o077 and not os.statvfs(path).f_flag & os.ST_RDONLY
+    except OSError:  # reading the file reports that
+        return
+    if is_shared:
+        raise ConfigError(f"{key} {path} is not safe: other users can access it", hint=f"chmod 600 {path}", key=key)
 
 
 def read_text(path: str | Path, *, strict: bool = True) -> str:

@@ -16,7 +16,7 @@ from fdn.errors import ConfigError
 from fdn.keys.rules import split_comment
 from fdn.services.dashboard.settings import DashboardSettings
 from fdn.values.addresses import parse_listen
-from fdn.values.text_files import read_text
+from fdn.values.text_files import read_text, refuse_shared
 
 __all__ = ("DashboardAuthenticator", "DashboardUser", "foreign_origin", "is_cross_site")
 
@@ -66,10 +66,13 @@ class DashboardAuthenticator:
         users of this machine would otherwise gain.
 
         Raises:
-            ConfigError: The tokens are missing or invalid.
+            ConfigError: The tokens are missing or invalid, or other users can access their file.
         """
-        if settings.tokens_file or (parse_listen(settings.listen).base.is_loopback and not has_keys):
+        if settings.tokens_file:
+            refuse_shared(settings.tokens_file, _KEY)
             return cls(path=settings.tokens_file)
+        if parse_listen(settings.listen).base.is_loopback and not has_keys:
+            return cls()
         if may_generate:
             return cls([_new_user(role, role) for role in ("operator", "reader")])
         why = "acts with this node's key" if has_keys else "can be reached from other machines"

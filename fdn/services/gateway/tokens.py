@@ -8,7 +8,7 @@ from typing import Final
 
 from fdn.errors import ConfigError
 from fdn.keys.rules import split_comment
-from fdn.values.text_files import read_text
+from fdn.values.text_files import read_text, refuse_shared
 
 __all__ = ("GatewayTokens", "parse_tokens")
 
@@ -45,7 +45,7 @@ class GatewayTokens:
         name_count: The number of different names, and at least 1.
 
     Raises:
-        ConfigError: The file has a fault at the start.
+        ConfigError: The file has a fault at the start, or other users can access it.
     """
 
     def __init__(self, path: str) -> None:
@@ -54,6 +54,7 @@ class GatewayTokens:
         self._path = os.path.abspath(path)
         self._stamp: object = None
         self._names: dict[bytes, str] = {}
+        refuse_shared(self._path, _KEY)
         self._read()
         if self.fault:
             raise ConfigError(self.fault, hint=_HINT, key=_KEY)

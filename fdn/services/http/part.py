@@ -6,7 +6,7 @@ import zlib
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final
 
-from fdn.errors import ConfigError
+from fdn.errors import ConfigError, Denied
 from fdn.parts import PartOf
 from fdn.registry.service import Registry
 from fdn.runtime.membership.view import View
@@ -26,6 +26,7 @@ __all__ = ("HttpDns", "OutsideStats")
 _log = logging.getLogger("fdn.services.outside")
 # The longest time for which a start fails `/readyz`. The generated startup probe kills a pod after 180 s.
 _STARTING_S_MAX: Final = 150.0
+_PROBES: Final = ("/livez", "/readyz")
 
 
 class HttpDns(Part):
@@ -104,6 +105,10 @@ class HttpDns(Part):
     async def handle_http(self, route: str, request: Any) -> Any:
         """Serve one of this part's routes. `/readyz` fails while any problem marks the node as not ready."""
         assert self._http is not None
+        if route not in _PROBES and not (
+            self._http.is_loopback or self._settings.open_catalog or self._settings.insecure
+        ):
+            raise Denied("the catalog is closed beyond loopback", hint="set open_catalog = true to make it public")
         if route == "/readyz":
             problems = (*await self.kernel.problems("data"), *await self.kernel.problems("control"))
             sentences = (*self._start_obstacles(), *(each.sentence for each in problems if each.unready))

@@ -38,11 +38,14 @@ async def scrape(
 
     Raises:
         BadRequest: A parameter is invalid.
-        Denied: The node has credentials, listens beyond loopback, and `metrics.public` is off.
+        Denied: The node listens beyond loopback, and no setting makes its metrics public.
     """
     settings = kernel.settings
-    if settings.key_file and not (settings.section("metrics").public or parse_listen(settings.http).base.is_loopback):
-        raise Denied("this node has a key, and HTTP checks none", hint="set metrics.public = true to serve /metrics")
+    is_open = not settings.key_file and (settings.open_catalog or settings.insecure)
+    if not (is_open or settings.section("metrics").public or parse_listen(settings.http).base.is_loopback):
+        raise Denied(
+            "HTTP checks no key, and listens beyond loopback", hint="set metrics.public = true to serve /metrics"
+        )
     is_cluster = _choice(request.query, "cluster", "0", "1", "false", "true") in ("1", "true")
     is_otlp = _choice(request.query, "format", "prometheus", "otlp") == "otlp"
     scale = int(_choice(request.query, "scale", *"0123456"))

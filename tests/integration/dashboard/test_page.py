@@ -117,6 +117,7 @@ def shop(pytestconfig):
     """Only a long test cuts a link, so only then does the nodes' traffic pass through the proxy."""
     with ProcessCluster(faults=pytestconfig.getoption("--long")) as cluster:
         (cluster.folder / "fdn.toml").write_text(SETTINGS)
+        (cluster.folder / "tokens").touch(0o600)
         (cluster.folder / "tokens").write_text("".join(f"{role} {role} {token}\n" for role, token in TOKENS.items()))
         cluster.start(2, app="tools.docs.shop_app:whole")
         cluster.start(app="tools.docs.shop_app:billing")

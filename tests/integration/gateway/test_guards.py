@@ -28,6 +28,7 @@ def bearer(name):
 
 
 def write_tokens(path, *names):
+    path.touch(0o600)
     path.write_text("".join(f"{name} {name * 5}  # a comment\n" for name in names))
 
 

@@ -89,6 +89,7 @@ def test_a_worker_that_cannot_work_is_refused(gateway, path, options, status):
 
 def test_one_token_may_fill_the_gateway_and_leaves_the_other_its_share(tmp_path):
     tokens = tmp_path / "tokens"
+    tokens.touch(0o600)
     tokens.write_text(f"busy {'b' * 24}\ncalm {'c' * 24}\n")
     busy, calm = ({"Authorization": f"Bearer {it * 24}"} for it in "bc")
     settings = {"tokens_file": str(tokens), "streams_max": 4, "connections_max": 8}

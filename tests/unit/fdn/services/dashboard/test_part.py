@@ -13,6 +13,7 @@ from tests.unit.fdn.services.traces.shop import ask
 def test_a_node_serves_the_page_and_records_a_change_without_its_value(tmp_path):
     folder, (public, secret) = KeyFolder(tmp_path / "keys"), new_keypair()
     folder.init()
+    (tmp_path / "tokens").touch(0o600)
     (tmp_path / "tokens").write_text(f"operator olga {'o' * 20}")
     node = fdn.Node(
         bind="tcp://127.0.0.1:0",

@@ -3,6 +3,7 @@ import builtins
 import socket
 from typing import Any
 
+import aiohttp
 import pytest
 
 import fdn
@@ -36,10 +37,25 @@ def test_a_library_that_is_missing_is_named(monkeypatch: pytest.MonkeyPatch) -> 
         asyncio.run(_start(dns="127.0.0.1:0"))
 
 
-@pytest.mark.parametrize("key", ["http", "dns"])
-def test_listening_beyond_this_machine_must_be_explicit(key: str) -> None:
+@pytest.mark.parametrize(
+    ("settings", "catalog", "metrics"),
+    [({}, 403, 403), ({"parts": {"metrics": {"public": True}}}, 403, 200), ({"open_catalog": True}, 200, 200)],
+)
+def test_probes_beyond_loopback_do_not_open_the_catalog(settings: dict[str, Any], catalog: int, metrics: int) -> None:
+    wanted = {"/livez": 200, "/readyz": 200, "/sd": catalog, "/v1/catalog/services": catalog, "/metrics": metrics}
+
+    async def main() -> None:
+        async with fdn.Node(http="0.0.0.0:0", **settings) as node, aiohttp.ClientSession() as session:
+            for path, status in wanted.items():
+                async with session.get(node.http.replace("0.0.0.0", "127.0.0.1") + path) as response:
+                    assert (path, response.status) == (path, status)
+
+    asyncio.run(main())
+
+
+def test_dns_beyond_this_machine_must_be_explicit() -> None:
     def settings(address: str, **more: object) -> None:
-        load({key: address, **more}, files=[])
+        load({"dns": address, **more}, files=[])
 
     with pytest.raises(fdn.ConfigError, match="open_catalog = true"):
         settings("0.0.0.0:7480")
