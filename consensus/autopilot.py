@@ -15,9 +15,7 @@ so the group never has one vote less.
 - The group grows only while all its voters are alive. With one of three voters dead, a learner replaces that voter.
 - Among several candidates, one in the failure zone with the fewest voters comes first.
 - A witness votes only beside an even number of voters with data, where it lets the group survive one more failure.
-- Volatile members never hold exactly half of the votes. That survives no more failures than one volatile voter fewer,
-  and their exit would leave the stored log without a majority for good.
-- A visitor loses its vote as soon as the other voters form a healthy group.
+- Volatile members hold the log only while no member has a disk. The first disk takes their votes at once.
 """
 
 import collections
@@ -82,14 +80,12 @@ class Candidate:
         zone: Its failure zone, such as a rack or a data centre; empty if zones do not matter.
         is_witness: The member would vote, and hold no data.
         is_volatile: The member loses its log, and its identity, when its process ends.
-        is_visitor: The member votes, but may end at any moment without a successor.
     """
 
     alive: bool
     zone: str = ""
     is_witness: bool = False
     is_volatile: bool = False
-    is_visitor: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -105,22 +101,10 @@ class MembershipPlan:
 def choose_extra_voters(
     voters: frozenset[NodeId], candidates: Mapping[NodeId, Candidate], count: int
 ) -> frozenset[NodeId]:
-    """Return the members that bring `voters` up to `count` at once; empty if too few are alive.
-
-    A group with a log on disk takes only members with a disk, because a volatile member may be a script that ends
-    without notice.
-    """
-    is_volatile = all(node in candidates and candidates[node].is_volatile for node in voters)
+    """Return the members that bring `voters` up to `count` at once; empty if too few are alive."""
     eligible = [node for node, it in candidates.items() if it.alive and not it.is_witness and node not in voters]
-    stored = [node for node in eligible if not candidates[node].is_volatile]
     missing = count - len(voters)
-    added = _spread_over_zones(
-        # Volatile members qualify only if all voters are volatile, and too few members have a disk.
-        eligible if is_volatile and len(stored) < missing else stored,
-        voters,
-        missing,
-        candidates,
-    )
+    added = _spread_over_zones(eligible, voters, missing, candidates)
     return frozenset(added if len(added) == missing else ())
 
 
@@ -244,18 +228,27 @@ class _MembershipPlanner:
             return None  # nothing could be committed anyway
         return (
             self._remove_dead_learners()
-            or self._remove_visitors()
+            or self._move_to_disks()
             or self._replace_dead_voters()
             or self._promote()
             or self._add_learners()
-            or self._demote()
         )
 
-    def _remove_visitors(self) -> MembershipPlan | None:
-        visitors = frozenset(node for node, it in self._candidates.items() if it.is_visitor) & self._voters
-        if not visitors or self._configuration.witnesses or not self._has_healthy_majority(self._voters - visitors):
+    def _move_to_disks(self) -> MembershipPlan | None:
+        """Plan the removal of the volatile members, if a member has a disk. Members with disks take their votes."""
+        with_data = {node: it for node, it in self._candidates.items() if not it.is_witness}
+        volatile = frozenset(node for node in self._voters | self._learners if self._is_volatile(node))
+        disks = {node for node, it in with_data.items() if it.alive and not it.is_volatile}
+        if not volatile or not disks:
             return None
-        return MembershipPlan(self._voters - visitors, self._learners, f"removing visitors: {_format_nodes(visitors)}")
+        # Members that have left go too. The witness stays out until `_promote` finds that it helps.
+        kept = (self._voters - volatile).intersection(with_data) if volatile & self._voters else self._voters
+        added = _spread_over_zones(disks - kept, kept, len(self._voters) - len(kept), self._candidates)
+        voters = kept.union(added)
+        if 2 * sum(map(self._is_alive, voters)) <= len(voters):
+            return None
+        reason = f"moving the log to disks: removing {_format_nodes(volatile)}"
+        return MembershipPlan(voters, self._learners - volatile - voters, reason)
 
     def _remove_dead_learners(self) -> MembershipPlan | None:
         gone = frozenset(node for node in self._learners if self._is_removable(node))
@@ -307,8 +300,6 @@ class _MembershipPlanner:
             added = choose_extra_voters(self._voters, self._candidates, self._settings.voters_min) or added
             # The witness joins only if the added voters leave a vote free below `voters_target`.
             witness = witness if len(added) < missing else frozenset()
-        if not witness:
-            added -= self._surplus_volatile(self._voters | added, added)
         with_data = len(self._voters) + len(added) - len(self._configuration.witnesses)
         if with_data % 2:
             witness = frozenset()  # a witness would not help: three and four voters both survive one failure
@@ -318,25 +309,6 @@ class _MembershipPlanner:
             f"{len(self._voters)} of {self._settings.voters_target} voters: promoting {_format_nodes(added | witness)}"
         )
         return MembershipPlan(self._voters | added | witness, self._learners - added, reason, witness)
-
-    def _demote(self) -> MembershipPlan | None:
-        """Plan the demotion of one volatile voter, if volatile members hold exactly half of the votes."""
-        surplus = self._surplus_volatile(self._voters, self._voters)
-        if (
-            not surplus
-            or not all(map(self._is_alive, self._voters))
-            or not self._has_healthy_majority(self._voters - surplus)
-        ):
-            return None
-        reason = f"{_format_nodes(surplus)} stores no log, and becomes a learner"
-        return MembershipPlan(self._voters - surplus, self._learners | surplus, reason)
-
-    def _surplus_volatile(self, voters: frozenset[NodeId], among: frozenset[NodeId]) -> frozenset[NodeId]:
-        """Return one volatile member of `among` if exactly half of `voters` are volatile. The leader is chosen last."""
-        volatile = {node for node in voters if node in self._candidates and self._candidates[node].is_volatile}
-        if 2 * len(volatile) != len(voters):
-            return frozenset()
-        return frozenset(sorted(volatile & among, key=lambda it: (it == self._leader, it))[:1])
 
     def _witness(self) -> frozenset[NodeId]:
         """Return one live member that may become a witness; empty if the group has a witness already."""
@@ -374,6 +346,9 @@ class _MembershipPlanner:
     def _is_alive(self, node: NodeId) -> bool:
         candidate = self._candidates.get(node)
         return node == self._leader or (candidate is not None and candidate.alive)
+
+    def _is_volatile(self, node: NodeId) -> bool:
+        return node in self._candidates and self._candidates[node].is_volatile
 
     def _has_left(self, node: NodeId) -> bool:
         return node not in self._candidates

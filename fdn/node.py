@@ -26,6 +26,8 @@ import dataclasses
 import functools
 import logging
 import random
+import shutil
+import tempfile
 import time
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -52,12 +54,13 @@ from fdn.runtime.links.address_watch import AddressWatch
 from fdn.runtime.links.binding import advertised, bind_all
 from fdn.runtime.loops.fork import detach_loop, drop_inherited
 from fdn.runtime.loops.loop_end import stop_with_loop, unregister
+from fdn.runtime.membership.disks import memory_holders
 from fdn.runtime.membership.identity import establish_identity
 from fdn.scopes.background import TaskSet, cancel, done_within, start_task, stop_task
 from fdn.scopes.context import scope_var
 from fdn.scopes.scope_blocks import warning_logs
 from fdn.settings import Settings
-from fdn.settings.fields import with_absolute_paths
+from fdn.settings.fields import TEMPORARY, with_absolute_paths
 from fdn.system_requests.api_variants import add_handles
 from fdn.transports.wire.handshake import Identity
 from fdn.verbs.calls import NodeCallMethods
@@ -170,6 +173,7 @@ class Node(
                 self._warnings.warn(DJANGO_IMPORT_FAILED, place, failure)
         self._load_stored_config()
         self._apps = apps
+        self._temporary_folder = ""
         # declarations already added, by their app's index and their `id()`
         self._added: dict[tuple[int, int], object] = {}
         self._lifespans = Lifespans(apps, self, self._begin_stop)
@@ -217,11 +221,14 @@ class Node(
         try:
             written = self.settings
             self.settings = with_absolute_paths(written)
+            if is_temporary := written.data_dir == TEMPORARY:
+                self._temporary_folder = tempfile.mkdtemp(prefix="fdn-data-")
+                self.settings = dataclasses.replace(self.settings, data_dir=self._temporary_folder)
             install_hooks(self._process_hooks, self.settings, self._loop, pins_release=self._stops_with_loop)
             self._identity = establish_identity(self._load_credentials(), self.settings.data_dir)
+            self._identity.is_temporary = is_temporary
             await self._assemble(self._identity, self._stop_soon)
-            # Only the command line sets `_loaded`.
-            self._consensus.note_purpose(has_app=bool(self._apps), is_command=self._loaded is not None)
+            self._consensus.note_purpose(has_app=bool(self._apps), has_default_folder=self._has_default_folder)
             self._closers += [self._close_pools, self._lifespans.leave]
             # Without lifespans, the declarations need not wait, and are added before the join.
             # A deny rule for this node may be outdated, so it decides only after the join.
@@ -359,7 +366,6 @@ class Node(
         known = {node for node, member in self._view.members.items() if member.status == "alive"}
         # `_host` is the control plane's loop: `call` runs a function there, `run` a coroutine, and `post` does not
         # wait.
-        await self._host.call(self._consensus.on_join)
         await self._host.run(self._control.join(joined))
         await self._refresh_view()
         self._events.gate.joined(self._view, known=known)
@@ -430,6 +436,12 @@ class Node(
         self._events.predecessor.is_joining = False
         _running.add(self)
         try:
+            if not (self.settings.data_dir or self.settings.stateless) and (
+                holders := memory_holders(self._view.members)
+            ):
+                from fdn.assembly.memory_check import refuse_data_in_memory  # imported late: only an upgrade needs it
+
+                await self._host.run(refuse_data_in_memory(self._kernel, holders))
             if self._lifespans:
                 await self._lifespans.enter()
             await self._add_declared()
@@ -607,6 +619,8 @@ class Node(
         self._directory.watches.close()
         if self._identity is not None:
             self._identity.release()
+        if self._temporary_folder:
+            shutil.rmtree(self._temporary_folder, ignore_errors=True)
         self._state = "stopped"
         unregister(self, self._loop)
         self._process_hooks.release()

@@ -11,7 +11,6 @@ from fdn.consensus.storage.descriptors import await_descriptors
 from fdn.consensus.storage.files import make_private, private_opener, sync
 
 __all__ = (
-    "IN_MEMORY",
     "VERSION_MIN",
     "is_damage",
     "is_mostly_free",
@@ -22,7 +21,6 @@ __all__ = (
 )
 
 VERSION_MIN: Final = (3, 31)
-IN_MEMORY: Final = Path(":memory:")
 _DURABLE: Final = (
     "journal_mode=WAL",
     "synchronous=FULL",
@@ -38,7 +36,7 @@ def open_database(path: Path, *pragmas: str, has_readers: bool = False) -> sqlit
     """Open or create a private file whose commits survive a power cut. Any one thread at a time may use the result.
 
     Args:
-        path: The file, or `IN_MEMORY`.
+        path: The file.
         *pragmas: Further settings, such as `page_size=1024`.
         has_readers: Whether this process may also use `open_reader`.
 
@@ -47,14 +45,13 @@ def open_database(path: Path, *pragmas: str, has_readers: bool = False) -> sqlit
         sqlite3.Error: The file cannot be opened.
     """
     wal = Path(f"{path}-wal")
-    if path != IN_MEMORY:
-        await_descriptors()
-        with contextlib.suppress(FileExistsError):
-            open(path, "xb", opener=private_opener).close()  # SQLite gives its write-ahead log the same mode
-        make_private(path, wal)
-        # A killed process may have left commits that only the page cache holds. The owner will report them as synced.
-        with contextlib.suppress(FileNotFoundError), wal.open("rb") as file:
-            sync(file.fileno())
+    await_descriptors()
+    with contextlib.suppress(FileExistsError):
+        open(path, "xb", opener=private_opener).close()  # SQLite gives its write-ahead log the same mode
+    make_private(path, wal)
+    # A killed process may have left commits that only the page cache holds. The owner will report them as synced.
+    with contextlib.suppress(FileNotFoundError), wal.open("rb") as file:
+        sync(file.fileno())
     database = _connect(path, has_readers)
     try:
         # Without readers, exclusive locking spares SQLite its shared-memory file.

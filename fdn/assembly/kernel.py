@@ -67,7 +67,6 @@ class KernelNode(Protocol):
     """The members of `fdn.Node` that parts use. `Node` itself is in a higher layer, and cannot be imported here."""
 
     _draining: bool
-    _hands_over: bool  # whether the node drains, and another member serves
 
     @property
     def endpoint(self) -> str: ...

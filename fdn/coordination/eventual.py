@@ -23,9 +23,9 @@ class Eventual(Handle):
     await node.eventual.map("flags").put("banner", "on")
     ```
 
-    A partitioned node can still read and write. With `data_dir`, a change is on the local disk when the call returns.
-    Without it, a crash loses unreplicated changes; a stop hands them to a member, or logs a warning. Connected members
-    receive a change at once, and other members after the partition heals. All replicas converge.
+    A node with a `data_dir` holds a replica, so it can read and write while it is partitioned. Any other node uses the
+    replica of such a member. A change is on that disk when the call returns. Connected members receive a change at
+    once, and other members after the partition heals. All replicas converge.
 
     Members can see changes late and in different orders. Two nodes can both find a name free and take it. Use `node.kv`
     or a lock for uniqueness.

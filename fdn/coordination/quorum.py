@@ -39,8 +39,8 @@ class QuorumRegisters(Handle):
 
     A replica's failure causes no pause while the quorums stay reachable.
 
-    With `r + w > N`, reads and writes are linearizable. An acknowledged write is on `w` replicas. A replica without
-    `data_dir` loses its copy on restart.
+    With `r + w > N`, reads and writes are linearizable. An acknowledged write is on the disks of `w` replicas. A node
+    without `data_dir` is no replica.
 
     Registers have no compare-and-set, so concurrent read-modify-write cycles overwrite each other. Use `node.kv` for
     locks and counters.

@@ -17,6 +17,8 @@ from fdn.foundation import process_registry
 from fdn.foundation.pids import Pid
 from fdn.foundation.results import Err, catalogued, failure
 from fdn.foundation.values import monotonic_timestamp
+from fdn.settings import Settings
+from fdn.settings.fields import TEMPORARY
 from fdn.sync.node import Node
 
 __all__ = ("SERVICES", "FoundationSession", "available", "current", "running", "served", "start", "stop", "translated")
@@ -108,6 +110,8 @@ def start(
             stop()
         if _session is None:
             cleanup = contextlib.ExitStack()
+            if not (settings.get("settings", Settings()).data_dir or settings.get("stateless")):
+                settings = {"data_dir": TEMPORARY} | settings  # the state of the 1.x services ends with their process
             node = node or cleanup.enter_context(Node(**settings))
             node._check()
             _session = FoundationSession(node, options or {}, test_mode, cleanup)

@@ -13,8 +13,19 @@ from fdn.values.text import trim, unquote
 from fdn.values.text_files import user_path
 from fdn.values.units import format_size, parse_long_duration, parse_number, parse_size
 
-__all__ = ("Seconds", "check_field", "duration", "is_path", "one_of", "read_field", "with_absolute_paths", "within")
+__all__ = (
+    "TEMPORARY",
+    "Seconds",
+    "check_field",
+    "duration",
+    "is_path",
+    "one_of",
+    "read_field",
+    "with_absolute_paths",
+    "within",
+)
 
+TEMPORARY: Final = ":temp:"  # as `data_dir`: a new folder that is removed when its node stops
 _KINDS: Final[dict[object, str]] = {
     float: "a number",
     int: "a whole number",
@@ -68,7 +79,7 @@ def with_absolute_paths(section: _Section) -> _Section:
     for field in dataclasses.fields(section):  # type: ignore[arg-type]
         value = getattr(section, field.name)
         if isinstance(value, str):
-            if (is_path(field.name) or field.name == "dir") and value and not value.startswith(("/", "~")):
+            if (is_path(field.name) or field.name == "dir") and _is_relative(value):
                 changed[field.name] = str(Path(value).absolute())
         elif isinstance(value, Mapping):
             tables = {name: with_absolute_paths(it) for name, it in value.items() if dataclasses.is_dataclass(it)}
@@ -83,6 +94,10 @@ def with_absolute_paths(section: _Section) -> _Section:
         for name, value in changed.items():
             object.__setattr__(section, name, value)
     return section
+
+
+def _is_relative(path: str) -> bool:
+    return path not in ("", TEMPORARY) and not path.startswith(("/", "~"))
 
 
 def read_field(field: dataclasses.Field[Any], value: object) -> object:

@@ -119,8 +119,9 @@ class Settings:
     # node bootstraps consensus on its first use.
     expect: int = within(0, 0, 64)
 
-    # The directory that keeps this node's identity across restarts. Each node needs its own. If empty, every start
-    # creates a new node.
+    # The directory that keeps this node's identity and its stored data across restarts. Each node needs its own.
+    # ":temp:" is a new folder that is removed when the node stops. If empty, an embedded node has no disk, and the
+    # commands and `App.run` use a folder below ./fdn-data/.
     data_dir: str = ""
 
     # Whether this node leaves all state to the other members. It never votes, and holds no copy of the Raft log, a

@@ -28,6 +28,7 @@ from fdn.errors import BadRequest, Error
 from fdn.messages.interceptors import Interceptor
 from fdn.node import Node
 from fdn.parts import resolve
+from fdn.settings.fields import TEMPORARY
 from fdn.settings.node import part_sections
 from fdn.testing.clock import STARTS_AT, VirtualLoop, until
 from fdn.testing.disk import Files, SimulatedDisk
@@ -484,7 +485,7 @@ class Cluster(Hardware):
         transports: list[_KillableTransport] = []
         # A node that binds another address than `memory://NAME` gets a machine of its own.
         machine_name = name if settings["bind"] == f"memory://{name}" else f"{name} at {settings['bind']}"
-        machine = self._boot(machine_name, str(settings["data_dir"] or ""))
+        machine = self._boot(machine_name, "" if settings["data_dir"] == TEMPORARY else str(settings["data_dir"] or ""))
 
         def make_transport(loop: asyncio.AbstractEventLoop, limits: Limits, keys: Keys | None) -> MemoryTransport:
             transports.append(_KillableTransport(self.network, loop, limits, keys, machine))

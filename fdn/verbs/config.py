@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from fdn.assembly.builder import Assembly
 from fdn.errors import Error
 from fdn.scopes.background import start_task
+from fdn.settings.fields import TEMPORARY
 
 if TYPE_CHECKING:
     from fdn.services.config.api import LiveConfig
@@ -94,7 +95,8 @@ class NodeConfigMethods(Assembly):
             self.settings = self._config_holder().tree.own_settings.in_force
 
     def _config_file(self) -> Path | None:
-        return Path(self.settings.data_dir, "config.json").absolute() if self.settings.data_dir else None
+        folder = self.settings.data_dir
+        return None if folder in ("", TEMPORARY) else Path(folder, "config.json").absolute()
 
     def _config_holder(self) -> "LocalConfig":
         """Return the local state of the live configuration, and create it at the first use."""

@@ -8,7 +8,7 @@ from fdn.foundation import Config, ConfigLogic, Foundation, GracefulDegradation,
 
 @pytest.fixture(scope="module")
 def node():
-    with fdn.sync.Node(name="n1") as node:
+    with fdn.sync.Node(name="n1", data_dir=":temp:") as node:
         node.kv.put("founded", "", timeout=60)
         yield node
 

@@ -13,6 +13,7 @@ import msgspec
 from fdn.consensus.registers import Register
 from fdn.coordination.leaderless.part import LeaderlessPart
 from fdn.errors import Conflict, Error
+from fdn.runtime.membership.disks import has_disk, no_disk_error
 from fdn.runtime.parts.backup_hooks import BackupRecord, BackupRun, PartBackup, paged
 
 __all__ = ("LeaderlessBackup",)
@@ -52,7 +53,9 @@ class LeaderlessBackup(PartBackup):
             self.run.notes += notes
 
     async def restore(self, record: BackupRecord) -> None:
-        nodes = [it.node for it in self.kernel.view().members.values() if it.status == "alive" and not it.is_stateless]
+        nodes = [it.node for it in self.kernel.view().members.values() if it.status == "alive" and has_disk(it)]
+        if not nodes:
+            raise no_disk_error("eventual data or quorum registers")
         for start in range(0, len(nodes), _STORES_MAX):
             await asyncio.gather(
                 *(self.send_request(node, "store", record) for node in nodes[start : start + _STORES_MAX])

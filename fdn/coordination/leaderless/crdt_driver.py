@@ -39,7 +39,7 @@ from fdn.topologies.anti_entropy import (
     decode,
     encode,
 )
-from fdn.topologies.anti_entropy.messages import Compare, Entries
+from fdn.topologies.anti_entropy.messages import Entries
 from fdn.topologies.errors import RemoteProtocolError
 from fdn.topologies.identity import NodeId
 
@@ -55,7 +55,7 @@ _SYNCS_PER_NEW_PEER: Final = 3  # about this many members compare with a new mem
 _CLOCK_SKEW_MAX_S: Final = 86400.0  # the largest accepted clock skew
 _BROADCAST_BYTES_MAX: Final = 32 << 10  # per broadcast, unless one value is larger; a broadcast carries 64 KiB
 
-PersistWrite = Callable[[Copy | Erase], "asyncio.Future[None] | None"]  # returns None without a disk
+PersistWrite = Callable[[Copy | Erase], "asyncio.Future[None]"]
 
 
 class EventualDriver:
@@ -64,12 +64,8 @@ class EventualDriver:
     Args:
         control: Sends messages to the other members.
         settings: The section `replicas`.
-        persist: Persists a write. Returns a future of its completion, or None if the node has no disk.
+        persist: Persists a write. Returns a future of its completion.
         wall: Returns the seconds since 1970.
-
-    Attributes:
-        unconfirmed: On a node without a disk, the keys of the local changes that no lasting member is known to hold.
-        is_lasting: Returns whether a copy on a member confirms a change. The owner sets it.
     """
 
     def __init__(
@@ -106,8 +102,6 @@ class EventualDriver:
         # The disk writes of the current local change. `_carry_out` adds them while `change` feeds the core.
         self._pending_writes: list[asyncio.Future[None]] = []
         self._last_write: asyncio.Future[None] | None = None  # the disk writes in order
-        self.unconfirmed: dict[bytes, None] = {}
-        self.is_lasting: Callable[[str], bool] = lambda node: True
         self._purge_timer = loop.call_later(_PURGE_EVERY_S, self._purge_tombstones)
 
     def restore(self, copy: Copy) -> None:
@@ -125,7 +119,7 @@ class EventualDriver:
         self._pump.close()
 
     async def change(self, change: ObjectUpdate) -> Iterator[bytes]:
-        """Apply a local change, and return once it is on this node's disk, if the node has one.
+        """Apply a local change, and return once it is on this node's disk.
 
         Returns:
             The changed entries, as messages for `store` on another member.
@@ -152,10 +146,6 @@ class EventualDriver:
     def batches(self) -> Iterator[bytes]:
         """Return every entry, as messages for `store` on another member."""
         return _batches(self._replica.entries())
-
-    def unconfirmed_batches(self) -> Iterator[bytes]:
-        """Return the entries of `unconfirmed`, as messages for `store` on another member."""
-        return _batches([entry for key in self.unconfirmed if (entry := self._replica.get(key)) is not None])
 
     def compare_with(self, node: str) -> None:
         """Begin a round of anti-entropy with a member."""
@@ -214,9 +204,6 @@ class EventualDriver:
         if isinstance(message, Entries):
             self._merge(sender, message.entries)
             return
-        # A round begins with the sender's root. An equal root proves that the sender holds every local change.
-        if self.unconfirmed and message == Compare((("", self.root()),)) and self.is_lasting(sender):
-            self.unconfirmed.clear()
         self._driven.feed(AntiEntropyReceived(NodeId(sender), message))
 
     def _merge(self, sender: str, entries: Iterable[VersionedEntry]) -> None:
@@ -258,12 +245,8 @@ class EventualDriver:
                 # A local change. Entries from other members are only stored.
                 if source == self._me:
                     self._broadcast_soon(entry)
-                    if write is None:
-                        self.unconfirmed[entry.key] = None
-                    else:
-                        self._pending_writes.append(write)
+                    self._pending_writes.append(write)
             case TombstonePurged(entry):
-                self.unconfirmed.pop(entry.key, None)
                 self._persist(Erase(SPACE, entry.key, entry.version))
 
     def _broadcast_soon(self, entry: VersionedEntry) -> None:

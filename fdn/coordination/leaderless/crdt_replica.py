@@ -141,10 +141,6 @@ class CrdtReplica:
         """Make further changes under another id, because entries of the present id may be lost."""
         self._me = writer
 
-    def get(self, key: bytes) -> VersionedEntry | None:
-        """Return the entry of a key, or None."""
-        return self._core.get(key)
-
     def entries(self) -> list[VersionedEntry]:
         """Return every entry."""
         return [*self._core.entries().values()]

@@ -1,8 +1,8 @@
 """Leaderless data as a part of a node: quorum registers, CRDTs and their storage.
 
 The part is loaded by the first request, by the first message from a member, or by stored data in the data directory. A
-stateless node holds no replica, and forwards CRDT requests to a member that does. A retiring node first hands its data
-over to up to three other members. A stopping node without a disk does so with its unconfirmed CRDT changes.
+node that is stateless or has no disk holds no replica, and forwards CRDT requests to a member that does. A retiring
+node first hands its data over to up to three other members.
 """
 
 import asyncio
@@ -29,6 +29,7 @@ from fdn.errors import ConfigError, Conflict, Error, Unreachable
 from fdn.parts import PartOf
 from fdn.runtime.control.request_fields import TIMEOUT_S, bytes_of, read
 from fdn.runtime.loops.storage_thread import StorageThread
+from fdn.runtime.membership.disks import has_disk, no_disk_error, sees_disk
 from fdn.runtime.membership.identity import COPIES_FILE
 from fdn.runtime.membership.view import Member, NodeState, View
 from fdn.runtime.parts.hand_over import PendingMove, StopSafety, eligible_successors, is_retiring, no_successor_reason
@@ -47,7 +48,7 @@ _LOSS_SHOWN_S: Final = 600.0
 _LIVE_STATUSES: Final = ("alive", "suspect")
 _HAND_OVER_SUBJECT: Final = "the eventual data and quorum registers"
 _SUCCESSORS_MAX: Final = 3
-_PEER_REPLY_S: Final = 1.5  # the wait for one reply of a member, during the first sync and the stop
+_PEER_REPLY_S: Final = 1.5  # the wait for one reply of a member, during the first sync
 _STORES_MAX: Final = 64  # registers in flight to a successor
 
 
@@ -94,10 +95,6 @@ def _affinity(node: str, member: str) -> bytes:
     return hashlib.blake2b(f"{node} {member}".encode(), digest_size=8).digest()
 
 
-def _has_disk(member: Member) -> bool:
-    return member.raft_status is not None and member.raft_status.storage == "disk" and not member.is_stateless
-
-
 class LeaderlessPart(Part):
     """Runs quorum registers and CRDTs on the control plane."""
 
@@ -107,6 +104,7 @@ class LeaderlessPart(Part):
         self._control = control = kernel.control
         self._identity = kernel.identity
         self._is_stateless = kernel.settings.stateless
+        self._is_replica = kernel.identity.folder is not None and not self._is_stateless
         self._loop = loop = kernel.host.loop
         self._members: Mapping[str, Member] = {}
         self._thread: StorageThread[Copy | Forget, list[Copy]] | None = None
@@ -123,9 +121,7 @@ class LeaderlessPart(Part):
         self.registers = Registers(cluster, settings, self._persist, loop, rng, wall)
         self._holders, self._rollback = self._recovery_from(())
         self._first_sync = FirstSync(self.eventual, control.send_request)
-        # Once a member with a disk was seen, only such a member confirms a change.
         self._has_seen_disk = False
-        self.eventual.is_lasting = self._is_lasting
 
     def _recovery_from(self, stored: Sequence[Copy]) -> tuple[ReplicaHolders, ReplicaRollback]:
         first_ids = [copy for copy in stored if copy.key.startswith(KEY_PREFIX)]
@@ -142,7 +138,6 @@ class LeaderlessPart(Part):
         folder = self._identity.folder
         wall_ms = int(self.kernel.wall() * 1000)
         if folder is None or (self._is_stateless and not self._identity.has_copies):
-            self._rollback.begin_empty(wall_ms)
             return
         storage = CopyStorage(folder / COPIES_FILE)
         self._thread = StorageThread(storage, f"fdn-copies-{self._identity.name}", self._loop, self._on_failure)
@@ -207,46 +202,12 @@ class LeaderlessPart(Part):
         # The tuple of risks is empty unless `is_last`.
         return StopSafety(("the last lasting copy of the eventual data",) * is_last)
 
-    async def leave(self) -> None:
-        """Store the unconfirmed CRDT changes of a node without a disk on another member, or log their loss."""
-        peers = self._peers()
-        if not self.eventual.is_empty():  # an equal root confirms the changes of those members
-            for member in peers:
-                if not _has_disk(member):
-                    self.eventual.compare_with(member.node)
-        if not self.eventual.unconfirmed:
-            return
-        peers.sort(key=lambda it: (not self._is_lasting(it.node), not it.reachable, it.state is NodeState.DRAINING))
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(self.kernel.settings.stop_timeout_s):
-                for member in peers[:_SUCCESSORS_MAX]:
-                    is_stored = await self._store_on(member.node, self.eventual.unconfirmed_batches())
-                    if is_stored and self._is_lasting(member.node):
-                        return
-        # A cluster that never had a disk ends with its data, unless a member is only out of reach.
-        others = [it for it in self._members.values() if not it.me and not it.is_stateless]
-        is_missed = any(it.status != "left" and it.state is not NodeState.DRAINING for it in others)
-        if self.eventual.unconfirmed and (self._has_seen_disk or is_missed):
-            _log.warning(
-                "node %s stops without a data_dir, and its changes of %d CRDT entries may be lost: no member%s has "
-                "confirmed them; give the node a data_dir",
-                self._identity.name,
-                len(self.eventual.unconfirmed),
-                " with a data_dir" * self._has_seen_disk,
-            )
-
-    async def _store_on(self, node: str, batches: Iterable[bytes]) -> bool:
-        """Store CRDT entries on a member. Return whether it has confirmed them."""
-        try:
+    async def _store_on(self, node: str, batches: Iterable[bytes]) -> None:
+        """Store CRDT entries on a member, if it replies."""
+        with contextlib.suppress(Error):
             for body in batches:
                 batch = {"sender": self._identity.node, "entries": body}
                 await self._control.send_request(node, "fdn.eventual.store", batch, _PEER_REPLY_S)
-        except Error:
-            return False
-        return True
-
-    def _is_lasting(self, node: str) -> bool:
-        return not self._has_seen_disk or (node in self._members and _has_disk(self._members[node]))
 
     async def _hand_over_to(self, targets: Sequence[Member]) -> str:
         """Store all local data on each of `targets`. Return why that failed, or "" on success."""
@@ -267,7 +228,7 @@ class LeaderlessPart(Part):
 
     def _staying(self) -> list[str]:
         """Return the names of the live members that can hold a replica, and are not retiring."""
-        return [it.name for it in self._stateful_members() if not is_retiring(it)]
+        return [it.name for it in self._members.values() if has_disk(it) and not is_retiring(it)]
 
     def _stateful_members(self) -> list[Member]:
         return [it for it in self._members.values() if it.status in _LIVE_STATUSES and not it.is_stateless]
@@ -289,14 +250,20 @@ class LeaderlessPart(Part):
 
         A node sticks to one member, so that it reads its own writes.
         """
-        if not (eligible := [it for it in self._stateful_members() if it.raft_status is not None and not it.me]):
-            raise Unreachable(
-                f"node {self._identity.name} is stateless, and no living member holds eventual data",
-                hint="start a node without the setting `stateless`",
-            )
+        eligible = [it for it in self._peers() if has_disk(it)]
+        if self._is_stateless and not eligible:  # a member without a disk refuses the request, unless it runs 0.6.0
+            eligible = [it for it in self._peers() if it.raft_status is not None]
+        if not eligible:
+            raise self._no_replica_error()
         me = self._identity.name
         member = max(eligible, key=lambda it: (it.reachable, it.state is NodeState.SERVING, _affinity(me, it.name)))
         return await self._control.send_request(member.node, name, payload, TIMEOUT_S)
+
+    def _no_replica_error(self) -> Error:
+        """Return the error for a CRDT request that no member serves. A member out of reach may have a disk."""
+        if self._is_stateless or self._has_seen_disk or self.kernel.events.gate.is_cut_off:
+            return Unreachable("no living member holds eventual data", hint="start a node with a data_dir")
+        return no_disk_error("eventual counters, sets or maps")
 
     async def close(self) -> None:
         """Stop all work, and close the storage. Idempotent."""
@@ -312,16 +279,16 @@ class LeaderlessPart(Part):
     def on_view(self, view: View) -> None:
         """Update the anti-entropy peers, and cancel the hand-over if this node has stopped retiring."""
         self._members = view.members
-        self._has_seen_disk = self._has_seen_disk or any(map(_has_disk, view.members.values()))
+        self._has_seen_disk = self._has_seen_disk or sees_disk(view.members)
         self._holders.on_members(self._stateful_members())
         if self._hand_over_task is not None and not self.kernel.consensus.is_retiring:
             self._hand_over_task.cancel()
             self._hand_over_task, self._obstacle = None, ""
-        if not self._is_stateless or not self.eventual.is_empty():  # a former replica still passes its entries on
+        if self._is_replica or not self.eventual.is_empty():  # a former replica still passes its entries on
             self.eventual.on_members(frozenset(it.node for it in self._stateful_members() if not it.me))
 
     def on_message(self, sender: str, protocol: str, body: msgspec.Raw | bytearray) -> None:
-        if not self._is_stateless or not self.eventual.is_empty():
+        if self._is_replica or not self.eventual.is_empty():
             self.eventual.on_message(sender, body)
 
     async def handle_request(self, name: str, payload: Any) -> Any:
@@ -332,12 +299,17 @@ class LeaderlessPart(Part):
             Error: The request has failed.
         """
         match name:
-            case "fdn.eventual.change" | "fdn.eventual.read" if self._is_stateless:
+            case "fdn.eventual.change" | "fdn.eventual.read" if not self._is_replica:
                 return await self._forward(name, payload)
             case "fdn.quorum.load" | "fdn.quorum.store" | "fdn.eventual.store" if self._is_stateless:
                 raise Conflict(
                     f"node {self._identity.name} is stateless, and holds no replica",
                     hint="list only nodes without the setting `stateless` in `replicas`",
+                )
+            case "fdn.quorum.load" | "fdn.quorum.store" | "fdn.eventual.store" if not self._is_replica:
+                raise ConfigError(
+                    f"node {self._identity.name} has no data_dir, and holds no replica",
+                    hint='give each node in `replicas` a data_dir; with ":temp:", the data ends with that node',
                 )
             case "fdn.quorum.load":
                 return await self._load(payload)
@@ -397,10 +369,9 @@ class LeaderlessPart(Part):
 
     # -- the disk
 
-    def _persist(self, write: Copy | Forget) -> "asyncio.Future[None] | None":
-        """Queue a write for the storage thread. Return a future of its completion, or None without a disk."""
-        if self._thread is None:
-            return None
+    def _persist(self, write: Copy | Forget) -> "asyncio.Future[None]":
+        """Queue a write for the storage thread, and return a future of its completion."""
+        assert self._thread is not None  # a node without storage holds no replica
         written: asyncio.Future[None] = self._loop.create_future()
         if self._failure is not None:
             self._fail(written, self._failure)

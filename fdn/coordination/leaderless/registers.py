@@ -28,7 +28,7 @@ from fdn.consensus.registers import (
 )
 from fdn.consensus.storage import Copy, Forget
 from fdn.coordination.leaderless.crdt_driver import PersistWrite
-from fdn.errors import BadRequest, Conflict, Error, NoQuorum, Overloaded
+from fdn.errors import BadRequest, ConfigError, Conflict, Error, NoQuorum, Overloaded
 from fdn.runtime.control.request_fields import TIMEOUT_S, bounded, read
 from fdn.scopes.background import TaskSet, cancel_all, settle, start_task
 from fdn.settings import ReplicaSettings
@@ -113,7 +113,7 @@ class Registers:
     Args:
         cluster: Reaches the other members.
         settings: The section `replicas`.
-        persist: Persists a write. Returns a future of its completion, or None if the node has no disk.
+        persist: Persists a write. Returns a future of its completion.
         wall: Returns the seconds since 1970.
     """
 
@@ -215,7 +215,7 @@ class Registers:
         return page
 
     async def store(self, payload: Any) -> bool:
-        """Serve `fdn.quorum.store`: store a value, and return once it is on the disk, if there is one."""
+        """Serve `fdn.quorum.store`: store a value, and return once it is on the disk."""
         request = read(payload, _Store)
         self._check_replicas(request)
         try:
@@ -224,9 +224,8 @@ class Registers:
             raise Overloaded(str(error), hint=_FULL_HINT, full=True) from None
         if request.replicas:
             self._replica_sets[request.name] = frozenset(request.replicas)
-        write = self._persist(Copy(_space(request.owner), request.key.encode(), request.stamp, request.value))
-        if write is not None:
-            await write  # not readable before it is on the disk: a crash could lose it
+        # The value is not readable before it is on the disk, because a crash could lose it.
+        await self._persist(Copy(_space(request.owner), request.key.encode(), request.stamp, request.value))
         self._copies.store(request.key, Register(request.stamp, request.value), request.owner)
         if request.owner:
             self._hand_over_soon()
@@ -249,6 +248,7 @@ class Registers:
         Raises:
             NoQuorum: Too few replicas replied in time. The error names the silent replicas and the reasons.
             Overloaded: Too many replicas are full for a quorum.
+            ConfigError: Too few replicas have a `data_dir`.
             Conflict: Other callers have named different replicas.
             BadRequest: The quorum is invalid, or the value is too large.
         """
@@ -320,6 +320,9 @@ class Registers:
                 instead = operation.failed(step)
                 if instead is None and error.facts.get("full"):
                     run.on_full(step.replica)
+                if instead is None and isinstance(error, ConfigError):
+                    run.on_diskless(step.replica, error)
+                    return
                 if instead is None:
                     await asyncio.sleep(_BACKOFF_S)
                 else:
@@ -360,6 +363,18 @@ class _PendingQuorumOperation:
         self.ends_at = ends_at
         self.errors: dict[str, str] = {}
         self._full: set[str] = set()
+        self._diskless: set[str] = set()
+
+    def on_diskless(self, replica: str, refusal: ConfigError) -> None:
+        """Note that a replica has no disk, and fail the operation if the other replicas are too few."""
+        self._diskless.add(replica)
+        request = self.request
+        majority = len(request.replicas) // 2 + 1
+        if len(request.replicas) - len(self._diskless) < max(request.r or majority, request.w or majority):
+            message = f"registers {request.name!r} have too few replicas with a disk: {refusal.message}"
+            settle(
+                self.done, ConfigError(message, hint=refusal.hint, maybe_carried_out=self.operation.may_have_written)
+            )
 
     def on_full(self, replica: str) -> None:
         """Note that a replica has no room, and fail the operation if the other replicas are too few."""

@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 
+from fdn.consensus.machine import Compare, Operator, Property, Put
 from fdn.coordination.key_value.kv import Kv
 from fdn.coordination.locks.lock import Lock
 from fdn.values.raw_values import bytes_of
@@ -32,6 +33,8 @@ async def once(kv: Kv, lock: Lock, name: str, work: Callable[[], Awaitable[bytes
         async with await lock.acquire() as held:
             entry = await kv.get(key)
             if entry is None:
+                # No version is below 0, so this writes nothing. A cluster without a disk refuses it before the work.
+                await kv.txn([Compare(key, Property.VERSION, Operator.LESS, 0)], [Put(key, b"")])
                 returned = await work()
                 result = b"" if returned is None else bytes_of(returned, "return bytes or a string from the work")
                 await kv.put(key, result, guard=held)

@@ -2,8 +2,7 @@
 
 Every log replica tracks health, so that the next leader knows how long a member has been dead. Only the leader decides.
 
-A *visitor* is a short-lived member, such as a script, which normally gets no vote. In a member's Raft status,
-`aside` means that the member wants to hold no log.
+In a member's Raft status, `aside` means that the member wants to hold no log.
 """
 
 import asyncio
@@ -16,13 +15,12 @@ from fdn.consensus.autopilot import Autopilot, AutopilotSettings, Candidate, Mem
 from fdn.consensus.identity import NodeId
 from fdn.consensus.raft import Configuration
 from fdn.coordination.locks.waiter_presence import predates_presence
-from fdn.coordination.raft_group.departure import is_volatile
 from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
 from fdn.coordination.raft_group.log_problems import STORAGE, problem_of
 from fdn.coordination.raft_group.raft_driver import RaftDriver
 from fdn.errors import Error
+from fdn.runtime.membership.disks import is_volatile, outranked_members, sees_disk
 from fdn.runtime.membership.view import Member, NodeState
-from fdn.runtime.membership.visitors import visitors
 from fdn.runtime.parts.hand_over import is_retiring
 from fdn.scopes.background import TaskSet, cancel_all, start_task
 from fdn.settings import ConsensusSettings
@@ -60,8 +58,7 @@ class AutopilotDriver:
         self._on_changed = on_changed
         self._autopilot = Autopilot(_settings_of(consensus.settings.consensus))
         self._changes = TaskSet()
-        self._visitors = frozenset[str]()
-        self._has_volatile_majority = False
+        self._volatile = frozenset[NodeId]()  # the log replicas without a disk
         # The candidates, and the state from which they were derived. A view's table of members never changes.
         self._known: dict[NodeId, Candidate] = {}
         self._known_members: Mapping[str, Member] | None = None
@@ -78,9 +75,10 @@ class AutopilotDriver:
         self._autopilot.skip_grace_period(NodeId(node))
 
     def on_view(self) -> None:
-        """Decide at once if the group has too few voters to survive a failure, and enough members exist for more."""
+        """Decide at once if enough members exist to survive a failure, or if a disk can replace memory."""
         is_fragile = len(self._group.configuration.voters) < _VOTERS_MIN <= len(self._consensus.members)
-        if is_fragile and not self._changes and not self._timer.cancelled():
+        can_store = self._consensus.identity.folder is None and sees_disk(self._consensus.members)
+        if (is_fragile or can_store) and not self._changes and not self._timer.cancelled():
             self._timer.cancel()
             self._timer = self._loop.call_soon(self._decide)
 
@@ -89,27 +87,10 @@ class AutopilotDriver:
         self._before_decision()
         status = self._group.status()
         known = self._candidates(status.configuration)
-        self._warn_of_volatile_majority(status.configuration, known)
         plan = self._autopilot.decide(status, known, self._loop.time())
         if plan is not None:
             _log.info("consensus: %s", plan.reason)
             self._changes.keep(start_task(self._change(plan), self._loop))
-
-    def _warn_of_volatile_majority(self, configuration: Configuration, known: Mapping[NodeId, Candidate]) -> None:
-        """Log one warning when voters without a disk gain the majority of a group that has a stored log."""
-        voters = configuration.voters
-        if configuration.is_joint or not all(node in known and known[node].alive for node in voters):
-            return  # a dead member's kind of storage is unknown
-        volatile = [node for node in voters if known[node].is_volatile]
-        is_stored = any(not (known[node].is_volatile or known[node].is_witness) for node in voters)
-        has_majority = is_stored and 2 * len(volatile) > len(voters)
-        if has_majority and not self._has_volatile_majority:
-            _log.warning(
-                "consensus: %s have no data_dir, and hold most votes; if they are killed together, consensus stops "
-                "until `fdn raft recover`; give each a data_dir, or stateless=True if it is a worker",
-                ", ".join(sorted(self._consensus.members[node].name for node in volatile)),
-            )
-        self._has_volatile_majority = has_majority
 
     def _candidates(self, configuration: Configuration) -> Mapping[NodeId, Candidate]:
         """Return the autopilot's candidates. Deriving them scans all members, so it is done only after a change."""
@@ -117,10 +98,14 @@ class AutopilotDriver:
         if members is not self._known_members or (configuration, foreign) != self._known_state:
             self._known_members = members
             self._known_state = configuration, set(foreign)
-            # A dead member's Raft status is dropped, so remember which dead members were visitors.
-            dead = {node for node in self._visitors if node in members and members[node].status == "dead"}
-            self._visitors = visitors(members) | dead.intersection(configuration.members)
-            self._known = _lasting_candidates(self._consensus, configuration, self._visitors)
+            self._known = _lasting_candidates(self._consensus, configuration)
+            # A dead member's Raft status is dropped, so remember which replicas had no disk.
+            self._volatile = frozenset(
+                node
+                for node in configuration.members & self._known.keys()
+                if node in self._volatile or self._known[node].is_volatile
+            )
+            self._known |= {node: dataclasses.replace(self._known[node], is_volatile=True) for node in self._volatile}
             if self._group.machine.wait_queues.excludes_old_members:  # an older member would misread this log
                 self._known = {node: it for node, it in self._known.items() if not predates_presence(members[node])}
         return self._known
@@ -136,51 +121,27 @@ class AutopilotDriver:
 def first_voters(consensus: LazyConsensus, backers: Collection[str]) -> tuple[NodeId, ...]:
     """Return the voters of the group that this node bootstraps: its `backers`, or else up to three members."""
     me = NodeId(consensus.identity.node)
-    visiting = visitors(consensus.members)
-    known = _lasting_candidates(consensus, Configuration((me,)), visiting)
+    known = _lasting_candidates(consensus, Configuration((me,)))
     target = consensus.settings.consensus.voters_target
-    eligible = known.keys() | visiting  # with `expect`, even a backer that is a visitor votes
-    others = sorted(NodeId(node) for node in eligible if node in backers and node != me)[: target - 1]
+    others = sorted(node for node in known if node in backers and node != me)[: target - 1]
     # Without other backers, the autopilot chooses the further voters.
     added = others or choose_extra_voters(frozenset([me]), known, min(_VOTERS_MIN, target))
     return tuple(sorted([me, *added]))
 
 
-def _lasting_candidates(
-    consensus: LazyConsensus, configuration: Configuration, visiting_ids: Collection[str]
-) -> dict[NodeId, Candidate]:
-    """Return the autopilot's candidates, without the non-voters that are stopping or only visiting.
-
-    One visitor may stay as a tie-breaker. Any other visitor that is a voter already is flagged with `is_visitor`.
-    """
-    known = candidates(consensus.members, consensus.foreign, configuration.members)
-    for node, member in consensus.members.items():
-        if (member.state is NodeState.DRAINING or is_retiring(member)) and node not in configuration.voters:
-            known.pop(NodeId(node), None)  # a stopping node must not gain a vote
-    visiting = {node for node in known if node in visiting_ids}
-    tie_breaker = _tie_breaker(known, visiting, configuration)
-    for visitor in visiting - {tie_breaker}:
-        if visitor in configuration.voters:
-            known[visitor] = dataclasses.replace(known[visitor], is_visitor=True)
-        else:
-            del known[visitor]
-    return known
-
-
-def _tie_breaker(
-    known: Mapping[NodeId, Candidate], visiting: set[NodeId], configuration: Configuration
-) -> NodeId | None:
-    """Return the visitor that may be the third voter beside two other members. Their majority never needs it."""
-    live = sorted(node for node in visiting if known[node].alive)
-    voting = [node for node in live if node in configuration.voters]
-    # A visitor that is the third voter already keeps that place.
-    if voting and len(set(configuration.voters) - visiting) == 2:
-        return voting[0]
-    others = [node for node, it in known.items() if node not in visiting and (it.alive or node in configuration.voters)]
-    if len(others) == 2:
-        # False sorts first: prefer a visitor that holds the log already.
-        return min(live, key=lambda it: it not in configuration.members, default=None)
-    return None
+def _lasting_candidates(consensus: LazyConsensus, configuration: Configuration) -> dict[NodeId, Candidate]:
+    """Return the autopilot's candidates, without the non-voters that are stopping or outranked."""
+    members = consensus.members
+    known = candidates(members, consensus.foreign, configuration.members)
+    outranked = outranked_members({node: it for node, it in members.items() if node in known})
+    if not all(it.is_volatile or it.is_witness for it in known.values()):  # also beside a disk that is dead or retires
+        outranked |= {node for node, it in known.items() if it.is_volatile}
+    return {
+        node: candidate
+        for node, candidate in known.items()
+        if node in configuration.voters
+        or not (node in outranked or members[node].state is NodeState.DRAINING or is_retiring(members[node]))
+    }
 
 
 def candidates(

@@ -9,13 +9,6 @@ An upgrade is *confirmed* once no older version needs to read the stores.
 Every node adopts the cluster id and the confirmed version from the others' gossip. A status that differs only by those
 values is an *echo*. In a huge cluster, a node holds its echo back while a log replica gossips the same values: n echoes
 would cost each of n members n updates. If the replicas die, the echoes go out, and prevent a second bootstrap.
-
-A *visitor* is a short-lived member, such as a script, that avoids a vote. Two flags hold the state of that decision:
-
-- `_may_be_visitor` alone: the node has no lasting purpose (`note_purpose`), but its settings join no cluster. `on_join`
-  may still make it a visitor.
-- Both flags: the node joins a cluster, and counts as a visitor for now.
-- `_is_visitor` alone, or neither: the decision is final. `on_view` makes it once enough is known of the members.
 """
 
 import asyncio
@@ -29,12 +22,10 @@ import msgspec
 from fdn import __version__
 from fdn.coordination.founding.bootstrap_driver import BootstrapDriver
 from fdn.errors import Conflict, Error
-from fdn.messages.offers import decode_offers
 from fdn.runtime.control.control_plane import ControlPlane
 from fdn.runtime.control.control_requests import SystemRequestHandler
 from fdn.runtime.membership.identity import NodeIdentity
 from fdn.runtime.membership.view import FIRST_VERSION, Member, Standing, View
-from fdn.runtime.membership.visitors import is_visitor
 from fdn.runtime.parts.upgrade_confirmation import adopted_version, obstacle_to_confirming
 from fdn.scopes.background import TaskSet, cancel, start_task
 from fdn.settings import Settings
@@ -99,10 +90,7 @@ class LazyConsensus:
         self._loop = loop
         self._load = load
         self._has_app = False
-        self._may_be_visitor = False  # whether it is still undecided if this node is a visitor
-        self._is_visitor = False
-        self._offers = b""  # a visitor's encoded offers, from which `_serves` was derived
-        self._serves = False
+        self._has_default_folder = False
         self._problems: dict[str, str] = {}
         # The last arguments of `set_raft_status`, so that any other change can gossip the status again.
         self._last_status: tuple[str, int, tuple[str, ...], bool] = ("", 0, (), False)
@@ -119,18 +107,11 @@ class LazyConsensus:
         """
         return max(_STARVED_GRACE_S_MIN, _STARVED_GRACE_PER_MEMBER_S * len(self.members))
 
-    def note_purpose(self, *, has_app: bool, is_command: bool) -> None:
-        """Record, before `start`, whether the node runs an app, and whether `fdn run` has started it.
-
-        A node that does neither, and has no role in storage, may be a visitor: a short-lived member that avoids a vote.
-        """
-        settings = self.settings
+    def note_purpose(self, *, has_app: bool, has_default_folder: bool) -> None:
+        """Record, before `start`, whether the node runs an app, and whether fdn has chosen its `data_dir`."""
         # The gossiped `has_app` is set only for a node without a data directory.
-        self._has_app = has_app and not settings.data_dir
-        self._may_be_visitor = not (
-            has_app or is_command or settings.data_dir or settings.stateless or settings.consensus.witness
-        )
-        self._is_visitor = self._may_be_visitor and settings.joins
+        self._has_app = has_app and not self.settings.data_dir
+        self._has_default_folder = has_default_folder
 
     def start(self) -> None:
         """Gossip this node's Raft status, and follow the views of the control plane."""
@@ -201,12 +182,6 @@ class LazyConsensus:
         self.is_retiring = is_retiring
         self.set_raft_status(*self._last_status)
 
-    def on_join(self) -> None:
-        """Become a visitor if a lone node without a Raft group joins a cluster after its start, and may be one."""
-        if self._may_be_visitor and not self._is_visitor and not self.identity.cluster_id and len(self.members) <= 1:
-            self._is_visitor = True
-            self.set_raft_status(*self._last_status)
-
     def keep(self, task: "asyncio.Task[None]") -> None:
         """Track a task, so that `close` cancels it."""
         self._tasks.keep(task)
@@ -253,9 +228,8 @@ class LazyConsensus:
             first_voters=self.first_voters,
             restored_at=self.identity.restored_at,
             has_app=self._has_app,
-            # a seed joins only itself
-            visits=self._is_visitor and not (settings.join and self.bootstrap.may_bootstrap),
-            serves=self._is_visitor and self._serves,
+            visits=not (self._has_app or settings.data_dir or settings.stateless or settings.consensus.witness),
+            folder="temporary" if self.identity.is_temporary else "default" if self._has_default_folder else "",
         )
         self._holds_echo_back = len(self.members) > HUGE_MEMBERS and self._is_needless_echo(status)
         if not self._holds_echo_back:
@@ -289,17 +263,6 @@ class LazyConsensus:
         self.members = view.members
         if self._holds_echo_back:
             self.set_raft_status(*self._last_status)
-        if (
-            self._is_visitor
-            and self._may_be_visitor
-            # None means that too little is known of the members yet. The first definite result is final.
-            and (visits := is_visitor(self.members, self.settings.expect)) is not None
-        ):
-            self._may_be_visitor = False
-            self._is_visitor = visits
-            self.set_raft_status(*self._last_status)
-        if self._is_visitor:
-            self._note_offers(view.offers.get(self.identity.node, b""))
         self.bootstrap.on_view(self.members)
         reporting = [
             it
@@ -325,17 +288,6 @@ class LazyConsensus:
             self.set_raft_status(*self._last_status)
         if not self.identity.is_confirmed:
             self.confirm(adopted_version(self.identity.confirmed, filter(self._may_confirm, reporting)))
-
-    def _note_offers(self, encoded: bytes) -> None:
-        """Gossip whether this visitor serves. An unready service counts, so that no vote follows its health."""
-        if encoded == self._offers:
-            return
-        self._offers = encoded
-        offers = decode_offers(encoded)
-        serves = any(not (it.external or it.name.startswith("fdn.")) for it in (*offers.services, *offers.aside))
-        if serves != self._serves:
-            self._serves = serves
-            self.set_raft_status(*self._last_status)
 
     def _may_confirm(self, member: Member) -> bool:
         """Return whether a member's gossip counts for the confirmation of an upgrade."""

@@ -157,7 +157,7 @@ class ConsensusMember:
             wall=wall,
             is_time_confirmed=is_time_confirmed,
         )
-        self._server: RequestServer = RequestServer(self, consensus, loop, self._local, self._read_replica)
+        self._server: RequestServer = RequestServer(self, consensus, loop, self._local, self._read_replica, wall)
         self._bootstrap = GroupBootstrap(consensus, loop, self._local)
         self.incidents = self._local.incidents
         self.leases = LeaseKeeper(consensus.identity.name, self.requester, loop, boottime, self._control.is_responsive)
@@ -211,7 +211,7 @@ class ConsensusMember:
             if self._local.is_witness()
             else self._local.group.configuration
         )
-        return change_before_stop(self._me, known, self._consensus.members)
+        return change_before_stop(self._me, known, self._consensus.members, is_lasting=self._identity.is_lasting)
 
     async def close(self) -> None:
         """Close the log and all components. A cancelled close still frees the log for the next start. Idempotent."""

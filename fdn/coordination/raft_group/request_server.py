@@ -1,10 +1,22 @@
 """Serves the consensus requests that reach this node: checks their permissions, routes them, and sends the replies."""
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
-from fdn.consensus.machine import TxnResult
+from fdn.consensus.claims import AddClaim
+from fdn.consensus.errors import RemoteProtocolError
+from fdn.consensus.machine import (
+    CloseSession,
+    OpenSession,
+    Operation,
+    SessionCommand,
+    TxnResult,
+    decode_command,
+    encode_command,
+)
+from fdn.consensus.machine.commands import SkipRevisions
 from fdn.coordination.key_value.read_replica import KvReadReplica
 from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
 from fdn.coordination.raft_group.local_log import LocalLog
@@ -17,8 +29,10 @@ from fdn.coordination.requests.messages import (
     ConsensusRequestKind,
     encode,
 )
-from fdn.coordination.requests.requester import Requester
-from fdn.errors import BadRequest, Error, NotLeader, to_wire
+from fdn.coordination.requests.requester import Requester, new_handle
+from fdn.coordination.requests.stored_writes import stored_by
+from fdn.errors import BadRequest, Error, NoQuorum, NotLeader, to_wire
+from fdn.runtime.membership.disks import is_volatile, no_disk_error, sees_disk
 from fdn.transports.errors import OversizedEnvelope
 
 __all__ = ("RequestServer",)
@@ -46,6 +60,7 @@ class RequestServer:
         loop: asyncio.AbstractEventLoop,
         local: LocalLog,
         read_replica: KvReadReplica,
+        wall: Callable[[], float],
     ) -> None:
         self._member = member
         self._consensus = consensus
@@ -53,6 +68,8 @@ class RequestServer:
         self._local = local
         self._read_replica = read_replica
         self._me = consensus.identity.node
+        self._wall = wall
+        self._skipped_in_term = 0
 
     def serve(self, sender: str, requests: Sequence[ConsensusRequest], *, is_direct: bool = False) -> None:
         """Serve a batch of requests from the log or the read replica, or refuse it.
@@ -68,6 +85,8 @@ class RequestServer:
         if self._consensus.restrict is not None:
             requests = self._allowed(sender, requests, self._consensus.restrict(sender))
         if self._local.responder is not None and self._member.serves_reads():
+            if self._has_volatile_voters():
+                requests = self._unstored(sender, requests)
             self._local.responder.serve(_DIRECT + sender if is_direct else sender, requests)
         # `replica_for` has routed these reads to this node's read replica.
         elif sender == self._me and all(it.about is ConsensusRequestKind.LOCAL_READ for it in requests):
@@ -123,6 +142,46 @@ class RequestServer:
                 self._refuse(sender, [request], denied)
         return allowed
 
+    def _has_volatile_voters(self) -> bool:
+        """Return whether this node leads, and memory could acknowledge a command."""
+        group, members = self._local.group, self._consensus.members
+        if group is None or not group.is_leader:
+            return False
+        voters = (*group.configuration.voters, *group.configuration.outgoing)
+        return any(node in members and is_volatile(members[node].raft_status) for node in voters)
+
+    def _unstored(self, sender: str, requests: Sequence[ConsensusRequest]) -> Sequence[ConsensusRequest]:
+        """Return the requests that store nothing. The others are refused, or retried until disks have all votes."""
+        is_moving = sees_disk(self._consensus.members)
+        unstored = []
+        for request in requests:
+            operation = _operation_of(request)
+            if operation is not None and (what := stored_by(operation)):
+                waiting = NoQuorum("the members with a data_dir do not hold all votes yet")
+                self._refuse(sender, [request], waiting if is_moving else no_disk_error(what))
+                continue
+            if isinstance(operation, AddClaim) and not is_moving:
+                self._begin_tokens()
+            unstored.append(request)
+        return unstored
+
+    def _begin_tokens(self) -> None:
+        """Skip to the clock's microseconds, so that tokens exceed those of an earlier group that has left no log."""
+        group = self._local.group
+        if group is None or group.machine.skipped or self._skipped_in_term == group.term:
+            return
+        self._skipped_in_term = group.term
+        session = new_handle()
+        ttl_s = self._consensus.settings.consensus.session_ttl_s
+        commands = (
+            OpenSession(self._consensus.identity.name, ttl_s, handle=session),
+            SessionCommand(session, sequence=1, acknowledged=0, operation=SkipRevisions(int(self._wall() * 1e6))),
+            CloseSession(session),
+        )
+        with contextlib.suppress(Error):  # this node stops, which the batch's own replies report
+            for command in commands:
+                group.submit(encode_command(command), lambda outcome: None)
+
     def _refuse(self, sender: str, requests: Sequence[ConsensusRequest], why: Error) -> None:
         error = to_wire(why, node=self._me)
         self._loop.call_soon(
@@ -138,3 +197,14 @@ class RequestServer:
         if isinstance(reply.result, TxnResult):
             error.facts |= {"revision": reply.result.revision, "count": sum(reply.result.totals)}
         self.send_replies(requester, [ConsensusReply(reply.id, error=to_wire(error, node=self._me))])
+
+
+def _operation_of(request: ConsensusRequest) -> Operation | None:
+    """Return the operation that a request proposes, or None. A malformed command is left to the state machine."""
+    if request.about is not ConsensusRequestKind.COMMAND:
+        return None
+    try:
+        command = decode_command(request.body)
+    except RemoteProtocolError:
+        return None
+    return command.operation if isinstance(command, SessionCommand) else None

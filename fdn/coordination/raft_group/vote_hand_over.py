@@ -14,7 +14,6 @@
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from fdn.coordination.raft_group.departure import is_volatile
 from fdn.coordination.raft_group.log_problems import STORAGE, problem_of
 from fdn.errors import BadRequest, Denied, Error
 from fdn.runtime.membership.view import Member
@@ -89,7 +88,7 @@ def next_step(
 
 
 def safety_of_stop(me: str, voters: Collection[str], members: Mapping[str, Member]) -> StopSafety:
-    """Return what stopping this node would cost: the majority of the voters, or the last log on a disk."""
+    """Return what stopping this node would cost: the only vote, or the majority of the voters."""
     if me not in voters:
         return StopSafety()
     others = [members.get(node) for node in voters if node != me]
@@ -98,10 +97,6 @@ def safety_of_stop(me: str, voters: Collection[str], members: Mapping[str, Membe
     live = [it for it in others if it is not None and _is_up(it)]
     if 2 * len(live) <= len(voters):
         return StopSafety((f"the majority of consensus, which keeps {len(live)} of {len(voters)} voters",))
-    if not is_volatile(members[me].raft_status) and all(
-        it is not None and is_volatile(it.raft_status) for it in others
-    ):
-        return StopSafety(("the last copy of the consensus log on a disk",))
     return StopSafety()
 
 

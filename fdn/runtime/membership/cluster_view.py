@@ -6,8 +6,8 @@ from typing import TypeVar
 
 import msgspec
 
+from fdn.runtime.membership.disks import is_nonvoting_visitor
 from fdn.runtime.membership.view import EMPTY_VIEW, FIRST_VERSION, Member, NodeRecord, NodeState, View
-from fdn.runtime.membership.visitors import is_nonvoting_visitor
 from fdn.topologies import swim
 from fdn.topologies.identity import NodeId
 from fdn.topologies.records import Record

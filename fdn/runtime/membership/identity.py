@@ -57,6 +57,7 @@ class NodeIdentity:
         has_log: Whether the node holds, or has held, the cluster's Raft log in `LOG_FOLDER`.
         aside: Whether the node was told to hold no Raft log.
         folder: The data directory, or None.
+        is_temporary: Whether the data directory is removed when the node stops.
         endpoint: The coordination endpoint of the last start; empty if unknown.
         confirmed: The oldest version of fdn that must be able to read the stores; empty while that is unknown.
         restored_at: When another cluster's backup was restored into this cluster, in seconds since 1970; 0 if never.
@@ -75,6 +76,12 @@ class NodeIdentity:
     backs: str = ""
     confirmed: str = ""
     restored_at: int = 0
+    is_temporary: bool = False
+
+    @property
+    def is_lasting(self) -> bool:
+        """Whether the node returns with this identity after a stop."""
+        return self.folder is not None and not self.is_temporary
 
     @property
     def is_confirmed(self) -> bool:

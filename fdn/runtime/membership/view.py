@@ -67,8 +67,8 @@ class Standing(msgspec.Struct, frozen=True, omit_defaults=True):
         retiring: Whether the node hands its votes and replicas over, or has done so.
         stateless: Whether the node takes no vote and no replica, because of its setting `stateless`.
         has_app: Whether a node without `data_dir` runs an app.
-        visits: Whether the node is a script or notebook, which takes no vote and no replica beside a server.
-        serves: Whether the node is a visitor that offers a service.
+        visits: Whether the node is a visitor: a script or notebook, without an app and without `data_dir`.
+        folder: `default` or `temporary`, if the node has such a data directory; otherwise empty.
         problems: Faults that need an operator's attention, by kind. Each text states the cause and the remedy.
     """
 
@@ -91,7 +91,7 @@ class Standing(msgspec.Struct, frozen=True, omit_defaults=True):
     restored_at: int = 0
     has_app: bool = False
     visits: bool = False
-    serves: bool = False
+    folder: str = ""
 
 
 class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):

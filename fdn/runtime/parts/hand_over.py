@@ -4,8 +4,8 @@ from collections.abc import Mapping
 
 import msgspec
 
+from fdn.runtime.membership.disks import outranked_members
 from fdn.runtime.membership.view import Member, NodeState
-from fdn.runtime.membership.visitors import visitors
 
 __all__ = ("PendingMove", "RetireReport", "StopSafety", "eligible_successors", "is_retiring", "no_successor_reason")
 
@@ -56,22 +56,17 @@ def is_retiring(member: Member) -> bool:
 
 
 def eligible_successors(members: Mapping[str, Member]) -> list[Member]:
-    """Return the members that may inherit this node's data, those with a `data_dir` first.
-
-    Stored data passes only to members with a `data_dir`.
-    """
-    # Visitors are scripts that get no vote and no replica.
+    """Return the members that may inherit this node's data. Stored data passes only to members with a `data_dir`."""
     own = next(it.raft_status for it in members.values() if it.me)
-    visiting = visitors(members)
-    able = [
-        (it.raft_status.storage != "disk", it.node, it)
-        for it in members.values()
+    able = {
+        node: it
+        for node, it in sorted(members.items())
         if not it.me and it.status == "alive" and it.state is not NodeState.DRAINING and not it.is_stateless
         if it.raft_status is not None and own is not None and not (it.raft_status.retiring or it.raft_status.witness)
-        if it.node not in visiting
         if it.raft_status.cluster_id in ("", own.cluster_id) and it.raft_status.storage in ("disk", own.storage)
-    ]
-    return [member for *_, member in sorted(able)]
+    }
+    outranked = outranked_members(able)
+    return [it for node, it in able.items() if node not in outranked]
 
 
 def no_successor_reason(members: Mapping[str, Member]) -> str:

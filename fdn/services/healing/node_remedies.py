@@ -245,8 +245,8 @@ class ReplaceRemedy(Remedy):
     def _has_spare_store(self, shortfall: Problem) -> bool:
         """Return whether there are enough healthy stores for the wanted number of replicas."""
         logs = self.kernel.started(_UNDER_REPLICATION[shortfall.kind])
-        # `logs` is the part that replicates the logs, and `health.fit` is its set of healthy stores.
-        return logs is not None and len(logs.health.fit) >= shortfall.numbers.get("wanted_copies", 3)
+        # `logs` is the part that replicates the logs, and `health.open` holds the stores that take replicas.
+        return logs is not None and len(logs.health.open) >= shortfall.numbers.get("wanted_copies", 3)
 
 
 class RepairRemedy(RestartRemedy):

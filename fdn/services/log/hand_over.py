@@ -71,7 +71,7 @@ def _obstacle(part: "LogsPart[Any]", metadata: LogMetadata) -> str:
     health = part.health
     # `fit` holds the stores that can take work, `up` those on living members, and `full` those whose disk is full or
     # failing.
-    if not health.fit:
+    if not health.open:
         return "no other member with a data_dir and free disk space can take it"
     if not is_majority(health.up - health.full, metadata.copies):
         return part.timeout_reason(metadata.name)

@@ -24,6 +24,7 @@ import msgspec
 from fdn.coordination.key_value.metadata_store import MetadataStore
 from fdn.errors import Corrupt, DeadlineExceeded, Denied, Error, Unreachable, to_wire
 from fdn.parts import PartOf, resolve
+from fdn.runtime.membership.disks import has_disk, outranked_members
 from fdn.runtime.membership.view import View
 from fdn.runtime.parts.hand_over import PendingMove, StopSafety
 from fdn.runtime.parts.part import Part
@@ -227,7 +228,9 @@ class LogsPart(Part, Generic[LeaderT]):
             async with asyncio.timeout(_WAIT_S_MAX):
                 while self.catalog.serial < serial:
                     await self._serial_changed.wait()
-        return self._driver.me if self._driver and (self._driver.me in self.health.fit or self.is_slow) else ""
+        if self._driver is None or self._driver.me in self.health.outranked:
+            return ""
+        return self._driver.me if self._driver.me in self.health.fit or self.is_slow else ""
 
     def _stopped_error(self) -> Unreachable:
         text = f"this node stopped before the {self.NOUN} answered"
@@ -421,7 +424,7 @@ class LogsPart(Part, Generic[LeaderT]):
         return {
             (it.node, it.generation)
             for it in self.kernel.view().members.values()
-            if it.status == "alive" and it.raft_status and it.raft_status.storage == "disk" and not it.is_stateless
+            if it.status == "alive" and has_disk(it)
         }
 
     def is_large_cluster(self) -> bool:
@@ -491,6 +494,10 @@ class LogsPart(Part, Generic[LeaderT]):
             self._on_behind()
         self._follower.catch_up_if_behind()
         health = self._health_tracker.derive(records, serving, view, self._driver)
+        outranked = outranked_members(view.members)
+        health = msgspec.structs.replace(
+            health, outranked=frozenset(it for it in health.up if node_of(it) in outranked)
+        )
         if (health := self._adjust_health(health, view)) != self.health:
             self.health = health
             if self._driver is not None:

@@ -39,6 +39,7 @@ class ReplicaHealth(msgspec.Struct, frozen=True):
         retiring: Replicas on nodes that retire. They are unfit and lost.
         damaged: Replicas in `full` whose store has failed a checksum.
         hanging: Replicas in `full` whose disk finishes nothing.
+        outranked: Stores that keep their replicas and get no new one, because other members have better folders.
     """
 
     up: frozenset[str] = frozenset()
@@ -48,6 +49,12 @@ class ReplicaHealth(msgspec.Struct, frozen=True):
     retiring: frozenset[str] = frozenset()
     damaged: frozenset[str] = frozenset()
     hanging: frozenset[str] = frozenset()
+    outranked: frozenset[str] = frozenset()
+
+    @property
+    def open(self) -> frozenset[str]:
+        """The stores that can take a new replica."""
+        return self.fit - self.outranked
 
 
 def is_majority(subset: Collection[str], replicas: Collection[str]) -> bool:
@@ -82,7 +89,7 @@ def wanted_replicas(metadata: LogMetadata, health: ReplicaHealth) -> tuple[str, 
         *(replica for replica in metadata.copies if replica in health.fit),
         *(replica for replica in metadata.copies if replica not in health.lost),
         *(replica for replica in metadata.moving_to if replica in health.fit),
-        *ranked(metadata.name, health.fit),
+        *ranked(metadata.name, health.open),
         *metadata.copies,
     )
     wanted = [replica for replica in dict.fromkeys(preferred) if replica not in health.retiring][:count]

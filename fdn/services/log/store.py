@@ -17,7 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from fdn.consensus.storage import device
-from fdn.consensus.storage.database import IN_MEMORY, open_database, transaction
+from fdn.consensus.storage.database import open_database, transaction
 from fdn.consensus.storage.rollback_mark import ProgressMark, Trust
 from fdn.errors import ConfigError, Corrupt
 from fdn.services.log import checksums
@@ -131,9 +131,8 @@ class StreamStore:
                 self._set_store_metadata(_StoreMetadata(new_id, 0, 0))
             self.checkpoint()  # the id outlives a damaged write-ahead log
         records = self._read_tables()
-        if self.path != IN_MEMORY:
-            self._mark = ProgressMark(self.path)
-            self.trust = self._mark.check(self._store_metadata.id, self.progress)
+        self._mark = ProgressMark(self.path)
+        self.trust = self._mark.check(self._store_metadata.id, self.progress)
         return self._store_metadata.serial, records
 
     def close(self) -> None:
@@ -381,7 +380,7 @@ class StreamStore:
     def _write_log(self, write: LogWrite) -> None:
         """Apply one `LogWrite`: its incident, its base or state, its truncation, and then its batches."""
         log, last = self._find(write.uid)
-        if write.incident is not None and self.path != IN_MEMORY:
+        if write.incident is not None:
             self._record_incident(write.incident, log, last)
         if log is _NO_LOG:
             return

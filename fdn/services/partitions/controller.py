@@ -6,17 +6,23 @@ balance, the busiest leader names an `heir` for one partition, and seals that lo
 
 import asyncio
 import contextlib
+import functools
 import logging
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Final
 
-from fdn.errors import Denied, Error, NoQuorum
+from fdn.errors import ConfigError, Denied, Error, NoQuorum
+from fdn.runtime.membership.disks import no_disk_error, sees_disk
 from fdn.services.log.placement import REPLICAS_DEFAULT, with_survivors
 from fdn.services.log.records import LogMetadata
 from fdn.services.partitions.partition_leader import PartitionLeader
-from fdn.services.partitions.placement import has_lost_volatile_majority, initial_metadata, next_leader_transfer
+from fdn.services.partitions.placement import (
+    has_lost_volatile_majority,
+    initial_metadata,
+    is_volatile,
+    next_leader_transfer,
+)
 from fdn.services.partitions.requests import NAMES, AwaitPartitions, CreatePartitions
-from fdn.services.partitions.store import is_volatile
 from fdn.values.backoff import Backoff
 from fdn.values.entropy import random_bytes
 
@@ -33,6 +39,7 @@ _STEP_S: Final = 0.5  # between two checks of the leaders, while they are unbala
 _HOLD_S: Final = 1.0  # the longest pause of a partition's writes during a leader transfer
 _POLL_S: Final = 0.01
 _BEHIND_MAX: Final = 64  # batches that the next leader may lack when the pause begins
+_no_disk_error = functools.partial(no_disk_error, "tasks, workflows, actors or supervision trees")
 
 
 class PartitionController:
@@ -62,6 +69,9 @@ class PartitionController:
                     await self.create_once(may_delegate=True)
                 except Denied:
                     await self._delegate()
+            except ConfigError:
+                self._part.refuse_requests(_no_disk_error)
+                return
             except Error as error:
                 self.obstacle = str(error)
             if not self._part.is_created:
@@ -69,12 +79,19 @@ class PartitionController:
                 backoff_s = _BACKOFF.after(backoff_s) if self._part.is_large_cluster() else _BACKOFF.first_s
 
     async def create_once(self, *, may_delegate: bool = False) -> None:
-        """Create the partitions, unless they exist."""
+        """Create the partitions, unless they exist.
+
+        Raises:
+            ConfigError: No member has a disk.
+        """
         async with self._create_lock:
             if not self._part.is_created:
                 await self._catalog.read_all()
             if self._part.is_created:
                 return
+            # Consensus has replied, so no voter with a disk is merely out of reach.
+            if not sees_disk(self._part.kernel.view().members):
+                raise _no_disk_error()
             if not (may_delegate and self._part.is_large_cluster() and await self._delegate()):
                 await self._create()
 
@@ -94,8 +111,8 @@ class PartitionController:
                 return metadata
             if (found := with_survivors(metadata, health.up)) is not None:
                 return found
-            if may_empty and health.fit:
-                return initial_metadata(metadata, random_bytes(8).hex(), health.fit, metadata.policy.copies)
+            if may_empty and health.open:
+                return initial_metadata(metadata, random_bytes(8).hex(), health.open, metadata.policy.copies)
             hint = "start one of its nodes, or pass --empty to give its tasks and actors up"
             raise NoQuorum(f"no copy of partition {metadata.name} is running", hint=hint)
 
@@ -141,16 +158,13 @@ class PartitionController:
             AwaitPartitions(self._catalog.serial), members=members, timeout_s=_REQUEST_TIMEOUT_S
         )
         # Each member replies with the name of its replicas, or with an empty string if it can take none.
-        stores = [replica for replica in replies.answers.values() if replica and isinstance(replica, str)]
-        # Stores in memory are used only in a cluster without any disk.
-        if part.has_disks() or not all(map(is_volatile, stores)):
-            stores = [replica for replica in stores if not is_volatile(replica)]
+        stores = [it for it in replies.answers.values() if it and isinstance(it, str) and not is_volatile(it)]
         # One replica less than an odd number has the same majority, so the last node may come later.
         if len(stores) < max(1, replica_count // 2 * 2):
             raise NoQuorum(
-                f"partitions need {replica_count or 1} nodes with a data_dir, free disk space and this version of fdn, "
+                f"partitions need {replica_count or 1} nodes with a data_dir and free disk space, "
                 f"and the cluster has {len(stores)}",
-                hint="start nodes with --data-dir, or upgrade them",
+                hint="start nodes with --data-dir",
             )
 
         def decide(metadata: LogMetadata) -> LogMetadata:
@@ -173,19 +187,18 @@ class PartitionController:
         if part.store in fit and (
             lost := [metadata.name for metadata in records if has_lost_volatile_majority(metadata, dead)]
         ):
-            await self.recover(True, lambda metadata: has_lost_volatile_majority(metadata, dead))
-            text = "the nodes that held partitions %s in memory have ended; tasks and actors may be lost"
-            _log.warning(f"{text} (set data_dir to keep them)", ", ".join(lost))
+            await self.recover(False, lambda metadata: has_lost_volatile_majority(metadata, dead))
+            _log.warning("partitions %s have lost most replicas in memory, and go on with the others", ", ".join(lost))
             return True
         for leader in part.leaderships():
             if leader.replica.metadata.heir:
                 await self._transfer_leadership(leader, fit)
                 return True
         # A move is a partition's record and its next leader. Only the present leader proposes it.
-        if (move := next_leader_transfer(records, fit)) is None or move[0].leader != part.store:
+        if (move := next_leader_transfer(records, part.health.open)) is None or move[0].leader != part.store:
             return False
         # A leadership moves only among the stores that have been fit for `partitions.balance_after_s`.
-        steady = [store for store, since in self._fit_since.items() if now - since >= part.own_settings.balance_after_s]
+        steady = [it for it in part.health.open if now - self._fit_since[it] >= part.own_settings.balance_after_s]
         if (move := next_leader_transfer(records, steady)) is not None:
             self._catalog.propose(move[0].next_version(heir=move[1]))
         return True

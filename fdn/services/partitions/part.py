@@ -10,18 +10,25 @@ import asyncio
 import contextlib
 import functools
 from collections.abc import Callable, Coroutine, Iterator
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import msgspec
 
 from fdn._dataclass import dataclass
-from fdn.consensus.storage.database import IN_MEMORY
-from fdn.errors import BadRequest, Corrupt, Error, NotFound, NotLeader, Overloaded, Unreachable, to_wire
+from fdn.errors import (
+    BadRequest,
+    Corrupt,
+    Error,
+    NotFound,
+    NotLeader,
+    Overloaded,
+    Unreachable,
+    to_wire,
+)
 from fdn.parts import PartOf
 from fdn.runtime.control.request_dispatch import responds_to
-from fdn.runtime.membership.view import NodeState, View
-from fdn.runtime.membership.visitors import visitors
-from fdn.runtime.parts.hand_over import StopSafety
+from fdn.runtime.membership.view import View
 from fdn.services.log.disk import damage_for_caller
 from fdn.services.log.leader_requests import LeaderRequests
 from fdn.services.log.messages import LeaderReply, LeaderRequest, ReplicaMessage
@@ -41,7 +48,7 @@ from fdn.services.partitions.messages import (
     TenantRequests,
 )
 from fdn.services.partitions.partition_leader import WRITE_BYTES_MAX, PartitionLeader
-from fdn.services.partitions.placement import adjusted_health, stranded_replicas
+from fdn.services.partitions.placement import adjusted_health, is_volatile
 from fdn.services.partitions.problems import replica_problems, tenant_problems
 from fdn.services.partitions.read_watchdog import PartitionReadWatchdog, stuck_problems
 from fdn.services.partitions.requests import (
@@ -55,7 +62,7 @@ from fdn.services.partitions.requests import (
 )
 from fdn.services.partitions.settings import PartitionSettings
 from fdn.services.partitions.snapshots import RowPageReceiver
-from fdn.services.partitions.store import FILE, PartitionStore, is_volatile
+from fdn.services.partitions.store import FILE, PartitionStore
 from fdn.services.partitions.tenant import PARTITIONS, Table, Tenant
 from fdn.services.partitions.tenant_host import TenantHost
 from fdn.settings import Settings
@@ -68,7 +75,6 @@ if TYPE_CHECKING:
 __all__ = ("PartitionStats", "PartitionsPart")
 
 _INFO_S: Final = 3.0
-_HAND_OVER_POLL_S: Final = 0.05
 _GONE: Final = ("dead", "left")
 _WINDOW_BYTES: Final = 8 * 1024 * 1024  # of unanswered requests for one partition; further requests wait
 
@@ -136,13 +142,13 @@ class PartitionsPart(LogsPart[PartitionLeader]):
         )
         self._controller = PartitionController(self)
         self._creating: asyncio.Task[None] | None = None
-        folder = kernel.identity.folder
-        self._store = PartitionStore(folder / FILE if folder else IN_MEMORY, self._node, self.own_settings.log_bytes)
+        # Without a data directory, the store is never opened.
+        self._store = PartitionStore(Path(kernel.settings.data_dir, FILE), self._node, self.own_settings.log_bytes)
         self._snapshots = RowPageReceiver(self._store, self.send_to_leader, self._spawn)
 
     async def start(self) -> None:
-        is_needless = self._store.path == IN_MEMORY and self.has_disks()
-        await self._begin(self._store if self._may_store(self._store.path) and not is_needless else None)
+        stores = self.kernel.settings.data_dir and self._may_store(self._store.path)
+        await self._begin(self._store if stores else None)
         self._gossip()
         self._spawn(self._controller.run())
         self._spawn(self._await_members())
@@ -156,9 +162,6 @@ class PartitionsPart(LogsPart[PartitionLeader]):
     async def close(self) -> None:
         self._tenant_requests.close(self._stopped_error)
         await super().close()
-
-    def is_safe_to_stop(self) -> StopSafety:
-        return StopSafety() if self._store.path == IN_MEMORY else super().is_safe_to_stop()
 
     def problems(self) -> Iterator[Problem]:
         if self._disk is not None:
@@ -177,13 +180,6 @@ class PartitionsPart(LogsPart[PartitionLeader]):
         )
 
     # -- for tenants
-
-    @property
-    def is_durable(self) -> bool:
-        """Whether the partitions exist, and are stored on disks."""
-        return self.is_created and not any(
-            is_volatile(replica) for metadata in self.all_metadata() for replica in metadata.copies
-        )
 
     async def exists(self) -> bool:
         """Return whether the cluster has partitions. This creates nothing.
@@ -209,6 +205,7 @@ class PartitionsPart(LogsPart[PartitionLeader]):
 
         Raises:
             DeadlineExceeded: No leader replied within `timeout`, whose default is `calls.timeout_s`.
+            ConfigError: No member has a `data_dir`.
             Error: The tenant has raised it.
         """
         if self._is_closed:
@@ -217,6 +214,11 @@ class PartitionsPart(LogsPart[PartitionLeader]):
             self._creating = self._spawn(self._create())
         timeout_s = self.kernel.settings.calls.timeout_s if timeout is None else timeout
         return await self._send_tenant_request(partition, tenant, request, timeout_s, is_long_poll)
+
+    def refuse_requests(self, error: Callable[[], Error]) -> None:
+        """Fail the requests that wait for the creation of the partitions."""
+        for name in NAMES:
+            self._tenant_requests.fail(name, error)
 
     def _send_tenant_request(
         self, partition: int, tenant: str, request: bytes | list[bytes], timeout_s: float, is_long_poll: bool = False
@@ -262,11 +264,6 @@ class PartitionsPart(LogsPart[PartitionLeader]):
     def dead_nodes(self) -> set[str]:
         """Return the ids of the members that have died or left."""
         return {node for node, member in self.kernel.view().members.items() if member.status in _GONE}
-
-    def has_disks(self) -> bool:
-        """Return whether a living member can store replicas in a data directory."""
-        members = (it for it in self.kernel.view().members.values() if not it.is_stateless)
-        return any(it.raft_status and it.raft_status.storage == "disk" and it.status not in _GONE for it in members)
 
     def timeout_reason(self, name: str) -> str:
         if not self.is_created:
@@ -381,16 +378,7 @@ class PartitionsPart(LogsPart[PartitionLeader]):
         return _shows_new_cluster(view, self.kernel.settings) and not may_have_missed
 
     def _adjust_health(self, health: ReplicaHealth, view: View) -> ReplicaHealth:
-        return adjusted_health(health, self.all_metadata(), self.dead_nodes(), visitors(view.members), _draining(view))
-
-    async def leave(self) -> None:
-        """Wait until a member that stays has each partition in memory that would end with the draining nodes."""
-        ends_at = self._loop.time() + self.kernel.settings.stop_timeout_s / 2
-        while self.health.fit - {self.store} and self._loop.time() < ends_at:
-            stranded = stranded_replicas(self.all_metadata(), self.dead_nodes(), _draining(self.kernel.view()))
-            if self._node not in map(node_of, stranded):
-                return
-            await asyncio.sleep(_HAND_OVER_POLL_S)
+        return adjusted_health(health, self.all_metadata(), self.dead_nodes())
 
     def on_view(self, view: View) -> None:
         super().on_view(view)
@@ -478,7 +466,3 @@ def _shows_new_cluster(view: View, settings: Settings) -> bool:
         return False
     has_seeds = bool(settings.join or settings.discovery.looks)
     return not has_seeds or len(living) > 1 or any(it.founds for it in living)
-
-
-def _draining(view: View) -> set[str]:
-    return {node for node, it in view.members.items() if it.state is NodeState.DRAINING and it.status not in _GONE}

@@ -17,7 +17,6 @@ from fdn.services.log.batch_table import ROW_BYTES
 from fdn.services.log.records import EventBatch
 from fdn.services.log.replication import LogReplica
 from fdn.services.partitions.overlay import RowOverlay, StoredRows
-from fdn.services.partitions.store import is_volatile
 
 __all__ = ("WRITE_BYTES_MAX", "PartitionLeader")
 
@@ -61,11 +60,8 @@ class PartitionLeader:
         schedule_tick: Callable[[LogReplica], None],
     ) -> None:
         self.replica = replica
-        self.number, self.epoch, self.is_durable = (
-            int(replica.metadata.name),
-            replica.metadata.epoch,
-            not is_volatile(replica.me),
-        )
+        self.number = int(replica.metadata.name)
+        self.epoch = replica.metadata.epoch
         self.is_ready = self.ended = self._is_held = False
         self.on_end: Callable[[], None] = lambda: None
         # The headers of the last batch that is *folded* (applied to the table on disk) and of the last batch.

@@ -7,15 +7,13 @@ from msgspec.structs import replace
 
 from fdn.services.log.placement import REPLICAS_DEFAULT, ReplicaHealth, is_majority
 from fdn.services.log.records import LogMetadata, StreamPolicy, node_of
-from fdn.services.partitions.store import is_volatile
 
-__all__ = (
-    "adjusted_health",
-    "has_lost_volatile_majority",
-    "initial_metadata",
-    "next_leader_transfer",
-    "stranded_replicas",
-)
+__all__ = ("adjusted_health", "has_lost_volatile_majority", "initial_metadata", "is_volatile", "next_leader_transfer")
+
+
+def is_volatile(replica: str) -> bool:
+    """Return whether a member of 0.6.0 holds a replica in memory. The id of any other store is hexadecimal."""
+    return replica.partition("/")[2].startswith("m")
 
 
 def initial_metadata(former: LogMetadata, uid: str, stores: Collection[str], replica_count: int) -> LogMetadata:
@@ -28,46 +26,25 @@ def initial_metadata(former: LogMetadata, uid: str, stores: Collection[str], rep
     return LogMetadata(former.name, uid, former.version + 1, policy, former.epoch + 1, copies=chosen, heir=chosen[0])
 
 
-def adjusted_health(
-    health: ReplicaHealth,
-    records: Sequence[LogMetadata],
-    dead: Collection[str],
-    visitors: Collection[str] = (),
-    draining: Collection[str] = (),
-) -> ReplicaHealth:
-    """Return the health for partitions, given the ids of the dead nodes, the visitors and the draining nodes.
+def adjusted_health(health: ReplicaHealth, records: Sequence[LogMetadata], dead: Collection[str]) -> ReplicaHealth:
+    """Return the health for partitions, given the ids of the dead nodes.
 
-    A store in memory retires as soon as a disk can replace it. A visitor's store takes no replica, and retires as soon
-    as any store can replace it. A dead replica is lost at once if it cannot return. So is one of only two replicas,
-    because nothing commits while it is listed. The `stranded_replicas` retire too.
+    A store in memory retires at once. A dead replica is lost at once if it cannot return. So is one of only two
+    replicas, because nothing commits while it is listed.
     """
     listed = {replica for metadata in records for replica in metadata.copies}
     in_pairs = {replica for metadata in records if len(metadata.copies) == 2 for replica in metadata.copies}
     gone = {replica for replica in listed if node_of(replica) in dead and (replica in in_pairs or is_volatile(replica))}
-    has_disks = not all(map(is_volatile, health.fit | listed))
-    replaced = frozenset(filter(is_volatile, health.up)) if has_disks else frozenset()
-    visiting = frozenset(replica for replica in health.up if node_of(replica) in visitors)
-    fit = health.fit - replaced - visiting
-    if fit:
-        replaced |= visiting | stranded_replicas(records, dead, draining)
-    return replace(health, fit=fit, lost=health.lost | gone | replaced, retiring=health.retiring | replaced)
-
-
-def stranded_replicas(records: Sequence[LogMetadata], dead: Collection[str], draining: Collection[str]) -> set[str]:
-    """Return the draining replicas of each partition in memory whose other replicas are all dead or draining."""
-    return {
-        replica
-        for metadata in records
-        if all(is_volatile(it) and (node_of(it) in dead or node_of(it) in draining) for it in metadata.copies)
-        for replica in metadata.copies
-        if node_of(replica) in draining
-    }
+    volatile = frozenset(filter(is_volatile, health.up))
+    return replace(
+        health, fit=health.fit - volatile, lost=health.lost | gone | volatile, retiring=health.retiring | volatile
+    )
 
 
 def has_lost_volatile_majority(metadata: LogMetadata, dead: Collection[str]) -> bool:
-    """Return whether a partition in memory has lost its majority, which no restart can bring back."""
+    """Return whether a partition in memory has a living replica, but has lost its majority for good."""
     living = [replica for replica in metadata.copies if node_of(replica) not in dead]
-    return bool(metadata.uid) and all(map(is_volatile, metadata.copies)) and not is_majority(living, metadata.copies)
+    return bool(living) and all(map(is_volatile, metadata.copies)) and not is_majority(living, metadata.copies)
 
 
 def next_leader_transfer(records: Sequence[LogMetadata], stores: Collection[str]) -> tuple[LogMetadata, str] | None:

@@ -22,7 +22,7 @@ from typing import Any, Final, NoReturn
 import msgspec
 from msgspec.structs import replace
 
-from fdn.consensus.storage.database import IN_MEMORY, open_database, open_reader
+from fdn.consensus.storage.database import open_database, open_reader
 from fdn.errors import BadRequest, Corrupt, Unreachable
 from fdn.services.log.batch_table import ROW_BYTES
 from fdn.services.log.checksums import LogRecord
@@ -32,10 +32,9 @@ from fdn.services.log.replication import LogWrite
 from fdn.services.log.store import StreamStore
 from fdn.services.partitions.lost_work import lost_work
 
-__all__ = ("FILE", "CheckedRow", "PartitionStore", "RowReader", "is_volatile")
+__all__ = ("FILE", "CheckedRow", "PartitionStore", "RowReader")
 
 FILE: Final = "partitions.db"
-_VOLATILE: Final = "m"  # begins the id of a store in memory; other ids are hexadecimal
 _COLUMNS: Final = "(key TEXT NOT NULL UNIQUE, crc INTEGER, value BLOB)"
 _STATEMENT_ROWS: Final = 333  # each statement releases the interpreter's lock once, and has at most 999 values
 _PAGE_ROWS: Final = 4096
@@ -49,11 +48,6 @@ _decode_changes = msgspec.msgpack.Decoder(dict[str, bytes | None]).decode
 
 _Changes = dict[str, bytes | None]  # None deletes the row
 CheckedRow = tuple[str, int, bytes]  # key, checksum and value
-
-
-def is_volatile(copy: str) -> bool:
-    """Return whether a replica is stored in memory."""
-    return copy.partition("/")[2].startswith(_VOLATILE)
 
 
 class PartitionStore(StreamStore):
@@ -73,14 +67,13 @@ class PartitionStore(StreamStore):
         self.log_bytes = log_bytes
         self.reading = threading.Lock()
         self._reader: sqlite3.Connection | None = None
-        self._connection_lock = threading.Lock()  # a store in memory has only one connection
         self._reads: dict[str, int] = {}  # the lowest index after which a follower has read since the last sweep
         self._needed: dict[str, tuple[int, float]] = {}  # such an index, and the wall time at which it expires
         self._unverified: list[tuple[str, str]] = []  # What `scrub` has left to verify: a log's uid, and the next key.
 
     def open(self, new_id: str) -> tuple[int, list[LogMetadata]]:
-        found = super().open(_VOLATILE + new_id[1:] if self.path == IN_MEMORY else new_id)
-        self._reader = self._db if self.path == IN_MEMORY else open_reader(self.path)
+        found = super().open(new_id)
+        self._reader = open_reader(self.path)
         with contextlib.suppress(sqlite3.OperationalError):  # a full disk can still be read
             for uid in self._logs:
                 self.unstage(uid)
@@ -94,8 +87,7 @@ class PartitionStore(StreamStore):
     def reader(self, uid: str, fail: Callable[[Exception], NoReturn]) -> "RowReader":
         """Return the reader of a log's rows, for the user's loop. `fail` gets the errors of the disk."""
         assert self._reader is not None
-        lock = self._connection_lock if self.path == IN_MEMORY else self.reading
-        return RowReader(self._reader, self._find(uid)[0], lock, fail)
+        return RowReader(self._reader, self._find(uid)[0], self.reading, fail)
 
     def load(self, uid: str) -> tuple[EventBatch, EventBatch, dict[str, bytes | None]]:  # type: ignore[override]
         """Return the headers of the last folded batch and the last batch, and the changes between them."""
@@ -146,19 +138,9 @@ class PartitionStore(StreamStore):
                     self._unverified.append((uid, rows[-1][0] + "\0"))
         return super().scrub(restart) or bool(self._unverified)
 
-    def usage(self) -> tuple[int, int]:
-        used, free = super().usage()
-        # A store in memory is never full.
-        return used, 2**62 if self.path == IN_MEMORY else free
-
     def _connect(self, *pragmas: str) -> sqlite3.Connection:
         # A fold's statements have journals of their own, for which SQLite would write each large row to a further file.
-        return open_database(self.path, *pragmas, "temp_store=MEMORY", has_readers=self.path != IN_MEMORY)
-
-    @contextlib.contextmanager
-    def _transaction(self) -> Iterator[None]:
-        with self._connection_lock, super()._transaction():
-            yield
+        return open_database(self.path, *pragmas, "temp_store=MEMORY", has_readers=True)
 
     def _set_log(self, log: LogRecord) -> None:
         if log.uid not in self._logs:

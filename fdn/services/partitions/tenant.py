@@ -62,12 +62,10 @@ class Table(Protocol):
     Attributes:
         number: The partition.
         epoch: Rises with each leadership.
-        is_durable: False if the cluster has no `data_dir`, so that the rows are only in memory.
     """
 
     number: int
     epoch: int
-    is_durable: bool
 
     @property
     def refusal(self) -> Error | None:

@@ -36,7 +36,7 @@ class _TenantTable:
     """The `Table` of one tenant: the rows whose keys begin with the tenant's name and a slash."""
 
     def __init__(self, leader: PartitionLeader, tenant: str, courier: PartitionOutbox, reply_cache_bytes: int) -> None:
-        self.number, self.epoch, self.is_durable = leader.number, leader.epoch, leader.is_durable
+        self.number, self.epoch = leader.number, leader.epoch
         self._leader = leader
         self._prefix = f"{tenant}/"
         self._outbox = courier

@@ -19,6 +19,7 @@ import msgspec
 from fdn.errors import BadRequest, ConfigError, Conflict, NotFound
 from fdn.parts import PartOf
 from fdn.runtime.control.request_dispatch import responds_to
+from fdn.runtime.membership.disks import no_disk_error, sees_disk
 from fdn.runtime.membership.view import View
 from fdn.runtime.parts.part import Part
 from fdn.scopes.context import HEADERS_BYTES_MAX, unpack_headers
@@ -110,8 +111,6 @@ class TasksPart(Part):
         self._definitions: dict[str, TaskDefinition] = {}
         self._runners: dict[str, TaskRunner] = {}
         self._pacer = MaintenancePacer()
-        # Whether `lead` has logged that the tasks are only in memory.
-        self._has_warned = False
         self._is_ready = False
 
     async def start(self) -> None:
@@ -130,6 +129,11 @@ class TasksPart(Part):
         """
         if self._definitions.setdefault(definition.name, definition).function is not definition.function:
             raise ConfigError(f"two apps declare the task {definition.name!r}", hint="give one of them a name=")
+        settings = self.kernel.settings
+        if definition.limits.has_schedule and not (
+            settings.data_dir or settings.joins or sees_disk(self.kernel.view().members)
+        ):
+            raise no_disk_error(f"the schedule of task {definition.name!r}")
         if self._settings.runs and definition.name not in self._runners:
             self._runners[definition.name] = runner(definition, self._host)
             if self._is_ready:
@@ -163,9 +167,6 @@ class TasksPart(Part):
 
     def lead(self, table: Table) -> TaskLeader:
         """Return the tenant of a partition that this node has begun to lead."""
-        if not table.is_durable and not self._has_warned:
-            self._has_warned = True
-            _log.warning("tasks are in memory only, and end with this process; set data_dir to keep them on disk")
         kernel = self.kernel
 
         return TaskLeader(
@@ -221,11 +222,9 @@ class TasksPart(Part):
         return sum(runner.held for runner in self._runners.values())
 
     async def drain(self) -> None:
-        # A short workflow still finishes here, because the other members may lack its code. On the last node without a
-        # disk, a workflow takes the whole drain, because nothing continues it.
-        settings = self.kernel.settings
-        if settings.data_dir or self.kernel.node._hands_over:
-            self._steps_end_at = min(self._steps_end_at, self.kernel.loop.time() + settings.drain_timeout_s / 2)
+        # A short workflow still finishes here, because the other members may lack its code.
+        ends_at = self.kernel.loop.time() + self.kernel.settings.drain_timeout_s / 2
+        self._steps_end_at = min(self._steps_end_at, ends_at)
         await asyncio.gather(*(runner.drain() for runner in self._runners.values()))
 
     async def leave(self) -> None:
@@ -561,7 +560,7 @@ class TasksPart(Part):
 
     async def _exists(self) -> bool:
         """Return whether the partitions exist, or this node's runners are creating them. The check creates none."""
-        return bool(self._runners) or await self._partitions.exists()
+        return (bool(self._runners) and sees_disk(self.kernel.view().members)) or await self._partitions.exists()
 
     async def _send(self, message: messages.ToTaskLeader, timeout_s: float | None = None) -> bytes:
         # `stands` marks an idle node's pull, which stays open far longer.

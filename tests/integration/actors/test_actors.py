@@ -416,7 +416,7 @@ async def test_an_isolated_actor_survives_the_death_of_its_process(monkeypatch: 
 
 
 def test_a_blocking_node_has_the_same_handle():
-    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0") as node, fdn.sync.Client(node.endpoint) as client:
+    with fdn.sync.Node(app, data_dir=":temp:") as node, fdn.sync.Client(node.endpoint) as client:
         assert node.actor(Cart, "a").add("tea") == 1
         assert client.actor(Cart.add, "a")("jam") == 2
         assert client.actors.show("cart", "a").state == {"items": ["tea", "jam"]}

@@ -116,22 +116,6 @@ async def test_leaders_and_replicas_spread_to_new_nodes_and_leave_a_retiring_one
 
 
 @virtual
-async def test_partitions_in_memory_outlive_a_visitor_and_move_to_the_first_disk(tmp_path):
-    async with Cluster(1, data_dir="") as cluster:
-        await ask(cluster[0], 5, "put", {"a": b"1"})
-        await cluster.start("visitor")
-        await cluster.advance(3)
-        assert await ask(cluster["visitor"], 5, "scan") == {"a": b"1"}
-        cluster.kill("visitor")
-        assert await ask(cluster[0], 5, "scan", timeout=2) == {"a": b"1"}
-        part = await part_of(cluster[0])
-        assert not part.is_durable
-        await cluster.start("disk", data_dir=str(tmp_path))
-        await until(lambda: part.is_durable)
-        assert await ask(cluster[0], 5, "scan") == {"a": b"1"}
-
-
-@virtual
 async def test_a_full_disk_refuses_new_work_until_old_work_has_ended():
     async with Cluster(1, parts={"streaming": {"disk_bytes_max": 1_000_000}}) as cluster:
         await ask(cluster[0], 0, "put", {"old": bytes(1_200_000)})
@@ -247,17 +231,6 @@ def test_a_member_that_may_not_write_rows_stores_values_of_every_size_and_holds_
             assert all(it.holders == ["n1"] for it in await listing(one))
 
     asyncio.run(scenario())
-
-
-@virtual
-async def test_partitions_in_memory_go_on_after_most_of_their_nodes_have_ended(caplog):
-    async with Cluster(3, data_dir="", consensus=ConsensusSettings(voters_target=1)) as cluster:
-        await ask(cluster[0], 0, "put", {"a": b"1"})
-        await cluster.advance(1)
-        cluster.kill(1)
-        cluster.kill(2)
-        assert await ask(cluster[0], 0, "scan") == {"a": b"1"}
-        assert "may be lost" in caplog.text
 
 
 @pytest.mark.long(keep_one_in=3)

@@ -193,11 +193,12 @@ def test_dead_spares_go_first():
         ("a", "bcd", "", "abc"),
         ("ab", "c", "", "abc"),
         ("a", "b", "", "a"),
-        ("a", "bc", "c", "a"),
+        ("abc", "", "bc", "a"),
+        ("abc", "de", "abc", "de"),
         ("a", "bc", "abc", "abc"),
     ],
 )
-def test_a_group_that_survives_no_failure_takes_three_voters_at_once(voters, outside, volatile, after):
+def test_a_group_takes_three_voters_or_the_first_disks_at_once(voters, outside, volatile, after):
     scene = Scene(voters, "", outside)
     scene.candidates |= {node: Candidate(alive=True, is_volatile=True) for node in names(volatile)}
     plan = scene.decide()

@@ -21,6 +21,7 @@ from fdn.keys.key_files import read_authorized, read_key
 from fdn.keys.rules import EVERYTHING
 from fdn.services.doctor.commands.machine_checks import CheckResult, Verdict
 from fdn.settings import Settings
+from fdn.settings.fields import TEMPORARY
 from fdn.settings.path_checks import exposed_mode
 from fdn.values.text import first_names
 
@@ -46,7 +47,7 @@ def examine_security(invocation: Invocation) -> list[CheckResult]:
 
 def _check_files(settings: Settings, now: float) -> Iterator[CheckResult]:
     """Check the local files: the data folder, the secret key, the audit log and the authorised set."""
-    if settings.data_dir:
+    if settings.data_dir not in ("", TEMPORARY):
         yield _data_folder(Path(settings.data_dir))
     if not settings.key_file:
         yield _without_keys(settings)

@@ -20,12 +20,12 @@ async def test_a_seed_bootstraps_after_its_wait_and_rejoins_after_a_crash():
         started_at = loop.time()
         for _ in range(3):
             await cluster.start(**SEED)
-        assert await cluster[2].counter("c").add() == 1
+        assert await cluster[2].latch("l", 3).count_down() == 2
         assert loop.time() - started_at >= 4
         await until(lambda: len(standing(cluster[0]).voters) == 3)
         cluster.kill(0)
         await cluster.advance(3)
-        assert await (await cluster.start("n1")).counter("c").add() == 2
+        assert await (await cluster.start("n1")).latch("l", 3).count_down() == 1
 
 
 @virtual
@@ -46,10 +46,10 @@ async def test_both_groups_name_the_same_node_to_restart(caplog, monkeypatch):
     async with Cluster() as cluster:
         await cluster.start(**SEED)
         survivor = await cluster.start(**SEED)
-        await survivor.kv.put("k", "v")
+        await survivor.kv.put("k", "v", ephemeral=True)
         await cluster[0].stop()
         cluster.partition([1])
-        await (await cluster.start("n1")).kv.put("k", "other")
+        await (await cluster.start("n1")).kv.put("k", "other", ephemeral=True)
         cluster.heal()
         await until(lambda: all(standing(node).problems for node in cluster.nodes))
         new, old = (standing(node).cluster_id for node in cluster.nodes)

@@ -2,6 +2,7 @@ import asyncio
 
 import pytest
 
+import fdn
 from fdn.coordination.leaderless import first_sync
 from fdn.errors import Overloaded
 from fdn.settings import ReplicaSettings
@@ -108,7 +109,7 @@ async def test_a_new_member_reads_and_removes_converged_entries_at_once(is_slow,
     async with Cluster(1) as cluster:
         seen = cluster[0].eventual.set("seen")
         await asyncio.gather(*(seen.add(str(number)) for number in range(300)))
-        reader = await cluster.start("reader", data_dir="")
+        reader = await cluster.start("reader")
         assert len(await reader.eventual.set("seen").elements()) == 300
         await reader.eventual.counter("own").add()
         assert await reader.eventual.counter("own").value() == 1
@@ -127,33 +128,18 @@ async def test_a_new_member_that_is_cut_off_still_reads():
 
 
 @pytest.mark.parametrize("ending", ["stop", "kill"])
-@pytest.mark.parametrize("changes_later", [False, True])
 @virtual
-async def test_a_stop_without_a_disk_warns_of_changes_that_no_server_holds(ending, changes_later, caplog):
+async def test_a_node_without_a_disk_acknowledges_no_change_while_the_disks_are_away(ending):
     async with Cluster(1) as cluster:
         jobs = [await cluster.start(name, data_dir="") for name in ("a", "b")]
         await jobs[0].eventual.counter("pages").add()
-        await cluster.advance(10 if ending == "kill" else 0.1)
         await cluster.stop("n1") if ending == "stop" else cluster.kill("n1")
-        for number in range(3 * changes_later):
-            await jobs[0].eventual.set("seen").add(str(number))
         await cluster.advance(10)
-        await cluster.stop("a")
-        await cluster.stop("b")
-        assert caplog.text.count("may be lost") == caplog.text.count("changes of 3 CRDT entries") == changes_later
-
-
-@virtual
-async def test_a_stop_without_a_disk_hands_over_a_change_whose_broadcast_was_lost(monkeypatch, caplog):
-    async with Cluster(1, replicas=ReplicaSettings(compare_interval_s=3600)) as cluster:
-        job = await cluster.start("job", data_dir="")
-        await job.eventual.counter("pages").add()
-        await cluster.advance(5)
-        monkeypatch.setattr((await job._parts.load("leaderless")).eventual, "_broadcast_soon", lambda entry: None)
-        await job.eventual.counter("pages").add()
-        await cluster.stop("job")
-        assert await cluster[0].eventual.counter("pages").value() == 2
-        assert "may be lost" not in caplog.text
+        with pytest.raises(fdn.Unreachable, match="data_dir"):
+            await jobs[0].eventual.counter("pages").add()
+        await cluster.start("n1")
+        await cluster.settle()
+        assert await jobs[1].eventual.counter("pages").value() == 1
 
 
 @virtual

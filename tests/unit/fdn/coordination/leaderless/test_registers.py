@@ -102,10 +102,9 @@ async def replace(cluster, name):
     await cluster.advance(5)
 
 
-@pytest.mark.parametrize("settings", [{}, {"data_dir": ""}], ids=["disks", "memory"])
 @virtual
-async def test_registers_survive_the_replacement_of_each_replica_without_a_read(settings):
-    async with Cluster(3, **settings) as cluster:
+async def test_registers_survive_the_replacement_of_each_replica_without_a_read():
+    async with Cluster(3) as cluster:
         await cluster[0].quorum("carts", THREE).write("a", b"1")
         for name in THREE:  # a restart must not make a replica forget its peers
             await cluster.stop(name)

@@ -12,7 +12,7 @@ def voters(node):
 @pytest.mark.long(keep_one_in=5)
 @pytest.mark.parametrize(
     ("count", "settings", "stopped", "left"),
-    [(2, {}, [0], 1), (2, {}, [1], 1), (3, {}, [0], 3), (4, {}, [0, 1], 3), (3, {"data_dir": ""}, [0, 1], 1)],
+    [(2, {}, [0], 1), (2, {}, [1], 1), (3, {}, [0], 3), (4, {}, [0, 1], 3), (3, {"data_dir": ":temp:"}, [0, 1], 1)],
 )
 @virtual
 async def test_the_others_go_on_after_graceful_stops(count, settings, stopped, left):
@@ -73,7 +73,7 @@ async def test_a_stored_log_outlives_a_member_without_data_dir(founder, end):
 async def test_the_second_of_two_stored_nodes_does_not_depend_on_a_script(order):
     async with Cluster(2) as cluster:
         await (await cluster.start("script", data_dir="")).counter("c").add()
-        await until(lambda: voters(cluster[0]) == 3)
+        await until(lambda: voters(cluster[0]) == 2)
         for name in ("n1", *order):
             await cluster[name].stop()
         second = await cluster.start("n2", join=[]) if "n2" in order else cluster["n2"]
@@ -83,10 +83,10 @@ async def test_the_second_of_two_stored_nodes_does_not_depend_on_a_script(order)
 @virtual
 async def test_a_stop_soon_after_a_crashed_voters_return_keeps_the_majority():
     async with Cluster(3, data_dir="") as cluster:
-        await cluster[0].counter("c").add()
+        await cluster[0].latch("l", 9).count_down()
         await until(lambda: voters(cluster[0]) == 3)
         cluster.kill("n1")
         await cluster.advance(18)
-        await (await cluster.start("n1", join=[cluster["n2"].endpoint])).counter("c").add()
+        await (await cluster.start("n1", join=[cluster["n2"].endpoint])).latch("l", 9).count_down()
         await cluster["n3"].stop()
-        assert await cluster["n2"].counter("c").add() == 3
+        assert await cluster["n2"].latch("l", 9).count_down() == 6

@@ -88,7 +88,7 @@ async def test_a_new_watch_and_a_wait_follow_a_replaced_store(tmp_path, caplog, 
         for node in voters:
             if is_restored:
                 restore(node, tmp_path)
-            await cluster.start(node.name, **({} if is_restored else {"data_dir": ""}))
+            await cluster.start(node.name, **({} if is_restored else {"data_dir": ":temp:"}))
         await put(cluster["n1"], "new", new)
 
         assert await asyncio.wait_for(watches, 60) == [[f"new/{it}" for it in range(new)]] * len(stores)

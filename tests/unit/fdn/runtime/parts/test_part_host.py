@@ -143,6 +143,6 @@ async def test_only_the_start_gets_the_error_that_ends_it():
 async def test_the_advice_for_a_risky_stop_fits_the_nodes_storage(settings, advice, caplog):
     caplog.set_level("INFO")
     async with Cluster(1, expect=1, **settings) as cluster:
-        await cluster[0].kv.put("a", "1")
+        await cluster[0].kv.put("a", "1", ephemeral=True)
         await cluster.stop(0)
     assert f"the last copy of the consensus log; {advice}" in caplog.text

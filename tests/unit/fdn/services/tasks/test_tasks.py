@@ -64,15 +64,6 @@ async def test_a_task_waits_for_its_node_and_keeps_its_types():
 
 
 @virtual
-async def test_a_lone_node_runs_tasks_in_memory_and_reports_it_once(caplog: pytest.LogCaptureFixture):
-    app = fdn.App()
-    functions = [app.task(name=name)(lambda x: 2 * x) for name in "abc"]
-    async with Cluster(1, app=app, data_dir="") as cluster:
-        assert [await (await cluster[0].submit(each, 21)).result() for each in functions] == [42] * 3
-    assert caplog.text.count("in memory only") == 1
-
-
-@virtual
 async def test_retries_pause_longer_each_time_and_some_errors_skip_them():
     app, starts = fdn.App(), list[float]()
 

@@ -1,0 +1,42 @@
+"""Tells the commands that store data from those that a cluster without a disk can serve. Pure.
+
+Locks, elections, barriers, semaphores, latches and ephemeral keys coordinate running processes, so they may end with
+those processes. Any other write is acknowledged only by voters with disks.
+"""
+
+from typing import Final
+
+from fdn.consensus.claims import PushItem
+from fdn.consensus.machine import Add, Operation, Put, Txn
+from fdn.consensus.machine.commands import RefillQueue
+
+__all__ = ("is_stored_key", "stored_by")
+
+# fdn's records about running processes. An expiry follows its key, and the authorised set has copies in files.
+_UNSTORED_PREFIXES: Final = (
+    "fdn/",
+    "fdn.alerts/",
+    "fdn.backup/last",
+    "fdn.every/",
+    "fdn.gate/",
+    "fdn.healing/",
+    "fdn.latch/",
+    "fdn.ttl/",
+    "fdn.tuning/",
+    "fdn.upgrade/",
+)
+
+
+def is_stored_key(key: str) -> bool:
+    """Return whether a key that is not ephemeral must outlive the cluster's processes."""
+    return not key.startswith(_UNSTORED_PREFIXES)
+
+
+def stored_by(operation: Operation) -> str:
+    """Describe what an operation may store, for an error message; "" if it stores nothing."""
+    if isinstance(operation, PushItem | RefillQueue):
+        return f"an item of the queue {operation.name!r}"
+    for it in (*operation.then, *operation.otherwise) if isinstance(operation, Txn) else ():
+        if (isinstance(it, Add) or (isinstance(it, Put) and not it.ephemeral)) and is_stored_key(it.key):
+            return f"the key {it.key!r}"
+    return ""
