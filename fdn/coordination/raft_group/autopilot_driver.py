@@ -134,7 +134,7 @@ def _lasting_candidates(consensus: LazyConsensus, configuration: Configuration) 
     members = consensus.members
     known = candidates(members, consensus.foreign, configuration.members)
     outranked = outranked_members({node: it for node, it in members.items() if node in known})
-    if not all(it.is_volatile or it.is_witness for it in known.values()):  # also beside a disk that is dead or retires
+    if any(it.alive and not (it.is_volatile or it.is_witness) for it in known.values()):  # also a disk that retires
         outranked |= {node for node, it in known.items() if it.is_volatile}
     return {
         node: candidate

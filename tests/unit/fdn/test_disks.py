@@ -89,6 +89,8 @@ async def test_a_cluster_without_a_disk_coordinates_and_outlives_a_crash():
         async with cluster[1].lock("oven", timeout=30), cluster[2].semaphore("pool", 2):
             assert await cluster[2].latch("start", 2).count_down() == 0
             assert (await cluster[2].kv.get("workers/n2")).value == b"here"
+        await cluster.start("n4", expect=0)
+        await until(lambda: holders(cluster[1]) == ["n2", "n3", "n4"], timeout_s=30)
 
 
 def test_the_tokens_of_a_cluster_without_a_disk_exceed_those_before_its_restart():
