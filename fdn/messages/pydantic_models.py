@@ -11,6 +11,7 @@ an annotation, so that msgspec passes the value to `load_model`.
 import contextlib
 import functools
 import importlib
+import itertools
 import pathlib
 import sys
 import typing
@@ -30,6 +31,7 @@ from fdn.messages.unset_fields import (
     without_defaults,
 )
 from fdn.values.redaction import redacted
+from fdn.values.secret_marks import marked_secret
 from fdn.values.unset_marks import SCALARS, UnsetKey
 
 __all__ = (
@@ -97,15 +99,13 @@ def stand_in_for(kind: Any, *, may_have_bounds: bool = True) -> Any:
 def dump_model(model: Any, *, for_json: bool = False) -> Any:
     """Return the fields of a model as values that msgspec encodes. Secrets are revealed, or the receiver gets stars.
 
-    In MessagePack, the keys of the unset fields are marked.
+    In MessagePack, the secrets and the keys of the unset fields are marked.
     """
-    fields = reveal_secrets(
-        model.model_dump(by_alias=_reads_own_aliases(model.__class__), round_trip=True), None if for_json else model
-    )
+    dump = model.model_dump(by_alias=_reads_own_aliases(model.__class__), round_trip=True)
     if not for_json:
-        return fields
+        return reveal_secrets(dump, model, True)
     return sys.modules["pydantic_core"].to_jsonable_python(
-        fields, bytes_mode=model.model_config.get("ser_json_bytes", "utf8")
+        reveal_secrets(dump), bytes_mode=model.model_config.get("ser_json_bytes", "utf8")
     )
 
 
@@ -285,23 +285,29 @@ def schemas_in(core_schema: Any) -> Iterator[Mapping[str, Any]]:
         waiting += part.values() if isinstance(part, Mapping) else part
 
 
-def reveal_secrets(value: Any, source: Any = None) -> Any:
-    """Return a dump with the values of its secrets. `source` is the dumped object, whose unset fields get marks."""
+def reveal_secrets(value: Any, source: Any = None, marks: bool = False) -> Any:
+    """Return a dump with the values of its secrets, which `marks` encodes with their mark.
+
+    `source` is the dumped object, whose unset fields get marks.
+    """
     if type(value) in SCALARS:
         return value
     if is_model_instance(source):
         if source.__pydantic_root_model__:
-            return reveal_secrets(value, source.root)
+            return reveal_secrets(value, source.root, marks)
         if isinstance(value, dict):
             return _marked(value, source)
     if isinstance(value, dict):
         inner = source if isinstance(source, Mapping) else getattr(source, "__dict__", {})
-        return {reveal_secrets(key): reveal_secrets(item, inner.get(key)) for key, item in value.items()}
+        return {reveal_secrets(key): reveal_secrets(item, inner.get(key), marks) for key, item in value.items()}
     if isinstance(value, (*SEQUENCES, set, frozenset)):
         is_parallel = isinstance(source, SEQUENCES) and len(source) == len(value)
-        items = map(reveal_secrets, value, source) if is_parallel else map(reveal_secrets, value)
+        items = map(reveal_secrets, value, source if is_parallel else itertools.repeat(None), itertools.repeat(marks))
         return tuple(items) if isinstance(value, tuple) else [*items]
-    return reveal_secrets(value.get_secret_value()) if hasattr(value, "get_secret_value") else value
+    if not hasattr(value, "get_secret_value"):
+        return value
+    secret = value.get_secret_value()
+    return msgspec.Raw(marked_secret(secret)) if marks and type(secret) in (str, bytes) else reveal_secrets(secret)
 
 
 def _marked(dump: dict[Any, Any], model: Any) -> dict[Any, Any]:
@@ -311,7 +317,7 @@ def _marked(dump: dict[Any, Any], model: Any) -> dict[Any, Any]:
     for key, item in dump.items():
         name = fields[key][0] if key in fields else None
         is_unset = name is not None and given is not None and name not in given
-        found[UnsetKey(key) if is_unset else key] = reveal_secrets(item, model.__dict__.get(name))
+        found[UnsetKey(key) if is_unset else key] = reveal_secrets(item, model.__dict__.get(name), True)
     return found
 
 

@@ -12,6 +12,8 @@ A second mark of that kind says that a whole value comes from JSON, so that its 
 outermost text, array or map then has the 32-bit format. In a client's decoded value, the first key of each map is
 another particular `str` object.
 
+A third mark names a secret; see `fdn.values.secret_marks`.
+
 Apply `without_marks` before computing a digest of the bytes, so that it equals the digest of an older release.
 """
 
@@ -23,6 +25,7 @@ from typing import Any, Final
 
 __all__ = (
     "SCALARS",
+    "TEXT_MARK",
     "UnsetKey",
     "copy_json_marks",
     "copy_marks",
@@ -67,6 +70,7 @@ _BODY_DEPTH_MAX: Final = 3  # the arrays around a body: a batch, an envelope and
 may_have_marks: Final = re.compile(_MARK).search  # some numbers and bytes cause false positives
 _JSON_MARK: Final = re.compile(rb"[\xdb\xdd\xdf]\x00\x00")  # str 32, array 32 or map 32, with a length below 65,536
 has_json_mark: Final = _JSON_MARK.match
+TEXT_MARK: Final = re.compile(rb"[\xdb\xc6]\x00\x00")  # str 32 or bin 32: an unset field's key, or a secret
 may_have_json_marks: Final = _JSON_MARK.search  # for several values in one buffer
 is_long_text: Final = re.compile(rb"\xdb").match  # from 64 KiB on, every text has the format of the mark
 
@@ -203,15 +207,15 @@ def without_marks(packed: bytes) -> bytes:
     """Return MessagePack with each marked token in its shortest format. Invalid MessagePack stays invalid."""
     if has_json_mark(packed) and len(packed) >= _MARK_BYTES:
         packed = _without_json_mark(packed)
-    if _MARK not in packed:
+    if not TEXT_MARK.search(packed):
         return packed
     import msgpack
 
     parts: list[bytes] = []
     done = 0
     try:
-        for start, end in _marked_keys(packed):
-            parts += packed[done:start], msgpack.packb(packed[start + _MARK_BYTES : end].decode())
+        for start, end in _marked_texts(packed):
+            parts += packed[done:start], msgpack.packb(msgpack.unpackb(packed[start:end]))
             done = end
     except ValueError:
         return packed
@@ -219,15 +223,17 @@ def without_marks(packed: bytes) -> bytes:
 
 
 def _has_marks(packed: bytes) -> bool:
-    """Return whether valid MessagePack has a marked key. Unlike `may_have_marks`, this is exact."""
+    """Return whether valid MessagePack has a marked key or secret. Unlike `may_have_marks`, this is exact."""
     try:
-        return any(_marked_keys(packed))
+        return any(_marked_texts(packed))
     except ValueError:
         return False
 
 
-def _marked_keys(packed: bytes) -> Iterator[tuple[int, int]]:
-    """Yield the start and the end of each marked key. The bytes of a mark can also be part of a number or of `bytes`.
+def _marked_texts(packed: bytes) -> Iterator[tuple[int, int]]:
+    """Yield the start and the end of each marked key or secret.
+
+    The bytes of a mark can also be part of a number or of `bytes`.
 
     MessagePack is a flat sequence of tokens, in which a container is only its header. A pattern skips the short tokens,
     so Python takes a step only for a token that states its length.
@@ -243,7 +249,7 @@ def _marked_keys(packed: bytes) -> Iterator[tuple[int, int]]:
         end = start + head_bytes + int.from_bytes(packed[start + 1 : start + 1 + length_bytes])
         if end > len(packed):
             raise ValueError("an incomplete token")
-        if packed.startswith(_MARK, start):
+        if TEXT_MARK.match(packed, start):
             yield start, end
         start = end
 

@@ -10,7 +10,6 @@ __all__ = (
     "NUMBER_BECOMES_NULL",
     "OFFSET_LOST",
     "PUT_WITHOUT_VALUE",
-    "SECRET_IN_ANSWER",
     "TYPE_LOST",
     "UNSET_FIELDS_LOST",
     "VALIDATOR_RESULT_UNUSED",
@@ -57,12 +56,6 @@ NUMBER_BECOMES_NULL: Final = WarningKind(
     id="number_becomes_null",
     harm="The gateway writes NaN or an infinity as `null`, because JSON has no such number.",
     remedy="send None under the annotation float | None, or use Decimal, which keeps these values as text",
-)
-SECRET_IN_ANSWER: Final = WarningKind(
-    id="secret_in_answer",
-    harm="A result has a `SecretStr` or `SecretBytes`, or a subclass's field that its annotation does not declare. "
-    "The gateway answers with the real value.",
-    remedy="give the field exclude=True, return the annotated class, or declare a plain field if callers may read it",
 )
 PUT_WITHOUT_VALUE: Final = WarningKind(
     id="put_without_value",

@@ -102,6 +102,8 @@ class SchemaWalker:
     For a union it takes the member that fits best, as pydantic does.
     """
 
+    _rejects_unknown_fields = True  # whether a closed object with an unknown field is a mismatch
+
     def __init__(self, definitions: Mapping[str, Schema]) -> None:
         self._definitions = definitions
         self._scores: dict[tuple[int, int], float] = {}
@@ -179,7 +181,7 @@ class SchemaWalker:
             return -math.inf
         for it, part in inner:
             # the schema False forbids the field, and so scores minus infinity; an absent schema scores nothing
-            if isinstance(part, dict) or part is False:
+            if isinstance(part, dict) or (part is False and self._rejects_unknown_fields):
                 score += max([self._score(it, each) for each in self._members(it, part)], default=-math.inf)
         if any(type(it) in (dict, list) for it, _ in inner):
             self._scores[key] = score

@@ -20,6 +20,8 @@ _CONSTRAINTS = (
     *("minLength", "maxLength", "minItems", "maxItems", "minProperties", "maxProperties"),
 )
 _PYTHON_TYPES = {"integer": int, "number": float, "string": str, "array": list, "object": dict}
+# Only this function tells a `Secret[T]` from a `T` in a core schema.
+_SECRET_SERIALIZER = pydantic.TypeAdapter(pydantic.Secret[int]).core_schema["serialization"]["function"]
 
 
 def schema_of(annotation: Any, *, is_result: bool) -> tuple[Schema, dict[str, Schema]]:
@@ -68,6 +70,8 @@ class _Generator(GenerateJsonSchema):
 
     def generate_inner(self, schema: Any) -> Schema:
         found = super().generate_inner(schema)
+        if schema.get("serialization", {}).get("function") is _SECRET_SERIALIZER:
+            return found | {"writeOnly": True}  # as pydantic describes a `SecretStr`
         if "contentEncoding" in found and "format" in found:  # `Base64Bytes`: the model decodes the text itself
             kept = {key: it for key, it in found.items() if key not in ("contentEncoding", "pattern")}
             return kept | {"x-encoded": True}

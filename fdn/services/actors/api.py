@@ -7,7 +7,7 @@ import math
 import os
 import sys
 import uuid
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar, overload
 
 import msgspec
@@ -275,6 +275,15 @@ class ActorProxy(Handle):
         return functools.partial(self._call, method)
 
     async def _call(self, method: str, /, *args: Any, **kwargs: Any) -> Any:
+        result = await self._encoded_result(method, args, kwargs)
+        try:
+            return decoder_for(self._declared.methods[method].returns if self._declared else Any).decode(result)
+        except DECODE_ERRORS as error:
+            message = f"{self._name}/{self._key}.{method} has run, but its result's {validation_error(error).message}"
+            hint = "the call's changes are saved; correct the method's result or its return annotation"
+            raise BadRequest(message, hint=hint) from error
+
+    async def _encoded_result(self, method: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
         # The last argument is `hop`: 1 requests a `CallOutcome`, which names the holder.
         caller, call = self._caller, ActorCall(self._key, [], {}, self._id, 0, chain_var.get(), 1)
         if args:
@@ -296,13 +305,7 @@ class ActorProxy(Handle):
             outer, outer_method, _ = call.chain[-1]
             detail = f"a retry of the method calls {self._name}.{method} without id=, so that call may act twice"
             caller.warn(INNER_CALL_REPEATED, f"actor {outer.partition('/')[0]}.{outer_method}", detail)
-        result = await caller.send(self._name, method, call, self._timeout_s)
-        try:
-            return decoder_for(self._declared.methods[method].returns if self._declared else Any).decode(result)
-        except DECODE_ERRORS as error:
-            message = f"{self._name}/{self._key}.{method} has run, but its result's {validation_error(error).message}"
-            hint = "the call's changes are saved; correct the method's result or its return annotation"
-            raise BadRequest(message, hint=hint) from error
+        return await caller.send(self._name, method, call, self._timeout_s)
 
 
 class _MethodProxy(ActorProxy):

@@ -28,7 +28,7 @@ import msgspec
 from fdn.errors import Conflict, from_wire, is_refusal, to_wire
 from fdn.services.actors.messages import ActorCall, KeptReply, TaskKey, pack
 from fdn.services.actors.settings import ActorSettings
-from fdn.values.unset_marks import may_have_marks, without_marks
+from fdn.values.unset_marks import TEXT_MARK, without_marks
 
 __all__ = ("KeptReplies", "renewed")
 
@@ -102,12 +102,12 @@ class KeptReplies:
     def digest_of(self, call: ActorCall, method: str, arguments: dict[str, bytes]) -> int:
         """Return the checksum of a call's method and arguments.
 
-        For a user's id, the checksum ignores the marks of unset fields, because callers of two releases may share that
-        id.
+        For a user's id, the checksum ignores the marks of unset fields and secrets, because callers of two releases may
+        share that id.
         """
         digest = zlib.crc32(packed := pack((method, arguments)))
         # A non-zero `number` means a handle's own id, which only one caller uses.
-        if call.number or not may_have_marks(packed):
+        if call.number or not TEXT_MARK.search(packed):
             return digest
         for call_id in (call.id, *(call.handle or ())[:1]):
             kept = self._short_term.replies.get(call_id) or self._long_term.replies.get(call_id)

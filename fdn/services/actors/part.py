@@ -71,6 +71,7 @@ from fdn.services.actors.state_codec import read_notes
 from fdn.services.partitions.part import PartitionsPart
 from fdn.services.partitions.tenant import PARTITIONS, Table, partition_of
 from fdn.system_requests.typed import A, Request
+from fdn.values.secret_marks import masked
 from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
@@ -445,7 +446,7 @@ class ActorsPart(Part):
         if stored is None or not stored.state:
             return info
         nested = {path: it for path, it in read_notes(stored.notes, stored.state).undeclared.items() if it is not None}
-        return msgspec.structs.replace(info, state=msgspec.msgpack.decode(stored.state), undeclared=nested)
+        return msgspec.structs.replace(info, state=msgspec.msgpack.decode(masked(stored.state)), undeclared=nested)
 
     @responds_to(ReadActorStates)
     async def _states(self, request: ReadActorStates) -> SavedStates:

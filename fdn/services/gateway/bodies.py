@@ -9,7 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import BadRequest, Error
-from fdn.messages.json_forms.conversion import SchemaWalker, from_json, is_decimal, subschemas
+from fdn.messages.json_forms.conversion import SchemaWalker, from_json, is_decimal
 from fdn.messages.json_forms.json_schema import Schema
 from fdn.values.arrays import is_array, listed
 from fdn.values.json_numbers import WrittenNumber, read_number
@@ -17,19 +17,15 @@ from fdn.warnings.kinds import Warn
 from fdn.warnings.values import NUMBER_BECOMES_NULL
 
 __all__ = (
-    "base64_as_text",
     "from_json",
-    "has_secret",
     "input_of",
     "read_json",
     "rounded_number",
-    "undeclared_field",
     "with_decimals",
     "write_json",
     "write_reply",
 )
 
-_INSPECTED_ITEMS_MAX: Final = 16  # of each list in a result, so that a long list costs no time
 _decode: Final = msgspec.json.Decoder(float_hook=read_number).decode
 
 
@@ -63,29 +59,9 @@ def input_of(signature: Schema, body: Any) -> Any:
     return schema
 
 
-def base64_as_text(value: Any, schema: Any, definitions: Mapping[str, Schema]) -> Any:
-    """Return a result in which bytes that a pydantic model has already encoded as base64 are text.
-
-    `write_json` would otherwise encode them a second time.
-    """
-    return _Base64Converter(definitions).convert(value, schema, "$")
-
-
 def with_decimals(value: Any, schema: Any, definitions: Mapping[str, Schema]) -> Any:
     """Return a JSON value in which each number for a `Decimal` is text."""
     return _DecimalConverter(definitions).convert(value, schema, "$")
-
-
-def has_secret(schema: Any, definitions: Mapping[str, Schema]) -> bool:
-    """Return whether a schema has a `SecretStr` or `SecretBytes`."""
-    return any(it.get("format") == "password" for it in subschemas(schema, definitions))
-
-
-def undeclared_field(value: Any, schema: Any, definitions: Mapping[str, Schema]) -> str:
-    """Return the path of a field that a result has and its class lacks, such as a subclass's field, or ""."""
-    finder = _UndeclaredFieldFinder(definitions)
-    finder.convert(value, schema, "$")
-    return finder.path
 
 
 def rounded_number(value: Any) -> str:
@@ -158,33 +134,8 @@ def _with_text_keys(value: Any) -> Any:
     return found
 
 
-class _Base64Converter(SchemaWalker):
-    """Turns a result's bytes into text where a model has already encoded them as base64."""
-
-    def _scalar(self, value: Any, schema: Schema) -> Any:
-        return value.decode() if type(value) is bytes and schema.get("format") in ("base64", "base64url") else value
-
-
 class _DecimalConverter(SchemaWalker):
     """Turns each number for a `Decimal` into text."""
 
     def _scalar(self, value: Any, schema: Schema) -> Any:
         return str(value) if isinstance(value, float) and is_decimal(schema) else value
-
-
-class _UndeclaredFieldFinder(SchemaWalker):
-    """Notes the path of the first field that its object's schema does not list."""
-
-    path = ""
-
-    def _map(self, value: dict[Any, Any], schema: Schema, path: str) -> dict[Any, Any]:
-        if "properties" in schema and not schema.get("additionalProperties"):
-            undeclared = (f"{path}.{name}" for name in value if name not in schema["properties"])
-            self.path = self.path or next(undeclared, "")
-        return super()._map(value, schema, path)
-
-    def _list(self, value: list[Any], schema: Schema, path: str) -> list[Any]:
-        return super()._list(value[:_INSPECTED_ITEMS_MAX], schema, path)
-
-    def _scalar(self, value: Any, schema: Schema) -> Any:
-        return value

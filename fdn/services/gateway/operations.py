@@ -8,7 +8,7 @@ import asyncio
 import dataclasses
 import hashlib
 import logging
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
@@ -18,19 +18,16 @@ from fdn.errors import BadRequest, Denied, Error, Unreachable, from_wire
 from fdn.events.queue import Gap
 from fdn.handlers.services import valid_name
 from fdn.keys.request_permissions import is_audited
-from fdn.messages.json_forms.json_schema import Schema, references
-from fdn.messages.payloads import decode
+from fdn.messages.json_forms.json_schema import Schema
 from fdn.messages.subject_matching import valid_pattern, valid_subject
 from fdn.parts import DURABLE_PREFIX, TASK_PREFIX
 from fdn.scopes.context import current_scope
+from fdn.services.gateway.answers import AnswerFilter, decode_masked
 from fdn.services.gateway.bodies import (
-    base64_as_text,
     from_json,
-    has_secret,
     input_of,
     read_json,
     rounded_number,
-    undeclared_field,
     write_json,
 )
 from fdn.services.gateway.openapi import openapi_of
@@ -55,7 +52,7 @@ from fdn.services.tasks.value_encoding import pack_arguments, pack_value
 from fdn.system_requests.typed import Request
 from fdn.transports.wire.handshake import Role
 from fdn.values.unset_marks import has_json_mark, with_json_mark
-from fdn.warnings.values import SECRET_IN_ANSWER, TYPE_LOST
+from fdn.warnings.values import TYPE_LOST
 
 if TYPE_CHECKING:
     from fdn.assembly.kernel import Kernel
@@ -112,8 +109,8 @@ class GatewayOperations:
         self.workers = PollingWorkers(kernel)
         # the cluster's signatures by section, such as "services"; empty until `_schema` fetches them
         self._document = merge(())
-        self._has_base64 = False  # whether any model encodes base64 itself; only then do results need converting
-        self._secrets: set[tuple[str, str]] = set()  # the section and name of each result with a secret
+        self._results = self._events = AnswerFilter({})
+        self._undescribed: set[str] = set()  # the names of the members whose signatures are missing
         # the node and generation of each member whose signatures were requested
         self._described: set[tuple[str, int]] = set()
         # the loop time at which missing signatures are fetched again; None if none is missing
@@ -148,20 +145,19 @@ class GatewayOperations:
         name = target.partition("@")[0]
         payload = await self._payload("services", name, incoming.body)
         try:
-            return self._convert_result(
-                "services", name, await self._node.call(target, payload, timeout=incoming.query.timeout_s)
-            )
+            reply = await self._node.call(target, payload, timeout=incoming.query.timeout_s, returns=msgspec.Raw)
         except BadRequest as error:
             if name in self._document["streams"] and name not in self._document["services"]:
                 raise BadRequest(error.message, hint=f"read its stream with POST /v1/calls/{name}/items") from None
             raise
+        return await self._answer("services", name, reply)
 
     async def stream(self, incoming: GatewayRequest) -> Events:
         target = self._target(incoming)
         payload = await self._payload("streams", name := target.partition("@")[0], incoming.body)
-        async with self._node.stream(target, payload, timeout=incoming.query.timeout_s) as items:
+        async with self._node.stream(target, payload, timeout=incoming.query.timeout_s, returns=msgspec.Raw) as items:
             async for item in items:
-                yield "item", self._convert_result("streams", name, item)
+                yield "item", await self._answer("streams", name, item)
         yield "end", None
 
     async def submit(self, incoming: GatewayRequest) -> dict[str, str]:
@@ -187,10 +183,14 @@ class GatewayOperations:
         info = await get_task_with_result(await self._kernel.load("tasks"), request)
         incoming.requester = incoming.identify()
         self.check(incoming)  # the token or the rules may have changed during the wait
-        await self._schema()
-        result = self._convert_result("tasks", info.name, decode(info.result)) if info.state == "succeeded" else None
-        args = [_or_none(it) for it in info.args]
-        kwargs = {key: _or_none(it) for key, it in info.kwargs.items()}
+        await self._require_signature("tasks", info.name, [info.node])
+        result = await self._answer("tasks", info.name, info.result) if info.state == "succeeded" else None
+        # The schema of each parameter, by its name and by its position.
+        signature = self._document["tasks"].get(info.name, {})
+        schemas = signature.get("input", {}).get("properties", {})
+        schemas = schemas | dict(enumerate(map(schemas.get, signature.get("parameters", ()))))
+        args = [_or_none(self._results.shown(it, schemas.get(at))) for at, it in enumerate(info.args)]
+        kwargs = {key: _or_none(self._results.shown(it, schemas.get(key))) for key, it in info.kwargs.items()}
         return msgspec.structs.replace(info, result=result, args=args, kwargs=kwargs, traceback="")
 
     async def cancel(self, incoming: GatewayRequest) -> dict[str, bool]:
@@ -222,11 +222,12 @@ class GatewayOperations:
         if not method.isidentifier() or method.startswith("_"):
             raise BadRequest(f"{method!r:.100} is not a public method")
         self.check(incoming, ("call", target := valid_name(f"{name}.{method}")))
+        await self._require_signature("actors", target, self._nodes_of(target))
         args, kwargs = await self._arguments("actors", target, incoming.body)
         actor = self._node.actor(
             name, incoming.path["key"], timeout=incoming.query.timeout_s, id=self._own_id(incoming)
         )
-        return self._convert_result("actors", target, await getattr(actor, method)(*args, **kwargs))
+        return await self._answer("actors", target, await actor._encoded_result(method, args, kwargs))
 
     async def publish(self, incoming: GatewayRequest) -> dict[str, bool]:
         subject = valid_subject(incoming.path["name"])
@@ -240,13 +241,24 @@ class GatewayOperations:
 
     async def subscribe(self, incoming: GatewayRequest) -> Events:
         self.check(incoming, ("subscribe", pattern := valid_pattern(incoming.path["name"])))
-        async with await self._node.subscribe(pattern, policy="drop_oldest") as events:
+        async with await self._node.subscribe(pattern, payload=msgspec.Raw, policy="drop_oldest") as events:
             yield "ready", None
             async for event in events:
                 if isinstance(event, Gap):
                     yield "gap", {"missed": event.count}
                 else:
-                    yield "message", {"subject": event.subject, "payload": event.payload}
+                    yield await self._message(event.subject, event.payload)
+
+    async def _message(self, subject: str, packed: Any) -> tuple[str, Any]:
+        """Return the server-sent event for a published event, with each secret masked."""
+        try:
+            payload = decode_masked(packed)
+        except BadRequest:
+            return "gap", {"missed": 1}
+        for pattern, signature in (await self._schema())["events"].items():
+            if _matches(pattern, subject):
+                payload = self._events.shown(payload, signature["input"])
+        return "message", {"subject": subject, "payload": payload}
 
     async def fetch_task(self, incoming: GatewayRequest) -> dict[str, Any] | None:
         name = TASK_PREFIX + valid_task_name(incoming.path["name"])
@@ -387,7 +399,8 @@ class GatewayOperations:
 
     async def _payload(self, section: str, name: str, body: Any) -> Any:
         """Return the payload of a call. A method without parameters takes an empty object or array as no payload."""
-        if (signature := (await self._schema())[section].get(name)) is None:
+        await self._require_signature(section, name, self._nodes_of(name))
+        if (signature := self._document[section].get(name)) is None:
             return self._marked(body, f"the call of {name}")
         is_empty = signature.get("parameters") == [] and body in ({}, [])
         return None if is_empty else await self._convert_body(section, name, body)
@@ -415,16 +428,28 @@ class GatewayOperations:
         document = await self._schema()
         return from_json(body, input_of(document[section].get(name, {}), body), document["$defs"])
 
-    def _convert_result(self, section: str, name: str, result: Any) -> Any:
-        """Prepare a result for JSON, and warn if it shows a secret, or a field that its class does not declare."""
-        schema = self._document[section].get(name, {}).get("result")
-        definitions = self._document["$defs"]
-        if references(schema) and (path := undeclared_field(result, schema, definitions)):
-            detail = f"the gateway shows `{path:.200}`, which the annotated class does not declare"
-            self._kernel.warnings.warn(SECRET_IN_ANSWER, f"the result of {name}", detail)
-        if (section, name) in self._secrets:
-            self._kernel.warnings.warn(SECRET_IN_ANSWER, f"the result of {name}", "the gateway shows a secret's value")
-        return base64_as_text(result, schema, definitions) if self._has_base64 else result
+    async def _answer(self, section: str, name: str, packed: Any) -> Any:
+        """Decode a result, and reduce it to its declared fields, with each secret masked."""
+        # The result may come from a member that has started during the request.
+        signature = (await self._schema())[section].get(name, {})
+        return self._results.shown(decode_masked(packed), signature.get("result"))
+
+    async def _require_signature(self, section: str, name: str, nodes: Iterable[str]) -> None:
+        """Raise `Unreachable` if the signature of `name` is unknown, because one of its `nodes` has not told it.
+
+        The gateway could not tell which fields of the result it may show.
+        """
+        if name in (await self._schema())[section] or self._retry_at is None:
+            return
+        # A member that has started during a retry has not been asked yet.
+        unasked = {self._kernel.view().members[node].name for node, _ in self._members() - self._described}
+        if silent := (self._undescribed | unasked).intersection(nodes):
+            raise Unreachable(f"the gateway lacks the signatures of node {min(silent)}", hint="try again")
+
+    def _nodes_of(self, target: str) -> Iterator[str]:
+        """Yield the names of the nodes that offer a target, which is a service or a service's method."""
+        for service in (target, target.rpartition(".")[0] or target):
+            yield from (it.node_name for it in self._node.registry.instances(service))
 
     async def _schema(self) -> Schema:
         """Return the cluster's signatures, and fetch them first if a member has started since the last fetch.
@@ -450,21 +475,17 @@ class GatewayOperations:
             found = await self._kernel.parts.respond("schema", DescribeCluster())
         except Error as error:
             missing = str(error)
+            self._undescribed = {it.name for it in self._kernel.view().members.values()}
         else:
             missing = ", ".join(f"{name} ({why})" for name, why in found.missing.items())
             # The old signatures stay, because a task can be stored while none of its nodes runs.
             self._document = merge([found.document, self._document])
-            self._has_base64 = b'"format":"base64' in write_json(self._document)
-            self._secrets = {
-                (section, name)
-                for section in ("services", "streams", "tasks", "actors")
-                for name, it in self._document[section].items()
-                if has_secret(it.get("result"), self._document["$defs"])
-            }
+            self._undescribed = set(found.missing)
+            self._results = AnswerFilter(self._document["$defs"])
+            # A subscriber's class does not say which fields the publisher means to show.
+            self._events = AnswerFilter(self._document["$defs"], keeps_undeclared=True)
         if missing and self._retry_at is None:
-            _log.warning(
-                "the gateway lacks signatures, and leaves the conversion of values to their receivers: %s", missing
-            )
+            _log.warning("the gateway lacks signatures, and refuses the names that need them: %s", missing)
         self._described = members
         self._retry_at = self._kernel.loop.time() + _SCHEMA_RETRY_S if missing else None
 

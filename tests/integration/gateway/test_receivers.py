@@ -27,10 +27,6 @@ class File(pydantic.BaseModel):
     data: bytes
 
 
-class SecretFile(File):
-    owner: str
-
-
 @app.subscribe("files.>")
 async def audit(event: dict) -> None:
     pass
@@ -55,9 +51,6 @@ async def collect(flow: fdn.Flow) -> File:
 class Files:
     def __init__(self, node: fdn.Node):
         self.node = node
-
-    async def newest(self) -> list[File]:
-        return [SecretFile(data=b"", owner="ann")]
 
     async def plain(self) -> File:
         return File(data=b"")
@@ -171,13 +164,6 @@ def test_the_json_mark_changes_no_value_and_no_digest(length):
         marked = with_json_mark(packed := msgspec.msgpack.encode(value))
         assert has_json_mark(marked)
         assert (msgspec.msgpack.decode(marked), without_marks(marked)) == (value, packed)
-
-
-def test_a_subclasss_field_in_an_answer_warns(gateway, caplog):
-    assert gateway.ask("POST /v1/calls/files.plain")[0] == 200
-    assert "does not declare" not in caplog.text
-    assert gateway.ask("POST /v1/calls/files.newest") == (200, [{"data": "", "owner": "ann"}])
-    assert "`$[0].owner`" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -383,14 +383,11 @@ def test_the_gateway_lets_no_other_member_take_a_number_that_breaks_its_bound(ot
         bodies.from_json({"it": 1}, schema, describer.definitions)
 
 
-def test_the_gateway_notices_a_lost_number_and_a_secret():
-    found, describer = [], TypeDescriber()
+def test_the_gateway_notices_a_lost_number():
+    found = []
     for number in (None, math.inf):
         assert bodies.write_reply({"a": [number]}, lambda *it: found.append(it[1]), str(number)) == b'{"a":[null]}'
     assert found == ["inf"]
-    login = pydantic.create_model("Login", word=(pydantic.SecretStr, ...))
-    schemas = [describer.describe(list[it], is_result=True) for it in (login, Update)]
-    assert [bodies.has_secret(it, describer.definitions) for it in schemas] == [True, False]
 
 
 DEFERRED = """

@@ -40,6 +40,7 @@ from fdn.services.tasks.requests import (
 )
 from fdn.services.tasks.time_filter import TaskTimeFilter
 from fdn.values.redaction import redacted
+from fdn.values.secret_marks import masked
 from fdn.values.units import format_duration
 
 __all__ = (
@@ -62,7 +63,7 @@ def info_of(store: TaskStore, record: TaskRecord, *, is_full: bool) -> TaskInfo:
     """Describe a task. `is_full` adds the arguments, the result and the traceback."""
     details: dict[str, Any] = {}
     if is_full:
-        details["args"], details["kwargs"] = _plain(as_declared(record, store.row.policy)) or ([], {})
+        details["args"], details["kwargs"] = _plain(as_declared(record, store.row.policy), 2) or ([], {})
         details["result"] = _plain(record.result)
         # An earlier release has stored the traceback with its credentials.
         details["traceback"] = redacted(str((_plain(record.error) or {}).get("traceback", "")))
@@ -104,7 +105,7 @@ def step_infos(name: str, task_id: str, head: WorkflowRow, steps: Iterable[StepR
         result = step.packed if step.state == "succeeded" else b""
         shown = result if len(result) <= INLINE_BYTES_MAX else b""
         bytes_left -= len(shown) + len(step.arguments)
-        value = _plain(shown) if bytes_left > 0 else None
+        value = _plain(shown, int(kind == "update")) if bytes_left > 0 else None
         info = StepInfo(
             name=title,
             kind=kind,
@@ -117,7 +118,7 @@ def step_infos(name: str, task_id: str, head: WorkflowRow, steps: Iterable[StepR
             error="" if step.state == "succeeded" else error_text(step.packed),
             child_id=step.child_id,
             key=head.stable_key(name, task_id, step) if kind in ("step", "undo") and step.attempts else "",
-            arguments=(bytes_left > 0 and _plain(step.arguments)) or {},
+            arguments=(bytes_left > 0 and _plain(step.arguments, 1)) or {},
             result=value[1] if kind == "update" and value else value,
             result_bytes=len(result),
         )
@@ -239,7 +240,7 @@ def options_of(policy: QueuePolicy) -> list[str]:
 
 def schedule_info(store: TaskStore, schedule: StoredSchedule) -> TaskSchedule:
     """Describe a stored schedule."""
-    args, kwargs = _plain(as_declared(schedule.given, store.row.policy)) or ([], {})
+    args, kwargs = _plain(as_declared(schedule.given, store.row.policy), 2) or ([], {})
     return TaskSchedule(
         id=schedule.given.id,
         name=store.name,
@@ -257,10 +258,17 @@ def _timing_text(policy: QueuePolicy) -> str:
     return policy.cron if policy.timezone == "UTC" else f"{policy.cron} ({policy.timezone})"
 
 
-def _plain(packed: bytes) -> Any:
-    """Decode a stored value for display. An array, or another extension, becomes a description."""
+def _plain(packed: bytes, depth: int = 0) -> Any:
+    """Decode a stored value for display. An extension, such as an array, becomes a description, and a secret a mask.
+
+    `depth` is the number of containers around the program's values.
+    """
     try:
-        return msgspec.msgpack.decode(packed, ext_hook=lambda _, data: f"<{len(data)} bytes>") if packed else None
+        return (
+            msgspec.msgpack.decode(masked(packed, depth), ext_hook=lambda _, data: f"<{len(data)} bytes>")
+            if packed
+            else None
+        )
     except (ValueError, TypeError, RecursionError):
         return None
 

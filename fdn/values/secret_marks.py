@@ -1,0 +1,68 @@
+"""Marks the secrets of a pydantic model in MessagePack, and masks them (`docs/spec/0001-wire.md`, section 4.25).
+
+A secret travels with its value, because its receiver needs it. The gateway and the displays must hide it, although they
+lack the model's class. So a secret has the format str 32 or bin 32, which encoders otherwise use only from 64 KiB on.
+`fdn.values.unset_marks` gives the same format to keys and to outermost values, so these are never secrets.
+"""
+
+from typing import Any, Final
+
+from fdn.values.unset_marks import TEXT_MARK
+
+__all__ = ("MASK", "marked_secret", "masked")
+
+MASK: Final = "**********"  # as pydantic prints a secret
+_STR_32: Final = b"\xdb"
+_BIN_32: Final = b"\xc6"
+_MAPS: Final = frozenset((*range(0x80, 0x90), 0xDE, 0xDF))  # the first bytes of a map
+_ARRAYS: Final = frozenset((*range(0x90, 0xA0), 0xDC, 0xDD))
+
+
+def marked_secret(secret: str | bytes) -> bytes:
+    """Return the MessagePack of a secret, with its mark."""
+    head, data = (_STR_32, secret.encode()) if isinstance(secret, str) else (_BIN_32, secret)
+    return head + len(data).to_bytes(4) + data
+
+
+def masked(packed: Any, depth: int = 0) -> Any:
+    """Return MessagePack in which `MASK` replaces each marked secret.
+
+    Args:
+        packed: One encoded value, in any buffer.
+        depth: The number of containers around the payloads, such as 2 for a task's `[args, kwargs]`.
+
+    Raises:
+        ValueError: The value has a mark, and is invalid.
+    """
+    if not TEXT_MARK.search(packed):
+        return packed
+    import msgpack
+
+    data = bytes(packed)
+    reader = msgpack.Unpacker(None, max_buffer_size=0)  # 0 is msgpack's largest size
+    reader.feed(data)
+    parts: list[bytes] = []
+    done = 0
+    # For each open container: the number of its unread items, and whether keys precede them.
+    containers = [(1, False)]
+    try:
+        while containers:
+            left, has_keys = containers.pop()
+            if not left:
+                continue
+            containers.append((left - 1, has_keys))
+            if has_keys:
+                reader.skip()
+            start = reader.tell()
+            if data[start] in _MAPS:
+                containers.append((reader.read_map_header(), True))
+            elif data[start] in _ARRAYS:
+                containers.append((reader.read_array_header(), False))
+            else:
+                reader.skip()
+                if len(containers) > depth + 1 and TEXT_MARK.match(data, start):
+                    parts += data[done:start], msgpack.packb(MASK if data.startswith(_STR_32, start) else MASK.encode())
+                    done = reader.tell()
+    except (IndexError, msgpack.UnpackException) as error:
+        raise ValueError("the value is not valid MessagePack") from error
+    return b"".join((*parts, data[done:]))

@@ -1,0 +1,210 @@
+"""The gateway shows the declared fields alone, and masks secret types, on each route that returns a value."""
+
+import dataclasses
+from collections.abc import AsyncIterator
+from typing import Any, Literal
+
+import msgspec
+import pydantic
+import pytest
+
+import fdn
+import fdn.sync
+from fdn.messages.encoding import encode_inline
+from fdn.messages.json_forms.json_schema import TypeDescriber
+from fdn.services.gateway.answers import AnswerFilter, decode_masked
+from fdn.services.schema import part as schema_part
+from fdn.values.secret_marks import MASK, masked
+from fdn.values.unset_marks import with_json_mark, without_marks
+from tests.integration.gateway.conftest import Gateway, events
+
+app = fdn.App("users")
+
+
+class User(pydantic.BaseModel):
+    name: str
+    token: pydantic.SecretStr | None = None
+
+
+class StoredUser(User):
+    password_hash: str = "private"
+
+
+STORED = StoredUser(name="Ada", token="private")
+SHOWN = {"name": "Ada", "token": MASK}
+
+
+@app.service("user")
+async def user() -> User:
+    return STORED
+
+
+@app.service("users")
+async def users() -> AsyncIterator[list[User]]:
+    yield [STORED]
+
+
+@app.service("loose")
+async def loose(padding: int):
+    return {"user": User(name="Ada", token="private"), "padding": "x" * padding}
+
+
+@app.task
+async def copy(user: User, other: Any = None) -> User:
+    assert user.token.get_secret_value() == "private"
+    return STORED
+
+
+@app.workflow
+async def enrol(flow: fdn.Flow) -> User:
+    await flow.step(user)
+    return STORED
+
+
+@app.actor("profile")
+class Profile:
+    async def get(self) -> User:
+        return STORED
+
+    async def loose(self):
+        return User(name="Ada", token="private")
+
+
+@app.subscribe("typed.user")
+async def on_user(user: User) -> None:
+    pass
+
+
+def node_with_gateway(folder):
+    parts = {"gateway": {"listen": "127.0.0.1:0"}}
+    return fdn.sync.Node(app, bind="tcp://127.0.0.1:0", data_dir=str(folder), parts=parts)
+
+
+@pytest.fixture(scope="module")
+def gateway(tmp_path_factory):
+    with node_with_gateway(tmp_path_factory.mktemp("data")) as node:
+        yield Gateway(node)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("path", ["calls/user", "actors/profile/a/get", "actors/profile/a/loose"])
+def test_a_result_is_filtered(gateway, path):
+    assert gateway.ask(f"POST /v1/{path}") == (200, SHOWN)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("padding", [0, 1_000_000])
+def test_a_secret_needs_no_annotation(gateway, padding):
+    assert gateway.ask("POST /v1/calls/loose", padding) == (200, {"user": SHOWN, "padding": "x" * padding})
+
+
+@pytest.mark.slow
+def test_the_items_of_a_stream_are_filtered(gateway):
+    with gateway.open("POST /v1/calls/users/items") as response:
+        assert list(events(response)) == [("item", [SHOWN]), ("end", None)]
+
+
+@pytest.mark.slow
+def test_the_arguments_and_results_of_tasks_and_workflows_are_filtered_and_a_program_gets_them_whole(gateway):
+    task = gateway.node.submit(copy, STORED, other=User(name="Ada", token="private"))
+    workflow = gateway.node.submit(enrol)
+    for run in (task, workflow):
+        assert run.result(timeout=60).token.get_secret_value() == "private"
+        assert run.info().result["token"] == MASK
+        with gateway.open(f"GET /v1/tasks/{run.name}/{run.id}/events") as response:
+            assert dict(events(response))["end"]["result"] == SHOWN
+    shown = gateway.ask(f"GET /v1/tasks/copy/{task.id}")[1]
+    assert (shown["args"], shown["kwargs"], shown["result"]) == ([SHOWN], {"other": SHOWN}, SHOWN)
+    assert [it.result["token"] for it in workflow.steps()] == [MASK]
+
+
+@pytest.mark.slow
+def test_an_event_is_masked_by_its_mark_or_by_a_subscribers_class(gateway):
+    with gateway.open("GET /v1/events/*.user") as response:
+        assert next(stream := events(response)) == ("ready", None)
+        gateway.node.publish("untyped.user", User(name="Ada", token="private"))
+        assert next(stream)[1]["payload"] == SHOWN
+        gateway.node.publish("typed.user", {"name": "Ada", "token": "private", "age": 36})
+        assert next(stream)[1]["payload"] == SHOWN | {"age": 36}
+        gateway.ask("POST /v1/events/untyped.user", "plain")
+        assert next(stream)[1]["payload"] == "plain"
+
+
+@pytest.mark.slow
+def test_a_name_is_refused_while_its_member_tells_no_signature(tmp_path, monkeypatch):
+    monkeypatch.setattr(schema_part, "describe_apps", lambda *_: 1 / 0)
+    with node_with_gateway(tmp_path) as node:
+        task = node.submit(copy, STORED)
+        task.result(timeout=60)
+        for line in ("POST /v1/calls/user", "POST /v1/actors/profile/a/get", f"GET /v1/tasks/copy/{task.id}"):
+            assert Gateway(node).ask(line)[0] == 503
+
+
+class Point(msgspec.Struct, array_like=True):
+    x: int
+
+
+@dataclasses.dataclass
+class Team:
+    lead: User
+    members: dict[str, tuple[User, ...]]
+
+
+class Cat(pydantic.BaseModel, extra="forbid"):
+    lives: int
+
+
+class Dog(pydantic.BaseModel, extra="forbid"):
+    tricks: int
+
+
+class Open(pydantic.BaseModel, extra="allow"):
+    kind: Literal["open"]
+
+
+class Secrets(pydantic.BaseModel):
+    raw: pydantic.SecretBytes
+    pin: pydantic.Secret[int]
+    user: pydantic.Secret[User] | None
+    words: list[pydantic.SecretStr]
+
+
+PLAIN = {"name": "Ada", "token": "private", "password_hash": "private"}
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "shown"),
+    [
+        (User | None, None, None),
+        (Team, {"lead": PLAIN, "members": {"a": [PLAIN]}, "budget": 1}, {"lead": SHOWN, "members": {"a": [SHOWN]}}),
+        (list[User], [PLAIN] * 100, [SHOWN] * 100),
+        (Point, [1, "private"], [1]),
+        (Cat | Dog, {"tricks": 1, "owner": "private"}, {"tricks": 1}),
+        (Open, {"kind": "open", "more": 1}, {"kind": "open", "more": 1}),
+        (dict[str, Any], PLAIN, PLAIN),
+        (pydantic.RootModel[pydantic.SecretStr], "private", MASK),
+        (
+            Secrets,
+            {"raw": b"private", "pin": 1234, "user": PLAIN, "words": ["private"]},
+            {"raw": MASK, "pin": MASK, "user": MASK, "words": [MASK]},
+        ),
+    ],
+)
+def test_a_value_without_marks_is_filtered_by_its_schema(kind, value, shown):
+    schema = (describer := TypeDescriber()).describe(kind, is_result=True)
+    assert AnswerFilter(describer.definitions).shown(value, schema) == shown
+
+
+@pytest.mark.parametrize("length", [0, 31, 32, 255, 256, 65_535])
+def test_a_mark_changes_neither_the_value_nor_its_digest(length):
+    fields = {"raw": b"r" * length, "pin": 1, "user": None, "words": ["w" * length]}
+    packed = encode_inline(Secrets(**fields))
+    assert (msgspec.msgpack.decode(packed), without_marks(packed)) == (fields, msgspec.msgpack.encode(fields))
+    assert decode_masked(packed) == fields | {"raw": MASK.encode(), "words": [MASK]}
+
+
+def test_other_marks_and_their_look_alikes_are_no_secrets():
+    arguments = [[msgspec.Raw(with_json_mark(b"\xa1a")), User(name="Ada"), b"\xdb\x00\x00\x00\x01a"], {}]
+    assert masked(packed := encode_inline(arguments), 2) == packed
+    with pytest.raises(fdn.BadRequest):
+        decode_masked(b"\x92\xdb\x00\x00\x00\x01a")
