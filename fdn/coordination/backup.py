@@ -417,7 +417,8 @@ class ConsensusBackup(_StoreWriter):
         if present.lines == saved.lines:
             return ""
         if PERMISSIONS not in self.run.only:
-            return "they may undo a revocation; `--only permissions` restores them"
+            shown = first_names(differences(present.lines, saved.lines), _NAMES_SHOWN)
+            return f"that needs `--only permissions`; the backup has {shown}"
         if requester is not None and not keyring.may_change(requester):
             return "only a node's key may change them; repeat with such a key and `--only permissions`"
         names = {member.name for member in self.kernel.view().members.values()}
