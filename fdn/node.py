@@ -225,7 +225,7 @@ class Node(
                 self._temporary_folder = tempfile.mkdtemp(prefix="fdn-data-")
                 self.settings = dataclasses.replace(self.settings, data_dir=self._temporary_folder)
             install_hooks(self._process_hooks, self.settings, self._loop, pins_release=self._stops_with_loop)
-            self._identity = establish_identity(self._load_credentials(), self.settings.data_dir)
+            self._identity = establish_identity(self._load_credentials(), self.settings.data_dir, written.cluster)
             self._identity.is_temporary = is_temporary
             await self._assemble(self._identity, self._stop_soon)
             self._consensus.note_purpose(has_app=bool(self._apps), has_default_folder=self._has_default_folder)
@@ -384,6 +384,11 @@ class Node(
             self._endpoints,
             self.settings.tag_map,
         )
+        # A default folder must not tie a joiner to a cluster that may be gone. A node that may be its own seed keeps
+        # the cluster's id, which stops it from founding a second cluster.
+        seed_ports = {seed.rpartition(":")[2] for seed in self.settings.join}
+        if self._has_default_folder and seed_ports and self.endpoint.rpartition(":")[2] not in seed_ports:
+            node_identity.forget_cluster()
         self._data_greeter.set_identity(identity)
         await self._parts.start("data")
         self._data.start()

@@ -201,10 +201,10 @@ def serve(invocation: Invocation, options: NodeOptions, apps: Sequence[str], loa
             services = [load_app(name) for name in apps]
         settle_process()
         node = make_node(services, loaded.settings, root, lambda text: note(f"note: {text}"))
+        node._set_loaded(loaded)
     except Exception as error:
         restarter.on_failure(error)
         raise
-    node._loaded = loaded  # for `fdn config explain`
     node._import_s = time.monotonic() - launched_at
 
     def on_ready(node: Node) -> None:

@@ -20,6 +20,7 @@ from fdn.cli.options import Invocation, output_options
 from fdn.cli.output import note
 from fdn.hosting.init_process import leave_pid_1
 from fdn.settings.config_file import LoadedSettings
+from fdn.settings.fields import TEMPORARY
 from fdn.transports.channel import Channel
 from fdn.values.addresses import Bind, parse_listen
 
@@ -107,7 +108,7 @@ def _worker_plans(
     root = Path(data_folders.DEFAULT_ROOT).absolute()
     default_folder = data_folders.default_folder(settings, root, lambda text: note(f"note: {text}"))
     data_dir = default_folder or settings.data_dir
-    has_subfolders = count > 1 and data_dir not in ("", data_folders.TEMPORARY)
+    has_subfolders = count > 1 and data_dir not in ("", TEMPORARY)
     base = settings.name
     if not base and count == 1:
         base = read_key(settings.key_file).entry.name if settings.key_file else stored_name(data_dir)

@@ -19,17 +19,15 @@ from pathlib import Path
 from typing import Final
 
 from fdn.errors import ConfigError, Error
-from fdn.parts import PARTS
-from fdn.runtime.membership.identity import open_identity, stored_name
+from fdn.runtime.membership.identity import holds_data, open_identity, stored_name
 from fdn.settings import Settings
+from fdn.settings.fields import TEMPORARY
 
 __all__ = (
     "DEFAULT_FOLDER",
     "DEFAULT_ROOT",
-    "TEMPORARY",
     "check_no_data_is_hidden",
     "default_folder",
-    "holds_data",
     "is_stopped",
     "worker_folders",
 )
@@ -37,7 +35,6 @@ __all__ = (
 DEFAULT_ROOT: Final = "fdn-data"
 # The default folder that a supervisor, or the process before a restart, has chosen. An empty value means no disk.
 DEFAULT_FOLDER: Final = "FDN_DEFAULT_FOLDER"
-TEMPORARY: Final = ":temp:"
 _USUAL_HOSTS: Final = ("127.0.0.1", "::1", "localhost")
 _claimed: Final[set[Path]] = set()  # by this process
 os.register_at_fork(after_in_child=_claimed.clear)
@@ -119,11 +116,6 @@ def worker_folders(data_dir: str) -> list[Path]:
             if name.rpartition("-")[2].isdecimal() and stored_name(str(folder)) == name:
                 found[folder] = folder.stat().st_mtime
     return sorted(found, key=found.__getitem__, reverse=True)
-
-
-def holds_data(folder: Path) -> bool:
-    """Return whether a node has stored any of its cluster's state in this folder."""
-    return any(glob.glob(pattern, root_dir=folder) for part in PARTS for pattern in part.stores)
 
 
 def is_stopped(folder: Path) -> bool:

@@ -140,7 +140,8 @@ def run(*apps: "App", settings: Settings | None = None, **arguments: Any) -> Non
         for name in loaded.ignored if loaded else ():
             _log.info("%s is not a setting; ignored", name)
         node = make_node(apps, settings, Path(DEFAULT_ROOT).absolute(), _log.info, **arguments)
-        node._loaded = loaded
+        if loaded is not None:
+            node._set_loaded(loaded)
         _warn_of_second_import(apps)
         status = run_node(node)
     except Error as error:

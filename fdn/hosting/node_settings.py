@@ -11,10 +11,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from fdn.errors import ConfigError
-from fdn.hosting.data_folders import TEMPORARY, is_stopped, worker_folders
+from fdn.hosting.data_folders import is_stopped, worker_folders
 from fdn.runtime.membership.identity import stored_name
 from fdn.settings import Settings, value_of
 from fdn.settings.config_file import LoadedSettings, checked_value, field_of, key_of, load
+from fdn.settings.fields import TEMPORARY
 from fdn.values.addresses import parse_join
 from fdn.values.text import unquote
 

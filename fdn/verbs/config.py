@@ -86,13 +86,26 @@ class NodeConfigMethods(Assembly):
         """Apply the settings of the release that the data directory stores, before anything reads `settings`."""
         self._configs = SectionHandles(self._declare_config)
         self._holders: list[LocalConfig] = []  # created lazily; if two threads append one, only the first is used
-        self._loaded: LoadedSettings | None = None  # set by the command line
+        self._loaded: LoadedSettings | None = None  # set by `_set_loaded`
         # set by `_fetch_release`; a section that is declared afterwards triggers a refresh
         self._is_joined = False
         self._closers.append(self._close_config)
         if (file := self._config_file()) is not None and os.path.exists(file):
             # `own_settings` are fdn's settings, as opposed to the application's sections
             self.settings = self._config_holder().tree.own_settings.in_force
+
+    def _set_loaded(self, loaded: "LoadedSettings") -> None:
+        """Record the sources of a process's settings.
+
+        Raises:
+            ConfigError: A source misspells a name of the live configuration.
+        """
+        self._loaded = loaded
+        if has_sections():
+            from fdn.services.config.spelling import check_spelling
+
+            values_file = self.settings.section("config").values_file
+            check_spelling([Path(values_file)] if values_file else loaded.files, os.environ)
 
     def _config_file(self) -> Path | None:
         folder = self.settings.data_dir

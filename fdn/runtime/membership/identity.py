@@ -9,6 +9,7 @@ import contextlib
 import dataclasses
 import errno
 import fcntl
+import glob
 import json
 import os
 import socket
@@ -18,6 +19,7 @@ from typing import Any
 from fdn import __version__
 from fdn._dataclass import dataclass
 from fdn.errors import ConfigError, Conflict
+from fdn.parts import PARTS
 from fdn.runtime.membership.view import FIRST_VERSION, version_key
 from fdn.values.entropy import random_bytes
 
@@ -30,6 +32,7 @@ __all__ = (
     "NodeIdentity",
     "default_name",
     "establish_identity",
+    "holds_data",
     "open_identity",
     "stored_name",
 )
@@ -53,6 +56,7 @@ class NodeIdentity:
         name: The name for people.
         generation: The number of boots of this data directory, from 1; always 1 without a directory.
         lock_fd: The descriptor that holds the data directory's lock, or -1.
+        cluster: The name of the node's cluster; empty if an earlier version has written the directory last.
         cluster_id: The id of the node's cluster; empty while unknown.
         has_log: Whether the node holds, or has held, the cluster's Raft log in `LOG_FOLDER`.
         aside: Whether the node was told to hold no Raft log.
@@ -77,6 +81,7 @@ class NodeIdentity:
     confirmed: str = ""
     restored_at: int = 0
     is_temporary: bool = False
+    cluster: str = ""
 
     @property
     def is_lasting(self) -> bool:
@@ -108,6 +113,12 @@ class NodeIdentity:
             # raise do the same.
             dataclasses.replace(self, cluster_id=cluster_id, has_log=has_log).save()
             self.cluster_id, self.has_log = cluster_id, has_log
+
+    def forget_cluster(self) -> None:
+        """Drop what the node has learnt from its last cluster, unless the directory holds that cluster's data."""
+        if self.folder is not None and not holds_data(self.folder):
+            self.cluster_id = self.backs = self.confirmed = ""
+            self.restored_at = 0
 
     def set_candidacy(self, candidacy: str) -> None:
         """Store the bootstrap candidacy that this node votes for. Call it before the vote is gossiped.
@@ -154,7 +165,7 @@ class NodeIdentity:
             from fdn.consensus.storage.files import replace_file, with_checksum
 
             stored = ("node", "name", "generation", "cluster_id", "has_log", "aside", "endpoint", "backs", "confirmed")
-            content = json.dumps({key: getattr(self, key) for key in (*stored, "restored_at")}).encode()
+            content = json.dumps({key: getattr(self, key) for key in (*stored, "restored_at", "cluster")}).encode()
             replace_file(self.folder / _FILE, with_checksum(content))
 
     def release(self) -> None:
@@ -181,15 +192,21 @@ def stored_name(data_dir: str) -> str:
     return "" if stored is None else str(stored["name"])
 
 
-def establish_identity(name: str, data_dir: str) -> NodeIdentity:
+def holds_data(folder: Path) -> bool:
+    """Return whether a node has stored any of its cluster's state in this folder."""
+    return any(glob.glob(pattern, root_dir=folder) for part in PARTS for pattern in part.stores)
+
+
+def establish_identity(name: str, data_dir: str, cluster: str = "") -> NodeIdentity:
     """Lock `data_dir`, load or create its identity, and count this boot.
 
     Args:
         name: The configured name. If it is empty, the stored name or a default name is used.
         data_dir: The data directory, which is created if missing. If it is empty, nothing is stored.
+        cluster: The cluster's name.
 
     Raises:
-        ConfigError: The directory or its file cannot be used, or belongs to another name.
+        ConfigError: The directory or its file cannot be used, or belongs to another node or cluster.
         Conflict: Another process uses the directory.
     """
     if not data_dir:
@@ -205,7 +222,7 @@ def establish_identity(name: str, data_dir: str) -> NodeIdentity:
             hint=_full_disk_hint(error) or "name a directory that this user may write to",
         ) from error
     try:
-        return _renew(directory, name, lock_fd)
+        return _renew(directory, name, cluster, lock_fd)
     except BaseException as error:
         _unlock(lock_fd)
         if isinstance(error, OSError):
@@ -270,25 +287,27 @@ def open_identity(data_dir: str) -> NodeIdentity:
     return _identity(directory, stored, _lock(directory))
 
 
-def _renew(directory: Path, name: str, lock_fd: int) -> NodeIdentity:
+def _renew(directory: Path, name: str, cluster: str, lock_fd: int) -> NodeIdentity:
     """Load the identity and raise its generation, or create a new identity. Then store it."""
     stored = _read(directory / _FILE)
     if stored is None:
         name = name or default_name()
         identity = NodeIdentity(f"{name}-{random_bytes(8).hex()}", name, 1, lock_fd, folder=directory)
     else:
-        if name and name != stored["name"]:
-            raise ConfigError(
-                f"data_dir {str(directory)!r} belongs to node {stored['name']!r}, not to {name!r}",
-                hint="start the node under that name, or name another data_dir",
-            )
         identity = _identity(directory, stored, lock_fd)
+        for kind, owner, given in (("node", identity.name, name), ("cluster", identity.cluster, cluster)):
+            if owner and given and given != owner:
+                raise ConfigError(
+                    f"data_dir {str(directory)!r} belongs to {kind} {owner!r}, not to {given!r}",
+                    hint="keep that name; to start afresh, move the directory aside, or name another data_dir",
+                )
         identity.generation += 1
         if identity.has_log and not (directory / LOG_FOLDER).exists():
             # The node has lost its Raft log, and with it the record of its votes. It may vote again only under a new
             # id.
             identity.node, identity.generation = f"{identity.name}-{random_bytes(8).hex()}", 1
             identity.has_log = False
+    identity.cluster = cluster or identity.cluster
     identity.save()
     return identity
 
@@ -299,6 +318,7 @@ def _identity(directory: Path, stored: dict[str, Any], lock_fd: int) -> NodeIden
         stored["name"],
         stored["generation"],
         lock_fd,
+        cluster=str(stored.get("cluster", "")),
         cluster_id=str(stored.get("cluster_id", "")),
         has_log=bool(stored.get("has_log", False)),
         aside=bool(stored.get("aside", False)),

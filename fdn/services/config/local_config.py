@@ -38,7 +38,7 @@ class LocalConfig:
     """Loads and saves a node's `ConfigTree`, and creates one `LiveConfig` for each section. Usable from any thread.
 
     Attributes:
-        loaded: The sources of the node's settings, if the command line loaded them.
+        loaded: The sources of the node's settings, if it runs as a process.
         cipher: Encrypts the secrets in the file and in the store.
     """
 

@@ -123,6 +123,15 @@ def test_the_demonstration_keeps_its_promises_under_strict(up: Up, tmp_path: Pat
 
 
 @pytest.mark.long
+@pytest.mark.timeout(420)
+def test_the_demonstration_runs_twice_from_one_directory(up: Up):
+    for _ in range(2):
+        out, _ = up.spawn("3", "--demo", "--exit", "--json", "--base-port", "0").communicate(timeout=200)
+        assert out, up.told()
+        assert {promise for promise, held in json.loads(out)["promises"].items() if not held} <= {"detected"}
+
+
+@pytest.mark.long
 def test_members_a_kill_and_an_orderly_end(up: Up):
     ready = up.start("--app", "tests.integration.apps:app")
     assert [node["name"] for node in ready["nodes"]] == ["n1", "n2", "n3"]

@@ -160,6 +160,26 @@ def test_an_override_that_loses_nothing_starts(sources, start):
     assert start(**sources) == 0
 
 
+class Spelling(fdn.Config):
+    checkout: bool = True
+    limit_a: int = 1
+
+
+@pytest.mark.parametrize(
+    ("sources", "meant"),
+    [
+        ({"project": "[config.spelling]\nchekout = false"}, "spelling.checkout"),
+        ({"FDN_CONFIG__SPELLING__CHEKOUT": "false"}, "spelling.checkout"),
+        ({"project": "[config.speling]\ncheckout = false"}, "spelling"),
+        ({"project": "[config.spelling]\nnext_version = 1"}, ""),
+        ({"project": "[config.spelling]\nlimit_a = 1\nlimit_b = 2"}, ""),
+    ],
+)
+def test_a_misspelt_name_of_the_live_configuration_is_refused(sources, meant, start, capsys):
+    assert start(**sources) == (2 if meant else 0)
+    assert (f"did you mean {meant}?" in capsys.readouterr().err) == bool(meant)
+
+
 def test_a_relative_data_dir_needs_its_file_in_the_working_directory(capsys):
     Path("elsewhere").mkdir()
     for file in ("node.toml", "elsewhere/node.toml"):

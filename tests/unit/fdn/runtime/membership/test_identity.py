@@ -52,10 +52,13 @@ def test_one_process_at_a_time(tmp_path: Path):
     establish_identity("n1", str(tmp_path)).release()
 
 
-def test_another_name_is_refused_and_the_lock_given_back(tmp_path: Path):
-    establish_identity("n1", str(tmp_path)).release()
-    with pytest.raises(ConfigError, match="belongs to node 'n1', not to 'n2'"):
-        establish_identity("n2", str(tmp_path))
+@pytest.mark.parametrize(
+    ("name", "cluster", "said"), [("n2", "shop", "node 'n1', not to 'n2'"), ("n1", "bank", "cluster 'shop', not to")]
+)
+def test_another_name_is_refused_and_the_lock_given_back(name: str, cluster: str, said: str, tmp_path: Path):
+    establish_identity("n1", str(tmp_path), "shop").release()
+    with pytest.raises(ConfigError, match=f"belongs to {said}.*to start afresh"):
+        establish_identity(name, str(tmp_path), cluster)
     again = establish_identity("n1", str(tmp_path))
     assert again.generation == 2  # the refused start was no life
     again.release()
