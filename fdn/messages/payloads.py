@@ -24,6 +24,7 @@ from fdn.transports.parcel import ATTACHED_BYTES_MIN, Body, Parcel
 from fdn.transports.wire.envelope import NIL, Envelope
 from fdn.values import annotations
 from fdn.values.imported_modules import after_autoreload, clear_after_autoreload
+from fdn.values.secret_marks import masked
 from fdn.warnings.kinds import Warn
 
 __all__ = (
@@ -31,6 +32,7 @@ __all__ = (
     "PLAIN",
     "Signature",
     "decode",
+    "decode_masked",
     "decoder_for",
     "decoder_of",
     "encode",
@@ -147,6 +149,20 @@ def decode(body: Body, decoder: "msgspec.msgpack.Decoder[Any]" = PLAIN) -> Any:
     try:
         return decoder.decode(body) if type(body) is not Parcel else open_parcel(body, decoder)
     except DECODE_ERRORS as error:
+        raise validation_error(error) from error
+
+
+def decode_masked(body: Body) -> Any:
+    """Decode a body, with each marked secret masked.
+
+    Raises:
+        BadRequest: The body cannot be decoded.
+    """
+    try:
+        if type(body) is Parcel:
+            return decode(Parcel(msgspec.Raw(masked(body.body)), body.attachments))
+        return decode(masked(body))
+    except ValueError as error:
         raise validation_error(error) from error
 
 

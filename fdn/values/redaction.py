@@ -4,9 +4,14 @@ import functools
 import re
 from typing import Any, Final
 
-__all__ = ("REDACTED", "redacted", "redacted_source", "redacted_tree")
+__all__ = ("REDACTED", "SECRET_WORDS", "is_secret_name", "redacted", "redacted_source", "redacted_tree")
 
 REDACTED: Final = "[redacted]"
+# The words in the name of a field, a key or a setting that suggest a secret.
+SECRET_WORDS: Final = (
+    r"passw|passphrase|pwd|secret|token|credential|cookie|session|authoriz|signature|(api|access|private).?key"
+    r"|card.?n|credit.?card|(?<![a-z])(pass|auth|key|pin|otp|jwt|card|cvv|cvc|ssn|iban|dsn)(?![a-z])"
+)
 # Each pattern below contains one of these words. Most text has none of them, and skips the regular expressions.
 _CUES: Final = (
     *("pass", "pwd", "secret", "token", "credential", "key", "authorization", "cookie"),
@@ -28,6 +33,7 @@ _IN_TEXT: Final = (
     rf"{_LITERALS}|(?:authorization|cookie) ?[=:] ?(.+)"
     rf"|(?!token ?[=:] ?\d{{1,12}}\b(?!-)){_NAME}([^\s&\"']+)"  # a fencing token is a number, and no secret
 )
+_NAME_CHARACTERS_MAX: Final = 1024
 _PROSE: Final = r"""(["'])((?:\\.|(?!\1).)*)(\1?)|(#)(.*)()"""  # a string literal or a comment
 
 
@@ -46,6 +52,12 @@ def redacted(text: str, *, is_source: bool = False) -> str:
     if not is_source:
         return _compiled(_IN_TEXT).sub(_without_secret, text)
     return _compiled(_PROSE).sub(_redacted_prose, _compiled(_LITERALS).sub(_without_secret, text))
+
+
+def is_secret_name(name: str) -> bool:
+    """Return whether the name of a field, a key or a setting suggests that its value is a secret."""
+    # split camelCase first, so that a short word such as "key" is found in `userKey`
+    return _compiled(SECRET_WORDS).search(re.sub("(?<=[a-z])(?=[A-Z])", "_", name[:_NAME_CHARACTERS_MAX])) is not None
 
 
 def redacted_source(line: str) -> str:

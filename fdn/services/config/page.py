@@ -24,8 +24,16 @@ from fdn.services.config.requests import (
     RollbackConfig,
     SetConfig,
 )
-from fdn.services.dashboard.details.queries import Parameters, SystemRequester, given, matching, request_typed
+from fdn.services.dashboard.details.queries import (
+    Parameters,
+    SystemRequester,
+    given,
+    hides_value,
+    matching,
+    request_typed,
+)
 from fdn.values.durations import to_seconds
+from fdn.values.redaction import REDACTED
 from fdn.values.units import parse_share
 
 __all__ = ("ACTIONS", "FEEDS")
@@ -43,9 +51,9 @@ async def config(send_request: SystemRequester, parameters: Parameters) -> dict[
     )
     return {
         "release": found["release"],
-        "values": {row["path"]: _as_text(row) for row in found["values"]},
+        "values": {row["path"]: _as_text(row, parameters) for row in found["values"]},
         "missing": dict.fromkeys(found["silent"], "silent"),
-        **_as_text(given(status, "trial", "overrides")),
+        **_as_text(given(status, "trial", "overrides"), parameters),
     }
 
 
@@ -59,13 +67,13 @@ async def config_search(send_request: SystemRequester, parameters: Parameters) -
 
 async def releases(send_request: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """Return the newest releases."""
-    return {"releases": _as_text(await send_request(ConfigHistory.NAME, {}))}
+    return {"releases": _as_text(await send_request(ConfigHistory.NAME, {}), parameters)}
 
 
 async def drift(send_request: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """Return the values that differ from the desired ones, and the paths that no program reads."""
     report = await request_typed(send_request, ConfigDrift())
-    rows = {kind: _as_text(report[kind][:_DRIFT_ROWS_MAX]) for kind in ("drift", "unread")}
+    rows = {kind: _as_text(report[kind][:_DRIFT_ROWS_MAX], parameters) for kind in ("drift", "unread")}
     return rows | {"missing": dict.fromkeys(report["silent"], "silent")}
 
 
@@ -98,16 +106,18 @@ async def change(kind: type[ConfigWrite], send_request: SystemRequester, fields:
     await request_typed(send_request, kind(**request))
 
 
-def _as_text(data: Any, field: str = "") -> Any:
+def _as_text(data: Any, parameters: Parameters, field: str = "", path: str = "") -> Any:
     """Convert each configuration value in `data` to the text that an operator would type.
 
     Plain JSON would not survive: the feed's merge patch drops a null, and JavaScript rounds a large integer.
     """
     if field in _VALUES:
+        if hides_value(path, parameters):
+            return REDACTED
         return data if isinstance(data, str) else json.dumps(data, ensure_ascii=False, default=repr)
     if isinstance(data, dict):
-        return {name: _as_text(value, name) for name, value in data.items()}
-    return [_as_text(each) for each in data] if isinstance(data, list | tuple) else data
+        return {name: _as_text(value, parameters, name, data.get("path", path)) for name, value in data.items()}
+    return [_as_text(each, parameters, path=path) for each in data] if isinstance(data, list | tuple) else data
 
 
 FEEDS: Final = {"config": config, "config_search": config_search, "releases": releases, "drift": drift}

@@ -3,6 +3,8 @@
 import asyncio
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+import msgspec
+
 from fdn.errors import DeadlineExceeded, Denied, NotFound, Unreachable
 from fdn.keys.authorized_replication import changes_authorized_set
 
@@ -22,7 +24,7 @@ class DashboardSource(Protocol):
         """Send a system request to the serving node, or to the member with this name."""
 
     async def subscribe(self, pattern: str) -> Any:
-        """Return a subscription that drops events instead of slowing their publisher."""
+        """Return a subscription to encoded payloads that drops events instead of slowing their publisher."""
 
 
 class NodeSource:
@@ -44,7 +46,7 @@ class NodeSource:
 
     async def subscribe(self, pattern: str) -> Any:
         """See `DashboardSource`."""
-        return await self._kernel.node.subscribe(pattern, policy="drop_oldest", queue_max=1000)
+        return await self._kernel.node.subscribe(pattern, payload=msgspec.Raw, policy="drop_oldest", queue_max=1000)
 
 
 class ClientSource:
@@ -81,7 +83,7 @@ class ClientSource:
 
     async def subscribe(self, pattern: str) -> Any:
         """See `DashboardSource`."""
-        return await self._client.subscribe(pattern)
+        return await self._client.subscribe(pattern, payload=msgspec.Raw)
 
     async def aclose(self) -> None:
         """Close all connections."""

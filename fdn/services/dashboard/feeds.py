@@ -17,6 +17,7 @@ from typing import Any, Final
 from fdn.client.inbox import ClientEvent
 from fdn.client.scopes import handling
 from fdn.errors import BadRequest, ConfigError, DeadlineExceeded, Error, NotFound, Overloaded
+from fdn.messages.payloads import decode_masked
 from fdn.runtime.loops.loop_sleep import sleep_on
 from fdn.scopes.background import TaskSet, start_task
 from fdn.scopes.context import scope_var
@@ -176,7 +177,11 @@ class FeedHub:
 
 
 def _event_row(event: Any) -> dict[str, Any]:
-    payload = event.payload[:_PAYLOAD_CHARACTERS] if isinstance(event.payload, str | bytes) else event.payload
+    try:
+        payload = decode_masked(event.payload)
+    except BadRequest as error:
+        payload = error.message
+    payload = payload[:_PAYLOAD_CHARACTERS] if isinstance(payload, str | bytes) else payload
     return {
         "at": round(time.time(), 3),
         "subject": event.subject,

@@ -19,19 +19,14 @@ import msgspec
 
 from fdn.errors import BadRequest
 from fdn.runtime.diagnostics.log_ring import clipped
-from fdn.values.redaction import REDACTED
+from fdn.values.redaction import REDACTED, SECRET_WORDS, is_secret_name
 
 __all__ = ("CallCondition", "safe_preview")
 
-_SECRET_WORDS: Final = (
-    r"passw|passphrase|pwd|secret|token|credential|cookie|session|authoriz|signature|(api|access|private).?key"
-    r"|card.?n|credit.?card|(?<![a-z])(pass|auth|key|pin|otp|jwt|card|cvv|cvc|ssn|iban|dsn)(?![a-z])"
-)
-_SECRET_NAME: Final = re.compile(_SECRET_WORDS, re.IGNORECASE)
 # Text that looks secret: a secret's name with `=` or `:`, an HTTP credential, a URL with a password, PEM, a JWT, a
 # vendor's key prefix, or a card number.
 _SECRET_TEXT: Final = re.compile(
-    rf"({_SECRET_WORDS})\w*[\"']?\s*[=:]|(bearer|basic) \S{{6}}|://[^/\s]*:[^/\s]*@|-----BEGIN|eyJ[\w-]{{8}}"
+    rf"({SECRET_WORDS})\w*[\"']?\s*[=:]|(bearer|basic) \S{{6}}|://[^/\s]*:[^/\s]*@|-----BEGIN|eyJ[\w-]{{8}}"
     r"|\b(sk[-_]|ghp_|xox.-|AKIA)[\w-]{8}|(?<![\w-])(\d[ -]?){15,19}(?![\w-])",
     re.IGNORECASE,
 )
@@ -64,7 +59,7 @@ def safe_preview(value: Any, name: str = "", budget: Iterator[int] | None = None
         budget: Limits the total number of values across the recursion.
     """
     budget = iter(range(_VALUES_MAX)) if budget is None else budget
-    if _is_secret_name(name):
+    if is_secret_name(name):
         return REDACTED
     if next(budget, None) is None:
         return "..."
@@ -109,7 +104,7 @@ class CallCondition:
                     f"the condition cannot be read at {text[position : position + 40]!r}",
                     hint="compare fields with constants, as in: amount > 100 and item == 'tea'",
                 )
-            if _is_secret_name(found[1]):
+            if is_secret_name(found[1]):
                 raise BadRequest(
                     f"{found[1]} names a secret, which comparisons would reveal", hint="test another field"
                 )
@@ -124,19 +119,14 @@ class CallCondition:
         return any(map(all, results)) or (None if any(None in each for each in results) else False)
 
 
-def _is_secret_name(name: str) -> bool:
-    # split camelCase first, so that a short word such as "key" is found in `userKey`
-    return _SECRET_NAME.search(re.sub("(?<=[a-z])(?=[A-Z])", "_", name[:200])) is not None
-
-
 def _is_label_of_secret(value: Any) -> bool:
-    return isinstance(value, str) and _is_secret_name(value)
+    return isinstance(value, str) and is_secret_name(value)
 
 
 def _holds_secret(fields: Mapping[Any, Any], name: str) -> bool:
     """Return whether a field has a secret's name, or is the value in `{"name": "password", "value": ...}`."""
     labels = ("name", "key", "Name", "Key") if name in ("value", "Value") else ()
-    return _is_secret_name(name) or any(_is_label_of_secret(fields.get(label)) for label in labels)
+    return is_secret_name(name) or any(_is_label_of_secret(fields.get(label)) for label in labels)
 
 
 def _constant(text: str) -> Any:

@@ -6,31 +6,13 @@ A secret is recognised by its mark, which needs no signature, and by the signatu
 from collections.abc import Mapping
 from typing import Any
 
-import msgspec
-
 from fdn.messages.json_forms.conversion import SchemaWalker, subschemas
 from fdn.messages.json_forms.json_schema import Schema
-from fdn.messages.payloads import decode, validation_error
-from fdn.transports.parcel import Parcel
-from fdn.values.secret_marks import MASK, masked
+from fdn.values.secret_marks import MASK
 
-__all__ = ("AnswerFilter", "decode_masked")
+__all__ = ("AnswerFilter",)
 
 _BASE64 = ("base64", "base64url")
-
-
-def decode_masked(body: Any) -> Any:
-    """Decode a body, with each marked secret masked.
-
-    Raises:
-        BadRequest: The body cannot be decoded.
-    """
-    try:
-        if type(body) is Parcel:
-            return decode(Parcel(msgspec.Raw(masked(body.body)), body.attachments))
-        return decode(masked(body))
-    except ValueError as error:
-        raise validation_error(error) from error
 
 
 class AnswerFilter(SchemaWalker):

@@ -19,10 +19,11 @@ from fdn.events.queue import Gap
 from fdn.handlers.services import valid_name
 from fdn.keys.request_permissions import is_audited
 from fdn.messages.json_forms.json_schema import Schema
+from fdn.messages.payloads import decode_masked
 from fdn.messages.subject_matching import valid_pattern, valid_subject
 from fdn.parts import DURABLE_PREFIX, TASK_PREFIX
 from fdn.scopes.context import current_scope
-from fdn.services.gateway.answers import AnswerFilter, decode_masked
+from fdn.services.gateway.answers import AnswerFilter
 from fdn.services.gateway.bodies import (
     from_json,
     input_of,

@@ -124,6 +124,8 @@ def shop(pytestconfig):
         with cluster[0].client() as client:
             client.kv.put("__proto__", MARKUP)
             client.kv.put("long" * 60, "db://me:hunter2@host \u202e")
+            client.kv.put("db/password", "swordfish")
+            client.kv.put("stripe/api_key", b"\xffswordfish")
             client.publish("orders.eu.created", {"order": 100})
             client.call("fdn.line.push", {"kind": "queue", "name": "invoices", "value": "1"}, channel="coordination")
         order(cluster, "tea", "tea", "tea")
@@ -442,15 +444,17 @@ def test_the_saved_file_shows_the_same_figures_offline(page, shop, tmp_path):
 
 
 def test_a_saved_page_of_keys_holds_no_credential(page, tmp_path):
-    page.visit("keys")
-    page.shows("hunter2", "\\u202e")
+    page.visit("keys?key=db%2Fpassword")
+    page.shows("hunter2", "\\u202e", "swordfish", b"swordfish".hex(" "))
     page.send("Browser.setDownloadBehavior", behavior="allow", downloadPath=str(tmp_path))
     page.click("button", "Save")
     saved = eventually(
         "the file is written", lambda: page.text("h1") and [*map(Path.read_text, tmp_path.glob("*.html"))]
     )
     assert "db://me:[redacted]@host" in saved[0]
-    assert "hunter2" not in saved[0]
+    assert not any(secret in saved[0] for secret in ("hunter2", "swordfish", b"swordfish".hex(" ")))
+    page.open(next(tmp_path.glob("*.html")).as_uri())
+    page.shows("db/password", "stripe/api_key", "[redacted]", MARKUP)
 
 
 @pytest.mark.long

@@ -12,7 +12,8 @@ import fdn
 import fdn.sync
 from fdn.messages.encoding import encode_inline
 from fdn.messages.json_forms.json_schema import TypeDescriber
-from fdn.services.gateway.answers import AnswerFilter, decode_masked
+from fdn.messages.payloads import decode_masked
+from fdn.services.gateway.answers import AnswerFilter
 from fdn.services.schema import part as schema_part
 from fdn.values.secret_marks import MASK, masked
 from fdn.values.unset_marks import with_json_mark, without_marks

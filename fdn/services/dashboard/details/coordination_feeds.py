@@ -17,8 +17,9 @@ from typing import Any, Final
 from fdn.errors import BadRequest, Conflict, Denied, Error
 from fdn.keys.request_permissions import owners_of
 from fdn.metrics.query import QUERY
-from fdn.services.dashboard.details.queries import Parameters, SystemRequester, given, history
+from fdn.services.dashboard.details.queries import Parameters, SystemRequester, given, hides_value, history
 from fdn.system_requests.reason_codes import reason_of
+from fdn.values.redaction import REDACTED
 
 __all__ = ("claims", "consensus", "delete", "key", "keys", "lock_history", "put", "queue_history")
 
@@ -125,7 +126,9 @@ async def keys(send_request: SystemRequester, parameters: Parameters) -> dict[st
         rows += more
     return {
         "rows": {
-            row["key"]: _describe_entry(row, _PREVIEW_CHARS_MAX) for row in rows if not row["key"].startswith(_RESERVED)
+            row["key"]: _describe_entry(row, _PREVIEW_CHARS_MAX, parameters)
+            for row in rows
+            if not row["key"].startswith(_RESERVED)
         },
         # the smallest key after the last one
         "next": rows[-1]["key"] + "\0" if is_full else None,
@@ -150,10 +153,10 @@ async def key(send_request: SystemRequester, parameters: Parameters) -> dict[str
     """The value of `key`. A missing key has revision 0."""
     query = {"key": _unreserved(parameters["key"]), "timeout_s": _TIMEOUT_S}
     rows = (await send_request("fdn.kv.get", query))["rows"] if await _is_bootstrapped(send_request) else ()
-    return _describe_entry(rows[0], _VALUE_CHARS_MAX) if rows else {"modified": 0}
+    return _describe_entry(rows[0], _VALUE_CHARS_MAX, parameters) if rows else {"modified": 0}
 
 
-def _describe_entry(entry: Mapping[str, Any], chars_max: int) -> dict[str, Any]:
+def _describe_entry(entry: Mapping[str, Any], chars_max: int, parameters: Parameters) -> dict[str, Any]:
     """Describe an entry for the page. `form` is empty only if `value` is the whole value as text."""
     data = entry["value"]
     try:
@@ -161,7 +164,7 @@ def _describe_entry(entry: Mapping[str, Any], chars_max: int) -> dict[str, Any]:
     except UnicodeDecodeError:
         text, form = data[:chars_max].hex(" "), "binary"
     return {
-        "value": text[:chars_max],
+        "value": REDACTED if hides_value(entry["key"], parameters) else text[:chars_max],
         "form": f"{form} excerpt".strip() if len(text) > chars_max else form,
         "size": len(data),
         "modified": entry["modified"],

@@ -17,12 +17,14 @@ from fdn.errors import BadRequest, Error
 from fdn.metrics.error_share import HANDLER_FAULTS, is_in_share
 from fdn.metrics.query import QUERY, MetricPoint, MetricsResult
 from fdn.system_requests.typed import A, Request
+from fdn.values.redaction import is_secret_name
 
 __all__ = (
     "Parameters",
     "SystemRequester",
     "call_figures",
     "given",
+    "hides_value",
     "history",
     "matching",
     "metrics",
@@ -51,6 +53,11 @@ class SystemRequester(Protocol):
 async def request_typed(send_request: SystemRequester, request: Request[A]) -> A:
     """Send a typed request to the serving node."""
     return request.read_reply(await send_request(request.NAME, request.to_payload()))
+
+
+def hides_value(name: str, parameters: Parameters) -> bool:
+    """Return whether a feed is read for a saved page, and the name of a key or a setting suggests a secret."""
+    return "redacted" in parameters and is_secret_name(name)
 
 
 def given(parameters: Mapping[str, Any], *names: str) -> dict[str, Any]:

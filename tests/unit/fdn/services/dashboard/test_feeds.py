@@ -1,5 +1,6 @@
 import asyncio
 
+import pydantic
 import pytest
 
 from fdn.services.dashboard.cluster_access import NodeSource
@@ -21,14 +22,15 @@ def test_a_patch_holds_only_the_changes(before, after, patch):
 
 @virtual
 async def test_events_are_shared_bounded_and_redacted_and_end_with_the_last_viewer():
+    login = pydantic.create_model("Login", password=(str, ...), phrase=(pydantic.SecretStr, ...))
     async with Cluster(1) as cluster:
         hub, name = FeedHub(NodeSource(cluster[0]._parts._kernel), 1), "events?subject=a.*"
         with hub.watch(name, asyncio.Event()) as feed, hub.watch(name, asyncio.Event()) as second:
             await cluster.advance(0.1)
             for _ in range(1500):
-                await cluster[0].publish("a.b", {"password": "hunter2"})
+                await cluster[0].publish("a.b", login(password="hunter2", phrase="swordfish"))
             await cluster.advance(1)
         assert (len(feed.state["events"]), second.state["skipped"]) == (25, 1475)
-        assert feed.state["events"]["1"]["payload"] == "{'password': '[redacted]'}"
+        assert feed.state["events"]["1"]["payload"] == "{'password': '[redacted]', 'phrase': '**********'}"
         await cluster.advance(0.1)
         assert feed.task.done()
