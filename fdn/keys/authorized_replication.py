@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 from fdn.errors import BadRequest, Conflict, Error
 from fdn.keys.authorized import Authorized, Line, described
 from fdn.keys.keyring import Keyring
+from fdn.runtime.membership.disks import no_disk_error, sees_disk
 from fdn.scopes.background import cancel, start_task
 from fdn.transports.offload import offload
 from fdn.values.text import first_names
@@ -134,6 +135,7 @@ class AuthorizedSetReplicator:
 
         Raises:
             BadRequest: The text is invalid, or the set would lock out this node or a majority of the voters.
+            ConfigError: Neither a member's disk nor this node's key folder can hold the set.
             Conflict: The set is based on an older revision than the one in force, or would undo a revocation.
             NoQuorum: The cluster cannot agree now.
         """
@@ -144,6 +146,8 @@ class AuthorizedSetReplicator:
             [wanted.revision, *(it.revision for it in in_force.values() if it.revision <= _PASSED_REVISION_MAX)]
         )
         entry = await self._store.read(KEY)
+        if not (self._keyring.can_persist or sees_disk(self._members())):
+            raise no_disk_error("keys and rules beside a read-only key folder")
         stored = None if entry.value is None else Authorized.parse(entry.value.decode())
         newest = max(stored.revision if stored else 0, self._keyring.authorized.revision)
         if not may_undo and (undone := self._undone(wanted, stored, in_force)):

@@ -255,6 +255,11 @@ class Keyring:
         return self._agreed is self._persisted and (self._data_dir is None or self._stored is self._authorized)
 
     @property
+    def can_persist(self) -> bool:
+        """Whether the node has a place for a new set: a data directory, or a writable key folder."""
+        return self._data_dir is not None or os.access(self._folder, os.W_OK)
+
+    @property
     def has_failed_write(self) -> bool:
         """Whether `persist` has a failed write to repeat."""
         return bool(self._unwritten)

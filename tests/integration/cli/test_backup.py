@@ -53,14 +53,14 @@ def test_backups_need_their_permissions_are_audited_and_bring_the_rules_back(tmp
         monkeypatch.setenv("FDN_KEY_FILE", key_file)
         return run([*line.split(), "--join", node.endpoint])
 
-    with fdn.sync.Node(key_file=n1, audit_file="audit", bind="tcp://127.0.0.1:0") as node:
+    with fdn.sync.Node(key_file=n1, audit_file="audit", data_dir=":temp:", bind="tcp://127.0.0.1:0") as node:
         node.kv.put("color", "red")
         assert [status(node, ops, line) for line in ("backup a.fdn", "restore a.fdn --replace --yes")] == [0, 7]
     allowed = [it["why"] for it in entries(tmp_path / "audit") if it["what"] == "request allowed"]
     assert allowed == ["fdn.backup.begin: admin backup.create"]
     authorized = next(tmp_path.rglob("authorized"))
     authorized.write_text("".join(it for it in authorized.read_text().splitlines(True) if "ops" not in it))
-    with fdn.sync.Node(key_file=n1, bind="tcp://127.0.0.1:0") as node:
+    with fdn.sync.Node(key_file=n1, data_dir=":temp:", bind="tcp://127.0.0.1:0") as node:
         assert status(node, n1, "restore a.fdn") == 0
         assert node.kv.get("color").value == b"red"
         assert status(node, ops, "backup b.fdn") == 7

@@ -66,7 +66,7 @@ async def watched(key_file: str, *join: str) -> AsyncIterator[Watched]:
     app = fdn.App()
     app.service("math")(lambda a, b: a + b)
     app.service("ticks")(_ticks)
-    async with fdn.Node(app, key_file=key_file, audit_file=f"{key_file}.log", join=join) as node:
+    async with fdn.Node(app, key_file=key_file, audit_file=f"{key_file}.log", join=join, data_dir=":temp:") as node:
         seen = Watched(node)
         try:
             yield seen

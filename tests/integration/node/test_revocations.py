@@ -1,6 +1,7 @@
 """A revocation holds: no push, pull, restore or outdated file undoes it."""
 
 import asyncio
+import os
 import shutil
 import tempfile
 from pathlib import Path
@@ -177,6 +178,21 @@ def test_a_change_that_the_cluster_refuses_changes_nothing(
         site.run(one, *line.split(), status=status)
         assert not in_force(one).revision
     assert {it: it.read_bytes() for it in site.keys.path.iterdir()} == before
+
+
+@pytest.mark.parametrize("is_writable", [True, False])
+def test_without_a_disk_a_revocation_holds_or_is_refused(
+    site: Site, monkeypatch: pytest.MonkeyPatch, is_writable: bool
+):
+    access = os.access  # root may write to any folder
+    monkeypatch.setattr(
+        os, "access", lambda path, mode: access(path, mode) and (is_writable or path != site.path / "n1")
+    )
+    with site.node("n1", data_dir="") as one:
+        said = site.run(one, "keys", "revoke", "shop", "--yes", status=0 if is_writable else 2)
+    assert ("data_dir" in said) == may_call(site.keys.authorized()) == (not is_writable)
+    with site.node("n1", data_dir="") as one:
+        assert site.admits_shop(one) is not is_writable
 
 
 def test_a_command_without_a_key_changes_nothing(site: Site, monkeypatch: pytest.MonkeyPatch):
