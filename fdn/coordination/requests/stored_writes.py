@@ -38,5 +38,5 @@ def stored_by(operation: Operation) -> str:
         return f"an item of the queue {operation.name!r}"
     for it in (*operation.then, *operation.otherwise) if isinstance(operation, Txn) else ():
         if (isinstance(it, Add) or (isinstance(it, Put) and not it.ephemeral)) and is_stored_key(it.key):
-            return f"the key {it.key!r}"
+            return "a release of the configuration" if it.key.startswith("fdn.config/") else f"the key {it.key!r}"
     return ""
