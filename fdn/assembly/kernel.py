@@ -94,7 +94,9 @@ class KernelNode(Protocol):
 
     async def drain(self) -> "DrainReport": ...
 
-    async def subscribe(self, pattern: str, *, policy: str, queue_max: int) -> "Subscription[Event[Any] | Gap]": ...
+    async def subscribe(
+        self, pattern: str, *, payload: Any, policy: str, queue_max: int
+    ) -> "Subscription[Event[Any] | Gap]": ...
 
     def _subscription_options(self, subscription: "DeclaredSubscription") -> dict[str, Any]:
         """Return the options of a declared subscription, with the handler that runs on the loop."""

@@ -23,7 +23,6 @@ from fdn.messages.payloads import decode_masked
 from fdn.messages.subject_matching import valid_pattern, valid_subject
 from fdn.parts import DURABLE_PREFIX, TASK_PREFIX
 from fdn.scopes.context import current_scope
-from fdn.services.gateway.answers import AnswerFilter
 from fdn.services.gateway.bodies import (
     from_json,
     input_of,
@@ -33,6 +32,7 @@ from fdn.services.gateway.bodies import (
 )
 from fdn.services.gateway.openapi import openapi_of
 from fdn.services.gateway.requests import ForwardReport, ReportKind
+from fdn.services.gateway.result_filter import ResultFilter
 from fdn.services.gateway.routes import KEY_CHARACTERS_MAX, RunFailure
 from fdn.services.gateway.workers import LeasedRun, PollingWorkers, node_of_run, unknown_run
 from fdn.services.schema.requests import DescribeCluster
@@ -110,7 +110,7 @@ class GatewayOperations:
         self.workers = PollingWorkers(kernel)
         # the cluster's signatures by section, such as "services"; empty until `_schema` fetches them
         self._document = merge(())
-        self._results = self._events = AnswerFilter({})
+        self._results = self._events = ResultFilter({})
         self._undescribed: set[str] = set()  # the names of the members whose signatures are missing
         # the node and generation of each member whose signatures were requested
         self._described: set[tuple[str, int]] = set()
@@ -151,14 +151,14 @@ class GatewayOperations:
             if name in self._document["streams"] and name not in self._document["services"]:
                 raise BadRequest(error.message, hint=f"read its stream with POST /v1/calls/{name}/items") from None
             raise
-        return await self._answer("services", name, reply)
+        return await self._result("services", name, reply)
 
     async def stream(self, incoming: GatewayRequest) -> Events:
         target = self._target(incoming)
         payload = await self._payload("streams", name := target.partition("@")[0], incoming.body)
         async with self._node.stream(target, payload, timeout=incoming.query.timeout_s, returns=msgspec.Raw) as items:
             async for item in items:
-                yield "item", await self._answer("streams", name, item)
+                yield "item", await self._result("streams", name, item)
         yield "end", None
 
     async def submit(self, incoming: GatewayRequest) -> dict[str, str]:
@@ -185,7 +185,7 @@ class GatewayOperations:
         incoming.requester = incoming.identify()
         self.check(incoming)  # the token or the rules may have changed during the wait
         await self._require_signature("tasks", info.name, [info.node])
-        result = await self._answer("tasks", info.name, info.result) if info.state == "succeeded" else None
+        result = await self._result("tasks", info.name, info.result) if info.state == "succeeded" else None
         # The schema of each parameter, by its name and by its position.
         signature = self._document["tasks"].get(info.name, {})
         schemas = signature.get("input", {}).get("properties", {})
@@ -228,7 +228,7 @@ class GatewayOperations:
         actor = self._node.actor(
             name, incoming.path["key"], timeout=incoming.query.timeout_s, id=self._own_id(incoming)
         )
-        return await self._answer("actors", target, await actor._encoded_result(method, args, kwargs))
+        return await self._result("actors", target, await actor._encoded_result(method, args, kwargs))
 
     async def publish(self, incoming: GatewayRequest) -> dict[str, bool]:
         subject = valid_subject(incoming.path["name"])
@@ -429,7 +429,7 @@ class GatewayOperations:
         document = await self._schema()
         return from_json(body, input_of(document[section].get(name, {}), body), document["$defs"])
 
-    async def _answer(self, section: str, name: str, packed: Any) -> Any:
+    async def _result(self, section: str, name: str, packed: Any) -> Any:
         """Decode a result, and reduce it to its declared fields, with each secret masked."""
         # The result may come from a member that has started during the request.
         signature = (await self._schema())[section].get(name, {})
@@ -482,9 +482,9 @@ class GatewayOperations:
             # The old signatures stay, because a task can be stored while none of its nodes runs.
             self._document = merge([found.document, self._document])
             self._undescribed = set(found.missing)
-            self._results = AnswerFilter(self._document["$defs"])
+            self._results = ResultFilter(self._document["$defs"])
             # A subscriber's class does not say which fields the publisher means to show.
-            self._events = AnswerFilter(self._document["$defs"], keeps_undeclared=True)
+            self._events = ResultFilter(self._document["$defs"], keeps_undeclared=True)
         if missing and self._retry_at is None:
             _log.warning("the gateway lacks signatures, and refuses the names that need them: %s", missing)
         self._described = members

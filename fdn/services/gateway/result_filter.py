@@ -10,12 +10,12 @@ from fdn.messages.json_forms.conversion import SchemaWalker, subschemas
 from fdn.messages.json_forms.json_schema import Schema
 from fdn.values.secret_marks import MASK
 
-__all__ = ("AnswerFilter",)
+__all__ = ("ResultFilter",)
 
 _BASE64 = ("base64", "base64url")
 
 
-class AnswerFilter(SchemaWalker):
+class ResultFilter(SchemaWalker):
     """Filters values by the schemas of one signature document.
 
     Args:

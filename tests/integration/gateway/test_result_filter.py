@@ -13,7 +13,7 @@ import fdn.sync
 from fdn.messages.encoding import encode_inline
 from fdn.messages.json_forms.json_schema import TypeDescriber
 from fdn.messages.payloads import decode_masked
-from fdn.services.gateway.answers import AnswerFilter
+from fdn.services.gateway.result_filter import ResultFilter
 from fdn.services.schema import part as schema_part
 from fdn.values.secret_marks import MASK, masked
 from fdn.values.unset_marks import with_json_mark, without_marks
@@ -193,7 +193,7 @@ PLAIN = {"name": "Ada", "token": "private", "password_hash": "private"}
 )
 def test_a_value_without_marks_is_filtered_by_its_schema(kind, value, shown):
     schema = (describer := TypeDescriber()).describe(kind, is_result=True)
-    assert AnswerFilter(describer.definitions).shown(value, schema) == shown
+    assert ResultFilter(describer.definitions).shown(value, schema) == shown
 
 
 @pytest.mark.parametrize("length", [0, 31, 32, 255, 256, 65_535])
