@@ -150,7 +150,10 @@ def _signature(contract: Contract, declared: Any, describer: TypeDescriber) -> S
         function = declared.function
     elif contract.kind == "actor":
         function = getattr(declared.target, contract.name.removeprefix(f"{contract.owner}."))
-    hints = annotations.hints_of(function, needs_return=True)
+    try:
+        hints = annotations.hints_of(function, needs_return=True)
+    except NameError:  # a service runs without its return annotation, and the other signatures must survive
+        hints = annotations.hints_of(function)
     parameters = [inspect.signature(function).parameters[it.name] for it in contract.parameters]
     result = hints.get("return", Any)
     if contract.streams:

@@ -46,7 +46,7 @@ async def users() -> AsyncIterator[list[User]]:
 
 
 @app.service("loose")
-async def loose(padding: int):
+async def loose(padding: int) -> "Undefined":  # noqa: F821  # it must not cost the other signatures
     return {"user": User(name="Ada", token="private"), "padding": "x" * padding}
 
 
