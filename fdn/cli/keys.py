@@ -111,7 +111,7 @@ def issue(invocation: Invocation, /, name: str, client: bool, folder: Path | Non
 def rotate(invocation: Invocation, /, name: str, folder: Path | None, days: float | None) -> None:
     """Make a new key for NAME. The former one stays authorised until it is revoked.
 
-    To rotate without downtime, distribute `authorized`, restart NAME with the new key, then revoke the old key.
+    To rotate without downtime, restart NAME with the new key, then revoke the old key. The expiry stays without --days.
     """
     for former in _issue(invocation, folder, name, days, client=False, rotate=True):
         note(f"once {name} runs with it, revoke the old key: fdn keys revoke {former.key.hex()[:16]}")
@@ -317,10 +317,10 @@ class _RemoteSet:
     def __init__(self, client: "Client") -> None:
         self._client = client
 
-    def get(self) -> Authorized:
-        from fdn.keys.authorized_replication import OF_CLUSTER  # imported late, because it loads asyncio
+    def get(self, *, for_change: bool = False) -> Authorized:
+        from fdn.keys.authorized_replication import FOR_CHANGE, OF_CLUSTER  # imported late, because it loads asyncio
 
-        return Authorized.parse(send_request(self._client, "fdn.keys.get", OF_CLUSTER))
+        return Authorized.parse(send_request(self._client, "fdn.keys.get", FOR_CHANGE if for_change else OF_CLUSTER))
 
     def put(self, wanted: Authorized) -> int:
         from fdn.keys.authorized_replication import undoing_error

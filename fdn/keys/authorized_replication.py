@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Se
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import BadRequest, Conflict, Error
-from fdn.keys.authorized import Authorized, Line, described
+from fdn.keys.authorized import Authorized, Line, described, differences
 from fdn.keys.keyring import Keyring
 from fdn.runtime.membership.disks import no_disk_error, sees_disk
 from fdn.scopes.background import cancel, start_task
@@ -30,12 +30,13 @@ if TYPE_CHECKING:
     from fdn.coordination.key_value.metadata_store import MetadataStore, StoredEntry
     from fdn.runtime.membership.view import Member
 
-__all__ = ("KEY", "OF_CLUSTER", "AuthorizedSetReplicator", "changes_authorized_set", "undoing_error")
+__all__ = ("FOR_CHANGE", "KEY", "OF_CLUSTER", "AuthorizedSetReplicator", "changes_authorized_set", "undoing_error")
 
 _log = logging.getLogger("fdn.keys.keyring")
 KEY: Final = "fdn/authorized"
-# The payload of `fdn.keys.get` that selects the cluster's set instead of the node's.
+# The payloads of `fdn.keys.get` that select the cluster's set instead of the node's.
 OF_CLUSTER: Final = "cluster"
+FOR_CHANGE: Final = "change"
 # A write to any key with this prefix counts as a change of the authorised set.
 _RESERVED: Final = "fdn/"
 _POLL_S: Final = 1.0  # the interval between two checks whether the Raft group exists
@@ -112,18 +113,25 @@ class AuthorizedSetReplicator:
         """Return the set that is in force on this node, as text.
 
         With `OF_CLUSTER`, return the newer of that set and the stored one, with the revocations of all members.
+        `FOR_CHANGE` does the same, and checks that a change may build on the result.
+
+        Raises:
+            Conflict: For a change: no set is stored, and the members' copies differ.
         """
-        if payload != OF_CLUSTER:
+        if payload not in (OF_CLUSTER, FOR_CHANGE):
             return str(self._own_set())
         stored = None
         if self._is_bootstrapped():
             with contextlib.suppress(Error):  # without a majority, the members' copies are all there is
                 stored = await self._read_stored(_FETCH_TIMEOUT_S)
-        revocations = self._revocations(stored, await self._sets_in_force(self._members()))
+        in_force = await self._sets_in_force(self._members())
+        revocations = self._revocations(stored, in_force)
         own = self._own_set()
         newest = stored if stored is not None and stored.revision > own.revision else own
-        # A push of the result must show that its author has seen each revocation, also to take one back.
         kept = newest.keeping(revocations)
+        if payload == FOR_CHANGE and stored is None:
+            _check_same(kept, {name: it.keeping(revocations) for name, it in in_force.items()})
+        # A push of the result must show that its author has seen each revocation, also to take one back.
         return str(Authorized(kept.entries, kept.revision, kept.rules.all, (*kept.unpushed, *revocations)))
 
     async def put(self, text: Any, *, may_undo: bool = False) -> int:
@@ -302,6 +310,16 @@ class AuthorizedSetReplicator:
             self._on_changed()
         # On another thread: heartbeats must not wait for a slow disk.
         await offload(self._keyring.persist)
+
+
+def _check_same(own: Authorized, in_force: Mapping[str, Authorized]) -> None:
+    """Refuse copies of one revision that differ. A line that only some have may be new, or revoked."""
+    for name, theirs in in_force.items():
+        if theirs.revision == own.revision and (changes := differences(own.lines, theirs.lines)):
+            raise Conflict(
+                f"the cluster has not agreed on a set, and the copy of {name} has {first_names(changes, _NAMES_SHOWN)}",
+                hint="run `fdn keys push` from the right folder first",
+            )
 
 
 def _parse_pushed(text: Any) -> Authorized:

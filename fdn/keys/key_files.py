@@ -145,8 +145,8 @@ def write_authorized(folder: Path, authorized: Authorized, mode: int = 0o644) ->
 class ClusterSet(Protocol):
     """The authorised set of a running cluster."""
 
-    def get(self) -> Authorized:
-        """Return the set, with the revocations that are in force on any member."""
+    def get(self, *, for_change: bool = False) -> Authorized:
+        """Return the set, with the revocations of all members. `for_change` raises `Conflict` if it is ambiguous."""
 
     def put(self, wanted: Authorized) -> int:
         """Replace the set, and return its new revision. Raise `Conflict` if `wanted` is outdated."""
@@ -407,7 +407,7 @@ class KeyFolder:
                 return change
             attempts_left = _COMMIT_ATTEMPTS
             while True:
-                change, wanted, copy = self._drafted(own, self._cluster.get(), plan)
+                change, wanted, copy = self._drafted(own, self._cluster.get(for_change=True), plan)
                 try:
                     revision = self._cluster.put(wanted)
                     break

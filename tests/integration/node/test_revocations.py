@@ -242,11 +242,13 @@ def test_a_commit_spreads_a_revocation_that_a_node_had_at_its_start_or_takes_it_
         assert site.keys.authorized().lines == in_force(one).lines
 
 
-def test_a_member_that_only_lacks_a_new_key_stops_no_push(site: Site):
+def test_a_member_that_only_lacks_a_new_key_stops_the_first_commit_and_no_push(site: Site):
     site.keys.make("late", "client")
     site.ship("n1")
     with site.node("n1") as one, site.worker(one):
+        assert "the copy of n2" in site.run(one, "keys", "revoke", "shop", "--yes", status=CONFLICT)
         site.run(one, "keys", "push")
+        site.run(one, "keys", "revoke", "shop", "--yes")
 
 
 @pytest.mark.parametrize(("kind", "is_outdated"), [("hand", False), *((it, True) for it in REVOCATIONS)])
