@@ -27,6 +27,7 @@ from fdn.parts import MEMBERS
 from fdn.runtime.control.control_plane import ControlPlane
 from fdn.runtime.diagnostics.facts import Fact, HandshakeRefused
 from fdn.runtime.links.sessions import Session
+from fdn.runtime.membership.disks import no_disk_error, sees_disk
 from fdn.settings import Settings
 from fdn.transports.offload import offload
 from fdn.transports.wire.envelope import Envelope, Kind
@@ -159,6 +160,10 @@ class AccessControl:
             with contextlib.suppress(RuntimeError):  # the user's loop is closed, so there is nothing to notify
                 self._loop.call_soon_threadsafe(on_changed)
 
+        def require_disk() -> None:
+            if not sees_disk(consensus.members):
+                raise no_disk_error("keys and rules beside a read-only key folder")
+
         control.links.on_client = on_client
         # The set of a joining node may be outdated, so clients wait for `catch_up`.
         control.links.hold_clients(self._joins)
@@ -173,6 +178,7 @@ class AccessControl:
             loop,
             recheck_keys,
             control.send_request,
+            require_disk,
         )
         control.requests.handlers |= {
             "fdn.keys.get": key_sync.get,

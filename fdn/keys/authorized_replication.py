@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Any, Final
 from fdn.errors import BadRequest, Conflict, Error
 from fdn.keys.authorized import Authorized, Line, described, differences
 from fdn.keys.keyring import Keyring
-from fdn.runtime.membership.disks import no_disk_error, sees_disk
 from fdn.scopes.background import cancel, start_task
 from fdn.transports.offload import offload
 from fdn.values.text import first_names
@@ -85,6 +84,7 @@ class AuthorizedSetReplicator:
         on_changed: Called when a different set comes into force.
         send: Sends a system request to a member, given its id, the request, the payload and a timeout. Without it, no
             member's set is read.
+        require_disk: Raises unless a member has a disk.
     """
 
     def __init__(
@@ -96,6 +96,7 @@ class AuthorizedSetReplicator:
         loop: asyncio.AbstractEventLoop,
         on_changed: Callable[[], None],
         send: Callable[[str, str, Any, float], Awaitable[Any]] | None = None,
+        require_disk: Callable[[], None] = lambda: None,
     ) -> None:
         self._keyring = keyring
         self._store = store
@@ -104,6 +105,7 @@ class AuthorizedSetReplicator:
         self._loop = loop
         self._on_changed = on_changed
         self._send = send
+        self._require_disk = require_disk
         self._at_start = keyring.authorized
         self._ignored: Authorized | None = None  # the stored set, while this node has another with a higher revision
         self._watch_task: asyncio.Task[None] | None = None
@@ -154,8 +156,8 @@ class AuthorizedSetReplicator:
             [wanted.revision, *(it.revision for it in in_force.values() if it.revision <= _PASSED_REVISION_MAX)]
         )
         entry = await self._store.read(KEY)
-        if not (self._keyring.can_persist or sees_disk(self._members())):
-            raise no_disk_error("keys and rules beside a read-only key folder")
+        if not self._keyring.can_persist:
+            self._require_disk()
         stored = None if entry.value is None else Authorized.parse(entry.value.decode())
         newest = max(stored.revision if stored else 0, self._keyring.authorized.revision)
         if not may_undo and (undone := self._undone(wanted, stored, in_force)):
