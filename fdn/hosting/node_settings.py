@@ -160,4 +160,4 @@ def _overlay(lower: Any, upper: Any) -> Any:
     if type(upper) is not type(lower):
         return upper  # `Settings` refuses it
     given = {it.name: value for it in dataclasses.fields(upper) if (value := getattr(upper, it.name)) != it.default}
-    return type(upper)(**values | given)
+    return dataclasses.replace(upper, **values | given)
