@@ -112,7 +112,9 @@ def _worker_plans(
     base = settings.name
     if not base and count == 1:
         base = read_key(settings.key_file).entry.name if settings.key_file else stored_name(data_dir)
-    idle = [it.name for it in data_folders.worker_folders(data_dir) if has_subfolders and data_folders.is_stopped(it)]
+    earlier = data_folders.worker_folders(data_dir) if has_subfolders else []
+    # No other command shares a default folder, so a worker that still runs there is about to end.
+    idle = [it.name for it in earlier if default_folder or data_folders.is_stopped(it)]
     # Reuse the name of an earlier run, so that its workers find their data folders again.
     base = base or former_name or next((name.removesuffix("-1") for name in idle if name.endswith("-1")), "")
     base = base or default_name()  # chosen here, so that a worker keeps its name across restarts

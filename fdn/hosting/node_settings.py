@@ -157,7 +157,7 @@ def _overlay(lower: Any, upper: Any) -> Any:
     values = {it.name: getattr(lower, it.name) for it in dataclasses.fields(lower)}
     if isinstance(upper, Mapping):  # `Settings` takes a part's section as a map too
         return values | dict(upper)
-    if type(upper) is not type(lower):
+    if upper.__class__ is not lower.__class__:
         return upper  # `Settings` refuses it
     given = {it.name: value for it in dataclasses.fields(upper) if (value := getattr(upper, it.name)) != it.default}
-    return dataclasses.replace(upper, **values | given)
+    return upper.__class__(**values | given)

@@ -146,6 +146,13 @@ def test_a_worker_takes_the_default_folder_that_it_is_given(
     assert (started[0].settings.data_dir, started[0]._has_default_folder) == (folder, bool(folder))
 
 
+def test_workers_do_not_start_empty_beside_those_of_a_killed_command(ordered: list[WorkerOptions]) -> None:
+    ending = establish_identity("old-1", "fdn-data/fdn/port-7400/old-1")
+    assert run(["run", "shop_of_this_test:app", "--workers", "2"]) == 0
+    ending.release()
+    assert [plan.name for plan in ordered[0].plans] == ["old-1", "old-2"]
+
+
 def test_each_worker_makes_its_own_temporary_folder(ordered: list[WorkerOptions]) -> None:
     assert run(["run", "shop_of_this_test:app", "--workers", "2", "--data-dir", ":temp:"]) == 0
     assert [it["data-dir"] for it in words(ordered[0])] == [":temp:"] * 2
