@@ -48,8 +48,8 @@ async def _has_leaderless_data(kernel: "Kernel", holders: Sequence[Member]) -> b
     """Return whether a member would put a CRDT entry or a register into a backup."""
     run = random_bytes(8).hex()
 
-    async def send(member: Member, verb: str, payload: Any = None) -> Any:
-        fields = {"id": run, "part": "leaderless", "verb": verb, "payload": payload}
+    async def send(member: Member, method: str, payload: Any = None) -> Any:
+        fields = {"id": run, "part": "leaderless", "verb": method, "payload": payload}
         return await kernel.control.send_request(
             member.node, "fdn.backup.member", fields, kernel.settings.calls.timeout_s
         )
