@@ -523,6 +523,7 @@ class ClientConnection:
             epoch=self._epoch,
             features=client_features(reconnects=self._reconnect, has_keys=self.on_node_keys is not None),
             former=link.former if link.is_former_named else None,
+            store=self.known_cluster.store,
             now=now,
         )
         link.begin(endpoint, self._epoch, frame, now + seconds)
@@ -650,7 +651,7 @@ class ClientConnection:
                 self._probe_dormant(now)
             self._is_returning = False
             self.node = identity
-            self.known_cluster.on_id(body.get("cluster_id"))
+            self.known_cluster.on_welcome(body)
             self.phase = Phase.READY
             self.connected += 1
             if self.fallback_cluster and self._cluster != self._configured_cluster:

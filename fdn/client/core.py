@@ -574,6 +574,8 @@ class Core(CoreJobs, ConnectionListener):
                 self.moves.on_wedge_notice(now)
             case Kind.CORE if received.to == "fdn.node_keys" and self.connection.on_node_keys is not None:
                 self.connection.on_node_keys(received.body)
+            case Kind.CORE if received.to == "fdn.store":
+                self.connection.known_cluster.on_store(received.body)
             case Kind.CORE if received.to == "fdn.streams":
                 self.stream_changes += 1
                 self.connection.links["events"].has_streams = True

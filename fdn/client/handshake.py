@@ -60,6 +60,7 @@ def hello_frame(
     epoch: int,
     features: list[str],
     former: tuple[str, int] | None,
+    store: str,
     now: float,
 ) -> bytes:
     """Return the first frame of a connection. `former` is the node id and the epoch of a lost connection."""
@@ -74,6 +75,8 @@ def hello_frame(
     }
     if former is not None:
         hello["former"] = former
+    if store:
+        hello["store"] = store
     meta = None if channel == "coordination" else {CLOCK: clock_ms(now)}
     return batch([envelope(Kind.HELLO, "", 0, 0, meta, encode(hello))])
 

@@ -1,14 +1,14 @@
 """The id of the cluster that a client works with, and the client's response to another id. No I/O.
 
-A new, restored or recovered cluster has a new id. The client follows it, and warns that acknowledged data may be gone.
-A cluster without disks loses its data in every restart, so its replacement gets no warning.
+A new, restored or recovered cluster has a new id. The client follows it, but names its first *store id* in each HELLO.
+A node of a new cluster then refuses the requests for stored state; see `fdn.runtime.control.store_guard`.
 
 The lost voters of a recovered cluster may return under the former id, with stale data. The client avoids them, but only
 for `_AVOID_S`, because an operator may have undone the recovery.
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from fdn.errors import Unreachable
@@ -25,14 +25,15 @@ class KnownCluster:
         warn: Logs a warning.
 
     Attributes:
-        is_in_doubt: Whether the client knows an id, and its present node has reported none yet.
+        store: The first store id that a node has announced; empty if none.
+        is_store_confirmed: Whether the present node is known to serve that store.
     """
 
     def __init__(self, warn: Callable[[str], object]) -> None:
-        self.is_in_doubt = False
+        self.store = ""
+        self.is_store_confirmed = False
         self._warn = warn
         self._id = ""
-        self._is_in_memory = False  # whether the cluster `_id` is known to have no disk
         self._avoids_until = math.inf  # infinite while the client avoids no node
 
     def refusal(self, endpoint: str, cluster_id: object, now: float) -> Unreachable | None:
@@ -53,32 +54,16 @@ class KnownCluster:
             self._warn(str(error))
         return error
 
-    def on_id(self, cluster_id: object) -> None:
-        """Record the id that the client's node reports. It is empty before that node knows of a consensus group."""
-        self.is_in_doubt = bool(self._id) and not cluster_id
-        if not cluster_id:
-            return
-        if self._id not in ("", cluster_id) and not self._is_in_memory:
-            self._warn(
-                f"another cluster has replaced this client's cluster: its id is {cluster_id}, not {self._id}; "
-                "acknowledged keys, events and tasks may be missing; if that is unplanned, stop this program, "
-                "and check each node's data_dir"
-            )
-        self._is_in_memory &= self._id == cluster_id
-        self._id = str(cluster_id)
-        self._avoids_until = math.inf
+    def on_welcome(self, welcome: Mapping[str, Any]) -> None:
+        """Record the ids that the client's node reports. They are empty before it knows of a consensus group."""
+        self.on_store(welcome.get("store"))
+        self.is_store_confirmed = self.store == welcome.get("cluster_id")
+        if cluster_id := welcome.get("cluster_id"):
+            self._id = str(cluster_id)
+            self._avoids_until = math.inf
 
-    def on_members(self, members: Any) -> None:
-        """Record the id of the client's node from a reply to `fdn.node.members`."""
-        for member in members if isinstance(members, list) else ():
-            match member:
-                case {"me": True, "standing": {"cluster_id": str(cluster_id)}} if cluster_id:
-                    self.on_id(cluster_id)
-                    self._is_in_memory = all(map(_has_no_disk, members))
-
-
-def _has_no_disk(member: object) -> bool:
-    match member:
-        case {"standing": {"storage": "memory"}}:
-            return True
-    return False
+    def on_store(self, store: object) -> None:
+        """Record a store id from a WELCOME or from the notice `fdn.store`."""
+        if store and isinstance(store, str):
+            self.store = self.store or store
+            self._id = store

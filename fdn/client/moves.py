@@ -91,8 +91,6 @@ class ClientMoves:
     def on_connected(self, now: float) -> None:
         """Forget the previous node, and ask the new one for the members."""
         self._wedge = None
-        if self._core.connection.known_cluster.is_in_doubt:
-            self._alone_every_s = _ALONE_EVERY_S
         if self._core.reconnects:
             self._request_members(now)
         self._cancel_move()
@@ -186,11 +184,10 @@ class ClientMoves:
             members = request.result()
             connection = self._core.connection
             connection.addresses.on_members(members)
-            connection.known_cluster.on_members(members)
             if isinstance(members, list):
                 self._retry_at_newcomer(members, now)
             # The cluster may be starting, so poll again soon.
-            if len(connection.addresses.remembered) == 1 or connection.known_cluster.is_in_doubt:
+            if len(connection.addresses.remembered) == 1:
                 self.polls_at = min(self.polls_at, now + self._alone_every_s)
                 self._alone_every_s = min(self._alone_every_s * _ALONE_GROWTH, _MEMBERS_EVERY_S)
             if isinstance(members, list) and request.link is None and any(map(_is_wedged_self, members)):

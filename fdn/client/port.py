@@ -9,7 +9,8 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
 from fdn.client.client_operations import node_timeout_s, resolved
-from fdn.errors import Error, Unreachable, is_outage
+from fdn.client.connection import Phase
+from fdn.errors import Error, NotFound, Unreachable, is_outage
 from fdn.system_requests.port import Port
 
 if TYPE_CHECKING:
@@ -37,7 +38,19 @@ class ClientPort(Port):
 
     async def call(self, target: str, payload: Any, returns: Any, timeout_s: float | None = None) -> Any:
         client: Any = self.client  # both clients take `returns`
-        return await resolved(client.call(target, payload, returns=returns, timeout=timeout_s))
+        await self._confirm_store(timeout_s)
+        reply = await resolved(client.call(target, payload, returns=returns, timeout=timeout_s))
+        await self._confirm_store(timeout_s)  # the call may have waited for another node
+        return reply
+
+    async def _confirm_store(self, timeout_s: float | None) -> None:
+        """Raise if a new cluster has replaced the client's. A node cannot tell a call of an actor from other calls."""
+        connection = self.client._core.connection
+        known = connection.known_cluster
+        if known.store and not (known.is_store_confirmed and connection.phase is Phase.READY):
+            with contextlib.suppress(NotFound):  # from a node of 0.6.0
+                await self.send("fdn.node.store", None, timeout_s)
+            known.is_store_confirmed = True
 
     async def sleep(self, seconds: float) -> None:
         await resolved(self.client._run_steps(self.client._operations.sleep(seconds)))

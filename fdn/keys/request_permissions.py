@@ -20,7 +20,15 @@ __all__ = ("UNRESTRICTED_REQUESTS", "acts_of", "advised_act", "is_audited", "own
 
 # The kernel's requests that any key may send. They reveal the members, but change nothing.
 UNRESTRICTED_REQUESTS: Final = frozenset(
-    {"fdn.node.ping", "fdn.node.info", "fdn.node.members", "fdn.node.knows", "fdn.node.flushed", "fdn.stream.subjects"}
+    {
+        "fdn.node.ping",
+        "fdn.node.info",
+        "fdn.node.members",
+        "fdn.node.knows",
+        "fdn.node.store",
+        "fdn.node.flushed",
+        "fdn.stream.subjects",
+    }
 )
 # The requests that have no request class, each with its permission and whether it is audited.
 _UNTYPED: Final = {

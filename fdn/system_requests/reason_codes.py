@@ -11,6 +11,7 @@ the same words, so the messages in `_OLD_WORDING` must stay as long as those cli
     fenced, conflict  Consensus has refused the fencing token of a hold, or the options of a claim.
     store_full        The key-value store has no room. Voters replicate this message, so its wording never changes.
     lost              A hold has ended before its release.
+    replaced          A new cluster has replaced the one that has stored the data of a client.
 
 This module is not public API.
 """

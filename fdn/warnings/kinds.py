@@ -4,7 +4,6 @@ import importlib
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple, TypeAlias
 
-from fdn.errors import ConfigError
 from fdn.values.text import split_list
 
 __all__ = ("AREAS", "Warn", "WarningKind", "checked_ids", "kinds_of")
@@ -54,15 +53,9 @@ def kinds_of(area: str) -> list[WarningKind]:
 
 
 def checked_ids(given: object) -> tuple[str, ...]:
-    """Validate the entries of `warnings_off`, and return them as normalised ids. A string is split at its commas.
+    """Return the entries of `warnings_off` as normalised ids. A string is split at its commas.
 
-    Raises:
-        ConfigError: An entry names no warning.
+    An id may name no warning, because stored settings outlive the warnings that they list.
     """
     entries = split_list(given) if isinstance(given, str) else given if isinstance(given, Iterable) else [given]
-    ids = tuple(str(entry).strip().lower().replace("-", "_") for entry in entries)
-    known = sorted(kind.id for area in AREAS for kind in kinds_of(area)) if ids else []
-    if unknown := [it for it in ids if it not in known]:
-        hint = f"there are {', '.join(known)}"
-        raise ConfigError(f"warnings_off names the unknown warning {unknown[0]!r}", hint=hint, key="warnings_off")
-    return ids
+    return tuple(str(entry).strip().lower().replace("-", "_") for entry in entries)

@@ -30,7 +30,6 @@ __all__ = (
     "UPDATE_DROPS_EXPIRY",
     "UPDATE_DROPS_FIELDS",
     "WATCH_STARTS_LATE",
-    "WATCH_STORE_REPLACED",
     "report_reused_id",
 )
 
@@ -133,12 +132,6 @@ WATCH_STARTS_LATE: Final = WarningKind(
     harm="A program reads a `kv.watch` without `since` so late that the store has discarded the changes since the "
     "call. The watch starts at the first read instead.",
     remedy="call watch right before the loop, or pass since= to get Compacted",
-)
-WATCH_STORE_REPLACED: Final = WarningKind(
-    id="watch_store_replaced",
-    harm="An older or empty store has replaced the store of a `kv.watch`. "
-    "The watch reports the changes under the new store's current leader, but not the keys that were lost.",
-    remedy="list the keys again; give the voters a data_dir",
 )
 UPDATE_DROPS_FIELDS: Final = WarningKind(
     id="update_drops_fields",

@@ -342,27 +342,24 @@ const watch = client.kv.watch("count");
 await client.kv.add("count");
 console.log((await watch.next()).value.now.text);
 await new Promise((resolve) => client.on("connect", resolve));
-const warnings = new Set();
-client.on("warning", (error) => error.message.includes("replaced") && warnings.add(error.code));
-let change;
-watch.next().then(({ value }) => { change = value; });
-while (!change) await client.kv.put("count", "new", { timeout: "60s" });
-console.log(change.now.text, ...warnings);
+const requests = [watch.next(), client.kv.get("count", { timeout: "60s" })];
+console.log(...(await Promise.all(requests.map((it) => it.catch((error) => error.code)))));
 await client.close();
 """
 
 
-def test_a_watch_warns_and_goes_on_when_its_store_is_replaced(project):
+def test_an_emptied_cluster_ends_a_watch_and_refuses_a_read(project, tmp_path):
     (project / "replaced.mjs").write_text(PRELUDE + REPLACED)
     with contextlib.ExitStack() as stack:
         endpoint = f"tcp://127.0.0.1:{free_port(4)}"
-        first = stack.enter_context(fdn.sync.Node(cluster="test", bind=endpoint))
+        first = stack.enter_context(fdn.sync.Node(cluster="test", bind=endpoint, data_dir=tmp_path / "first"))
+        first.kv.put("begun", "")
         command = ["node", project / "replaced.mjs"]
         program = stack.enter_context(launch(command, env=environment(first), stdout=subprocess.PIPE))
         assert program.stdout.readline() == b"21\n"
         first.close()
-        stack.enter_context(fdn.sync.Node(cluster="test", bind=endpoint))
-        assert program.stdout.readline() == b"new conflict\n"
+        stack.enter_context(fdn.sync.Node(cluster="test", bind=endpoint, data_dir=tmp_path / "empty"))
+        assert program.stdout.readline() == b"conflict config\n"
 
 
 HELD = """

@@ -95,6 +95,7 @@ class Hello(msgspec.Struct, frozen=True, omit_defaults=True):
             none.
         restored_at: When another cluster's backup was restored into the dialler's cluster; 0 if never.
         former: The node id and the epoch of a client's lost connection on this channel, or None.
+        store: The first store id that a client has learnt; empty if none.
     """
 
     versions: tuple[int, int]
@@ -111,6 +112,7 @@ class Hello(msgspec.Struct, frozen=True, omit_defaults=True):
     probe: str = ""
     restored_at: int = 0
     former: tuple[str, int] | None = None
+    store: str = ""
 
 
 class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -131,6 +133,7 @@ class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
         lanes: The number of parallel connections that the listener admits from one dialler on this channel.
         frame_bytes_max: The largest body that the listener accepts in one frame; 0 if unspecified.
         body_bytes_max: The largest body that the listener accepts from a client in chunks; 0 if it accepts none.
+        store: For a client: the cluster's id, if a lasting disk holds the cluster's state.
     """
 
     version: int
@@ -146,6 +149,7 @@ class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
     bulk: Annotated[int, msgspec.Meta(ge=0)] = 0
     frame_bytes_max: int = 0
     body_bytes_max: int = 0
+    store: str = ""
 
 
 class Refused(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -9,17 +9,17 @@ nonces itself. Every watch compares the cluster's id. After a difference, it war
 """
 
 import contextlib
-import functools
 import math
 import weakref
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from fdn.coordination.key_value.kv_validation import is_shown
-from fdn.errors import Error
+from fdn.errors import ConfigError, Error
+from fdn.system_requests.reason_codes import reason_of
 from fdn.system_requests.watch_iterator import WatchIterator
 from fdn.values.raw_values import valid_text
-from fdn.warnings.state import WATCH_STARTS_LATE, WATCH_STORE_REPLACED
+from fdn.warnings.state import WATCH_STARTS_LATE
 
 if TYPE_CHECKING:
     import asyncio
@@ -144,12 +144,11 @@ class _Position:
         next_reply: Callable[[], Awaitable[Any]] = self._reply_now
         is_first = not (self._has_polled or self._is_implicit)
         self._has_polled = True
-        while (found := await self._port.unless_closed(next_reply())) is not None:
+        while (found := await self._unless_replaced(next_reply())) is not None:
             before, after = _nonces_of(found)
             cluster_id = getattr(found, "cluster_id", "") or self._cluster_id
             if (self._nonce > 0 and before not in (0, self._nonce)) or self._cluster_id not in ("", cluster_id):
-                next_reply = self._reply_of_new_store
-                continue
+                raise self._kv._replaced_error("another store has replaced the store of this watch")
             self._cluster_id = cluster_id
             for change in found.changes:
                 if is_shown(change.key, self._key):
@@ -164,6 +163,15 @@ class _Position:
             if self._port.is_closed():  # another poll would reopen the client
                 raise Error("this client was closed during a watch", hint="end the watch before closing the client")
 
+    async def _unless_replaced(self, reply: Awaitable[Any]) -> Any:
+        """Return a reply, or None once the client is closed. Raise `Compacted` if a new cluster refuses the watch."""
+        try:
+            return await self._port.unless_closed(reply)
+        except ConfigError as error:
+            if reason_of(error) != "replaced":
+                raise
+            raise self._kv._replaced_error(error.message) from error
+
     def _next_reply(self) -> Awaitable[Any]:
         return self._kv._next_revisions(self._key, self._prefix, self._since)
 
@@ -173,24 +181,6 @@ class _Position:
         except Error:
             if self._port.is_closed():
                 raise
-        return await self._next_reply()
-
-    async def _reply_of_new_store(self) -> Any:
-        """Go back to the first change under the new store's leader. An earlier change may have been reported."""
-
-        def poll(since: int) -> Awaitable[Any]:
-            return self._port.poll(functools.partial(self._kv._poll, self._key, False, since), wait_s=0.0)
-
-        newest = await poll(0)
-        nonce, _ = _nonces_of(newest)
-        low, high = 1, int(newest.next)
-        while nonce > 0 and high - low > 1:
-            middle = (low + high) // 2
-            before, _ = _nonces_of(await poll(middle))
-            low, high = (low, middle) if before == nonce else (middle, high)
-        self._since, self._nonce = (high, nonce) if high <= self._since else (int(self._since), 0)
-        self._cluster_id = getattr(newest, "cluster_id", "")
-        self._port.warnings.warn(WATCH_STORE_REPLACED, "kv.watch", f"the watch goes on at revision {self._since}")
         return await self._next_reply()
 
     async def _after_compaction(self, oldest: int) -> int:

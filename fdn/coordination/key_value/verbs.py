@@ -56,10 +56,10 @@ _TICK_S: Final = 0.0001  # a timer may fire this early
 
 
 class Compacted(Error):
-    """A watch asked for changes that the store has discarded, or has outlived a restore.
+    """A watch asked for changes that the store has discarded, or has outlived its store.
 
     Call `kv.list`, and watch from the listing's `revision` plus 1.
-    `facts["oldest"]` is the oldest revision that a watch can start from.
+    `facts["oldest"]` is the oldest revision that a watch can start from, or 0 in another store.
     """
 
 
@@ -501,6 +501,10 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
             hint=f"call kv.list, and watch with since=listing.revision + 1; {oldest} is the oldest",
             oldest=oldest,
         )
+
+    @staticmethod
+    def _replaced_error(message: str) -> Compacted:
+        return Compacted(message, hint="call kv.list, and watch with since=listing.revision + 1", oldest=0)
 
     def _ordered_read(
         self, wanted: dict[str, Any], timeout: Duration | None, consistency: str = "linearizable", max_age: Any = None

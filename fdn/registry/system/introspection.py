@@ -65,6 +65,7 @@ def introspection_handlers(
 
     return {
         "fdn.node.ping": lambda payload: None,
+        "fdn.node.store": lambda payload: None,  # `StoreGuard` may refuse it
         "fdn.node.info": info,
         "fdn.node.members": members,
         "fdn.node.ways": lambda payload: control.routes.explain(),

@@ -28,6 +28,7 @@ from fdn.runtime.control.control_links import DIRECT_FEATURE, NEWCOMER_FEATURE, 
 from fdn.runtime.control.control_requests import ControlRequests
 from fdn.runtime.control.member_sender import MemberSender
 from fdn.runtime.control.membership_driver import MembershipDriver
+from fdn.runtime.control.store_guard import StoreGuard
 from fdn.runtime.data.route_driver import RELAY, RELAY_FEATURE, RouteDriver
 from fdn.runtime.diagnostics import facts
 from fdn.runtime.diagnostics.stall_watch import LoopStall
@@ -217,6 +218,7 @@ class ControlPlane:
         self.next_view = self._views.next_view
         self._view = EMPTY_VIEW
         self._cut_off = CutOffNotices(lambda: self.links.send_clients(Envelope(Kind.CORE, "fdn.cut_off")))
+        self._store_guard = StoreGuard(greeter, self.requests, self.links.send_clients)
         self._malformed = self._unknown_kinds = 0
         # when the load is next checked, and until when views wait for a first neighbour (`_lacks_first_neighbour`)
         self._load_due_at = self._views_wait_until = loop.time()
@@ -699,6 +701,7 @@ class ControlPlane:
             self.overlays.grow(self._decoded.adapts)
         view = self._make_view()
         self._cut_off.on_view(view)
+        self._store_guard.on_view(view)
         self._data_side.view_changed(view)
         for layer in self.layers:
             layer.on_view(view)

@@ -64,6 +64,7 @@ class ControlRequests:
             allowed.
         authorise_reply: Authorises again before an asynchronous reply is sent, because the handler may have waited for
             long.
+        guard: Returns the handler for a client that has named a store id, given that id, the request and its handler.
     """
 
     def __init__(
@@ -85,6 +86,7 @@ class ControlRequests:
         self.hooks: dict[str, Callable[[str], None]] = {}
         self.authorise: Callable[[Session, str, Any], Denied | None] | None = None
         self.authorise_reply: Callable[[Session, str, Any], Denied | None] = lambda session, request, payload: None
+        self.guard: Callable[[str, str, SystemRequestHandler], SystemRequestHandler] | None = None
 
     async def request(
         self, node: str, target: str, payload: Any, timeout_s: float, channel: Channel = Channel.COORDINATION
@@ -245,6 +247,8 @@ class ControlRequests:
         if self.authorise is not None and (denied := self.authorise(session, envelope.to, payload)):
             self._fail(session, envelope.id, denied)
             return
+        if session.hello.store and self.guard is not None:
+            handler = self.guard(session.hello.store, envelope.to, handler)
         if envelope.to in self.hooks:
             self.hooks[envelope.to](session.peer)
         try:

@@ -79,6 +79,7 @@ class Greeter:
         self.cluster_id = ""
         # See `Hello`. The control plane sets it together with `cluster_id`, from this node's Raft status.
         self.restored_at = 0
+        self.store = ""  # see `Welcome`
         self._frame_bytes_max = frame_bytes_max
         self._body_bytes_max = body_bytes_max
         self.on_rival: Callable[[str, str, int], None] = lambda name, cluster_id, restored_at: None
@@ -186,4 +187,5 @@ class Greeter:
             lanes=LANES_MAX if channel in (Channel.DATA, Channel.EVENTS) else 1,
             frame_bytes_max=self._frame_bytes_max if is_client else 0,
             body_bytes_max=self._body_bytes_max if is_client else 0,
+            store=self.store if is_client else "",
         )

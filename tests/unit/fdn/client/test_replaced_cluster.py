@@ -1,46 +1,104 @@
 """A running client meets a cluster with another id at its addresses."""
 
+import asyncio
+
 import pytest
 
+import fdn
 from fdn.cli.root import run
 from fdn.client.known_cluster import KnownCluster
 from fdn.coordination.founding.split_brain import new_cluster_id
 from fdn.testing import Cluster, until, virtual
 from tests.unit.fdn.coordination.voters import three_voters
+from tests.unit.fdn.services.backup.test_restore import backed_up, restored
 
-REPLACED = "another cluster has replaced"
+app = fdn.App("bank")
+app.service("echo")(lambda text: text)
+app.task(name="bill")(lambda: None)
 
 
-@pytest.mark.parametrize("is_lost", [True, False])
+@app.actor("account")
+class Account:
+    state: int = 0
+
+    def add(self, cents: int) -> int:
+        self.state += cents
+        return self.state
+
+
+REQUESTS = {
+    "get": lambda client: client.kv.get("paid"),
+    "put": lambda client: client.kv.put("paid", "again"),
+    "counter": lambda client: client.counter("visits").add(1),
+    "queue": lambda client: client.queue("jobs").put("a"),
+    "task": lambda client: client.submit("bill"),
+    "actor": lambda client: client.actor(Account, "ann").add(1),
+}
+
+
+async def restart(cluster, data_dir):
+    await cluster.advance(1)
+    cluster.kill("n1")
+    await cluster.advance(1)
+    return await cluster.start("n1", app, data_dir=str(data_dir))
+
+
+@pytest.mark.parametrize("first", ["get", "put", "actor"])
 @virtual
-async def test_a_client_warns_only_if_its_cluster_is_replaced(is_lost, tmp_path, caplog):
-    async with Cluster(data_dir="") as cluster:
-        client = cluster.client(await cluster.start("n1", data_dir=str(tmp_path / "first")))
+async def test_an_emptied_cluster_refuses_stored_state_until_the_data_is_back(first, tmp_path):
+    async with Cluster() as cluster:
+        client = cluster.client(await cluster.start("n1", app, data_dir=str(tmp_path / "first")))
         await client.kv.put("paid", "yes")
-        await cluster.advance(5)
-        cluster.kill("n1")
-        await cluster.advance(1)
-        await cluster.start("n1", data_dir=str(tmp_path / ("empty" if is_lost else "first")))
-        await cluster.advance(5)
-        assert (await client.kv.get("paid") is None) == is_lost
-        await cluster.advance(3)
-        assert caplog.text.count(REPLACED) == is_lost
+        node = await restart(cluster, tmp_path / "empty")
+        for request in (REQUESTS[first], *REQUESTS.values()):
+            with pytest.raises(fdn.ConfigError, match=r"has replaced cluster .* open a new client"):
+                await request(client)
+        assert (await node.kv.get("paid"), await node.tasks.list()) == (None, [])
+        assert await node.actor(Account, "ann").add(0) == 0
+        assert await cluster.client(node).kv.get("paid") is None
+        await restart(cluster, tmp_path / "first")
+        assert (await client.kv.get("paid")).value == b"yes"
+        assert await REQUESTS["actor"](client) == 1
 
 
 @virtual
-async def test_a_client_does_not_warn_if_a_cluster_without_disks_restarts(caplog):
-    async with Cluster(data_dir="") as cluster:
-        await (await cluster.start("n1")).kv.put("seen", "yes")
-        client = cluster.client(cluster["n1"])
-        await client.kv.get("seen")
-        await cluster.advance(5)
-        cluster.kill("n1")
-        await cluster.advance(1)
-        await cluster.start("n1")
-        await cluster.advance(5)
-        assert await client.kv.get("seen") is None
-        await cluster.advance(3)
-        assert REPLACED not in caplog.text
+async def test_calls_and_events_go_on_while_watches_and_holds_end(tmp_path):
+    async with Cluster() as cluster:
+        client = cluster.client(await cluster.start("n1", app, data_dir=str(tmp_path / "first")))
+        events, change = await client.subscribe("news"), asyncio.ensure_future(anext(client.kv.watch("paid")))
+        with pytest.raises(fdn.Error, match="lost"):  # noqa: PT012
+            async with client.lock("books"):
+                await restart(cluster, tmp_path / "empty")
+                await cluster.advance(30)
+        with pytest.raises(fdn.Compacted):
+            await change
+        await client.publish("news", 1)
+        assert (await client.call("echo", "a"), (await anext(events)).payload) == ("a", 1)
+        async with client.lock("books"):
+            pass
+
+
+@pytest.mark.parametrize("data_dir", ["", ":temp:"])
+@virtual
+async def test_a_cluster_that_has_stored_nothing_may_be_replaced(data_dir, tmp_path):
+    async with Cluster() as cluster:
+        client = cluster.client(await cluster.start("n1", app, data_dir=data_dir))
+        async with client.lock("books"):
+            pass
+        await restart(cluster, tmp_path)
+        assert await client.kv.get("paid") is None
+
+
+@virtual
+async def test_a_client_goes_on_once_its_data_is_restored(tmp_path):
+    async with Cluster() as cluster:
+        node = await cluster.start("n1", app, data_dir=str(tmp_path / "first"))
+        client = cluster.client(node)
+        await client.kv.put("paid", "yes")
+        backup = await backed_up(node)
+        await restored(await restart(cluster, tmp_path / "empty"), backup)
+        assert (await client.kv.get("paid")).value == b"yes"
+        assert await REQUESTS["actor"](client) == 1
 
 
 @virtual
@@ -77,5 +135,5 @@ async def test_a_client_of_a_recovered_cluster_avoids_the_lost_voters():
 def test_a_client_avoids_a_cluster_from_before_its_recovery_for_a_minute(known, met, is_avoided):
     known, met = (new_cluster_id(at, recovered=is_recovered) for at, is_recovered in (known, met))
     cluster = KnownCluster(lambda text: None)
-    cluster.on_id(known)
+    cluster.on_welcome({"cluster_id": known})
     assert [cluster.refusal("there", met, now) is not None for now in (5, 64, 66)] == [is_avoided, is_avoided, False]

@@ -18,6 +18,7 @@ from fdn.transports.zmq.keypair import new_keypair
 
 OPEN_REQUESTS = {
     "fdn.node.ping": "it answers nothing",
+    "fdn.node.store": "it answers nothing",
     "fdn.node.info": "a client learns which node it has reached",
     "fdn.node.members": "a client needs the members for its failover",
     "fdn.node.knows": "it tells less than the list of members",

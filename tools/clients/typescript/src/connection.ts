@@ -80,6 +80,7 @@ export class Connection {
       id: this.id,
       former: new Map(),
       fencedUntil: new Map(),
+      store: { id: "" },
       links: new Set(),
       followsProgress: settings.isTimeoutDefault,
       openSocket: (...call) => (this.#relay?.open ?? openSocket)(...call),

@@ -8,7 +8,6 @@ import { type Duration, deadlineOf, type Limits, seconds, within } from "./time.
 import { encode } from "./values.js";
 
 const POLL_S = 20;
-const UNREACHED = -1;
 const FOREVER = Number.POSITIVE_INFINITY;
 
 export interface Row {
@@ -50,7 +49,7 @@ export interface WatchOptions {
 type WireRow = Omit<Row, "text">;
 type WireChange = { key: string; revision: number; now: WireRow | null; before: WireRow | null };
 type Poll = { changes: WireChange[]; next: number; compacted: number; skip?: number; nonces?: [Nonce, Nonce] };
-/** Identifies the history up to a revision. It is 0 if unknown, and `UNREACHED` if the store has not reached the revision. */
+/** Identifies the history up to a revision. It is 0 if unknown, and -1 if the store has not reached the revision. */
 type Nonce = number | bigint;
 /** The next revision of a watch, with the nonce of the revision before it. */
 type Position = { next: number; nonce?: Nonce };
@@ -59,6 +58,9 @@ function positionAfter({ next, nonces: [, nonce] = [0, 0] }: Poll, former?: Posi
   if (nonce > 0) return { next, nonce };
   return next === former?.next ? former : { next };
 }
+
+const replacedError = (key: string) =>
+  new FdnError("conflict", `another store has replaced the store of ${key}`, { hint: "read the key, and watch again" });
 
 const rowOf = (row: WireRow): Row => ({ ...row, text: Buffer.from(row.value).toString() });
 
@@ -136,21 +138,14 @@ export class Kv {
         );
       } catch (error) {
         if (wasOpen && this.#connection.isClosed && !signal?.aborted) return;
+        if (error instanceof FdnError && error.details.reason === "replaced") throw replacedError(key);
         if ("skip" in page || !(error instanceof FdnError && error.details.reason === "too_large")) throw error;
         page = { skip: 0 };
         continue;
       }
       page = answer.skip ? { skip: answer.skip } : {};
       const [nonce] = answer.nonces ?? [];
-      if (nonce && position.nonce && nonce !== position.nonce) {
-        const message = `the store of ${key} was replaced by an older or empty one, so its watch may miss changes`;
-        this.#connection.events.onWarning(new FdnError("conflict", message, { hint: "read the key again" }));
-        if (nonce === UNREACHED) {
-          position = { next: 0 }; // the store's next revision
-          page = {};
-          continue;
-        }
-      }
+      if (nonce && position.nonce && nonce !== position.nonce) throw replacedError(key);
       if (answer.compacted) {
         const error = new FdnError("conflict", `the changes of ${key} since revision ${position.next} are forgotten`, {
           hint: "read the key, and watch again",

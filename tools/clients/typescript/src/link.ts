@@ -48,6 +48,8 @@ export interface Greeting {
   former: Map<Channel, [node: string, epoch: number]>;
   /** The time until which the kernel may deliver the posts of each channel's lost connection. */
   fencedUntil: Map<Channel, number>;
+  /** The first store id that a node has announced. A new cluster refuses this client's requests for stored state. */
+  store: { id: string };
   /** The client's connections whose native sockets still exist. */
   links: Set<Link>;
   /** Whether the node's reports of progress extend the wait for a full receiver. */
@@ -95,6 +97,7 @@ type Welcome = {
   credit?: [number, number];
   features?: string[];
   frame_bytes_max?: number;
+  store?: string;
 };
 
 export class Link {
@@ -102,6 +105,7 @@ export class Link {
   readonly welcomed: Promise<NodeIdentity>;
   readonly changes = new Changes();
   readonly epoch = ++lastEpoch;
+  readonly #store: Greeting["store"];
   /** Whether a cast or an event was queued. */
   hasPosts = false;
   readonly channel: Channel;
@@ -181,8 +185,10 @@ export class Link {
     atExit.add(onExit);
     greeting.links.add(this);
     const identity = { node: id };
+    const store = greeting.store.id;
+    this.#store = greeting.store;
     const hello = { versions: [1, 1], cluster, identity, channel, epoch: this.epoch, role: "client" };
-    const body = encode({ ...hello, features: FEATURES, ...(former && { former }) });
+    const body = encode({ ...hello, features: FEATURES, ...(former && { former }), ...(store && { store }) });
     this.#socket
       .send([encodeBatch(1, encodeEnvelope({ kind: Kind.HELLO, body }, 0))])
       .catch((error) => this.#lose(`takes no message: ${error.message}`));
@@ -405,6 +411,8 @@ export class Link {
     } else if (kind === Kind.CREDIT && envelope.to === "") {
       const [epoch, messages, bytes] = envelope.value() as [number, number, number];
       if (epoch === this.epoch) this.#grant(messages, bytes);
+    } else if (kind === Kind.CORE && envelope.to === "fdn.store") {
+      this.#store.id ||= String(envelope.value());
     } else if (kind === Kind.CORE && envelope.to === "fdn.flows") {
       this.#allowances.onNotice(envelope.value());
     } else if (kind === Kind.CORE && envelope.to === "fdn.progress") {
@@ -418,6 +426,7 @@ export class Link {
 
   #onWelcome(welcome: Welcome): void {
     if (welcome.epoch !== this.epoch) return;
+    this.#store.id ||= welcome.store ?? "";
     const [messages, bytes] = welcome.credit ?? [0, 0];
     this.#cancelHandshake();
     this.#welcome = welcome;

@@ -65,32 +65,27 @@ async def test_a_watch_leaves_a_replaced_leader_before_that_is_declared_dead(fau
         await cluster.recover()
 
 
-@pytest.mark.parametrize(("is_restored", "new"), [(False, 1), (False, 60), (True, 1), (True, 60)])
+@pytest.mark.parametrize("new", [1, 60])
 @virtual
-async def test_a_new_watch_and_a_wait_follow_a_replaced_store(tmp_path, caplog, is_restored, new):
+async def test_a_new_watch_ends_and_a_wait_goes_on_in_an_older_store(tmp_path, new):
     async with Cluster(3, expect=3) as cluster:
         await take_snapshots(cluster, tmp_path, late=0)
         voters = list(cluster.nodes)
-        stores = [cluster.client(*voters).kv]
-        if is_restored:  # no empty store is founded beside a worker
-            stores.append((await cluster.start("w1", stateless=True)).kv)
+        stores = [cluster.client(*voters).kv, (await cluster.start("w1", stateless=True)).kv]
         await put(voters[0], "lost", 30)
         listing = await voters[0].kv.list("new/")
 
-        async def keys_of(watch):
-            return [(await anext(watch)).key for _ in range(new)]
-
-        watches = asyncio.gather(*(keys_of(it.watch("new/", since=listing.revision + 1)) for it in stores))
+        watches = [asyncio.ensure_future(anext(it.watch("new/", since=listing.revision + 1))) for it in stores]
         waits = asyncio.gather(*(it.wait("new/0", bool, timeout=200) for it in stores))
         await cluster.advance(1)
 
         await crash(cluster, *voters)
         for node in voters:
-            if is_restored:
-                restore(node, tmp_path)
-            await cluster.start(node.name, **({} if is_restored else {"data_dir": ":temp:"}))
+            restore(node, tmp_path)
+            await cluster.start(node.name)
         await put(cluster["n1"], "new", new)
 
-        assert await asyncio.wait_for(watches, 60) == [[f"new/{it}" for it in range(new)]] * len(stores)
+        for watch in watches:
+            with pytest.raises(fdn.Compacted):
+                await asyncio.wait_for(watch, 60)
         assert all(await asyncio.wait_for(waits, 60))
-        assert "watch_store_replaced" in caplog.text

@@ -192,11 +192,10 @@ async def test_a_recovered_node_is_told_to_stop_the_empty_replacements() -> None
 
 
 @virtual
-async def test_a_watch_outlives_a_recovery_without_loss_and_gets_no_warning(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_watch_outlives_a_recovery_without_loss() -> None:
     async with three_voters() as cluster:
         watch = cluster.client("n3").kv.watch("k", since=await cluster[0].kv.put("k", "1"))
         await cluster.advance(1)
         assert (await anext(watch)).now.value == b"1"
         await (await recover_alone(cluster, "n3")).kv.put("k", "2")
         assert (await anext(watch)).now.value == b"2"
-        assert "watch_store_replaced" not in caplog.text
