@@ -203,7 +203,7 @@ class Node(
 
         Raises:
             Conflict: A port, the data directory or the name is taken.
-            Unreachable: No seed answered.
+            Unreachable: No seed answered, or a stateless node has met no state node.
             ConfigError: A seed belongs to another cluster, or an address is unusable.
             VersionMismatch: The two sides share no protocol version.
         """
@@ -233,7 +233,7 @@ class Node(
             # Without lifespans, the declarations need not wait, and are added before the join.
             # A deny rule for this node may be outdated, so it decides only after the join.
             is_restricted = self._access is not None and self._access.restricts_declarations()
-            if not (self._lifespans or (is_restricted and self.settings.joins)):
+            if not (self._lifespans or self._waits_for_cluster or (is_restricted and self.settings.joins)):
                 await self._add_declared(classes=not has_sections())
             # `joins` is true if seeds or discovery are configured.
             if self.settings.joins or self._identity.cluster_id:
@@ -255,6 +255,8 @@ class Node(
                 if self._access is not None:
                     await self._host.run(self._access.catch_up(self._control))
                 await self._fetch_release()
+                if self._waits_for_cluster:
+                    await self._host.call(lambda: self._control.links.hold_clients(False))
                 await self._start_apps()
             except Exception:
                 if self._state != "giving up" and self._conflict is None:
@@ -372,6 +374,11 @@ class Node(
 
     # -- starting
 
+    @property
+    def _waits_for_cluster(self) -> bool:
+        """Whether this node serves nothing until it has met its cluster."""
+        return self.settings.stateless and self.settings.joins
+
     async def _start_and_join(self) -> None:
         """Start both planes and their parts, check for a duplicate of this node, and join the cluster."""
         assert self._identity is not None
@@ -396,6 +403,8 @@ class Node(
         offers = self._announcer.encoded
         duplicates = self._control.duplicates
         duplicates.on_conflict = self._on_duplicate
+        if self._waits_for_cluster:
+            await self._host.call(lambda: self._control.links.hold_clients(True))
         await self._host.call(lambda: self._start_control(identity, offers))
         # This identity last ran at another address, where its process may still be running.
         if node_identity.endpoint not in ("", self.endpoint):
@@ -404,15 +413,21 @@ class Node(
         await self._parts.start("control")
         if (access := self._access) is not None and self.settings.joins:
             await self._host.call(lambda: access.on_joining(self._control))
+        ends_at = self._host.loop.time() + self.settings.join_timeout_s
         if self.settings.join:
             await self._host.run(self._control.join(self.settings.join))
         # `looks`: a discovery source is configured. `joins`: seeds or discovery are configured.
         if self.settings.discovery.looks:
             await self._start_discovery()
+        if self._waits_for_cluster:
+            from fdn.assembly.lone_worker import meet_cluster  # imported late: only a stateless node needs it
+
+            await self._host.run(meet_cluster(self._control, self.settings, ends_at))
         if self.settings.joins:
             await self._host.run(self._control.wait_settled(_SETTLE_TIMEOUT_S))
         await self._host.run(self._clock.settle())
         await self._refresh_view()
+        self._events.gate.is_seed = lambda: self._control.joiner.is_seed
         self._events.gate.joined(
             self._view, was_member=bool(node_identity.cluster_id), is_dialled=self._may_be_dialled()
         )

@@ -37,7 +37,7 @@ from fdn.warnings.problems import Problem
 __all__ = ("AccessControl",)
 
 _log = logging.getLogger("fdn.access")
-# After one of these times, a joining node admits clients by its own authorised set.
+# After one of these times, a joining node admits clients by its own authorised set. A stateless node never does.
 _HOLD_S_MAX: Final = 5.0
 _HOLD_ALONE_S: Final = 0.5  # from the start of the join, if no member has replied
 _NODE_KEYS: Final = "node_keys"  # the feature of a client that learns the cluster's node keys
@@ -86,6 +86,7 @@ class AccessControl:
         self.permissions = Permissions(self.keyring, self.audit)
         self.replicator: AuthorizedSetReplicator
         self._joins = settings.joins
+        self._is_stateless = settings.stateless
         self._hold_timers: list[asyncio.TimerHandle] = []
         self._logged_refusals = PeerLogSuppressor()
 
@@ -167,7 +168,8 @@ class AccessControl:
         control.links.on_client = on_client
         # The set of a joining node may be outdated, so clients wait for `catch_up`.
         control.links.hold_clients(self._joins)
-        self._hold_timers.append(loop.call_later(_HOLD_S_MAX, control.links.hold_clients, False))
+        if not self._is_stateless:
+            self._hold_timers.append(loop.call_later(_HOLD_S_MAX, control.links.hold_clients, False))
         watch = KeyWatch(self.keyring, loop, recheck_keys)
         key_sync = self.replicator = AuthorizedSetReplicator(
             self.keyring,
@@ -210,7 +212,8 @@ class AccessControl:
             if not self.replicator.others_alive():
                 control.links.hold_clients(False)
 
-        self._hold_timers.append(asyncio.get_running_loop().call_later(_HOLD_ALONE_S, admit_if_alone))
+        if not self._is_stateless:
+            self._hold_timers.append(asyncio.get_running_loop().call_later(_HOLD_ALONE_S, admit_if_alone))
 
     async def catch_up(self, control: ControlPlane) -> None:
         """Fetch the cluster's set after the join, then answer the waiting clients. Run it on the loop of `control`."""

@@ -543,9 +543,6 @@ class Assembly:
     def _is_ready(self) -> bool:
         return self._state == "running" and not self._draining
 
-    def _is_discovery_failing(self) -> bool:
-        return self._discovery is not None and self._discovery.is_failing
-
     async def _start_discovery(self) -> None:
         """Start discovery, and join the nodes that it finds first."""
         from fdn.discovery.discovery_loop import (
@@ -576,6 +573,7 @@ class Assembly:
         )
         clients.calls.is_last_to_stop = lambda: self._stopping is not None and not self._hands_over
         clients.calls.is_starting = lambda: not self._announcer.is_offering
+        clients.calls.is_joining = lambda: not self._has_joined.is_set()
         if self._has_rate_limits:
             clients.calls.observe_rate = self._resilient.get().observe_exempt
         return clients

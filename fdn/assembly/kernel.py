@@ -105,9 +105,6 @@ class KernelNode(Protocol):
     def _import_s(self) -> float:
         """The time that the command line took to import the node and its apps."""
 
-    def _is_discovery_failing(self) -> bool:
-        """Return whether the latest lookup of each discovery source has failed."""
-
     def _serve_map(self) -> None:
         """Let `node.map` of other nodes run this node's tasks."""
 

@@ -151,6 +151,7 @@ class Gateway:
             waited.
         call_all: Serves a CALL to `TARGET@*`, given its reply stream and its timeout.
         is_starting: Returns whether this node has yet to offer its own services.
+        is_joining: Returns whether this node has yet to join its cluster.
         is_last_to_stop: Returns whether this node stops, and no other member can take over its clients.
         observe_rate: Takes the target and the kind of each request, if this node has a policy with `rate_max`.
         overruns: The items of clients' request streams that exceeded the granted credit.
@@ -219,6 +220,7 @@ class Gateway:
         self.overruns = 0
         self.observe_rate: Callable[[str, str], None] | None = None
         self.is_starting: Callable[[], bool] = bool
+        self.is_joining: Callable[[], bool] = bool
         self.is_last_to_stop: Callable[[], bool] = bool
 
     @property
@@ -606,6 +608,9 @@ class Gateway:
         """Wait while this node starts, and knows no instance of a target. Its app, or a member, may yet offer one."""
         while self.is_starting() and self._now() < until and self._lacks_instance(target):
             await self._caller.sleep(_START_POLL_S)
+        if self.is_joining() and self._lacks_instance(target):
+            message = f"this node has not joined its cluster, so it knows no instance of {target[:200]!r}"
+            raise Unreachable(message, hint="start its seeds, or use another node", not_begun=True)
 
     def _lacks_instance(self, target: str) -> bool:
         try:

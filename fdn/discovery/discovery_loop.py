@@ -73,15 +73,9 @@ class DiscoveryLoop:
         sources, self._interval_s = sources_of(self._settings)
         self._strategies = {source.text: make_strategy(source, context) for source in sources}
         self._pending_sources = {*self._strategies}  # sources whose first lookup has not finished
-        self._failing_sources: set[str] = set()  # sources whose latest lookup has given no result
         self._first_round_done = asyncio.Event()
         self._is_started = False
         self._tasks: list[asyncio.Task[None]] = []
-
-    @property
-    def is_failing(self) -> bool:
-        """Whether the latest lookup of each source has failed. An empty result is no failure. Thread-safe."""
-        return 0 < len(self._failing_sources) == len(self._strategies)
 
     async def start(self) -> None:
         """Start discovery, and join the nodes that it finds, if any.
@@ -117,13 +111,10 @@ class DiscoveryLoop:
                 found = await strategy.lookup()
             except LookFailed as error:
                 why = str(error)
-                self._failing_sources.add(source)
             except Exception as error:  # a bug or an unforeseen response must not end discovery
                 _log.exception("discovery from %s failed", source)
                 why = f"{type(error).__name__}: {error}"
-                self._failing_sources.add(source)
             else:
-                self._failing_sources.discard(source)
                 # A result can have addresses and a fault, such as one bad line of a file.
                 why = found.fault
                 if source in self._pending_sources and found.notes and not (found.nodes or why):

@@ -14,7 +14,7 @@ tracks three conditions, which may hold together:
 2. *Cluster not met* (`_has_met_cluster` is false): no living member would know the streams. The node cannot wait,
    because it may be the first node. It delivers events at once, and buffers them in `EarlyEventBuffer` for a stream
    that it may learn of later. `joined` begins it, and `on_view` ends it. If such a node expects other members, it is
-   *cut off* (`is_cut_off`).
+   *cut off* (`is_cut_off`). A node that only joins others cannot be the first. It stays unsure while it is alone.
 3. *Leaderless* (`lacks_leader`): the cluster may have consensus, but no living member leads it. `on_view` sets it.
 
 *Uninformed* (`is_uninformed`) means cut off or leaderless. It holds no event back. It only means that "no such stream"
@@ -99,6 +99,7 @@ class StreamGate:
 
     Attributes:
         sink: The streams part, once it has started.
+        is_seed: Returns whether `join` or discovery has listed this node itself.
         on_change: Callbacks for every change that may affect the results of `captures`.
         is_active: Whether any subject may be captured.
     """
@@ -121,6 +122,8 @@ class StreamGate:
         # whether another member is known; a sole seed may fall silent between its handshake and its record
         self._knows_others = False
         self._redialled_at = 0.0  # the time by which every running member has dialled this node again
+        self._is_alone = True  # whether no other member is alive
+        self.is_seed: Callable[[], bool] = lambda: True
         self.sink: EventSink | None = None
         self.on_change: list[Callable[[], None]] = []
         self.is_active = False
@@ -244,6 +247,8 @@ class StreamGate:
         self._knows_others = not self._has_met_cluster and any(
             not it.me and it.status != "left" for it in view.members.values()
         )
+        if not self._has_met_cluster:
+            self._is_alone = not any(not it.me and it.status == "alive" for it in view.members.values())
         if not self._has_met_cluster and self._shows_cluster(view):
             self._has_met_cluster = True
             self.changed()
@@ -294,8 +299,10 @@ class StreamGate:
 
         Raises:
             DeadlineExceeded: No member has sent its streams in time.
-            Unreachable: The node stops.
+            Unreachable: The node stops, or only joins others and has met none in time.
         """
+        if self._is_unsure and not self._may_miss_streams():  # discovery has listed this node meanwhile
+            self.changed()
         if not self._is_unsure:
             return
         scope = get_scope()
@@ -306,6 +313,11 @@ class StreamGate:
                         raise Unreachable("this node stopped before it knew the streams", hint="use another node")
                     await self._changed.wait()
         except TimeoutError:
+            if self._waits_for_members():
+                raise Unreachable(
+                    "this node has not met its cluster, so it cannot know which subjects are stored",
+                    hint="nothing was published; start the other nodes, or list this node's own address in `join`",
+                ) from None
             raise DeadlineExceeded(
                 "this node has not learned which subjects the cluster stores",
                 hint="nothing was published; `fdn members` shows which members this node reaches",
@@ -417,7 +429,15 @@ class StreamGate:
             self._lacks_records = False
             self.changed()
 
+    def _waits_for_members(self) -> bool:
+        """Return whether this node only joins others, and has met none."""
+        settings = self._settings
+        is_alone = self._is_alone and not self._has_met_cluster
+        return is_alone and settings.joins and not settings.expect and not self.is_seed()
+
     def _may_miss_streams(self) -> bool:
         """Return whether a member may know a stream that this node does not."""
+        if self._waits_for_members():
+            return True
         # Without a sink, `_has_streams` means that the streams part is still loading.
         return self._lacks_records or (self._has_streams if self.sink is None else self.sink.is_behind)

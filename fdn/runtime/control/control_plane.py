@@ -28,7 +28,6 @@ from fdn.runtime.control.control_links import DIRECT_FEATURE, NEWCOMER_FEATURE, 
 from fdn.runtime.control.control_requests import ControlRequests
 from fdn.runtime.control.member_sender import MemberSender
 from fdn.runtime.control.membership_driver import MembershipDriver
-from fdn.runtime.control.store_guard import StoreGuard
 from fdn.runtime.data.route_driver import RELAY, RELAY_FEATURE, RouteDriver
 from fdn.runtime.diagnostics import facts
 from fdn.runtime.diagnostics.stall_watch import LoopStall
@@ -189,7 +188,7 @@ class ControlPlane:
         self.decider: TopologyDecider = lambda key, value, timeout_s, done: done(0, "")
         sender = MemberSender(self._claims, self.links, self.bulk)
         self.send, self.send_core = sender.send, sender.send_core
-        self._joiner = Joiner(
+        self.joiner = Joiner(
             identity.node,
             settings,
             self._claims,
@@ -205,7 +204,7 @@ class ControlPlane:
             self._claims,
             loop,
             sender=sender,
-            joiner=self._joiner,
+            joiner=self.joiner,
             load=load,
             views=self._views,
             reports=self._reports,
@@ -213,12 +212,12 @@ class ControlPlane:
         )
         self._driven, self._feed = membership.driven, membership.feed
         self.broadcast, self.on_neighbours = membership.broadcast, membership.on_neighbours
-        self.join, self.set_discovered = self._joiner.join, self._joiner.set_discovered
-        self.seeds = self._joiner.seeds
+        self.join, self.set_discovered = self.joiner.join, self.joiner.set_discovered
+        self.seeds = self.joiner.seeds
         self.next_view = self._views.next_view
         self._view = EMPTY_VIEW
         self._cut_off = CutOffNotices(lambda: self.links.send_clients(Envelope(Kind.CORE, "fdn.cut_off")))
-        self._store_guard = StoreGuard(greeter, self.requests, self.links.send_clients)
+        self.requests.guard = lambda *request: self._store_guard().guard(*request)
         self._malformed = self._unknown_kinds = 0
         # when the load is next checked, and until when views wait for a first neighbour (`_lacks_first_neighbour`)
         self._load_due_at = self._views_wait_until = loop.time()
@@ -252,7 +251,7 @@ class ControlPlane:
             SWIM: pump.drive(self._swim, self._membership.on_swim, on_late=self._on_late),
             RECORDS: pump.drive(self._records, self._membership.on_records, self._set_records_slack),
         }
-        self._joiner.start(self._rng, identity.endpoints)
+        self.joiner.start(self._rng, identity.endpoints)
         self.routes.start(node, self._settings.relay, self._rng, self._load.is_cluster_slow)
         self._broadcaster = Broadcaster(
             node, identity.generation, pump, self.send_core, self._on_broadcast, self._membership.repair
@@ -272,7 +271,7 @@ class ControlPlane:
 
     async def wait_settled(self, timeout_s: float) -> None:
         """Wait for the members' records, up to `timeout_s`. In a huge cluster, also wait for the first neighbour."""
-        await self._joiner.wait_settled(timeout_s)
+        await self.joiner.wait_settled(timeout_s)
         if self._lacks_first_neighbour():
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self.next_view(), self._views_wait_until - self._loop.time())
@@ -332,7 +331,7 @@ class ControlPlane:
         self._views.close()
         self._reports.flush()
         self._pump.close()
-        self._joiner.close()
+        self.joiner.close()
         await self.requests.close()
         self.bulk.close()
         self.duplicates.close()
@@ -507,9 +506,9 @@ class ControlPlane:
     def on_handshake(self, identity: Identity, inbound: bool, is_newcomer: bool = False) -> None:
         if inbound:
             self.requests.on_dialled_by(identity.node)
-            self._joiner.on_dialled_by(identity.node)
+            self.joiner.on_dialled_by(identity.node)
         if identity.endpoints and not lives_elsewhere(identity, self._claims.get(NodeId(identity.node))):
-            if self._swim is not None and self._records is not None and self._joiner.is_newcomer:
+            if self._swim is not None and self._records is not None and self.joiner.is_newcomer:
                 self._swim.is_joining = True
                 self._driven[RECORDS].waits_until = math.inf  # anti-entropy rounds would dial other joiners
                 is_new = (
@@ -521,7 +520,7 @@ class ControlPlane:
 
     def on_id_taken(self, refused: Refused) -> None:
         # A refusal without `retry` comes from the duplicate process itself. An established member does not yield to it.
-        if refused.retry or self._joiner.is_newcomer:
+        if refused.retry or self.joiner.is_newcomer:
             self.duplicates.check(refused.endpoint)
 
     def on_evidence(self, node: str, event: ConnectionEvent) -> None:
@@ -536,7 +535,7 @@ class ControlPlane:
             layer.on_lost(node, why)
 
     def on_seed(self, endpoint: str, outcome: Identity | Refused | ConnectionEvent) -> None:
-        self._joiner.on_seed(endpoint, outcome)
+        self.joiner.on_seed(endpoint, outcome)
 
     def on_link_up(self, node: str, channel: Channel) -> None:
         self.dial_back.on_link_up()
@@ -632,7 +631,7 @@ class ControlPlane:
             message = swim.decode(body)
             self._feed(SWIM, swim.Received(sender, message))
             if isinstance(message, PushPull):
-                self._joiner.on_member_list(sender, [claim.subject for claim in message.claims])
+                self.joiner.on_member_list(sender, [claim.subject for claim in message.claims])
                 self._pump.run(lambda: None)  # runs `_on_settled`, which ends the joining state
         elif protocol == RECORDS:
             self._on_records_message(sender, records.decode(body))
@@ -656,7 +655,7 @@ class ControlPlane:
 
     def _end_joining(self) -> None:
         """Resume anti-entropy and the overlay, once this node has a member list or has stopped joining."""
-        if self._swim is not None and self.overlays is not None and not self._joiner.is_newcomer:
+        if self._swim is not None and self.overlays is not None and not self.joiner.is_newcomer:
             self._swim.is_joining = False
             # End the unlimited wait that `on_handshake` has imposed on anti-entropy's timers.
             self._driven[RECORDS].waits_until = self._loop.time()
@@ -670,7 +669,7 @@ class ControlPlane:
 
     def _on_settled(self) -> None:
         """Update the joining state, and publish a view if one is due. The pump calls this when it has no input left."""
-        if self._joiner.is_newcomer != self._is_newcomer:
+        if self.joiner.is_newcomer != self._is_newcomer:
             self._is_newcomer = not self._is_newcomer
             self._greeter.set_feature(NEWCOMER_FEATURE, self._is_newcomer)
             # Only in a huge cluster do views wait for the first neighbour.
@@ -688,12 +687,17 @@ class ControlPlane:
         has_preview = self._is_newcomer and self.is_huge()
         if not (has_preview or self._lacks_first_neighbour()):
             self._views.publish_if_due(len(self._claims))
-        self._joiner.check_settled()
+        self.joiner.check_settled()
 
     def _lacks_first_neighbour(self) -> bool:
         """Whether a view would show a huge cluster as unreachable, so that the next one would change every member."""
         is_early = not self._has_linked_neighbour and self._loop.time() < self._views_wait_until
         return is_early and self.overlays is not None and self.overlays.shape is switching.Shape.HYPARVIEW
+
+    def _store_guard(self) -> "StoreGuard":
+        from fdn.runtime.control.store_guard import StoreGuard  # imported late: it needs a cluster with consensus
+
+        return StoreGuard(self._greeter, self.requests, self.links.send_clients)
 
     def _publish_view(self) -> None:
         self._reports.flush()
@@ -701,7 +705,8 @@ class ControlPlane:
             self.overlays.grow(self._decoded.adapts)
         view = self._make_view()
         self._cut_off.on_view(view)
-        self._store_guard.on_view(view)
+        if self._greeter.store != self._greeter.cluster_id:
+            self._store_guard().on_view(view)
         self._data_side.view_changed(view)
         for layer in self.layers:
             layer.on_view(view)

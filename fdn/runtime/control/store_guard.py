@@ -47,12 +47,11 @@ class StoreGuard:
         self._greeter = greeter
         self._requests = requests
         self._notify = notify
-        requests.guard = self._guard
 
     def on_view(self, view: View) -> None:
-        """Announce the store id, once there is one."""
+        """Announce the cluster's id as the store id, if a lasting disk holds its state."""
         greeter = self._greeter
-        if greeter.store != greeter.cluster_id and any(map(self._stores, view.raft_statuses())):
+        if any(map(self._stores, view.raft_statuses())):
             greeter.store = greeter.cluster_id
             self._notify(Envelope(Kind.CORE, "fdn.store", body=msgspec.Raw(msgspec.msgpack.encode(greeter.store))))
 
@@ -60,7 +59,7 @@ class StoreGuard:
         is_lasting = status.storage == "disk" and status.folder != "temporary"
         return is_lasting and status.cluster_id == self._greeter.cluster_id and not (status.stateless or status.witness)
 
-    def _guard(self, store: str, request: str, handler: SystemRequestHandler) -> SystemRequestHandler:
+    def guard(self, store: str, request: str, handler: SystemRequestHandler) -> SystemRequestHandler:
         """Return the handler for a client that has named `store`."""
         if self._continues(store) or not request.startswith(_STORED):
             return handler

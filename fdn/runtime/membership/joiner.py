@@ -58,6 +58,7 @@ class Joiner:
 
     Attributes:
         driven: The healer with its driver, from `start` on.
+        is_seed: Whether `join` or discovery has listed this node itself. Any thread may read it.
     """
 
     def __init__(
@@ -88,6 +89,7 @@ class Joiner:
         self._backoff_s = 0.0
         self._endpoints: Mapping[str, str] = {}
         self._was_dialled = False
+        self.is_seed = False
         self._dial_back_timer: asyncio.TimerHandle | None = None
         self._attempts: list[JoinAttempt] = []
         self._list_senders: set[NodeId] = set()  # live members that have sent their member list
@@ -105,6 +107,15 @@ class Joiner:
             return None
         listed = (*map(coordination_endpoint, self._settings.join), *self._discovered)
         return {endpoint: self._node_at_seed.get(endpoint, "") for endpoint in listed}
+
+    def has_met_listed(self) -> bool:
+        """Return whether another node that `join` lists is a live member, or the settings name only this node."""
+        listed = {coordination_endpoint(seed) for seed in self._settings.join}
+        nodes = {self._node_at_seed.get(it) for it in listed - set(self._endpoints.values())} - {self._node}
+        if not nodes and not self._settings.discovery.looks:
+            return True
+        others = (it for it in self._claims.values() if is_live(it) and it.subject != self._node)
+        return any(it.subject in nodes or not listed.isdisjoint(it.endpoints.values()) for it in others)
 
     def start(self, rng: random.Random, endpoints: Mapping[str, str]) -> None:
         """Start the healer. `endpoints` are the ones that this node advertises."""
@@ -171,6 +182,7 @@ class Joiner:
             Conflict: This node's name is taken.
         """
         seeds = tuple(coordination_endpoint(seed) for seed in seeds)
+        self.is_seed |= not set(seeds).isdisjoint(self._endpoints.values())
         known = {
             endpoint
             for claim in self._claims.values()
@@ -241,17 +253,20 @@ class Joiner:
 
     def _note_discovered(self, endpoints: tuple[str, ...]) -> None:
         self._discovered = endpoints
+        self.is_seed |= not set(endpoints).isdisjoint(self._endpoints.values())
         # Drop the outcomes of the addresses that are no longer seeds.
         self._node_at_seed = {endpoint: node for endpoint, node in (self.seeds() or {}).items() if node}
 
     def on_seed(self, endpoint: str, outcome: Identity | Refused | ConnectionEvent) -> None:
         """Pass the outcome of a dial to the healer and to the join attempts."""
         if isinstance(outcome, Identity):
+            self.is_seed |= outcome.node == self._node
             self._feed(SeedReplied(endpoint, NodeId(outcome.node)))
             if outcome.node != self._node and not self._was_dialled and self._dial_back_timer is None:
                 self._dial_back_timer = self._loop.call_later(_DIAL_BACK_S, self._warn_undialled, endpoint)
-        # Only a node with the setting `expect`, which bootstraps together with others, records the node at each seed.
-        if self._settings.expect and endpoint in (self.seeds() or map(coordination_endpoint, self._settings.join)):
+        # Only a node that bootstraps together with others, or that is stateless, records the node at each seed.
+        is_recording = self._settings.expect or self._settings.stateless
+        if is_recording and endpoint in (self.seeds() or map(coordination_endpoint, self._settings.join)):
             if isinstance(outcome, Identity):
                 self._node_at_seed[endpoint] = outcome.node
             elif isinstance(outcome, ConnectionEvent) and outcome.kind is EventKind.REFUSED:

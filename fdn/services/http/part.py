@@ -130,8 +130,6 @@ class HttpDns(Part):
             return
         if not self._has_started and self._apps_digest in self.records(view).values():
             yield "the apps are starting"
-        if self._settings.stateless and len(view.members) == 1 and kernel.node._is_discovery_failing():
-            yield "discovery fails, and this stateless node has met no member"
 
     def on_view(self, view: View) -> None:
         """Wake the blocking queries: the registry may have changed."""

@@ -161,7 +161,7 @@ async def test_a_joiner_waits_for_a_slow_seed_that_has_only_dialled_back():
     network = MemoryNetwork()
     plane, seed = Plane(network, join_timeout_s=2.0).start(), Peer(network, COORDINATION, answer=lambda hello: None)
     Peer(network, GOSSIP)
-    plane.control._joiner._is_seed_slow = lambda: True
+    plane.control.joiner._is_seed_slow = lambda: True
     joining = asyncio.ensure_future(plane.control.join([seed.endpoint]))
     await asyncio.sleep(1)
     await plane.heard_from(seed.who)

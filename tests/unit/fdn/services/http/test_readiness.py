@@ -73,17 +73,17 @@ async def test_a_long_lifespan_passes_readiness_before_a_startup_probe_gives_up(
         await starting
 
 
-@pytest.mark.parametrize(("stateless", "status"), [(True, 503), (False, 200)])
 @virtual
-async def test_a_lone_worker_fails_readiness_while_its_discovery_fails(tmp_path, stateless, status):
-    file = tmp_path / "nodes"
-    async with Cluster(0, http=HTTP) as cluster:
-        discovery = DiscoverySettings(sources=(f"file://{file}",))
-        node = await cluster.start("worker", stateless=stateless, discovery=discovery)
-        assert await readiness(node) == status
-        file.write_text("")  # an empty result: the source may list only ready nodes
-        await cluster.advance(15)
-        assert await readiness(node) == 200
+async def test_a_worker_is_not_ready_until_it_has_met_a_state_node(tmp_path):
+    (file := tmp_path / "nodes").write_text("")
+    async with Cluster(0, http=HTTP, discovery=DiscoverySettings(sources=(f"file://{file}",))) as cluster:
+        worker = cluster.make("worker", stateless=True, join=(), join_timeout_s=300)
+        starting = asyncio.create_task(worker.start())
+        await cluster.advance(160)
+        assert await readiness(worker) == 503
+        await cluster.start("state", join=["memory://worker"])
+        await starting
+        assert await readiness(worker) == 200
 
 
 def test_the_digest_of_the_apps_leaves_the_offers_their_released_space():
