@@ -40,7 +40,6 @@ from fdn.scopes.scope_blocks import ScopeBlock
 from fdn.settings.policy import Policy
 from fdn.values.arrays import plain_integer
 from fdn.values.durations import Duration, to_seconds
-from fdn.values.raw_values import refuse_empty
 from fdn.verbs.options import T, WhenFull, check_timeout, send_options, with_headers
 from fdn.warnings.messages import LIMIT_SKIPS_STREAMS, MESSAGE_OPTION_IGNORED
 
@@ -241,6 +240,7 @@ class NodeCallMethods(Assembly):
         """
         from fdn.assembly.fan_out import FanOut
         from fdn.client.codec import valid_target
+        from fdn.values.raw_values import refuse_empty
 
         self._check_running()
         timeout_s = self.settings.calls.timeout_s if (timeout := check_timeout(timeout)) is None else timeout

@@ -16,7 +16,7 @@ import logging
 import math
 import random
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -63,6 +63,9 @@ from fdn.transports.channel import Channel
 from fdn.transports.transport import ConnectionEvent, EventKind, Transport
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Hello, Identity, Refused, RefusedCode, Role
+
+if TYPE_CHECKING:
+    from fdn.runtime.control.store_guard import StoreGuard
 
 __all__ = ("ControlPlane", "features")
 
