@@ -26,7 +26,11 @@ async def busy_writer(voters=1):
         nodes = []
         for _ in range(voters):
             join = [node.endpoint for node in nodes[:1]]
-            nodes.append(await stack.enter_async_context(fdn.Node(join=join, expect=voters, consensus=consensus)))
+            nodes.append(
+                await stack.enter_async_context(
+                    fdn.Node(join=join, expect=voters, consensus=consensus, data_dir=":temp:")
+                )
+            )
         await nodes[0].kv.put("first", b"", **PATIENT)
         writer = await stack.enter_async_context(fdn.Node(join=[nodes[0].endpoint], consensus=consensus))
         await open_link(writer)
@@ -126,7 +130,7 @@ def test_a_stop_fails_the_commands_that_wait():
 
 def test_a_lone_node_that_expects_one_voter_bootstraps_consensus_once():
     async def main():
-        async with fdn.Node(expect=1) as node:
+        async with fdn.Node(expect=1, data_dir=":temp:") as node:
             assert await node.kv.put("key", b"", timeout=30)
 
     asyncio.run(main())
@@ -138,7 +142,10 @@ def test_the_rules_hold_on_the_direct_link(tmp_path):
     keys.set_rule(Rule.parse("deny writer write secret"))
 
     async def main():
-        async with asyncio.timeout(120), fdn.Node(name="leader", key_file=leader_key, expect=1) as leader:
+        async with (
+            asyncio.timeout(120),
+            fdn.Node(name="leader", key_file=leader_key, expect=1, data_dir=":temp:") as leader,
+        ):
             await leader.kv.put("first", b"", **PATIENT)
             async with fdn.Node(name="writer", key_file=writer_key, join=[leader.endpoint], stateless=True) as writer:
                 await open_link(writer)

@@ -13,7 +13,7 @@ from fdn.hosting.processes.launcher import launch
 
 @pytest.fixture(scope="module")
 def node():
-    with fdn.sync.Node(bind="127.0.0.1:0") as node:
+    with fdn.sync.Node(data_dir=":temp:") as node:
         node.kv.put("ready", "", timeout=30)
         yield node
 

@@ -219,7 +219,7 @@ def test_the_blocking_api_variants_update_from_threads_and_refuse_alike():
         quota.used_bytes += 1
         return quota
 
-    with fdn.sync.Node() as node, fdn.sync.Client(node.endpoint, timeout=30) as client:
+    with fdn.sync.Node(data_dir=":temp:") as node, fdn.sync.Client(node.endpoint, timeout=30) as client:
         with concurrent.futures.ThreadPoolExecutor(16) as pool:
             for face in (node, client):
                 [*pool.map(lambda _, kv=face.kv: kv.update("k", Quota, use, default=Quota(), timeout=30), range(32))]

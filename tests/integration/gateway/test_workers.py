@@ -93,7 +93,7 @@ def test_one_token_may_fill_the_gateway_and_leaves_the_other_its_share(tmp_path)
     tokens.write_text(f"busy {'b' * 24}\ncalm {'c' * 24}\n")
     busy, calm = ({"Authorization": f"Bearer {it * 24}"} for it in "bc")
     settings = {"tokens_file": str(tokens), "streams_max": 4, "connections_max": 8}
-    with gateway_of(settings) as gateway, contextlib.ExitStack() as stack:
+    with gateway_of(settings, data_dir=":temp:") as gateway, contextlib.ExitStack() as stack:
 
         def statuses(count, token):
             return [stack.enter_context(gateway.open("GET /v1/events/a", None, token)).status for _ in range(count)]

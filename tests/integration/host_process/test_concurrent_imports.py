@@ -41,7 +41,7 @@ async def echo(items: list[str]) -> list[str]:
     return items
 
 items = ["an item of the order"] * 100
-with fdn.sync.Node(app, bind="tcp://127.0.0.1:0") as node, fdn.sync.Client(node.endpoint, timeout=60) as client:
+with fdn.sync.Node(app, data_dir=":temp:") as node, fdn.sync.Client(node.endpoint, timeout=60) as client:
     assert client.call("count", items) == node.call("count", items, timeout=60) == 100
     assert echo.delay(items).get(timeout=60) == items
 """

@@ -24,7 +24,7 @@ def listed(heading):
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["client", "blocking client", "node"])
 def test_each_change_of_the_process_is_on_the_page(kind):
-    with fdn.sync.Node(bind="tcp://127.0.0.1:0") as node:
+    with fdn.sync.Node(data_dir=":temp:") as node:
         command = [sys.executable, Path(__file__).with_name("programs") / "footprint.py", kind, node.endpoint]
         running, stopped = json.loads(subprocess.check_output(command, timeout=150))
     threads = {it for pattern in listed("Threads") for it in fnmatch.filter(running, f"thread {pattern}")}

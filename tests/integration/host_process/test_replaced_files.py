@@ -30,7 +30,7 @@ async def releases(node: fdn.Node) -> list[bool]:
 EMBEDDED = """
 import os, shutil, fdn.sync
 
-with fdn.sync.Node(bind="tcp://127.0.0.1:0") as node:
+with fdn.sync.Node(data_dir=":temp:") as node:
     shutil.rmtree("site/fdn")
     try:
         node.kv.put("color", "red", timeout=200)

@@ -19,7 +19,7 @@ def test_the_problem_names_the_function_that_holds_the_gil():
         ctypes.PyDLL(None).sleep(4)
         time.sleep(0.2)
 
-    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0") as node:
+    with fdn.sync.Node(app, data_dir=":temp:") as node:
         node.call("render", timeout=60)
         (problem,) = [it for it in node.problems.ls() if it.kind == "gil_held"]
     assert ("render" in problem.sentence, "processes=" in problem.reason) == (True, True)

@@ -72,7 +72,7 @@ def stage() -> Iterator[Stage]:
     with (
         tempfile.TemporaryDirectory() as folder,
         socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as inbox,
-        fdn.sync.Node(kinds.app, bind="tcp://127.0.0.1:0") as node,
+        fdn.sync.Node(kinds.app, data_dir=":temp:") as node,
     ):
         inbox.bind(f"{folder}/inbox")
         inbox.settimeout(20)

@@ -76,7 +76,7 @@ def test_a_plain_def_that_waits_for_a_task_ends_at_its_timeout(face: str):
         finally:
             has_ended.set()
 
-    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0") as own, fdn.sync.Client(own.endpoint) as client:
+    with fdn.sync.Node(app, data_dir=":temp:") as own, fdn.sync.Client(own.endpoint) as client:
         client.submit("unserved", id="child")
         with pytest.raises(fdn.DeadlineExceeded):
             own.submit(parent).result()

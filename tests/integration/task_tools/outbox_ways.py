@@ -247,7 +247,7 @@ def relayed(db, relay):
         if db.engine.name != "sqlite":  # an open transaction delays no committed row
             outbox.submit(stack.enter_context(db.engine.connect()), "note", "never committed")
         parts = {"outbox": OutboxSettings(interval_s=0.02, batch_max=7)}
-        node = stack.enter_context(fdn.sync.Node(app, bind="tcp://127.0.0.1:0", parts=parts))
+        node = stack.enter_context(fdn.sync.Node(app, data_dir=":temp:", parts=parts))
         with contextlib.suppress(AssertionError):
             eventually("all rows are deleted", lambda: len(runs) > len(WAYS) and not rows_left(db), 30)
         return [*runs, *(it.sentence for it in node.problems.ls() if "outbox" in it.kind), *["a row"] * rows_left(db)]

@@ -44,7 +44,7 @@ def test_a_scripts_worker_process_delays_through_its_node_and_notifies_its_hook(
         def served(x: int):
             return pair.delay(x).get()
 
-        with fdn.sync.Node(app, bind="tcp://127.0.0.1:0") as node:
+        with fdn.sync.Node(app, data_dir=":temp:") as node:
             outer.delay(1).get(60)
             node.call("served", 2, timeout=60)
     """) == [
@@ -66,13 +66,13 @@ def test_a_blocking_node_works_under_freezegun_and_its_tasks_see_the_frozen_time
             assert task.attempt == 2
             return time.time()
 
-        with freezegun.freeze_time("2020-01-01"), fdn.sync.Node(app, bind="tcp://127.0.0.1:0"):
+        with freezegun.freeze_time("2020-01-01"), fdn.sync.Node(app, data_dir=":temp:"):
             print(now.delay().get(60))
     """) == ["1577836800.0"]
 
 
 def test_an_unclosed_client_of_a_multiprocessing_child_sends_its_last_events():
-    with fdn.sync.Node(bind="tcp://127.0.0.1:0") as node:
+    with fdn.sync.Node(data_dir=":temp:") as node:
         events = []
         node.subscribe("tick", events.append)
         output_of(f"""

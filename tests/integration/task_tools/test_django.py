@@ -60,7 +60,7 @@ def test_the_relay_of_sqlalchemy_outlasts_the_end_of_its_session(postgres):
     app, outbox = fdn.App(), TaskOutbox(sql.MetaData())
     outbox.table.create(engine)
     outbox.relay(app, engine)
-    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0") as node:
+    with fdn.sync.Node(app, data_dir=":temp:") as node:
         for number in range(2):
             with sql.create_engine(engine.url, poolclass=sql.NullPool).begin() as connection:
                 task_id = outbox.submit(connection, "mail", number)

@@ -64,7 +64,7 @@ def test_an_outbox_with_a_schema_leaves_the_shared_table_alone(postgres_url):
         for outbox in (shared, own):
             outbox.table.create(connection)
             task_id = outbox.submit(connection, "mail")
-    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0") as node, engine.connect() as connection:
+    with fdn.sync.Node(app, data_dir=":temp:") as node, engine.connect() as connection:
         eventually("the row is handed over", lambda: not connection.execute(own.table.select()).all(), 60)
         assert [it.id for it in node.tasks.list()] == [task_id]
         assert connection.exec_driver_sql("SELECT COUNT(*) FROM public.fdn_outbox").scalar() == 1
@@ -78,7 +78,7 @@ def test_only_another_database_makes_a_name_shared(postgres, same, caplog, monke
     for host, database in (("127.0.0.1", "postgres"), ("localhost", "postgres" if same else "template1")):
         url = f"postgresql+psycopg://test@{host}:{postgres.port}/{database}"
         outbox.relay(app, sql.create_engine(url, poolclass=sql.NullPool), name="shop")
-    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0"):
+    with fdn.sync.Node(app, data_dir=":temp:"):
         assert registered.wait(60)
     assert ("outbox_name_shared" in caplog.text) != same
 
@@ -91,5 +91,5 @@ def test_rows_in_a_schema_without_a_relay_are_a_problem(postgres_url):
         connection.exec_driver_sql('CREATE SCHEMA "Acme"; SET search_path TO "Acme"')
         outbox.table.create(connection)
         outbox.submit(connection, "mail")
-    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0", parts={"outbox": OutboxSettings(backlog_s=1)}) as node:
+    with fdn.sync.Node(app, data_dir=":temp:", parts={"outbox": OutboxSettings(backlog_s=1)}) as node:
         eventually("a problem", lambda: 'outbox_backlog:shop."Acme"' in [it.id for it in node.problems.ls()], 60)

@@ -147,7 +147,7 @@ def test_the_list_of_schedules_points_at_the_declared_ones(capfd):
     async def report() -> None:
         pass
 
-    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0") as node:
+    with fdn.sync.Node(app, data_dir=":temp:") as node:
         eventually("the schedule is known", lambda: any(it.schedule for it in node.tasks.counts()), 60)
         assert run(("task", "schedules", "--join", node.endpoint)) == 0
     assert "`fdn task stats` shows the schedules" in capfd.readouterr().err

@@ -62,7 +62,7 @@ def fail_in_process(is_own: bool) -> None:
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[fdn.sync.Node]:
-    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0", parts={"tasks": {"crashes_max": 3}}) as running:
+    with fdn.sync.Node(app, data_dir=":temp:", parts={"tasks": {"crashes_max": 3}}) as running:
         yield running
 
 
@@ -111,7 +111,7 @@ def test_submitting_reading_steering_and_running_need_their_permissions(
         assert command(line.split()) == 0
     n1, web = (str(next(tmp_path.rglob(f"{name}.key"))) for name in ("n1", "web"))
     with (
-        fdn.sync.Node(app, key_file=n1, bind="tcp://127.0.0.1:0") as node,
+        fdn.sync.Node(app, key_file=n1, data_dir=":temp:") as node,
         fdn.sync.Client(node.endpoint, key_file=web, timeout=60) as client,
     ):
         run = client.submit(spin)

@@ -191,7 +191,7 @@ def test_executor_and_joblib_run_registered_functions_anywhere_and_any_function_
             raise ValueError
         return repr((first, rest, last, more))
 
-    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0") as node:
+    with fdn.sync.Node(app, data_dir=":temp:") as node:
         with node.executor() as executor:
             assert executor.submit(listed, 1, 2, 3, last=4, x=[5]).result(30) == "(1, (2.0, 3.0), 4, {'x': {5}})"
             assert executor.submit(listed, first=1).result(30) == "(1, (), 0, {})"
