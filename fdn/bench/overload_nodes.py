@@ -16,6 +16,7 @@ from fdn.bench.open_loop import poisson, run_open_loop
 from fdn.bench.worker import run_loop, serve_commands_async, timed_range
 from fdn.node import Node
 from fdn.settings import Settings
+from fdn.settings.fields import TEMPORARY
 
 __all__ = ("client", "server", "spin")
 
@@ -64,7 +65,9 @@ def server(endpoint: str, work_s: float) -> None:
         await await_count(lambda: done[handler], expected, _POLL_S, _IDLE_TIMEOUT_S)
         return done[handler]
 
-    serve(app, settings=Settings(name="server", cluster=CLUSTER, bind=endpoint))
+    serve(
+        app, settings=Settings(name="server", cluster=CLUSTER, bind=endpoint, data_dir=TEMPORARY)
+    )  # actors need a disk
 
 
 def client(endpoint: str, join: str, seed: int) -> None:

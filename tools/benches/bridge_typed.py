@@ -71,7 +71,8 @@ class _Side:
         cluster = stack.enter_context(ProcessCluster())
         environment = {"PYTHONPATH": str(tree), "PYTHONDONTWRITEBYTECODE": ""}
         endpoint = f"tcp://127.0.0.1:{free_port()}"
-        node = cluster.spawn("node", "run", "--json", "--alone", "--bind", endpoint, environment=environment)
+        place = "--bind", endpoint, "--data-dir", "node.data"  # the default differs between releases
+        node = cluster.spawn("node", "run", "--json", "--alone", *place, environment=environment)
         first_line(node, _STALL_S)
         self._programs: dict[str, list[zmq.Socket[bytes]]] = {}
         words = []

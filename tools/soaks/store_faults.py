@@ -28,7 +28,7 @@ _MEND_S: Final = 120.0
 
 
 class StoreFaults:
-    """Three storing nodes, two subscribers and two publishers. The publishers have no `data_dir`.
+    """Three storing nodes, two subscribers and two publishers. The publishers have no disk.
 
     Attributes:
         STORE: The stem of the files that hold the logs under test.
@@ -60,7 +60,9 @@ class StoreFaults:
         self.subscribers = cluster.start(
             2, "--config", str(settings), app=f"{self.APPS}:subscriber", names=("billing1", "billing2")
         )
-        self.publishers = cluster.start(2, "--data-dir", "", app=f"{self.APPS}:publisher", names=("shop1", "shop2"))
+        self.publishers = cluster.start(
+            2, "--stateless", "--data-dir", "", app=f"{self.APPS}:publisher", names=("shop1", "shop2")
+        )
 
     def lap(self) -> Iterator[tuple[str, Callable[[], None]]]:
         """Yield the kind and the action of each fault. Call `mend` after each action."""
