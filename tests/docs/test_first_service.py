@@ -102,11 +102,11 @@ def test_consensus_begins_by_itself_and_outlives_the_first_process(stage: Stage)
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux shows frozen joiners")
 def test_a_frozen_survivor_prevents_a_second_group(stage: Stage):
     write_counting_hello(stage)
-    first, second = stage.start("python hello.py ''"), stage.start("python hello.py ''")
+    first, second = stage.start("python hello.py :temp:"), stage.start("python hello.py :temp:")
     second.send_signal(signal.SIGSTOP)
     first.kill()
     first.wait()
-    stage.start("python hello.py ''")
+    stage.start("python hello.py :temp:")
     assert (
         f"process {second.pid} on this host" in ask(stage, 7400, "fdn.raft.status", channel="coordination")["missing"]
     )

@@ -133,7 +133,10 @@ def test_clients_and_the_blocking_node_take_every_form():
             for root in (node, blocking, client):
                 assert "next.timeout" in await walk(root)
 
-    with fdn.sync.Node(app, name="n1") as node, fdn.sync.Client(node.endpoint, timeout="inf") as blocking:
+    with (
+        fdn.sync.Node(app, name="n1", data_dir=":temp:") as node,
+        fdn.sync.Client(node.endpoint, timeout="inf") as blocking,
+    ):
         asyncio.run(walk_all())
 
 

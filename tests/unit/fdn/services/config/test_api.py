@@ -13,7 +13,8 @@ PROGRAM = """
 import multiprocessing, fdn
 from tests.unit.fdn.services.config.shop import Shop, report
 
-with fdn.sync.Node(parts={"config": {"check_timeout_s": 60}}, calls=fdn.settings.CallSettings(timeout_s=90)) as node:
+calls = fdn.settings.CallSettings(timeout_s=90)
+with fdn.sync.Node(data_dir=":temp:", parts={"config": {"check_timeout_s": 60}}, calls=calls) as node:
     for number, method in enumerate(("fork", "spawn"), 3):
         here, there = multiprocessing.Pipe()
         multiprocessing.get_context(method).Process(target=report, args=(node.config(Shop), there), daemon=True).start()

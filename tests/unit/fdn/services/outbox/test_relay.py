@@ -107,7 +107,9 @@ def test_a_relay_leaves_a_connection_that_hangs(shop):
 
     shop.commit("mail")
     try:
-        with fdn.sync.Node(shop.relay, bind="tcp://127.0.0.1:0", parts={"outbox": OutboxSettings(backlog_s=1)}):
+        with fdn.sync.Node(
+            shop.relay, bind="tcp://127.0.0.1:0", data_dir=":temp:", parts={"outbox": OutboxSettings(backlog_s=1)}
+        ):
             eventually("the row is handed over", lambda: not shop.left(), 60)
     finally:
         released.set()

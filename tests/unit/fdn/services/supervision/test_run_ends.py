@@ -175,7 +175,7 @@ def test_a_run_replaces_a_service_that_has_worker_processes():
         is_replaced.set()
         await forever()
 
-    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0") as node:
+    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0", data_dir=":temp:") as node:
         node.spawn(child)
         assert is_replaced.wait(30)
         assert node.call("who") == 2
@@ -257,7 +257,7 @@ def test_a_thread_that_outlives_its_run_is_a_problem():
         await asyncio.to_thread(lambda: began.set() or released.wait(30))
 
     with fdn.sync.Node(
-        app, name="n1", bind="tcp://127.0.0.1:0", parts={"supervision": {"stop_timeout_s": 0.1}}
+        app, name="n1", bind="tcp://127.0.0.1:0", data_dir=":temp:", parts={"supervision": {"stop_timeout_s": 0.1}}
     ) as node:
         tree = node.spawn(child, name="t")
         assert began.wait(30)
@@ -287,7 +287,7 @@ async def spawning(node):
     await node.spawn(committing)
     yield
 
-app.run(bind="tcp://127.0.0.1:0", stop_timeout_s=0.5, parts={"supervision": {"stop_timeout_s": 0.1}})
+app.run(data_dir=":temp:", stop_timeout_s=0.5, parts={"supervision": {"stop_timeout_s": 0.1}})
 """
 
 
@@ -375,7 +375,7 @@ def test_children_in_processes_start_in_order_and_clean_up_at_a_stop(stopped, tm
         await forever()
 
     children = [fdn.Child(it, str(tmp_path / it.__name__)) for it in (sleeper, caller, waiter)]
-    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0", drain_timeout_s=3) as node:
+    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0", data_dir=":temp:", drain_timeout_s=3) as node:
         tree = node.spawn(fdn.Supervisor("t", *children, last))
         assert is_last_running.wait(60)
         if stopped == "tree":
@@ -400,7 +400,7 @@ def test_an_exit_with_status_0_is_a_return():
     async def on_loop(status: int | None):
         sys.exit(status)
 
-    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0") as node:
+    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0", data_dir=":temp:") as node:
         for child in (plain, isolated, on_loop):
             trees = [node.spawn(child, status, restart="temporary") for status in (None, 0, 3)]
             assert [death.kind for tree in trees for death in tree.monitor()] == ["returned", "returned", "raised"]

@@ -321,7 +321,7 @@ def test_a_plain_function_gets_a_process_whose_death_is_a_restart():
     def fragile(code: int):
         os._exit(code)
 
-    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0") as node:
+    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0", data_dir=":temp:") as node:
         tree = node.spawn(fdn.Supervisor("t", fdn.Child(fragile, 7), restarts_max=1))
         deaths = [*tree.monitor()]
     assert [each.kind for each in deaths] == ["raised", "raised", "escalated"]
@@ -337,7 +337,9 @@ def test_a_worker_ends_itself_when_its_node_renews_the_lease_no_more(monkeypatch
     def poller():
         threading.Event().wait(60)
 
-    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0", parts={"supervision": {"silence_s": 1}}) as node:
+    with fdn.sync.Node(
+        app, bind="tcp://127.0.0.1:0", data_dir=":temp:", parts={"supervision": {"silence_s": 1}}
+    ) as node:
         [death] = node.spawn(poller, restart="temporary").monitor()
     assert (death.kind, death.reason) == ("lost", "its node was frozen")
 
@@ -422,7 +424,7 @@ def test_the_command_restarts_a_failed_tree_with_its_counts_and_headers(caplog):
         await asyncio.to_thread(must_fail.wait, 30)
 
     supervisor = fdn.Supervisor("t", child, restarts_max=0)
-    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0") as node:
+    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0", data_dir=":temp:") as node:
         with fdn.headers({"tenant": "a"}):
             tree = node.spawn(supervisor)
         tree.scale("child", 2)

@@ -160,7 +160,7 @@ async def flow(flow: fdn.Flow) -> str:
     return await flow.step(trace_id)
 
 def main():
-    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0") as node, span("web"):
+    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0", data_dir=":temp:") as node, span("web"):
         found = [node.submit(name).result(timeout=60) for name in ("task", "flow")]
         assert [*found, node.call("process", timeout=60)] == [trace_id()] * 3, found
         node.submit(wait).result(timeout=60)
