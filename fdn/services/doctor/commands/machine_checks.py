@@ -86,7 +86,7 @@ def _python() -> CheckResult:
 
 
 def _sqlite() -> CheckResult:
-    hint = "run fdn with a Python that has SQLite 3.31 or later, or without a data_dir"
+    hint = "run fdn with a Python that has SQLite 3.31 or later, or as a stateless worker without a data_dir"
     try:
         import sqlite3
 
