@@ -442,7 +442,7 @@ class Tasks(TaskNameMethods):
         if skipped:
             _log.warning("%s has %s", "cancel_all" if kind is CancelTasks else "retry_all", skipped_text(skipped))
         elif not changed:
-            await self._warn_if_unknown(name)
+            await self._warn_if_unknown(name or "")
         return len(changed)
 
     async def _warn_if_unknown(self, name: Callable[..., Any] | str) -> None:
