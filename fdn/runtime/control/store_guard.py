@@ -71,8 +71,8 @@ class StoreGuard:
 
     async def _handle_if_continued(self, store: str, handler: SystemRequestHandler, payload: Any) -> Any:
         # A node learns its cluster's id, or founds a cluster, at the first use of consensus.
-        if not self._greeter.cluster_id and (read := self._requests.find_handler("fdn.kv.get", False)):
-            await read({"key": _CHECK})
+        if not self._greeter.cluster_id:
+            await self._requests.handlers["fdn.kv.get"]({"key": _CHECK})
         if self._continues(store):
             result = handler(payload)
             return await result if inspect.isawaitable(result) else result

@@ -62,6 +62,18 @@ async def test_an_emptied_cluster_refuses_stored_state_until_the_data_is_back(fi
 
 
 @virtual
+async def test_a_node_that_has_founded_no_cluster_yet_refuses_too():
+    async with Cluster(1) as cluster, cluster.client() as client:
+        await client.kv.put("paid", "yes")
+        await cluster.advance(1)
+        cluster.kill("n1")
+        await cluster.advance(1)
+        await cluster.start("n1", data_dir=":temp:")
+        with pytest.raises(fdn.ConfigError, match="has replaced cluster"):
+            await client.kv.get("paid")
+
+
+@virtual
 async def test_calls_and_events_go_on_while_watches_and_holds_end(tmp_path):
     async with Cluster() as cluster:
         client = cluster.client(await cluster.start("n1", app, data_dir=str(tmp_path / "first")))
