@@ -31,6 +31,17 @@ class KeyedCluster(ProcessCluster):
             self.command("keys", *words).check_returncode()
         self.environment["FDN_KEY_FILE"] = OPERATOR_KEY
 
+    def issue_key(self, name: str, *flags: str) -> None:
+        """Authorise a further name in the folder that all nodes read."""
+        # With a key, the command would ask the node at the default address, which belongs to another cluster.
+        key_file = self.environment.pop("FDN_KEY_FILE")
+        try:
+            done = self.command("keys", "issue", name, *flags)
+        finally:
+            self.environment["FDN_KEY_FILE"] = key_file
+        if done.returncode:
+            raise AssertionError(f"no key could be issued for {name}: {done.stderr}")
+
     def _make(self, name: str, arguments: Sequence[str], app: str) -> NodeProcess:
         plain = super()._make(name, (*arguments, "--key-file", f"keys/{name}.key"), app)
         node = self.nodes[-1] = self._all_nodes[-1] = _KeyedNode(name, plain._plan, self._seeds)

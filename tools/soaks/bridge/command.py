@@ -208,7 +208,7 @@ def _build(folder: Path) -> dict[str, list[str]]:
 
 def _start(cluster: KeyedCluster) -> None:
     cluster.issue_keys(_NODES)
-    cluster.command("keys", "issue", "bridge", "--client").check_returncode()
+    cluster.issue_key("bridge", "--client")
     with (cluster.folder / "keys/authorized").open("a") as file:
         file.writelines(f"allow bridge {act} {it}\n" for act, patterns in _RULES.items() for it in patterns.split())
     # A restarted node finds its former ports free.

@@ -113,18 +113,13 @@ class _ClusterFaults:
         former, number = self._temporary, next(self._serials)
         name = f"temporary{number}"
         if isinstance(self._cluster, KeyedCluster):
-            self._issue_key(name)
+            self._cluster.issue_key(name)
         self._temporary = self._start_workers([name])
         for node in former:
             if number % 2:
                 node.kill()
             else:
                 node.stop()
-
-    def _issue_key(self, name: str) -> None:
-        """Authorise a new name. All nodes read the one list in this folder, so it needs no push."""
-        if (done := self._cluster.command("keys", "issue", name, timeout_s=_MEND_S)).returncode:
-            raise AssertionError(f"no key could be issued for {name}: {done.stderr}")
 
     def _start_workers(self, names: Sequence[str]) -> list[NodeProcess]:
         return self._cluster.start(len(names), "--config", "worker.toml", app=_WORKERS_APP, names=names)
