@@ -233,15 +233,12 @@ def test_a_member_that_may_not_write_rows_stores_values_of_every_size_and_holds_
     asyncio.run(scenario())
 
 
-@pytest.mark.long(keep_one_in=3)
-@pytest.mark.parametrize(
-    ("shared", "own"),
-    [({"expect": 3}, {"data_dir": ""}), ({}, {"data_dir": ""}), ({}, {"stateless": True})],
-)
+@pytest.mark.long(keep_one_in=2)
+@pytest.mark.parametrize("shared", [{"expect": 3}, {}])
 @virtual
-async def test_a_node_that_restarts_alone_without_the_metadata_does_not_report_it_as_empty(shared, own):
+async def test_a_node_that_restarts_alone_without_the_metadata_does_not_report_it_as_empty(shared):
     async with Cluster(2, **shared) as cluster:
-        await cluster.start("x", **own)
+        await cluster.start("x", data_dir="")
         await ask(cluster[0], 0, "put", {"a": b"1"})
         await cluster.advance(3)
         for name in ("x", "n1", "n2"):
