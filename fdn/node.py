@@ -26,8 +26,6 @@ import dataclasses
 import functools
 import logging
 import random
-import shutil
-import tempfile
 import time
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -222,6 +220,8 @@ class Node(
             written = self.settings
             self.settings = with_absolute_paths(written)
             if is_temporary := written.data_dir == TEMPORARY:
+                import tempfile  # imported late, like `shutil` below: they would slow every start
+
                 self._temporary_folder = tempfile.mkdtemp(prefix="fdn-data-")
                 self.settings = dataclasses.replace(self.settings, data_dir=self._temporary_folder)
             install_hooks(self._process_hooks, self.settings, self._loop, pins_release=self._stops_with_loop)
@@ -640,6 +640,8 @@ class Node(
         if self._identity is not None:
             self._identity.release()
         if self._temporary_folder:
+            import shutil
+
             shutil.rmtree(self._temporary_folder, ignore_errors=True)
         self._state = "stopped"
         unregister(self, self._loop)

@@ -24,7 +24,6 @@ from fdn.transports.parcel import ATTACHED_BYTES_MIN, Body, Parcel
 from fdn.transports.wire.envelope import NIL, Envelope
 from fdn.values import annotations
 from fdn.values.imported_modules import after_autoreload, clear_after_autoreload
-from fdn.values.secret_marks import masked
 from fdn.warnings.kinds import Warn
 
 __all__ = (
@@ -158,6 +157,8 @@ def decode_masked(body: Body) -> Any:
     Raises:
         BadRequest: The body cannot be decoded.
     """
+    from fdn.values.secret_marks import masked  # imported late: only the gateway and the displays need it
+
     try:
         if type(body) is Parcel:
             return decode(Parcel(msgspec.Raw(masked(body.body)), body.attachments))

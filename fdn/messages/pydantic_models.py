@@ -31,7 +31,6 @@ from fdn.messages.unset_fields import (
     without_defaults,
 )
 from fdn.values.redaction import redacted
-from fdn.values.secret_marks import marked_secret
 from fdn.values.unset_marks import SCALARS, UnsetKey
 
 __all__ = (
@@ -306,6 +305,8 @@ def reveal_secrets(value: Any, source: Any = None, marks: bool = False) -> Any:
         return tuple(items) if isinstance(value, tuple) else [*items]
     if not hasattr(value, "get_secret_value"):
         return value
+    from fdn.values.secret_marks import marked_secret  # imported late: few models have a secret
+
     secret = value.get_secret_value()
     return msgspec.Raw(marked_secret(secret)) if marks and type(secret) in (str, bytes) else reveal_secrets(secret)
 

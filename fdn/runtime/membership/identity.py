@@ -9,7 +9,6 @@ import contextlib
 import dataclasses
 import errno
 import fcntl
-import glob
 import json
 import os
 import socket
@@ -194,7 +193,7 @@ def stored_name(data_dir: str) -> str:
 
 def holds_data(folder: Path) -> bool:
     """Return whether a node has stored any of its cluster's state in this folder."""
-    return any(glob.glob(pattern, root_dir=folder) for part in PARTS for pattern in part.stores)
+    return any(file for part in PARTS for pattern in part.stores for file in Path(folder).glob(pattern))
 
 
 def establish_identity(name: str, data_dir: str, cluster: str = "") -> NodeIdentity:
