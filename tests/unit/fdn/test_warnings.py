@@ -71,6 +71,7 @@ def test_an_id_that_is_off_is_neither_logged_nor_refused(caplog):
         ({"FDN_STRICT": "1"}, {"strict": False}, False),
         ({"FDN_STRICT": "1", "FDN_WARNINGS_OFF": '["Sample-Id"]'}, {}, False),
         ({}, {"strict": True, "warnings_off": "sample_id"}, False),
+        ({}, {"strict": True, "warnings_off": "a_deleted_warning"}, True),
     ],
 )
 def test_a_client_takes_arguments_before_variables(monkeypatch, client, variables, options, refuses):
@@ -80,7 +81,7 @@ def test_a_client_takes_arguments_before_variables(monkeypatch, client, variable
 
 
 @pytest.mark.parametrize("make", [fdn.Node, lambda **options: fdn.Client(ADDRESS, **options)])
-@pytest.mark.parametrize("options", [{"warnings_off": ["sampel_id"]}, {"warnings_off": True}, {"strict": "maybe"}])
+@pytest.mark.parametrize("options", [{"warnings_off": True}, {"strict": "maybe"}])
 def test_a_misspelt_setting_is_named(make, options):
     with pytest.raises(fdn.ConfigError, match=next(iter(options))):
         make(**options)

@@ -9,7 +9,7 @@ from tests.unit.fdn.services.config.shop import Shop
 
 
 def test_an_operator_changes_edits_and_undoes(capsys, monkeypatch):
-    with fdn.sync.Node(name="a", parts={"config": {"check_timeout_s": 60}}) as node:
+    with fdn.sync.Node(name="a", data_dir=":temp:", parts={"config": {"check_timeout_s": 60}}) as node:
         config = node.config(Shop)
         for words, script, status, text in (
             ("set shop.batch=2 shop.key=hush shop.open=no", "", 0, "release 1 is in force on a"),
@@ -36,7 +36,7 @@ def test_an_operator_changes_edits_and_undoes(capsys, monkeypatch):
 
 @pytest.fixture(scope="module")
 def node():
-    with fdn.sync.Node(name="a", parts={"config": {"check_timeout_s": 60}}) as node:
+    with fdn.sync.Node(name="a", data_dir=":temp:", parts={"config": {"check_timeout_s": 60}}) as node:
         node.config(Shop)
         yield node
 
