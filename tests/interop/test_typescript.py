@@ -327,12 +327,12 @@ def test_a_write_outlasts_a_cluster_that_has_forgotten_its_session(project):
     (project / "forgotten.mjs").write_text(f"{PRELUDE}{write}{wait}{write}await client.close();")
     with contextlib.ExitStack() as stack:
         endpoint = f"tcp://127.0.0.1:{free_port(4)}"  # any connection could take an ephemeral port between the nodes
-        first = stack.enter_context(fdn.sync.Node(cluster="test", bind=endpoint))
+        first = stack.enter_context(fdn.sync.Node(cluster="test", bind=endpoint, data_dir=":temp:"))
         command = ["node", project / "forgotten.mjs"]
         program = stack.enter_context(launch(command, env=environment(first), stdout=subprocess.PIPE))
         assert program.stdout.readline() == b"1\n"
         first.close()
-        stack.enter_context(fdn.sync.Node(cluster="test", bind=endpoint))
+        stack.enter_context(fdn.sync.Node(cluster="test", bind=endpoint, data_dir=":temp:"))
         assert program.stdout.readline() == b"1\n"
 
 

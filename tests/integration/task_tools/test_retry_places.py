@@ -29,7 +29,7 @@ def test_a_plain_function_retries_by_the_rule(place, tmp_path):
         (fdn.App("worker") if "client" in place else app).task(**options)(send)
 
     with (
-        fdn.sync.Node(app, data_dir=":temp:", data_dir=str(tmp_path)) as node,
+        fdn.sync.Node(app, data_dir=str(tmp_path)) as node,
         fdn.sync.Client(node.endpoint, timeout=60) as client,
     ):
         if "client" in place:

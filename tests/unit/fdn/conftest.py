@@ -19,6 +19,6 @@ def node() -> Iterator[FakeNode]:
 @pytest.fixture(scope="session")
 def agreeing() -> Iterator[fdn.sync.Node]:
     """A real node that agrees with itself, for clients that take locks."""
-    with fdn.sync.Node(bind="tcp://127.0.0.1:0", name="alone") as made:
+    with fdn.sync.Node(data_dir=":temp:", name="alone") as made:
         made.kv.put("begun", "yes")
         yield made

@@ -7,7 +7,7 @@ from tests.unit.fdn.services.config.shop import Shop
 
 @pytest.fixture(scope="module")
 def node():
-    with fdn.sync.Node(name="a", parts={"config": {"check_timeout_s": 60}}) as node:
+    with fdn.sync.Node(name="a", data_dir=":temp:", parts={"config": {"check_timeout_s": 60}}) as node:
         node.config(Shop)
         node.ask("a", "fdn.config.set", {"values": {"shop.batch": 2}, "why": "sale", "timeout_s": 60}, timeout=60)
         node.config(Shop).override(key="hush")
