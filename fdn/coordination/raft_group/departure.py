@@ -1,13 +1,13 @@
 """Gives up or passes on a node's Raft vote when the node stops gracefully.
 
-A *lasting* voter has a `data_dir` that outlives its process. The first case that applies decides:
+A voter is *lasting* if it has a disk, and the cluster needs that disk. The first case that applies decides:
 
-- The only voter first makes another member a voter.
-- The last voter with a disk removes the voters without one, which the autopilot has not removed yet.
+- The only voter first makes another member a voter. A lasting one chooses only a member with a disk.
+- The last lasting voter removes the voters without a disk, which the autopilot has not removed yet.
 - A lasting voter keeps its vote if the voters are an odd number. An even number tolerates no more failures than one
   voter fewer.
 - Any other voter gives up its vote, if most of the other voters keep running.
-- A voter that will not return, and that the majority needs, first removes a dead voter whose name a new member has
+- A voter that is not lasting, and that the majority needs, first removes a dead voter whose name a new member has
   taken.
 """
 
@@ -43,10 +43,11 @@ def change_before_stop(
         return {}
     others = voters - {me}
     if not others:
-        successors = [it.node for it in eligible_successors(members) if it.raft_status and not it.raft_status.aside]
+        able = eligible_successors(members, may_lack_disk=not is_lasting)
+        successors = [it.node for it in able if it.raft_status and not it.raft_status.aside]
         # A learner comes first, because it holds the log already.
         return {"add": min(successors, key=lambda it: it not in configuration.learners)} if successors else {}
-    if has_disk(members[me]) and not any(node not in alive or has_disk(members[node]) for node in others):
+    if is_lasting and not any(node not in alive or has_disk(members[node]) for node in others):
         # Stored data must not come to depend on memory.
         return {"remove": min(others)}
     if is_lasting and len(voters) % 2:

@@ -57,6 +57,7 @@ class LazyConsensus:
         members: The cluster, by node id.
         first_voters: The voters of a new group. They are gossiped with its id, so that they can elect a leader without
             the bootstrapper.
+        has_default_folder: Whether fdn has chosen the `data_dir`.
         is_retiring: Whether this node is handing its votes and replicas over.
         foreign: Members that belong to a cluster with another id.
         restrict: Returns a member's access check, or None for an unrestricted member. Without it, all members are
@@ -90,7 +91,7 @@ class LazyConsensus:
         self._loop = loop
         self._load = load
         self._has_app = False
-        self._has_default_folder = False
+        self.has_default_folder = False
         self._problems: dict[str, str] = {}
         # The last arguments of `set_raft_status`, so that any other change can gossip the status again.
         self._last_status: tuple[str, int, tuple[str, ...], bool] = ("", 0, (), False)
@@ -111,7 +112,7 @@ class LazyConsensus:
         """Record, before `start`, whether the node runs an app, and whether fdn has chosen its `data_dir`."""
         # The gossiped `has_app` is set only for a node without a data directory.
         self._has_app = has_app and not self.settings.data_dir
-        self._has_default_folder = has_default_folder
+        self.has_default_folder = has_default_folder
 
     def start(self) -> None:
         """Gossip this node's Raft status, and follow the views of the control plane."""
@@ -229,7 +230,7 @@ class LazyConsensus:
             restored_at=self.identity.restored_at,
             has_app=self._has_app,
             visits=not (self._has_app or settings.data_dir or settings.stateless or settings.consensus.witness),
-            folder="temporary" if self.identity.is_temporary else "default" if self._has_default_folder else "",
+            folder="temporary" if self.identity.is_temporary else "default" if self.has_default_folder else "",
         )
         self._holds_echo_back = len(self.members) > HUGE_MEMBERS and self._is_needless_echo(status)
         if not self._holds_echo_back:

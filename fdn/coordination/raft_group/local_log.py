@@ -46,7 +46,7 @@ from fdn.coordination.requests.messages import (
 )
 from fdn.coordination.requests.requester import Requester
 from fdn.runtime.loops.plane_thread import PlaneLoop
-from fdn.runtime.membership.identity import FORMER_LOG, UNCOMPARED
+from fdn.runtime.membership.identity import FORMER_LOG, LOG_FOLDER, UNCOMPARED
 from fdn.scopes.background import cancel, cancel_all, start_task
 from fdn.transports.offload import offload
 from fdn.values.entropy import random_bits
@@ -213,6 +213,13 @@ class LocalLog:
         """End an opening, and close the log. Call `begin_close` first."""
         await cancel_all(self._opening, self._free_space_task)
         await self._close_log()
+
+    def discard(self) -> None:
+        """Delete the closed log of a group that this node has left. The node then returns under a new id."""
+        import shutil  # imported late: it would slow every start
+
+        if self._identity.folder is not None:
+            shutil.rmtree(self._identity.folder / LOG_FOLDER, ignore_errors=True)
 
     def close_nowait(self) -> None:
         """Free the log for the next start, without waiting for the storage."""

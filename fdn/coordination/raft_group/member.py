@@ -53,11 +53,13 @@ from fdn.coordination.requests.messages import (
     encode,
 )
 from fdn.coordination.requests.requester import Requester
+from fdn.coordination.requests.stored_writes import holds_stored_data
 from fdn.coordination.requests.voter_probes import VoterProbes
 from fdn.errors import BadRequest, Error, VersionMismatch
 from fdn.messages.failure_log import FailureLog
 from fdn.runtime.control.control_links import UNDELIVERED
 from fdn.runtime.diagnostics.facts import LeaderChanged
+from fdn.runtime.membership.disks import is_volatile
 from fdn.transports.channel import Channel
 
 if TYPE_CHECKING:
@@ -72,7 +74,7 @@ _NOTIFY_LOSS_S: Final = 0.5  # the delay before a peer is notified of a lost lin
 # Two texts of `no_quorum_reason`: for a group that no request has needed yet, and the advice for a node without a data
 # directory.
 _UNUSED: Final = "it has not begun: consensus starts at its first use, such as `fdn kv put KEY VALUE`"
-_VOLATILE: Final = "; if they have ended without a data_dir, stop all nodes and start them again"
+_VOLATILE: Final = "; start them again, or stop and start all nodes if they had no data_dir"
 
 
 class ConsensusMember:
@@ -119,7 +121,7 @@ class ConsensusMember:
         # The values that `update_status` has gossiped last.
         self._gossiped_status: tuple[Any, ...] = ()
         self._reported_leader: NodeId | None = None
-        self._is_leaving = self._has_given_up_vote = False
+        self._is_leaving = self._has_given_up_vote = self._discards_log = False
         own = settings.consensus
         self.requester = Requester(
             consensus.identity.name,
@@ -184,7 +186,10 @@ class ConsensusMember:
         await self.requester.close()
         timeout_s = self._settings.stop_timeout_s / 2
         change = functools.partial(self.handle_request, "fdn.raft.change")
+        if not self._is_lasting() and self._local.autopilot is not None:
+            await self._local.autopilot.close()  # it would take the votes from memory again
         self._has_given_up_vote = await give_up_vote(self._me, self._change_before_stop, change, timeout_s)
+        self._discards_log = self._has_given_up_vote and not self._is_lasting()
         group = self._local.group
         if group is not None and group.is_leader and len(group.status().configuration.voters) > 1:
             with contextlib.suppress(Error):  # without a transfer, the other voters hold an election
@@ -211,7 +216,24 @@ class ConsensusMember:
             if self._local.is_witness()
             else self._local.group.configuration
         )
-        return change_before_stop(self._me, known, self._consensus.members, is_lasting=self._identity.is_lasting)
+        return change_before_stop(self._me, known, self._consensus.members, is_lasting=self._is_lasting())
+
+    def _is_lasting(self) -> bool:
+        """Return whether the cluster needs this node's disk after its stop.
+
+        A command that joins members without disks takes their votes. If nothing is stored, it gives them back.
+        """
+        if self._identity.folder is None or self._identity.is_temporary:
+            return False
+        consensus, group = self._consensus, self._local.group
+        return (
+            not consensus.has_default_folder
+            or consensus.bootstrap.may_bootstrap
+            or bool(self._settings.expect)
+            or not any(is_volatile(it.raft_status) and not it.is_stateless for it in consensus.members.values())
+            or group is None
+            or holds_stored_data(group.machine)
+        )
 
     async def close(self) -> None:
         """Close the log and all components. A cancelled close still frees the log for the next start. Idempotent."""
@@ -231,6 +253,8 @@ class ConsensusMember:
         await self._probes.close()
         self._detours.close()
         await self._local.close()
+        if self._discards_log:
+            self._local.discard()  # with it, the next start would wait for a group that may be gone
 
     # -- requests and properties
 

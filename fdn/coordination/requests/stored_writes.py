@@ -4,13 +4,16 @@ Locks, elections, barriers, semaphores, latches and ephemeral keys coordinate ru
 those processes. Any other write is acknowledged only by voters with disks.
 """
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from fdn.consensus.claims import PushItem
+from fdn.consensus.claims import ClaimKind, PushItem
 from fdn.consensus.machine import Add, Operation, Put, Txn
 from fdn.consensus.machine.commands import RefillQueue
 
-__all__ = ("is_stored_key", "stored_by")
+if TYPE_CHECKING:
+    from fdn.consensus.machine import Machine
+
+__all__ = ("holds_stored_data", "is_stored_key", "stored_by")
 
 # fdn's records about running processes. An expiry follows its key, and the authorised set has copies in files.
 _UNSTORED_PREFIXES: Final = (
@@ -40,3 +43,9 @@ def stored_by(operation: Operation) -> str:
         if (isinstance(it, Add) or (isinstance(it, Put) and not it.ephemeral)) and is_stored_key(it.key):
             return "a release of the configuration" if it.key.startswith("fdn.config/") else f"the key {it.key!r}"
     return ""
+
+
+def holds_stored_data(machine: "Machine") -> bool:
+    """Return whether the state has a stored key or a job queue. Streams and partitions have such keys."""
+    has_key = any(is_stored_key(it.key) and not it.session for it in machine.entries())
+    return has_key or any(it.kind is ClaimKind.QUEUE for it in machine.wait_queues)

@@ -83,11 +83,6 @@ class NodeIdentity:
     cluster: str = ""
 
     @property
-    def is_lasting(self) -> bool:
-        """Whether the node returns with this identity after a stop."""
-        return self.folder is not None and not self.is_temporary
-
-    @property
     def is_confirmed(self) -> bool:
         """Whether the upgrade to the running version is confirmed."""
         return self.confirmed == __version__

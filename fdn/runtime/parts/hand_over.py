@@ -55,15 +55,16 @@ def is_retiring(member: Member) -> bool:
     return member.raft_status is not None and member.raft_status.retiring
 
 
-def eligible_successors(members: Mapping[str, Member]) -> list[Member]:
-    """Return the members that may inherit this node's data. Stored data passes only to members with a `data_dir`."""
+def eligible_successors(members: Mapping[str, Member], *, may_lack_disk: bool = False) -> list[Member]:
+    """Return the members that may inherit this node's data. Data on a disk passes only to a disk, by default."""
     own = next(it.raft_status for it in members.values() if it.me)
     able = {
         node: it
         for node, it in sorted(members.items())
         if not it.me and it.status == "alive" and it.state is not NodeState.DRAINING and not it.is_stateless
         if it.raft_status is not None and own is not None and not (it.raft_status.retiring or it.raft_status.witness)
-        if it.raft_status.cluster_id in ("", own.cluster_id) and it.raft_status.storage in ("disk", own.storage)
+        if it.raft_status.cluster_id in ("", own.cluster_id)
+        if may_lack_disk or it.raft_status.storage in ("disk", own.storage)
     }
     outranked = outranked_members(able)
     return [it for node, it in able.items() if node not in outranked]

@@ -252,10 +252,10 @@ class PartHost:
             name, others = self._kernel.identity.name, [it for it in self._kernel.view().members.values() if not it.me]
             # The loss is a warning only if another member keeps running.
             is_missed = any(it.status in ("alive", "suspect") and it.state is not NodeState.DRAINING for it in others)
-            if self._kernel.settings.data_dir:
+            if self._kernel.identity.folder and not self._kernel.identity.is_temporary:
                 advice = f"keep its data_dir and start it again, and use `fdn retire {name}` to remove it"
             else:
-                advice = f"it has no data_dir and loses its copy; set data_dir, or stop it with `fdn retire {name}`"
+                advice = f"it has no lasting data_dir and loses its copy; set one, or use `fdn retire {name}`"
             level = logging.WARNING if is_missed else logging.INFO
             _log.log(level, "node %s stops with %s; %s", name, "; ".join(risks), advice)
 

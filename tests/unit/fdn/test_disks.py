@@ -57,13 +57,16 @@ def holders(node):
     return sorted(it.name for it in node.members() if it.status == "alive" and it.standing and it.standing.role)
 
 
-async def start_in_default_folder(cluster, name):
-    def note_purpose(self, *, has_app, has_default_folder):
-        self._has_default_folder = True
+async def start_in_default_folder(cluster, name, **settings):
+    start = fdn.Node.start
+
+    async def start_as_command(node):
+        node._has_default_folder = True
+        await start(node)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("fdn.coordination.raft_group.lazy_consensus.LazyConsensus.note_purpose", note_purpose)
-        return await cluster.start(name)
+        patch.setattr(fdn.Node, "start", start_as_command)
+        return await cluster.start(name, **settings)
 
 
 @virtual
@@ -178,3 +181,36 @@ async def test_temporary_folders_store_and_leave_nothing_behind(tmp_path, monkey
             await cluster[name].stop()
         assert (await cluster["n3"].kv.get("key")).value == b"kept"
     assert not [it for it in (*folders, *tmp_path.iterdir()) if it.exists()]
+
+
+@pytest.mark.parametrize(("count", "folder"), [(1, "default"), (3, "default"), (1, "temporary")])
+@virtual
+async def test_the_locks_of_members_without_disks_outlive_passing_disks(count, folder, tmp_path):
+    async with Cluster(3, data_dir="") as cluster:
+        held = await cluster[0].lock("oven").acquire()
+
+        async def start(name):
+            if folder == "default":
+                return await start_in_default_folder(cluster, name, data_dir=str(tmp_path / name))
+            return await cluster.start(name, data_dir=":temp:")
+
+        names = [f"passing{number}" for number in range(count)]
+        for _ in range(2):
+            passing = [await start(name) for name in names]
+            await until(lambda: holders(cluster[0]) == names)
+            for node in passing:
+                await node.stop()
+            async with cluster[1].lock("sink", timeout=5):
+                assert await cluster[2].lock("oven").try_acquire() is None
+        await held.release()
+    assert not [*tmp_path.glob("*/consensus")]
+
+
+@virtual
+async def test_a_default_folder_with_stored_data_keeps_its_vote_at_its_stop(tmp_path):
+    async with Cluster(2, data_dir="") as cluster:
+        await start_in_default_folder(cluster, "disk", data_dir=str(tmp_path))
+        await cluster[0].kv.put("key", "kept")
+        for name in ("disk", "n1", "n2"):
+            await cluster.stop(name)
+        assert (await (await cluster.start("disk", join=[])).kv.get("key")).value == b"kept"

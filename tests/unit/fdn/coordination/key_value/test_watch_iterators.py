@@ -42,7 +42,7 @@ async def test_a_watch_reports_the_changes_between_its_call_and_its_first_read(i
 
 
 def test_a_blocking_watch_starts_at_its_call():
-    with fdn.sync.Node() as node, fdn.sync.Client(node.endpoint, timeout=60) as client:
+    with fdn.sync.Node(data_dir=":temp:") as node, fdn.sync.Client(node.endpoint, timeout=60) as client:
         for watcher, writer in ((node, client), (client, node)):
             changes = watcher.kv.watch("k/")
             revision = writer.kv.put("k/1", "")

@@ -138,7 +138,9 @@ async def test_only_the_start_gets_the_error_that_ends_it():
                 await node.asked
 
 
-@pytest.mark.parametrize(("settings", "advice"), [({}, "keep its data_dir"), ({"data_dir": ""}, "it has no data_dir")])
+@pytest.mark.parametrize(
+    ("settings", "advice"), [({}, "keep its data_dir"), ({"data_dir": ""}, "it has no lasting data_dir")]
+)
 @virtual
 async def test_the_advice_for_a_risky_stop_fits_the_nodes_storage(settings, advice, caplog):
     caplog.set_level("INFO")
