@@ -15,16 +15,19 @@ SECRET_WORDS: Final = (
 # Each pattern below contains one of these words. Most text has none of them, and skips the regular expressions.
 _CUES: Final = (
     *("pass", "pwd", "secret", "token", "credential", "key", "authorization", "cookie"),
-    *("bearer ", "eyj", "sk-", "sk_live_", "ghp_", "xox", "akia"),
+    *("bearer ", "eyj", "sk-", "sk_live_", "ghp_", "xox", "akia", "input_value="),
 )
-_NAME: Final = (
-    r"(?:passw(?:or)?d|passphrase|pwd|secret|token|credentials?|(?:api|access|private|secret)[_-]?key"
-    r"|authorization|cookie)\\?[\"']? ?[=:] ?"
+_WORD: Final = r"(?:passw(?:or)?d|passphrase|pwd|secret|token|credentials?|(?:api|access|private|secret)[_-]?key)"
+_NAME: Final = rf"(?:{_WORD}|authorization|cookie)\\?[\"']? ?[=:] ?"
+_OPTION: Final = rf"--[a-z-]{{0,20}}{_WORD}"  # of a command, such as `--db-password`
+# The password of a URL. One with a slash differs from a port and a path by its start, and ends before the next URL.
+_URL_PASSWORD: Final = (
+    r"[^/\s]+(?=@)|[^/\s]+\.\.\.$|(?!\d{1,5}[/?#,;\"')])(?:(?!://)[^\s@])+(?:(?:@[^/\s]*)?(?=@)|(?<=\.\.\.)$)"
 )
 # The last group that matches is the secret. A text that was shortened may end inside the secret.
 _LITERALS: Final = (
-    rf"{_NAME}b?\\?(?:\"((?:[^\"\\\n]|\\.)+)|'((?:[^'\\\n]|\\.)+))"
-    r"|://[^/\s:@]*:([^/\s]+(?=@)|[^/\s]+\.\.\.$)"
+    rf"(?:{_NAME}|{_OPTION}(?:\\?[\"'], ?| ))b?\\?(?:\"((?:[^\"\\\n]|\\.)+)|'((?:[^'\\\n]|\\.)+))"
+    rf"|://(?!\[[\da-f:.]{{2,45}}\])[^/\s:]*:({_URL_PASSWORD})"
     r"|\bbearer ([\w.~+/=-]{12,})"
     r"|(-----BEGIN [A-Z ]{0,20}PRIVATE KEY-----[^-]*)"
     r"|\b(?-i:((?:eyJ|sk-|sk_live_|ghp_|xox.-|AKIA)[\w.-]{16,}))"
@@ -32,6 +35,9 @@ _LITERALS: Final = (
 _IN_TEXT: Final = (
     rf"{_LITERALS}|(?:authorization|cookie) ?[=:] ?(.+)"
     rf"|(?!token ?[=:] ?\d{{1,12}}\b(?!-)){_NAME}([^\s&\"']+)"  # a fencing token is a number, and no secret
+    rf"|{_OPTION} (?!-)([^\s\"'`]+)"
+    # pydantic quotes a refused input, and may shorten it so that no name remains.
+    r"|\[type=[\w.]{1,64}, input_value=((?:(?!, input_type=).)+)"
 )
 _NAME_CHARACTERS_MAX: Final = 1024
 _PROSE: Final = r"""(["'])((?:\\.|(?!\1).)*)(\1?)|(#)(.*)()"""  # a string literal or a comment

@@ -1,4 +1,5 @@
 import logging
+import time
 
 import pytest
 
@@ -13,6 +14,13 @@ from tests.unit.fdn.services.traces.shop import ON, ask
     [
         ("no db://me:%s@host/shop", "p@ss"),
         ("shortened db://me:%s", "hun..."),
+        ("shortened db://me:%s", "h/un..."),
+        ("no smtp://me@shop.example:%s@host", "hunter2"),
+        ("no db://me:%s@host/shop?by=a@b", "4a/b+c@d"),
+        ("Command '['dump', '--password', '%s', '-v']' returned", "two words"),
+        ("Command 'dump --db-password %s -v' returned", "hunter2"),
+        ("too short [type=string_too_short, input_value=%s, input_type=str]", "'hunter2'"),
+        ("Field required [type=missing, input_value=%s, input_type=dict]", "{'a': 1, 'ap...nter2'}"),
         ("GET /?access_token=%s&page=2", "1234-abc"),
         ("DB_PASSWORD=%s user=me", "1234"),
         ('{"apiKey": "%s", "n": 1}', r"two \" words"),
@@ -28,6 +36,8 @@ def test_only_the_credential_is_replaced(template, secret):
 def test_harmless_text_stays():
     for text in ("KeyError: 'rum'", "tcp://127.0.0.1:7400: refused", "lock a, token=17", "wrong password for me"):
         assert redacted(text) == text
+    for text in ("http://a:80/users/@me", "http://[::1]:80/@me", "tcp://a:1,tcp://b:2/@c", "dump --no-password -v"):
+        assert redacted(text) == text
     assert redacted_source("login(token=token, pwd='x')") == "login(token=token, pwd='[redacted]')"
 
 
@@ -37,6 +47,13 @@ def test_harmless_text_stays():
 )
 def test_a_string_or_comment_in_a_source_line_is_redacted_like_a_log_line(line):
     assert redacted_source(line.replace("%s", "hunter2")) == line.replace("%s", "[redacted]")
+
+
+@pytest.mark.parametrize("part", ["://a:", "://a:b/", "://@", "a/@", "--token", "--", "[type=a, input_value="])
+def test_the_time_is_linear_in_the_length(part):
+    started = time.process_time()
+    redacted("@ token ://a:" + part * (200_000 // len(part)))
+    assert time.process_time() - started < 5  # a quadratic pattern takes minutes
 
 
 @virtual

@@ -1,17 +1,22 @@
 // Removes credentials from the text of an error, by the patterns of `fdn/values/redaction.py`.
 
-const NAME =
-  "(?:passw(?:or)?d|passphrase|pwd|secret|token|credentials?|(?:api|access|private|secret)[_-]?key" +
-  String.raw`|authorization|cookie)\\?["']? ?[=:] ?`;
+const WORD = "(?:passw(?:or)?d|passphrase|pwd|secret|token|credentials?|(?:api|access|private|secret)[_-]?key)";
+const NAME = String.raw`(?:${WORD}|authorization|cookie)\\?["']? ?[=:] ?`;
+const OPTION = `--[a-z-]{0,20}${WORD}`; // of a command, such as `--db-password`
+// The password of a URL. One with a slash differs from a port and a path by its start, and ends before the next URL.
+const URL_PASSWORD =
+  String.raw`[^/\s]+(?=@)|[^/\s]+\.\.\.$` +
+  String.raw`|(?!\d{1,5}[/?#,;"')])(?:(?!://)[^\s@])+(?:(?:@[^/\s]*)?(?=@)|(?<=\.\.\.)$)`;
 // The one group that matches is the secret. A text that was shortened may end inside the secret.
 const CREDENTIAL = new RegExp(
   [
-    String.raw`${NAME}b?\\?(?:"((?:[^"\\\n]|\\.)+)|'((?:[^'\\\n]|\\.)+))`,
-    String.raw`://[^/\s:@]*:([^/\s]+(?=@)|[^/\s]+\.\.\.$)`,
+    String.raw`(?:${NAME}|${OPTION}(?:\\?["'], ?| ))b?\\?(?:"((?:[^"\\\n]|\\.)+)|'((?:[^'\\\n]|\\.)+))`,
+    String.raw`://(?!\[[\da-f:.]{2,45}\])[^/\s:]*:(${URL_PASSWORD})`,
     String.raw`\bbearer ([\w.~+/=-]{12,})`,
     "(-----BEGIN [A-Z ]{0,20}PRIVATE KEY-----[^-]*)",
     "(?:authorization|cookie) ?[=:] ?(.+)",
     String.raw`(?!token ?[=:] ?\d{1,12}\b(?!-))${NAME}([^\s&"']+)`, // a fencing token is a number, and no secret
+    String.raw`${OPTION} (?!-)([^\s"'\x60]+)`,
   ].join("|"),
   "gi",
 );

@@ -107,6 +107,8 @@ test("whatever is thrown can be sent, with its reason", () => {
 test("a thrown error travels without its credentials", () => {
   for (const [template, secret] of [
     ["no db://me:%s@host/shop", "p@ss"],
+    ["no smtp://me@shop.example:%s@host/a", "a/b+c"],
+    ["Command failed: dump --db-password %s --all", "hunter2"],
     ["GET /?access_token=%s&page=2", "1234-abc"],
     ['{"apiKey": "%s", "n": 1}', "two words"],
     ["Authorization: %s\nHost: a", "Basic aHVudGVy"],
