@@ -99,8 +99,14 @@ def dump_model(model: Any, *, for_json: bool = False) -> Any:
     """Return the fields of a model as values that msgspec encodes. Secrets are revealed, or the receiver gets stars.
 
     In MessagePack, the secrets and the keys of the unset fields are marked.
+
+    Raises:
+        ValueError: A serializer of the model has failed.
     """
-    dump = model.model_dump(by_alias=_reads_own_aliases(model.__class__), round_trip=True)
+    try:
+        dump = model.model_dump(by_alias=_reads_own_aliases(model.__class__), round_trip=True)
+    except ValueError as error:  # pydantic quotes the exception of a serializer, and each sender quotes this one
+        raise ValueError(redacted(str(error))) from error
     if not for_json:
         return reveal_secrets(dump, model, True)
     return sys.modules["pydantic_core"].to_jsonable_python(
@@ -305,10 +311,12 @@ def reveal_secrets(value: Any, source: Any = None, marks: bool = False) -> Any:
         return tuple(items) if isinstance(value, tuple) else [*items]
     if not hasattr(value, "get_secret_value"):
         return value
-    from fdn.values.secret_marks import marked_secret  # imported late: few models have a secret
+    from fdn.values.secret_marks import with_secret_marks  # imported late: few models have a secret
 
     secret = value.get_secret_value()
-    return msgspec.Raw(marked_secret(secret)) if marks and type(secret) in (str, bytes) else reveal_secrets(secret)
+    if not marks:
+        return reveal_secrets(secret)
+    return with_secret_marks(dump_model(secret) if is_model_instance(secret) else reveal_secrets(secret))
 
 
 def _marked(dump: dict[Any, Any], model: Any) -> dict[Any, Any]:

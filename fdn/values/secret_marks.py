@@ -7,9 +7,11 @@ lack the model's class. So a secret has the format str 32 or bin 32, which encod
 
 from typing import Any, Final
 
+import msgspec
+
 from fdn.values.unset_marks import TEXT_MARK
 
-__all__ = ("MASK", "marked_secret", "masked")
+__all__ = ("MASK", "masked", "with_secret_marks")
 
 MASK: Final = "**********"  # as pydantic prints a secret
 _STR_32: Final = b"\xdb"
@@ -18,10 +20,16 @@ _MAPS: Final = frozenset((*range(0x80, 0x90), 0xDE, 0xDF))  # the first bytes of
 _ARRAYS: Final = frozenset((*range(0x90, 0xA0), 0xDC, 0xDD))
 
 
-def marked_secret(secret: str | bytes) -> bytes:
-    """Return the MessagePack of a secret, with its mark."""
+def with_secret_marks(secret: Any) -> Any:
+    """Return a plain value in which each text and each bytes is encoded with the mark. A key or a number gets none."""
+    if isinstance(secret, dict):
+        return {key: with_secret_marks(it) for key, it in secret.items()}
+    if type(secret) in (list, tuple):
+        return [*map(with_secret_marks, secret)]
+    if type(secret) not in (str, bytes):
+        return secret
     head, data = (_STR_32, secret.encode()) if isinstance(secret, str) else (_BIN_32, secret)
-    return head + len(data).to_bytes(4) + data
+    return msgspec.Raw(head + len(data).to_bytes(4) + data)
 
 
 def masked(packed: Any, depth: int = 0) -> Any:

@@ -7,7 +7,8 @@ import inspect
 import json
 import math
 import re
-from collections.abc import Mapping
+import typing
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 import msgspec.inspect as kinds
@@ -16,7 +17,7 @@ from fdn.messages.json_forms import scalar_schemas
 from fdn.messages.json_forms.scalar_schemas import REF, Schema
 from fdn.messages.meta_bounds import outline_of
 from fdn.messages.pydantic_models import is_model, is_path
-from fdn.messages.type_descriptions import Constrained, RecordType, alias_paths, describe
+from fdn.messages.type_descriptions import Constrained, RecordType, alias_paths, describe, is_union, types_in, unwrapped
 from fdn.values.arrays import is_array_type
 
 __all__ = ("REF", "Schema", "TypeDescriber", "referenced_definitions", "references", "rename_references", "summary_of")
@@ -114,6 +115,8 @@ class TypeDescriber:
 
     def describe(self, annotation: Any, *, is_result: bool = False) -> Schema:
         """Return the schema of an annotation. A type that no message can hold gets the empty schema."""
+        if is_result and not _is_decodable(annotation) and (by_parts := self._by_parts(annotation)):
+            return by_parts
         writer = _SchemaWriter(is_result)
         try:
             # This `describe` is the imported function, which returns msgspec's description of a type.
@@ -122,6 +125,21 @@ class TypeDescriber:
             )
         except (TypeError, NameError):
             return {}
+
+    def _by_parts(self, annotation: Any) -> Schema:
+        """Return the schema of a result's union or container from those of its members, or else the empty schema."""
+        annotation, _ = unwrapped(annotation)
+        origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+        if not (arguments and (is_union(annotation) or _is_container(origin))):
+            return {}
+        parts = [self.describe(it, is_result=True) for it in arguments if it is not ...]
+        if is_union(annotation):
+            return {"anyOf": parts}
+        if issubclass(origin, Mapping):
+            return {"type": "object", "additionalProperties": parts[1] if len(parts) > 1 else {}}
+        if origin is tuple and ... not in arguments:
+            return _tuple(parts, len(parts))
+        return {"type": "array", "items": parts[0]}
 
     def adopt(self, schema: Schema, definitions: Mapping[str, Schema], classes: Mapping[str, str]) -> Schema:
         """Add a schema's definitions to `definitions`, and return the schema with their new names."""
@@ -221,6 +239,22 @@ class _SchemaWriter:
         # The other names under which a field is accepted. An alias that is a nested path is left out.
         aliases = {path[0]: name for name, path in alias_paths(kind) if len(path) == 1}
         return schema | {"x-aliases": aliases} if aliases else schema
+
+
+def _is_container(cls: Any) -> bool:
+    """Return whether a class is a container of the standard library, whose type arguments describe its items."""
+    is_standard = isinstance(cls, type) and cls.__module__ in ("builtins", "collections", "collections.abc")
+    return is_standard and issubclass(cls, Iterable)
+
+
+def _is_decodable(annotation: Any) -> bool:
+    """Return whether msgspec describes a whole type. A result may be more: an `Iterable`, or a union of dataclasses."""
+    try:
+        return not any(
+            isinstance(it, kinds.CustomType) and _is_container(it.cls) for it in types_in(describe(annotation))
+        )
+    except (TypeError, NameError):
+        return False
 
 
 def _lengths(kind: kinds.Type, noun: str) -> Schema:

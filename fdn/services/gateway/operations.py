@@ -32,7 +32,7 @@ from fdn.services.gateway.bodies import (
 )
 from fdn.services.gateway.openapi import openapi_of
 from fdn.services.gateway.requests import ForwardReport, ReportKind
-from fdn.services.gateway.result_filter import ResultFilter
+from fdn.services.gateway.result_filter import ResultFilter, SecretMarker
 from fdn.services.gateway.routes import KEY_CHARACTERS_MAX, RunFailure
 from fdn.services.gateway.workers import LeasedRun, PollingWorkers, node_of_run, unknown_run
 from fdn.services.schema.requests import DescribeCluster
@@ -42,6 +42,7 @@ from fdn.services.tasks.face.submission import new_task_id, valid_task_id
 from fdn.services.tasks.full_result import get_task_with_result
 from fdn.services.tasks.requests import (
     CancelTasks,
+    CountTasks,
     GetTask,
     NewTask,
     SignalWorkflow,
@@ -52,7 +53,7 @@ from fdn.services.tasks.requests import (
 from fdn.services.tasks.value_encoding import pack_arguments, pack_value
 from fdn.system_requests.typed import Request
 from fdn.transports.wire.handshake import Role
-from fdn.values.unset_marks import has_json_mark, with_json_mark
+from fdn.values.unset_marks import TEXT_MARK, has_json_mark, with_json_mark
 from fdn.warnings.values import TYPE_LOST
 
 if TYPE_CHECKING:
@@ -68,6 +69,8 @@ _SLOTS: Final = 1024  # the default for a worker's `slots`; its polls limit its 
 _TEXT_MAX: Final = 8192  # characters of a reported error
 _PROGRESS_S: Final = 0.5
 _SCHEMA_RETRY_S: Final = 10.0
+# The sections whose names are targets of calls. A route reaches each such target, whichever section has it.
+_CALLED: Final = ("services", "streams", "actors")
 
 
 @dataclasses.dataclass
@@ -111,6 +114,7 @@ class GatewayOperations:
         # the cluster's signatures by section, such as "services"; empty until `_schema` fetches them
         self._document = merge(())
         self._results = self._events = ResultFilter({})
+        self._marker = SecretMarker({})
         self._undescribed: set[str] = set()  # the names of the members whose signatures are missing
         # the node and generation of each member whose signatures were requested
         self._described: set[tuple[str, int]] = set()
@@ -169,7 +173,8 @@ class GatewayOperations:
         # "true" and "false" become flags, and any other text is passed on as it is
         task.unique = {"true": True, "false": False}.get(incoming.query.unique, task.unique)
         request = self._authorize(incoming, SubmitTasks(name, [task]))
-        task.packed = pack_arguments(name, *await self._arguments("tasks", name, incoming.body))
+        args, kwargs = await self._arguments("tasks", name, incoming.body)
+        task.packed = pack_arguments(name, *self._map_arguments(name, args, kwargs, self._marker.shown))
         if (scope := current_scope()) is not None:
             task.trace = scope.trace_id + scope.span_id
         [task_id] = await self._kernel.parts.respond("tasks", request)
@@ -185,14 +190,41 @@ class GatewayOperations:
         incoming.requester = incoming.identify()
         self.check(incoming)  # the token or the rules may have changed during the wait
         await self._require_signature("tasks", info.name, [info.node])
+        is_withheld = await self._lacks_signature_of_task(info.name)
         result = await self._result("tasks", info.name, info.result) if info.state == "succeeded" else None
-        # The schema of each parameter, by its name and by its position.
-        signature = self._document["tasks"].get(info.name, {})
-        schemas = signature.get("input", {}).get("properties", {})
-        schemas = schemas | dict(enumerate(map(schemas.get, signature.get("parameters", ()))))
-        args = [_or_none(self._results.shown(it, schemas.get(at))) for at, it in enumerate(info.args)]
-        kwargs = {key: _or_none(self._results.shown(it, schemas.get(key))) for key, it in info.kwargs.items()}
+        # A marked outermost value may be the secret of a `RootModel`.
+        if is_withheld and result is not None and (type(result) in (dict, list) or TEXT_MARK.match(info.result)):
+            message = f"the gateway lacks the signature of task {info.name}, which says what it may show of the result"
+            raise Unreachable(message, hint="start a node that runs the task, or read the result with a client")
+        show = (lambda *_: None) if is_withheld else self._shown_argument
+        args, kwargs = self._map_arguments(info.name, info.args, info.kwargs, show)
         return msgspec.structs.replace(info, result=result, args=args, kwargs=kwargs, traceback="")
+
+    async def _lacks_signature_of_task(self, name: str) -> bool:
+        """Return whether an app has declared a task, and none of its nodes has told this gateway the signature."""
+        if name in self._document["tasks"]:
+            return False
+        counts = await self._kernel.parts.respond("tasks", CountTasks(name))
+        # The stored options of a client's or an HTTP worker have no `takes`, and such a worker declares no fields.
+        return any(it.takes is not None for it in counts) and name not in (await self._schema())["tasks"]
+
+    def _map_arguments(
+        self, name: str, args: list[Any], kwargs: dict[str, Any], convert: Callable[[Any, Any], Any]
+    ) -> tuple[list[Any], dict[str, Any]]:
+        """Apply `convert` to each argument of a task and its parameter's schema."""
+        signature = self._document["tasks"].get(name, {})
+        schemas = signature.get("input", {}).get("properties", {})
+        by_position = dict(enumerate(map(schemas.get, signature.get("parameters", ()))))
+        args = [convert(it, by_position.get(at)) for at, it in enumerate(args)]
+        return args, {key: convert(it, schemas.get(key)) for key, it in kwargs.items()}
+
+    def _shown_argument(self, argument: Any, schema: Any) -> Any:
+        """Filter a task's argument. Return None if it cannot be shown, so that the state and result stay readable."""
+        try:
+            write_json(shown := self._results.shown(argument, schema))
+        except Error:
+            return None
+        return shown
 
     async def cancel(self, incoming: GatewayRequest) -> dict[str, bool]:
         request = self._authorize(incoming, CancelTasks(incoming.path["name"], [valid_task_id(incoming.path["id"])]))
@@ -347,7 +379,7 @@ class GatewayOperations:
     def _succeed(self, leased: LeasedRun, incoming: GatewayRequest) -> None:
         name = leased.worker.name.removeprefix(TASK_PREFIX)
         if schema := self._document["tasks"].get(name, {}).get("result"):
-            result = from_json(incoming.body, schema, self._document["$defs"])
+            result = self._marker.shown(from_json(incoming.body, schema, self._document["$defs"]), schema)
         else:
             result = self._marked(incoming.body, f"the result of {name}")
         leased.end(pack_value("the result", result))
@@ -402,6 +434,9 @@ class GatewayOperations:
         """Return the payload of a call. A method without parameters takes an empty object or array as no payload."""
         await self._require_signature(section, name, self._nodes_of(name))
         if (signature := self._document[section].get(name)) is None:
+            # With `hop`, an actor wraps its encoded result, which the filter could not read.
+            if name in self._document["actors"] and isinstance(body, dict) and body.get("hop"):
+                raise BadRequest("the gateway takes no 'hop' in the call of an actor", hint="leave it out")
             return self._marked(body, f"the call of {name}")
         is_empty = signature.get("parameters") == [] and body in ({}, [])
         return None if is_empty else await self._convert_body(section, name, body)
@@ -432,15 +467,21 @@ class GatewayOperations:
     async def _result(self, section: str, name: str, packed: Any) -> Any:
         """Decode a result, and reduce it to its declared fields, with each secret masked."""
         # The result may come from a member that has started during the request.
-        signature = (await self._schema())[section].get(name, {})
+        signature = await self._signature(section, name)
         return self._results.shown(decode_masked(packed), signature.get("result"))
+
+    async def _signature(self, section: str, name: str) -> Schema:
+        """Return the signature of the handler that answers a request for `name`, or an empty one."""
+        document = await self._schema()
+        sections = (section, *_CALLED) if section in _CALLED else (section,)
+        return next((document[it][name] for it in sections if name in document[it]), {})
 
     async def _require_signature(self, section: str, name: str, nodes: Iterable[str]) -> None:
         """Raise `Unreachable` if the signature of `name` is unknown, because one of its `nodes` has not told it.
 
         The gateway could not tell which fields of the result it may show.
         """
-        if name in (await self._schema())[section] or self._retry_at is None:
+        if await self._signature(section, name) or self._retry_at is None:
             return
         # A member that has started during a retry has not been asked yet.
         unasked = {self._kernel.view().members[node].name for node, _ in self._members() - self._described}
@@ -483,6 +524,7 @@ class GatewayOperations:
             self._document = merge([found.document, self._document])
             self._undescribed = set(found.missing)
             self._results = ResultFilter(self._document["$defs"])
+            self._marker = SecretMarker(self._document["$defs"])
             # A subscriber's class does not say which fields the publisher means to show.
             self._events = ResultFilter(self._document["$defs"], keeps_undeclared=True)
         if missing and self._retry_at is None:
@@ -511,12 +553,3 @@ def _matches(pattern: str, subject: str) -> bool:
     wanted, tokens = pattern.split("."), subject.split(".")
     fits = len(tokens) >= len(wanted) if wanted[-1] == ">" else len(tokens) == len(wanted)
     return fits and all(it in ("*", ">", token) for it, token in zip(wanted, tokens, strict=False))
-
-
-def _or_none(argument: Any) -> Any:
-    """Return a task's argument, or None if JSON cannot hold it. The task's state and result stay readable."""
-    try:
-        write_json(argument)
-    except Error:
-        return None
-    return argument

@@ -1,8 +1,8 @@
 """The gateway shows the declared fields alone, and masks secret types, on each route that returns a value."""
 
 import dataclasses
-from collections.abc import AsyncIterator
-from typing import Any, Literal
+from collections.abc import AsyncIterator, Iterable, Mapping
+from typing import Any, Generic, Literal, TypeVar
 
 import msgspec
 import pydantic
@@ -50,6 +50,41 @@ async def loose(padding: int) -> "Undefined":  # noqa: F821  # it must not cost 
     return {"user": User(name="Ada", token="private"), "padding": "x" * padding}
 
 
+T = TypeVar("T")
+Row = TypeVar("Row")
+
+
+class Repository(Generic[T]):
+    async def first(self) -> T:
+        return STORED
+
+
+class Cached(Repository[Row]):
+    pass
+
+
+@app.service("accounts")
+class Accounts(Cached[User]):
+    async def wrong(self) -> User:
+        return [STORED]
+
+    async def unsendable(self) -> Any:
+        return Unsendable()
+
+
+class Unsendable(pydantic.BaseModel):
+    size: int = 1
+
+    @pydantic.field_serializer("size")
+    def _load(self, size):
+        raise ConnectionError(f"db://me:{STORED.password_hash}@host")
+
+
+@app.task
+async def count(fails: bool) -> Any:
+    return Unsendable() if fails else 1
+
+
 @app.task
 async def copy(user: User, other: Any = None) -> User:
     assert user.token.get_secret_value() == "private"
@@ -63,7 +98,7 @@ async def enrol(flow: fdn.Flow) -> User:
 
 
 @app.actor("profile")
-class Profile:
+class Profile(Repository[User]):
     async def get(self) -> User:
         return STORED
 
@@ -76,7 +111,7 @@ async def on_user(user: User) -> None:
     pass
 
 
-def node_with_gateway(folder):
+def node_with_gateway(folder, app=app):
     parts = {"gateway": {"listen": "127.0.0.1:0"}}
     return fdn.sync.Node(app, bind="tcp://127.0.0.1:0", data_dir=str(folder), parts=parts)
 
@@ -88,9 +123,35 @@ def gateway(tmp_path_factory):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("path", ["calls/user", "actors/profile/a/get", "actors/profile/a/loose"])
+@pytest.mark.parametrize(
+    "path", ["calls/user", "calls/accounts.first", *(f"actors/profile/a/{it}" for it in ("get", "loose", "first"))]
+)
 def test_a_result_is_filtered(gateway, path):
     assert gateway.ask(f"POST /v1/{path}") == (200, SHOWN)
+
+
+@pytest.mark.slow
+def test_no_other_route_to_a_handler_skips_the_filter(gateway):
+    with gateway.open("POST /v1/calls/user/items") as response:
+        assert list(events(response)) == [("item", SHOWN), ("end", None)]
+    assert gateway.ask("POST /v1/calls/profile.get", {"key": "a"}) == (200, SHOWN)
+    assert gateway.ask("POST /v1/calls/profile.loose", {"key": "a", "hop": 1})[0] == 400
+
+
+@pytest.mark.slow
+def test_a_result_that_cannot_be_shown_gives_an_error_without_secrets(gateway):
+    assert gateway.ask("POST /v1/calls/accounts.wrong")[0] == 500
+    assert "db://me:[redacted]@host" in gateway.ask("POST /v1/calls/accounts.unsendable")[1]["message"]
+    with pytest.raises(fdn.Error, match=r"db://me:\[redacted\]@host"):
+        gateway.node.submit(count, True).result(timeout=60)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("body", [[{"name": "Ada", "token": "private"}], {"user": {"name": "Ada", "token": "private"}}])
+def test_a_secret_from_json_is_stored_with_its_mark(gateway, body):
+    run = gateway.node.tasks.run("copy", gateway.ask("POST /v1/tasks/copy", body)[1]["id"])
+    run.result(timeout=60)
+    assert [*run.info().args, *run.info().kwargs.values()] == [SHOWN]
 
 
 @pytest.mark.slow
@@ -141,6 +202,21 @@ def test_a_name_is_refused_while_its_member_tells_no_signature(tmp_path, monkeyp
             assert Gateway(node).ask(line)[0] == 503
 
 
+@pytest.mark.slow
+def test_a_stored_task_shows_no_fields_while_no_node_declares_it(tmp_path):
+    with node_with_gateway(tmp_path) as node:
+        node.submit(copy, STORED, id="a").result(timeout=60)
+        node.submit(count, False, id="a").result(timeout=60)
+        node.submit(copy, STORED, id="later", after=900)
+    with node_with_gateway(tmp_path, fdn.App("idle")) as node:
+        gateway = Gateway(node)
+        status, refusal = gateway.ask("GET /v1/tasks/copy/a")
+        assert (status, "lacks the signature" in refusal["message"]) == (503, True)
+        assert gateway.ask("GET /v1/tasks/count/a")[1]["result"] == 1
+        later = gateway.ask("GET /v1/tasks/copy/later")[1]
+        assert (later["state"], later["args"]) == ("scheduled", [None])
+
+
 class Point(msgspec.Struct, array_like=True):
     x: int
 
@@ -149,6 +225,11 @@ class Point(msgspec.Struct, array_like=True):
 class Team:
     lead: User
     members: dict[str, tuple[User, ...]]
+
+
+@dataclasses.dataclass
+class Guest:
+    nickname: str
 
 
 class Cat(pydantic.BaseModel, extra="forbid"):
@@ -179,6 +260,11 @@ PLAIN = {"name": "Ada", "token": "private", "password_hash": "private"}
         (User | None, None, None),
         (Team, {"lead": PLAIN, "members": {"a": [PLAIN]}, "budget": 1}, {"lead": SHOWN, "members": {"a": [SHOWN]}}),
         (list[User], [PLAIN] * 100, [SHOWN] * 100),
+        (Iterable[User], [PLAIN], [SHOWN]),
+        (Mapping[str, tuple[Iterable[User], int]] | None, {"a": [[PLAIN], 1]}, {"a": [[SHOWN], 1]}),
+        (list[Team | Guest], [{"nickname": "A", "budget": 1}], [{"nickname": "A"}]),
+        (None, PLAIN, None),
+        (dict[str, str], {"a": [1], "b": 2}, {"a": [1], "b": 2}),
         (Point, [1, "private"], [1]),
         (Cat | Dog, {"tricks": 1, "owner": "private"}, {"tricks": 1}),
         (Open, {"kind": "open", "more": 1}, {"kind": "open", "more": 1}),
@@ -194,6 +280,26 @@ PLAIN = {"name": "Ada", "token": "private", "password_hash": "private"}
 def test_a_value_without_marks_is_filtered_by_its_schema(kind, value, shown):
     schema = (describer := TypeDescriber()).describe(kind, is_result=True)
     assert ResultFilter(describer.definitions).shown(value, schema) == shown
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [(User, [PLAIN]), (User, ["Ada", "private"]), (list[User], PLAIN), (list[str], [PLAIN]), (Team, {"lead": [PLAIN]})],
+)
+def test_a_value_of_another_shape_is_refused(kind, value):
+    schema = (describer := TypeDescriber()).describe(kind, is_result=True)
+    with pytest.raises(fdn.Error, match="declares another type"):
+        ResultFilter(describer.definitions).shown(value, schema)
+
+
+def test_each_text_within_a_secret_is_marked():
+    class Vault(pydantic.BaseModel):
+        keys: pydantic.Secret[dict[str, list[str]]]
+        user: pydantic.Secret[User]
+
+    fields = {"keys": {"a": ["private"]}, "user": {"name": "Ada", "token": None}}
+    assert msgspec.msgpack.decode(packed := encode_inline(Vault(**fields))) == fields
+    assert decode_masked(packed) == {"keys": {"a": [MASK]}, "user": {"name": MASK, "token": None}}
 
 
 @pytest.mark.parametrize("length", [0, 31, 32, 255, 256, 65_535])
