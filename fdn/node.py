@@ -456,12 +456,10 @@ class Node(
         self._events.predecessor.is_joining = False
         _running.add(self)
         try:
-            if not (self.settings.data_dir or self.settings.stateless) and (
-                holders := memory_holders(self._view.members)
-            ):
-                from fdn.assembly.memory_check import refuse_data_in_memory  # imported late: only an upgrade needs it
+            if not self.settings.stateless and (holders := memory_holders(self._view.members)):
+                from fdn.assembly.data_in_memory import secure_data_in_memory  # imported late: an upgrade needs it
 
-                await self._host.run(refuse_data_in_memory(self._kernel, holders))
+                await secure_data_in_memory(self._kernel, self._port.send, holders)
             if self._lifespans:
                 await self._lifespans.enter()
             await self._add_declared()

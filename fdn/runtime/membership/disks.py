@@ -51,8 +51,8 @@ def outranked_members(members: Mapping[str, Member]) -> frozenset[str]:
 
 
 def memory_holders(members: Mapping[str, Member]) -> list[Member]:
-    """Return the living members of 0.6.0 in a cluster without a disk. They may have acknowledged data from memory."""
-    if sees_disk(members):
+    """Return the living members of 0.6.0 if no other member has a disk. They may hold data only in memory."""
+    if any(has_disk(it) and not it.me for it in members.values()):
         return []
     volatile = (it for it in members.values() if it.status in _LIVING and is_volatile(it.raft_status))
     return [it for it in volatile if not it.is_stateless and version_key(it.version) < version_key("0.7.0")]
@@ -62,7 +62,7 @@ def no_disk_error(what: str) -> ConfigError:
     """Return the refusal of a stored write in a cluster without a disk."""
     return ConfigError(
         f"the cluster cannot store {what}, because no member has a data_dir",
-        hint='give a node a data_dir; with data_dir=":temp:", the data ends with that node',
+        hint='give the first node a data_dir; with data_dir=":temp:", the data ends with that node',
     )
 
 
