@@ -151,7 +151,7 @@ async def test_a_task_without_a_hold_uses_the_latest_hold_of_a_lock_object():
 
 
 def test_threads_that_share_a_lock_object_guard_with_their_own_holds():
-    with fdn.sync.Node() as node, fdn.sync.Client(node.endpoint, timeout=60) as client:
+    with fdn.sync.Node(data_dir=":temp:") as node, fdn.sync.Client(node.endpoint, timeout=60) as client:
         lock = client.lock("job")
 
         def write(_):
@@ -186,7 +186,7 @@ async def test_a_task_that_sees_the_loss_acquires_a_shared_lock_object_again_for
 
 
 def test_a_thread_that_sees_the_loss_acquires_a_shared_lock_object_again_for_its_holder():
-    with fdn.sync.Node() as node, fdn.sync.Client(node.endpoint, timeout=60) as client:
+    with fdn.sync.Node(data_dir=":temp:") as node, fdn.sync.Client(node.endpoint, timeout=60) as client:
         lock = client.lock("job")
         lock.acquire()
         client.call("fdn.session.close", {"session": lock._acquisition.ticket.lease.session}, channel="coordination")

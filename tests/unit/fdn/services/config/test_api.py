@@ -31,7 +31,7 @@ def test_forked_and_spawned_workers_see_changes(pytestconfig):
 
 
 def test_a_clients_watch_reports_a_new_secret_and_survives_outages(monkeypatch):
-    with fdn.sync.Node(parts={"config": {"check_timeout_s": 60}}) as node:
+    with fdn.sync.Node(data_dir=":temp:", parts={"config": {"check_timeout_s": 60}}) as node:
         node.config(Shop)
         with fdn.sync.Client(node.endpoint, timeout=60) as client:
             config, call = client.config(Shop), client._operations.call
@@ -67,7 +67,7 @@ def test_now_works_at_once_on_both_clients_and_follows_changes():
             await client.config(Shop).set(timeout_s=4)
             assert client.config(Shop).now.timeout_s == 4
 
-    with fdn.sync.Node(parts={"config": {"check_timeout_s": 60}}) as node:
+    with fdn.sync.Node(data_dir=":temp:", parts={"config": {"check_timeout_s": 60}}) as node:
         node.config(Shop).set(timeout_s=3)
         with fdn.sync.Client(node.endpoint, timeout=60) as client:
             assert client.config(Shop).now.timeout_s == 3

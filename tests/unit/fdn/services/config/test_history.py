@@ -32,7 +32,7 @@ async def play(cluster, script):
         if verb == "back":
             await config.rollback(int(value) if value else None)
         elif verb == "unset":
-            await config.set(unset=["cents"], node=node)
+            await config.set(unset=["cents"], node=node or None)
         elif verb == "stage":
             await config.set(cents=value, first=0.5)
         elif verb == "healer":  # as a healer of 0.3.0 does
@@ -40,7 +40,7 @@ async def play(cluster, script):
         elif verb == "try":
             await take_back.run(await take_back.history(), [int(value)], (), base=int(value), why="", lease_s=60)
         else:
-            await config.set(dict(zip((verb or "cents").split("+"), value.split("+"), strict=True)), node=node)
+            await config.set(dict(zip((verb or "cents").split("+"), value.split("+"), strict=True)), node=node or None)
     return take_back
 
 

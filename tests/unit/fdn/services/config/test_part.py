@@ -18,7 +18,10 @@ def test_a_secret_is_masked_everywhere_and_readable_by_rule(tmp_path, monkeypatc
     n1, ops, app, root = (str(next(tmp_path.rglob(f"{name}.key"))) for name in ("n1", "ops", "app", "root"))
     with (
         fdn.sync.Node(
-            key_file=n1, audit_file=str(tmp_path / "audit"), parts={"config": {"check_timeout_s": 60}}
+            key_file=n1,
+            data_dir=":temp:",
+            audit_file=str(tmp_path / "audit"),
+            parts={"config": {"check_timeout_s": 60}},
         ) as node,
         fdn.sync.Client(node.endpoint, key_file=ops, timeout=60) as client,
         fdn.sync.Client(node.endpoint, key_file=app, timeout=60) as reader,

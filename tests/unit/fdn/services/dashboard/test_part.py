@@ -16,7 +16,7 @@ def test_a_node_serves_the_page_and_records_a_change_without_its_value(tmp_path)
     (tmp_path / "tokens").touch(0o600)
     (tmp_path / "tokens").write_text(f"operator olga {'o' * 20}")
     node = fdn.Node(
-        bind="tcp://127.0.0.1:0",
+        data_dir=":temp:",
         key_file=str(folder.issue(AuthorizedKey("node", "n1", public), secret)),
         calls=fdn.settings.CallSettings(timeout_s=60),
         audit_file=str(tmp_path / "audit"),
