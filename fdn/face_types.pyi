@@ -2007,9 +2007,9 @@ class BlockingTasks:
         """Cancel a task, and stop its run. Return False if the task had ended."""
     def retry(self, id: str, name: Callable[..., Any] | str = ...) -> bool:
         """Run a failed, cancelled or scheduled task now. Return False in any other state."""
-    def cancel_all(self, name: Callable[..., Any] | str = ..., **filters: Unpack[_TaskFilters]) -> int:
+    def cancel_all(self, name: Callable[..., Any] | str | None = ..., **filters: Unpack[_TaskFilters]) -> int:
         """Cancel the unfinished tasks that the filters of `list` select, and return their number."""
-    def retry_all(self, name: Callable[..., Any] | str = ..., **filters: Unpack[_TaskFilters]) -> int:
+    def retry_all(self, name: Callable[..., Any] | str | None = ..., **filters: Unpack[_TaskFilters]) -> int:
         """Retry the tasks that the filters of `list` select, by default the failed ones, and return their number."""
     def forget(self, name: Callable[..., Any] | str) -> None:
         """Delete the schedule, the counters and the finished tasks of a name that no app declares any more."""
@@ -2047,7 +2047,7 @@ class BlockingClusterConfig(Generic[_C_]):
         *,
         why: str = ...,
         unset: Collection[str] = ...,
-        node: str = ...,
+        node: str | None = ...,
         base: int | None = ...,
         first: float | None = ...,
         watch: Duration | None = ...,
@@ -2062,7 +2062,7 @@ class BlockingClusterConfig(Generic[_C_]):
         *,
         ttl: Duration = ...,
         why: str = ...,
-        node: str = ...,
+        node: str | None = ...,
         **fields: Any,
     ) -> ConfigRelease:
         """Set values above all layers for `ttl`, on `node` or on all nodes; without a majority, on reachable ones."""
@@ -2215,7 +2215,7 @@ class BlockingLiveConfig(Generic[_C_]):
         *,
         why: str = ...,
         unset: Collection[str] = ...,
-        node: str = ...,
+        node: str | None = ...,
         base: int | None = ...,
         first: float | None = ...,
         watch: Duration | None = ...,
@@ -2230,7 +2230,7 @@ class BlockingLiveConfig(Generic[_C_]):
         *,
         ttl: Duration = ...,
         why: str = ...,
-        node: str = ...,
+        node: str | None = ...,
         **fields: Any,
     ) -> ConfigRelease:
         """Set values above all layers for `ttl`, on `node` or on all nodes; without a majority, on reachable ones."""
