@@ -92,11 +92,12 @@ def test_a_nodes_key_gets_no_allow_rule(capsys: pytest.CaptureFixture[str], firs
     assert {it: it.read_bytes() for it in Path("keys").iterdir()} == before
 
 
+@pytest.mark.parametrize("key_file", ["keys/ops.key", ""])
 def test_an_absent_cluster_permits_only_its_first_grants(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    key_file: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setenv("FDN_JOIN", f"127.0.0.1:{free_port()}")
-    monkeypatch.setenv("FDN_KEY_FILE", "keys/ops.key")
+    monkeypatch.setenv("FDN_KEY_FILE", key_file)
     for line in ("keys init", "keys issue ops", "keys issue shop --client", "acl set allow shop call math"):
         assert run(line.split()) == 0
     file = Path("keys/authorized")
