@@ -17,6 +17,7 @@ from fdn.coordination.backup import store_of
 from fdn.coordination.key_value.counter import RESTORED_MIN
 from fdn.coordination.key_value.metadata_store import MetadataRecord, StoredEntry
 from fdn.errors import BadRequest, Conflict, Corrupt, NotFound
+from fdn.runtime.membership.disks import no_disk_error, sees_disk
 from fdn.runtime.parts.backup_hooks import KEYS, SHARED, VOID, BackupRun, PartBackup, is_named
 from fdn.services.backup.backup_schedule import LAST_KEY
 from fdn.services.backup.file_format import RecordParser, manifest_of
@@ -92,8 +93,8 @@ class BackupRestore:
     async def check(self) -> None:
         """Raise if the restore must not start. This changes nothing.
 
-        The reasons are a clock behind the backup's time, another unfinished restore, and existing data without
-        `--replace`.
+        The reasons are a clock behind the backup's time, a cluster without a disk, another unfinished restore, and
+        existing data without `--replace`.
         """
         request, manifest, now = self._request, self._request.manifest, self._kernel.wall()
         if now < manifest.at - _CLOCK_BEHIND_S_MAX:
@@ -104,6 +105,8 @@ class BackupRestore:
         # Fencing tokens and sequences continue from this floor. The time in microseconds is above any that was issued.
         self.run.floor = max(int(max(now, manifest.at) * 1e6), manifest.revision + 1, RESTORED_MIN)
         former, self._revision = await self._record.read(_TIMEOUT_S)
+        if not sees_disk(self._kernel.view().members):  # consensus has replied, so no disk is merely out of reach
+            raise no_disk_error("the data of a backup")
         self.run.is_same_cluster = manifest.cluster_id == self._kernel.identity.cluster_id
         is_repeated = former is not None and (former.backup, former.only) == (manifest.id, request.only)
         # Another unfinished restore may be overridden only by `--replace` of everything (`[]`), or of the same items.

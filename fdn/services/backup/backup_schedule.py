@@ -63,7 +63,10 @@ async def update_last(record: MetadataRecord[LastBackup], change: Callable[[Last
     """Apply `change` to the stored `LastBackup` by compare-and-set, and retry until that succeeds."""
     while True:
         last, revision = await record.read(_TIMEOUT_S)
-        if await record.replace(change(last or LastBackup()), revision, {}, _TIMEOUT_S):
+        last = last or LastBackup()
+        changed = change(last)
+        changed = replace(changed, latest_at=max(last.latest_at, last.at, changed.at))
+        if await record.replace(changed, revision, {}, _TIMEOUT_S):
             return
 
 

@@ -22,6 +22,7 @@ from fdn.errors import BadRequest, Conflict, Denied, Error, NotFound, Overloaded
 from fdn.parts import PartOf
 from fdn.runtime.control.control_requests import requester_var
 from fdn.runtime.control.request_dispatch import responds_to
+from fdn.runtime.membership.disks import sees_disk
 from fdn.runtime.membership.view import View
 from fdn.runtime.parts.backup_hooks import BackupRun
 from fdn.runtime.parts.part import Part
@@ -143,7 +144,10 @@ class BackupPart(Part):
         await self._check_no_restore()
         export = BackupExport(self._new_run(), self._check_no_restore)
         last, _ = await self._last_record.read(_TIMEOUT_S)
-        export.manifest.origins = last.origins if last else {}
+        last = last or LastBackup()
+        export.manifest.origins = last.origins
+        if sees_disk(self.kernel.view().members):
+            export.manifest.follows_at = max(last.latest_at, last.at)  # 0.6.0 writes only `at`
         return export
 
     async def _check_no_restore(self) -> None:

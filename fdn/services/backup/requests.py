@@ -56,6 +56,7 @@ class BackupManifest(msgspec.Struct):
         paused_s: How long the cut paused the commits of streams, tasks and actors.
         notes: Warnings about data that the backup lacks.
         origins: The cluster's `LastBackup.origins`.
+        follows_at: The cluster's `LastBackup.latest_at` before this backup; None if the cluster keeps no such record.
     """
 
     id: str
@@ -68,11 +69,14 @@ class BackupManifest(msgspec.Struct):
     items: list[BackupItem] = []
     notes: list[str] = []
     origins: dict[str, float] = {}
+    follows_at: float | None = None
 
     def succeeds(self, former: "BackupManifest") -> bool:
         """Return whether this backup's state has developed from that of `former`, directly or through restores."""
         if former.cluster_id == self.cluster_id:
-            return former.revision <= self.revision
+            # Old disks lack the record of `former`, also once their revision has overtaken it.
+            is_forgotten = former.follows_at is not None and self.follows_at is not None and self.follows_at < former.at
+            return former.revision <= self.revision and not is_forgotten
         return former.at <= self.origins.get(former.cluster_id, -math.inf)
 
 
@@ -108,6 +112,7 @@ class LastBackup(msgspec.Struct, frozen=True):
         target: Where the last complete scheduled backup was written; None if unknown.
         restored: The backup's id and the patterns of `--only`, of the last finished restore.
         origins: By cluster id, the time of each backup from which whole restores have led to this cluster's state.
+        latest_at: The latest cut of any complete backup. Unlike `at`, it never falls.
     """
 
     at: float = 0.0
@@ -125,6 +130,7 @@ class LastBackup(msgspec.Struct, frozen=True):
     target: BackupTarget | None = None
     restored: tuple[str, ...] = ()
     origins: dict[str, float] = {}
+    latest_at: float = 0.0
 
 
 class UnfinishedRestore(msgspec.Struct, frozen=True):

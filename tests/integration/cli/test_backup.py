@@ -95,6 +95,7 @@ def test_a_backup_replaces_only_a_state_from_which_its_cluster_descends(tmp_path
         assert refuses(node, "wed.fdn")
     with fdn.sync.Node(data_dir="third", bind="tcp://127.0.0.1:0") as node:
         assert statuses(node, "restore mon.fdn", "backup sun.fdn", "backup wed.fdn --force") == [0] * 3
+        assert statuses(node, "restore sun.fdn --replace --yes", "backup wed.fdn") == [0] * 2
         monkeypatch.setenv("FDN_BACKUP_PASSPHRASE", "another")
         assert refuses(node, "wed.fdn") is bool(passphrase)
 
@@ -104,7 +105,7 @@ def test_an_older_copy_of_a_data_directory_does_not_replace_a_later_backup(tmp_p
     with fdn.sync.Node(data_dir="data", bind="tcp://127.0.0.1:0") as node:
         node.kv.put("color", "red")
     shutil.copytree("data", "copy")
-    for data_dir, writes, status in (("data", 50, 0), ("copy", 0, 8)):
+    for data_dir, writes, status in (("data", 50, 0), ("copy", 0, 8), ("copy", 60, 8), ("data", 0, 0)):
         with fdn.sync.Node(data_dir=data_dir, bind="tcp://127.0.0.1:0") as node:
             for number in range(writes):
                 node.kv.put("count", str(number))

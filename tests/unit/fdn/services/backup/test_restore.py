@@ -466,3 +466,14 @@ async def test_a_restore_by_name_reports_the_awaited_children_that_it_omits():
 def test_a_final_slash_selects_a_folder_without_the_key_of_its_name(only, wanted):
     names = ["kv/prices", "kv/prices/a/b", "kv/prices2", "kv/a[1]/b", "kv/a1/b", "streams/orders"]
     assert [name for name in names if is_named(name, _pattern(only))] == wanted
+
+
+@virtual
+async def test_a_dry_run_refuses_a_cluster_without_a_disk():
+    async with Cluster(1) as cluster:
+        await cluster[0].kv.put("color", "red")
+        blocks = await backed_up(cluster[0])
+    async with Cluster(1, data_dir="") as cluster:
+        await cluster.advance(1)
+        with pytest.raises(fdn.ConfigError, match="the data of a backup, because no member has a data_dir"):
+            await restored(cluster[0], blocks, dry_run=True)
