@@ -124,7 +124,7 @@ def state_folder(env: Mapping[str, str], name: str) -> Path:
 
 def _check_no_node_is_left_out(folder: Path, count: int) -> None:
     """Refuse to start fewer nodes than hold the cluster's data, because they may lack a majority."""
-    from fdn.runtime.membership.identity import holds_data
+    from fdn.hosting.data_folders import holds_data
 
     if left_out := [number for number in range(count + 1, _NODES_MAX + 1) if holds_data(folder / f"n{number}")]:
         raise ConfigError(

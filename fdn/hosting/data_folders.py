@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from fdn.errors import ConfigError, Error
-from fdn.runtime.membership.identity import holds_data, open_identity, stored_name
+from fdn.runtime.membership.identity import IDENTITY_FILE, LOG_FOLDER, open_identity, store_files, stored_name
 from fdn.settings import Settings
 from fdn.settings.fields import TEMPORARY
 
@@ -28,7 +28,9 @@ __all__ = (
     "DEFAULT_ROOT",
     "check_no_data_is_hidden",
     "default_folder",
+    "holds_data",
     "is_stopped",
+    "node_folders",
     "worker_folders",
 )
 
@@ -36,6 +38,9 @@ DEFAULT_ROOT: Final = "fdn-data"
 # The default folder that a supervisor, or the process before a restart, has chosen. An empty value means no disk.
 DEFAULT_FOLDER: Final = "FDN_DEFAULT_FOLDER"
 _USUAL_HOSTS: Final = ("127.0.0.1", "::1", "localhost")
+_JOINED: Final = "joined"  # a marker file in a default folder, if the last start had seeds or discovery
+_CONFIG_CACHE: Final = "config"  # the stem of the file that caches the live configuration
+_LOG_STORES: Final = ("streams", "partitions")  # the stems of the stores that a node without a replica has too
 _claimed: Final[set[Path]] = set()  # by this process
 os.register_at_fork(after_in_child=_claimed.clear)
 
@@ -47,19 +52,28 @@ def default_folder(settings: Settings, root: Path, notify: Callable[[str], None]
         settings: The node's settings.
         root: The absolute path of `./fdn-data`.
         notify: Called with a sentence that says where the node stores its data.
+
+    Raises:
+        ConfigError: The node would leave its data behind, or it holds data of a cluster that it does not join.
     """
     inherited = os.environ.pop(DEFAULT_FOLDER, None)
-    if settings.data_dir or settings.stateless or inherited == "":
+    if settings.data_dir == TEMPORARY or settings.stateless or inherited == "":
         return ""
-    if inherited:
+    if settings.data_dir and not os.path.isdir(root):
+        return ""
+    if inherited and not settings.data_dir:
         with contextlib.suppress(OSError):
             _claim(Path(inherited))  # fails below a supervisor, which holds the claim
         return inherited
     name = settings.name or _name_of_key(settings.key_file)
-    if not name and not settings.bind_address.port:
-        return ""
     parent = root / _folder_name(settings.cluster)
-    folders = [parent / it for it in ([_folder_name(name)] if name else _port_folders(settings))]
+    named = [_named_folder(parent, name)] if name else []
+    by_port = [parent / it for it in _port_folders(settings)] if settings.bind_address.port else []
+    if settings.data_dir or named:
+        _check_nothing_is_left_behind(settings.data_dir or str(named[0]), name, named, by_port)
+    folders = named or by_port
+    if settings.data_dir or not folders:
+        return ""
     try:
         _make_root(root)
         parent.mkdir(mode=0o700, exist_ok=True)
@@ -71,6 +85,9 @@ def default_folder(settings: Settings, root: Path, notify: Callable[[str], None]
         if not os.path.isdir(folder):  # the node's start refuses an existing folder that it cannot use
             notify(f"this node has no disk: {folder} cannot be made ({error.strerror}); set data_dir to give it one")
             return ""
+    if folder in _claimed:
+        with contextlib.suppress(OSError):  # the node's start reports a folder that it cannot write to
+            _note_joining(folder, joins=settings.joins)
     notify(f"data is stored in {folder}; set data_dir to choose another folder")
     return str(folder)
 
@@ -97,13 +114,27 @@ def check_no_data_is_hidden(data_dir: str, workers: Sequence[str] = ()) -> None:
             key="data_dir",
         )
     if not workers:
-        hidden = [] if holds_data(own[0]) else others
+        hidden = [] if others and holds_data(own[0]) else others
     elif any(stored_name(str(it)) for it in own):  # workers of another name belong to another command
         hidden = [it for it in others if _base_name(it.name) == _base_name(workers[0])]
     else:
         hidden = [*filter(is_stopped, others)]
     if hidden:
         raise _hidden_workers_error(data_dir, hidden, afresh)
+
+
+def holds_data(folder: Path) -> bool:
+    """Return whether a folder may hold the only copy of any data. What a node merely caches does not count."""
+    files = store_files(folder)
+    stems = {file.name.partition(".")[0] for file in files} - {_CONFIG_CACHE}
+    if stems.difference(_LOG_STORES) or any(file.suffix == ".jsonl" for file in files):  # writes that were set aside
+        return True
+    return any(_holds_replica(folder / f"{stem}.db") for stem in stems)
+
+
+def node_folders(data_dir: str) -> list[Path]:
+    """Return the folders that have an identity: `data_dir` itself, and those of its workers."""
+    return [Path(data_dir)] * bool(stored_name(data_dir)) + worker_folders(data_dir)
 
 
 def worker_folders(data_dir: str) -> list[Path]:
@@ -125,6 +156,88 @@ def is_stopped(folder: Path) -> bool:
     except (Error, OSError):
         return False
     return True
+
+
+def _holds_replica(store: Path) -> bool:
+    """Return whether a store of logs has a replica, or cannot be read."""
+    import sqlite3  # imported late, because it would slow every start
+
+    # Without a write-ahead log, `immutable` keeps SQLite from creating one.
+    mode = "mode=ro" if os.path.exists(f"{store}-wal") else "immutable=1"
+    try:
+        with contextlib.closing(sqlite3.connect(f"{store.absolute().as_uri()}?{mode}", 0, uri=True)) as database:
+            return database.execute("SELECT 1 FROM logs").fetchone() is not None
+    except sqlite3.Error:
+        return True
+
+
+def _owner(folder: Path) -> str:
+    """Return the name of a folder's node, or the `--name` of its workers; "" if there is none, or it is damaged."""
+    with contextlib.suppress(Error):
+        return stored_name(str(folder)) or next((_base_name(it.name) for it in worker_folders(str(folder))), "")
+    return ""
+
+
+def _named_folder(parent: Path, name: str) -> Path:
+    """Return the default folder of a node with a name. A node that is given its generated name keeps its folder."""
+    folder = parent / _folder_name(name)
+    if _owner(folder):
+        return folder
+    by_port = (parent / it for it in sorted(glob.glob("port-*", root_dir=parent)))
+    return next((it for it in by_port if _owner(it) == name), folder)
+
+
+def _check_nothing_is_left_behind(place: str, name: str, named: Sequence[Path], by_port: Sequence[Path]) -> None:
+    """Refuse the first start in `place`, if the node's data is in the default folder that it had before.
+
+    Args:
+        place: The node's `data_dir`, or the default folder of its name.
+        name: The node's name, or "".
+        named: The default folder of that name, if there is a name.
+        by_port: The default folders that the node would choose from without a name.
+    """
+    if node_folders(place):
+        return
+    former = next(chain(filter(_owner, named), (it for it in by_port if not _is_claimed(it))), None)
+    if former is None or not (owner := _owner(former)) or _is_claimed(former):
+        return
+    nodes = node_folders(str(former))
+    if any(map(holds_data, nodes)) and all(map(is_stopped, nodes)):
+        steps = [f"name the node {owner}"] * (name not in ("", owner))
+        steps += [f"move the files of that folder into {place}"] * (Path(place) not in named)
+        raise ConfigError(
+            f"{former} holds the data of the node {owner}, which this node would not serve from {place}",
+            hint=f"to keep the data, {' and '.join(steps)}; to start afresh, move {former} aside; "
+            "a further node needs another name and another port",
+            key="data_dir",
+        )
+
+
+def _note_joining(folder: Path, *, joins: bool) -> None:
+    """Note whether the node joins others. If it has joined before and runs alone, part it from that cluster.
+
+    Without the Raft log, it would wait for the cluster for ever. A node that has never joined is a seed, and does wait.
+    """
+    marker = folder / _JOINED
+    if joins:
+        marker.touch(0o600)
+        return
+    if not marker.exists():
+        return
+    nodes = node_folders(str(folder))
+    if not all(map(is_stopped, nodes)):  # a supervisor rereads its settings
+        return
+    if not any((it / LOG_FOLDER).exists() for it in nodes):
+        if any(map(holds_data, nodes)):
+            raise ConfigError(
+                f"{folder} holds data of the cluster that this node has joined, and the node is to run alone",
+                hint=f"join that cluster again; to start afresh, move {folder} aside",
+                key="join",
+            )
+        for node in nodes:
+            for file in (*store_files(node), node / IDENTITY_FILE):
+                file.unlink()
+    marker.unlink()
 
 
 def _hidden_workers_error(data_dir: str, hidden: Collection[Path], afresh: str) -> ConfigError:
@@ -169,13 +282,31 @@ def _make_root(root: Path) -> None:
         file.write("*\n")
 
 
+def _claim_file(folder: Path) -> Path:
+    return folder.with_name(f"{folder.name}+claim")
+
+
+def _is_claimed(folder: Path) -> bool:
+    """Return whether a process has reserved a folder. The test reserves nothing, so it disturbs no other start."""
+    if folder in _claimed:  # closing the file would end this process's claim
+        return True
+    try:
+        with _claim_file(folder).open("rb") as file:
+            os.lockf(file.fileno(), os.F_TEST, 0)
+    except FileNotFoundError:
+        return False
+    except OSError:
+        return True
+    return False
+
+
 def _claim(folder: Path) -> bool:
     """Reserve a folder until this process ends. Return false if another process has reserved it.
 
     The node locks its folder too, but only while it runs, and a supervisor runs no node. Unlike `flock`, `lockf` does
     not pass to forked children, which may outlive a killed node.
     """
-    descriptor = os.open(folder.with_name(f"{folder.name}+claim"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    descriptor = os.open(_claim_file(folder), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:

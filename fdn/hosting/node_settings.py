@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from fdn.errors import ConfigError
-from fdn.hosting.data_folders import is_stopped, worker_folders
+from fdn.hosting.data_folders import is_stopped, node_folders
 from fdn.runtime.membership.identity import stored_name
 from fdn.settings import Settings, value_of
 from fdn.settings.config_file import LoadedSettings, checked_value, field_of, key_of, load
@@ -88,10 +88,10 @@ def _check_overrides(loaded: LoadedSettings) -> None:
             )
     if "data_dir" not in loaded.overridden or origins["data_dir"] == _ARGUMENT:
         return
-    if settings.stateless or settings.data_dir == TEMPORARY or _node_folders(settings.data_dir):
+    if settings.stateless or settings.data_dir == TEMPORARY or node_folders(settings.data_dir):
         return
     where, hidden = loaded.overridden["data_dir"]
-    for folder in filter(is_stopped, _node_folders(str(hidden))):
+    for folder in filter(is_stopped, node_folders(str(hidden))):
         owner = stored_name(str(folder))
         if settings.name in ("", owner, owner.rpartition("-")[0]):  # a node of another name has its own folder
             raise ConfigError(
@@ -142,10 +142,6 @@ def _check_relative_data_dir(loaded: LoadedSettings, context: Path | None) -> No
 def _file_of(origin: str, loaded: LoadedSettings) -> Path | None:
     """Return the settings file that an origin names, with or without a line."""
     return next((file for file in loaded.files if str(file) in (origin, origin.rpartition(":")[0])), None)
-
-
-def _node_folders(data_dir: str) -> list[Path]:
-    return [Path(data_dir)] * bool(stored_name(data_dir)) + worker_folders(data_dir)
 
 
 def _overlay(lower: Any, upper: Any) -> Any:

@@ -4,6 +4,7 @@ import copy
 import dataclasses
 import math
 import os
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
@@ -150,6 +151,8 @@ def check_field(key: str, field: dataclasses.Field[Any], value: object) -> None:
         has_right_type = isinstance(value, tuple) and all(isinstance(item, str) for item in value)
     if not has_right_type:
         raise ValueError(f"expected {_KINDS[kind]}")
+    if key == "data_dir" and value != TEMPORARY and re.fullmatch(r":\w+:", str(value)):
+        raise ValueError(f'expected a folder, or "{TEMPORARY}" for data that ends with the node')
     if "low" in field.metadata:
         low, high = field.metadata["low"], field.metadata["high"]
         if not low <= value <= high:  # NaN is in no range

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from fdn._dataclass import dataclass
 from fdn.errors import ConfigError, Conflict, DeadlineExceeded, Error, from_wire
+from fdn.hosting.data_folders import DEFAULT_FOLDER
 from fdn.hosting.processes.node_spawner import ChildProcess, NodeSpawner
 from fdn.scopes.background import run_all, start_task
 from fdn.transports.channel import Channel
@@ -275,8 +276,11 @@ def send_signal(process: ChildProcess | None, number: signal.Signals) -> None:
 
 
 def _environment(env: Mapping[str, str]) -> dict[str, str]:
-    """Return `env` without `FDN_CONTEXT`. That variable selects the cluster for commands, which may be another one."""
-    return {key: value for key, value in env.items() if key != "FDN_CONTEXT"}
+    """Return `env` without `FDN_CONTEXT`. That variable selects the cluster for commands, which may be another one.
+
+    The default folders in the working directory belong to other nodes, also if a name or port is the same.
+    """
+    return {key: value for key, value in env.items() if key != "FDN_CONTEXT"} | {DEFAULT_FOLDER: ""}
 
 
 def _tail(log: Path, start: int) -> str:

@@ -26,13 +26,14 @@ __all__ = (
     "ACKNOWLEDGED_FILE",
     "COPIES_FILE",
     "FORMER_LOG",
+    "IDENTITY_FILE",
     "LOG_FOLDER",
     "UNCOMPARED",
     "NodeIdentity",
     "default_name",
     "establish_identity",
-    "holds_data",
     "open_identity",
+    "store_files",
     "stored_name",
 )
 
@@ -41,7 +42,7 @@ FORMER_LOG = f"{LOG_FOLDER}.before-recovery"  # the log that `fdn raft recover` 
 UNCOMPARED = "uncompared"  # a marker file in the former log, until that log was compared with the recovered one
 COPIES_FILE = "copies.sqlite"  # in the data directory: the leaderless data
 ACKNOWLEDGED_FILE = f"{LOG_FOLDER}/acknowledged.json"  # see `fdn.coordination.raft_group.rollback_guard`
-_FILE = "identity.json"
+IDENTITY_FILE = "identity.json"
 _lock_descriptors: set[int] = set()  # of the data directories that this process has locked
 _LOCK = "lock"
 
@@ -110,7 +111,7 @@ class NodeIdentity:
 
     def forget_cluster(self) -> None:
         """Drop what the node has learnt from its last cluster, unless the directory holds that cluster's data."""
-        if self.folder is not None and not holds_data(self.folder):
+        if self.folder is not None and not store_files(self.folder):
             self.cluster_id = self.backs = self.confirmed = ""
             self.restored_at = 0
 
@@ -160,7 +161,7 @@ class NodeIdentity:
 
             stored = ("node", "name", "generation", "cluster_id", "has_log", "aside", "endpoint", "backs", "confirmed")
             content = json.dumps({key: getattr(self, key) for key in (*stored, "restored_at", "cluster")}).encode()
-            replace_file(self.folder / _FILE, with_checksum(content))
+            replace_file(self.folder / IDENTITY_FILE, with_checksum(content))
 
     def release(self) -> None:
         """Unlock the data directory for another process. Idempotent."""
@@ -180,15 +181,15 @@ def default_name() -> str:
 def stored_name(data_dir: str) -> str:
     """Return the name of the node that owns a data directory, or "" if none can be read."""
     try:
-        stored = _read(Path(data_dir) / _FILE) if data_dir else None
+        stored = _read(Path(data_dir) / IDENTITY_FILE) if data_dir else None
     except OSError:  # `establish_identity` reports the error later
         return ""
     return "" if stored is None else str(stored["name"])
 
 
-def holds_data(folder: Path) -> bool:
-    """Return whether a node has stored any of its cluster's state in this folder."""
-    return any(file for part in PARTS for pattern in part.stores for file in Path(folder).glob(pattern))
+def store_files(folder: Path) -> list[Path]:
+    """Return the files in which a node has stored or cached any of its cluster's state."""
+    return [file for part in PARTS for pattern in part.stores for file in Path(folder).glob(pattern)]
 
 
 def establish_identity(name: str, data_dir: str, cluster: str = "") -> NodeIdentity:
@@ -273,17 +274,17 @@ def open_identity(data_dir: str) -> NodeIdentity:
         Conflict: Another process uses the directory.
     """
     directory = Path(data_dir)
-    stored = _read(directory / _FILE)
+    stored = _read(directory / IDENTITY_FILE)
     if stored is None:
         raise ConfigError(
-            f"{data_dir!r} is not the data directory of a node", hint=f"a data directory has a file {_FILE}"
+            f"{data_dir!r} is not the data directory of a node", hint=f"a data directory has a file {IDENTITY_FILE}"
         )
     return _identity(directory, stored, _lock(directory))
 
 
 def _renew(directory: Path, name: str, cluster: str, lock_fd: int) -> NodeIdentity:
     """Load the identity and raise its generation, or create a new identity. Then store it."""
-    stored = _read(directory / _FILE)
+    stored = _read(directory / IDENTITY_FILE)
     if stored is None:
         name = name or default_name()
         identity = NodeIdentity(f"{name}-{random_bytes(8).hex()}", name, 1, lock_fd, folder=directory)

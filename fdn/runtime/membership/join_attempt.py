@@ -38,6 +38,7 @@ class JoinAttempt:
         now: The loop's time at the start of the attempt.
         has_key: Whether this node has a `key_file`.
         cluster_id: The id of this node's cluster; empty while unknown.
+        data_dir: This node's folder, for the hint of a refusal.
 
     Attributes:
         names_us: Whether one of the seeds is this node itself.
@@ -45,10 +46,17 @@ class JoinAttempt:
     """
 
     def __init__(
-        self, seeds: Sequence[str], done: asyncio.Future[None], now: float, has_key: bool = True, cluster_id: str = ""
+        self,
+        seeds: Sequence[str],
+        done: asyncio.Future[None],
+        now: float,
+        has_key: bool = True,
+        cluster_id: str = "",
+        data_dir: str = "",
     ) -> None:
         self.done = done
         self._cluster_id = cluster_id
+        self._data_dir = data_dir
         self._has_key = has_key
         self._outcomes: dict[str, Identity | Refused | ConnectionEvent] = {}  # the latest, by seed
         # The latest outcome as text, by seed. Its keys are also the set of this attempt's seeds.
@@ -87,7 +95,9 @@ class JoinAttempt:
                     self.awaited_name_at = now if outcome.silent else self.awaited_name_at
                 # The seed's own `retry` flag does not extend the grace period of a transient refusal.
                 if not (may_retry or (retry and code not in _TRANSIENT_REFUSALS)):
-                    self.done.set_exception(_refusal(endpoint, outcome, self._has_key, self._cluster_id))
+                    self.done.set_exception(
+                        _refusal(endpoint, outcome, self._has_key, self._cluster_id, self._data_dir)
+                    )
             case ConnectionEvent(kind, _, detail):
                 self._outcome_texts[endpoint] = f"{kind.value}{f' ({detail})' if detail else ''}"
                 # `FAILED` means that something responded, but no compatible ZeroMQ peer. `REFUSED` means that nothing
@@ -148,7 +158,7 @@ class JoinAttempt:
         )
 
 
-def _refusal(endpoint: str, refused: Refused, has_key: bool, cluster_id: str) -> Error:
+def _refusal(endpoint: str, refused: Refused, has_key: bool, cluster_id: str, data_dir: str) -> Error:
     """Translate a seed's refusal into an error with a hint for the operator."""
     message = f"the node at {endpoint} refused this node: {refused.reason}"
     # The id of a recovered cluster begins with 00, and the latest recovery sorts first; see `new_cluster_id`.
@@ -162,8 +172,8 @@ def _refusal(endpoint: str, refused: Refused, has_key: bool, cluster_id: str) ->
             return ConfigError(message, hint=hint)
         case RefusedCode.WRONG_CLUSTER if refused.cluster_id:
             hint = (
-                "correct `join`; to start afresh in that cluster, as after a restore, move the data_dir aside and keep "
-                "it; `fdn problems` there tells which cluster to keep"
+                "correct `join`; to start afresh in that cluster, as after a restore, "
+                f"move {data_dir or 'the data_dir'} aside and keep it; `fdn problems` there tells which cluster to keep"
             )
             return ConfigError(message, hint=hint)
         case RefusedCode.WRONG_CLUSTER:

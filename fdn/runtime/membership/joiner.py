@@ -202,6 +202,7 @@ class Joiner:
             self._loop.time(),
             has_key=bool(self._settings.key_file),
             cluster_id=self._cluster_id(),
+            data_dir=self._settings.data_dir,
         )
         self._attempts.append(attempt)
         self._feed(SeedsFound(seeds) if is_discovered else SeedsAdded(seeds))

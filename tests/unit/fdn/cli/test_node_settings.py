@@ -11,7 +11,8 @@ import pytest
 import fdn
 from fdn.cli.root import run
 from fdn.hosting import data_folders, node_main
-from fdn.runtime.membership.identity import establish_identity
+from fdn.hosting.processes import child_cluster
+from fdn.runtime.membership.identity import establish_identity, stored_name
 from fdn.settings import CallSettings, config_file
 
 
@@ -103,6 +104,88 @@ def test_a_key_names_the_folder(start, nodes):
     assert (nodes[0].settings.key_file, Path(nodes[0].settings.data_dir).name) == ("keys/n7.key", "n7")
 
 
+def stored(folder, name, store="consensus"):
+    """Make the default folder of a stopped node, with one store."""
+    path = Path("fdn-data/fdn", folder).absolute()
+    establish_identity(name, str(path)).release()
+    if store:
+        (path / store).touch()
+    return path
+
+
+@pytest.mark.parametrize(
+    ("folder", "owner", "project", "remedy"),
+    [
+        ("n1", "n1", 'name = "n1"\ndata_dir = "d"', "data, move the files of that folder into d;"),
+        ("n1/n1-1", "n1-1", 'name = "n1"\ndata_dir = "d"', "data, move the files of that folder into d;"),
+        ("port-7500", "a", 'name = "a"\ndata_dir = "d"', "data, move the files of that folder into d;"),
+        ("port-7500", "a", 'bind = "127.0.0.1:7500"\ndata_dir = "d"', "data, move the files of that folder into d;"),
+        ("port-7500", "a", 'bind = "127.0.0.1:7500+"\nname = "n1"', "data, name the node a;"),
+        ("port-7500", "a", 'bind = "127.0.0.1:7500"\nname = "n1"\ndata_dir = "d"', "name the node a and move"),
+    ],
+)
+def test_a_node_does_not_leave_its_default_folder_behind(folder, owner, project, remedy, start, nodes, capsys):
+    stored(folder, owner)
+    assert (start(project), nodes) == (2, [])
+    errors = capsys.readouterr().err
+    assert remedy in errors
+    assert f"move {Path('fdn-data/fdn', Path(folder).parts[0]).absolute()} aside" in errors
+
+
+@pytest.mark.parametrize(
+    ("folder", "store", "project"),
+    [
+        ("port-7500", "", 'bind = "127.0.0.1:7500"\ndata_dir = "d"'),
+        ("port-7500", "config.json", 'bind = "127.0.0.1:7500"\nname = "n1"'),
+        ("port-7500", "consensus", 'bind = "127.0.0.1:7504"\nname = "n1"\ndata_dir = "d"'),
+        ("port-7500", "consensus", 'bind = "127.0.0.1:7500"\ndata_dir = "used"'),
+        ("port-7500", "consensus", 'bind = "127.0.0.1:7500"\ndata_dir = "fdn-data/fdn/port-7500"'),
+        ("port-7500", "consensus", 'bind = "127.0.0.1:7500"\ndata_dir = ":temp:"'),
+        ("port-7500", "consensus", 'bind = "127.0.0.1:7500"\ndata_dir = "d"\ncluster = "other"'),
+        ("a", "consensus", 'bind = "127.0.0.1:7500"\nname = "n1"'),
+    ],
+)
+def test_a_default_folder_of_another_node_or_without_data_stops_no_start(folder, store, project, start):
+    stored(folder, "a", store)
+    establish_identity("b", "used").release()
+    assert start(project) == 0
+
+
+def test_a_default_folder_stops_neither_a_neighbour_of_its_running_node_nor_fdn_up(monkeypatch):
+    running = establish_identity("n1", str(stored("port-7400", "n1")))
+    assert run(["node", "run", "--name", "n2"]) == run(["node", "run", "--data-dir", "d"]) == 0
+    running.release()
+    assert run(["node", "run", "--data-dir", "d"]) == 2
+    for name, value in child_cluster._environment({}).items():
+        monkeypatch.setenv(name, value)
+    assert run(["node", "run", "--name", "n1", "--data-dir", "d"]) == 0
+
+
+def test_a_node_that_is_given_its_generated_name_keeps_its_folder(start, nodes):
+    folder = stored("port-7500", "host-1a2b")
+    assert run(["keys", "init"]) == run(["keys", "issue", "host-1a2b"]) == 0
+    assert start(FDN_KEY_FILE="keys/host-1a2b.key") == 0
+    assert nodes[0].settings.data_dir == str(folder)
+
+
+@pytest.mark.parametrize(
+    ("join", "store", "status", "is_kept"),
+    [
+        ('["127.0.0.1:1"]', "", 0, False),
+        ('["127.0.0.1:1"]', "config.json", 0, False),
+        ('["127.0.0.1:1"]', "copies.sqlite", 2, True),
+        ('["127.0.0.1:1"]', "consensus", 0, True),
+        ("[]", "config.json", 0, True),
+    ],
+)
+def test_a_former_joiner_without_the_log_runs_alone_as_a_new_node(join, store, status, is_kept, start, capsys):
+    assert start(f'name = "n1"\njoin = {join}') == 0
+    folder = stored("n1", "n1", store)
+    assert start('name = "n1"') == status
+    assert bool(stored_name(str(folder))) == bool(store and (folder / store).exists()) == is_kept
+    assert (f"move {folder} aside" in capsys.readouterr().err) == bool(status)
+
+
 def test_a_range_of_ports_takes_the_first_folder_that_no_process_has_claimed(nodes):
     program = """
 import pathlib, fdn
@@ -128,6 +211,8 @@ input()
         ({"FDN_KEYFILE": "k"}, "did you mean FDN_KEY_FILE?"),
         ({"FDN_ENVIROMENT": "prod"}, "did you mean FDN_ENVIRONMENT?"),
         ({"FDN_CONTEXT": "prod"}, "--context prod"),
+        ({"FDN_DATA_DIR": ":memory:"}, 'or ":temp:"'),
+        ({"project": 'data_dir = ":tmp:"'}, 'or ":temp:"'),
         ({"machine": 'data_dir = "d"'}, "write the absolute path"),
         ({"machine": 'bind = "127.0.0.1:7400"', "project": 'bind = "127.0.0.1:7500+"'}, "--config"),
         ({"machine": 'join = ["10.0.0.5:7400"]', "project": 'join = ["127.0.0.1:7500"]'}, "--config"),

@@ -42,8 +42,9 @@ async def _one_of_three(path: Path) -> None:
         row = await survivor.kv.get("kept")
         assert row is not None
         assert row.value == b"still"
-        with pytest.raises(ConfigError, match="do not merge"):  # what comes back of the dead is another cluster's
+        with pytest.raises(ConfigError, match="do not merge") as refused:  # n1 belongs to the former cluster
             await cluster.start("n1")
+        assert f"move {path / 'n1'} aside" in refused.value.hint
 
 
 def test_one_of_three_is_left(tmp_path: Path) -> None:
