@@ -276,7 +276,7 @@ def changing(invocation: Invocation, folder: Path | None, *, grants: bool) -> It
     Settings with a key and without `join` name the node at the default address, if one answers.
 
     A cluster starts only after its first keys exist. So while its cluster is absent, a folder without a revision takes
-    a change that `grants` access.
+    a change that `grants` access. It takes any change if a node shows that the cluster runs without keys.
     """
     keys, settings = key_folder(invocation, folder), invocation.load().settings
     before = keys.authorized()
@@ -288,7 +288,8 @@ def changing(invocation: Invocation, folder: Path | None, *, grants: bool) -> It
         except Error as error:
             is_absent = isinstance(error, ConfigError | DeadlineExceeded | Unreachable)
             is_new = is_absent and not before.revision and not error.facts.get("may_want_key")
-            if settings.join and not (is_new and grants):
+            is_keyless = not settings.key_file and isinstance(error, ConfigError)  # a node has answered without keys
+            if settings.join and not (is_new and (grants or is_keyless)):
                 error.hint = "; ".join(filter(None, (error.hint, _FOLDER_ALONE)))
                 raise
         yield KeyFolder(keys.path, cluster)

@@ -500,6 +500,8 @@ def test_a_missing_cluster_is_reported_with_a_hint(path: str, nowhere: ProcessCl
 @pytest.mark.parametrize("path", [path for path in ENDING if not PLANS[path].talks and not path.startswith("bench")])
 def test_some_need_no_cluster(path: str, nowhere: ProcessCluster, typed: Typed) -> None:
     plan = prepared(path, nowhere, typed)
+    if path in ("keys revoke", "acl set"):  # a revocation fails if the settings name a cluster that is absent
+        nowhere.environment["FDN_JOIN"] = "[]"
     done = typed(*path.split(), *words(nowhere, *plan.arguments), given=plan.given)
     assert done.returncode in plan.statuses, done.stderr
     assert done.stdout
