@@ -3,6 +3,7 @@
 `fdn.messages.json_forms.scalar_schemas` defines the schemas of scalars, and fdn's extra keywords.
 """
 
+import dataclasses
 import inspect
 import json
 import math
@@ -18,6 +19,7 @@ from fdn.messages.json_forms.scalar_schemas import REF, Schema
 from fdn.messages.meta_bounds import outline_of
 from fdn.messages.pydantic_models import is_model, is_path
 from fdn.messages.type_descriptions import Constrained, RecordType, alias_paths, describe, is_union, types_in, unwrapped
+from fdn.values import annotations
 from fdn.values.arrays import is_array_type
 
 __all__ = ("REF", "Schema", "TypeDescriber", "referenced_definitions", "references", "rename_references", "summary_of")
@@ -112,13 +114,14 @@ class TypeDescriber:
         self.definitions: dict[str, Schema] = {}
         self.classes: dict[str, str] = {}
         self._names: dict[str, str] = {}  # by the `_fingerprint` of a definition
+        self._dataclasses: dict[Any, str] = {}  # the definition's name for each annotation of `_dataclass`
 
     def describe(self, annotation: Any, *, is_result: bool = False) -> Schema:
         """Return the schema of an annotation. A type that no message can hold gets the empty schema."""
-        if is_result and not _is_decodable(annotation) and (by_parts := self._by_parts(annotation)):
-            return by_parts
         writer = _SchemaWriter(is_result)
         try:
+            if is_result and not _is_decodable(annotation) and (by_parts := self._by_parts(annotation)):
+                return by_parts
             # This `describe` is the imported function, which returns msgspec's description of a type.
             return self.adopt(
                 writer.schema(describe(annotation)), writer.describer.definitions, writer.describer.classes
@@ -127,9 +130,11 @@ class TypeDescriber:
             return {}
 
     def _by_parts(self, annotation: Any) -> Schema:
-        """Return the schema of a result's union or container from those of its members, or else the empty schema."""
+        """Return the schema of a result's union, container or dataclass from those of its parts, or the empty one."""
         annotation, _ = unwrapped(annotation)
         origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+        if isinstance(cls := origin or annotation, type) and dataclasses.is_dataclass(cls):
+            return self._dataclass(annotation, cls)
         if not (arguments and (is_union(annotation) or _is_container(origin))):
             return {}
         parts = [self.describe(it, is_result=True) for it in arguments if it is not ...]
@@ -140,6 +145,20 @@ class TypeDescriber:
         if origin is tuple and ... not in arguments:
             return _tuple(parts, len(parts))
         return {"type": "array", "items": parts[0]}
+
+    def _dataclass(self, annotation: Any, cls: Any) -> Schema:
+        if annotation not in self._dataclasses:
+            name = self._dataclasses[annotation] = self.reserve(cls.__name__)  # the class may refer to itself
+            try:
+                hints = annotations.hints_of(cls)
+            except NameError:  # the names of the fields are declared even so
+                hints = {}
+            bound = dict(zip(getattr(cls, "__parameters__", ()), typing.get_args(annotation), strict=False))
+            types = {it.name: annotations.resolved(hints.get(it.name, Any), bound) for it in dataclasses.fields(cls)}
+            fields = {key: self.describe(it, is_result=True) for key, it in types.items()}
+            required = [it.name for it in dataclasses.fields(cls) if it.default is it.default_factory]  # both missing
+            self.definitions[name] = {"title": name, "type": "object", "properties": fields, "required": required}
+        return {"$ref": REF + self._dataclasses[annotation]}
 
     def adopt(self, schema: Schema, definitions: Mapping[str, Schema], classes: Mapping[str, str]) -> Schema:
         """Add a schema's definitions to `definitions`, and return the schema with their new names."""

@@ -130,7 +130,9 @@ class KeptReplies:
             kept = self._short_term.replies.get(call.id) or self._long_term.replies[call.id]
             if kept.headers not in (None, _checksum(headers)):
                 hint = "put the header's value into the id, or give each attempt the same value with fdn.headers"
-                raise Conflict(f"actor {self._actor} has run the call {call.id!r} with other headers", hint=hint)
+                names = ", ".join(sorted(headers)) or "none"  # the checksum does not tell which one differs
+                message = f"actor {self._actor} has run the call {call.id!r} with other headers; this call has {names}"
+                raise Conflict(message, hint=hint)
         return result
 
     def _find(self, call_id: str, number: int, task: TaskKey | None, digest: int, now: float) -> bytes | None:

@@ -5,6 +5,7 @@ Each of `SECTIONS` maps a name to a signature. A signature has `input`, the sche
 with one parameter takes that value itself. Every other input is an object of the arguments by name.
 """
 
+import contextlib
 import inspect
 import itertools
 import typing
@@ -154,6 +155,14 @@ def _type_arguments(cls: type, method: str) -> dict[Any, Any]:
     return {}
 
 
+def _specialised(kind: Any, bound: Mapping[Any, Any]) -> Any:
+    """Replace the type variables of an annotation. A generic pydantic model is a class, which holds its own."""
+    if bound and (variables := getattr(kind, "__pydantic_generic_metadata__", {}).get("parameters")):
+        with contextlib.suppress(TypeError, RuntimeError):  # pydantic refuses a type that it cannot validate
+            return kind[tuple(bound.get(it, it) for it in variables)]
+    return annotations.resolved(kind, bound)
+
+
 def _signature(contract: Contract, declared: Any, describer: TypeDescriber) -> Schema:
     """Return the signature of one contract. `declared` is its handler or declaration, from `contracts_of`."""
     if declared is None:  # an `@app.model`, whose types are not described
@@ -172,7 +181,7 @@ def _signature(contract: Contract, declared: Any, describer: TypeDescriber) -> S
     parameters = [inspect.signature(function).parameters[it.name] for it in contract.parameters]
     result = hints.get("return", Any)
     if isinstance(owner, type):
-        result = annotations.resolved(result, _type_arguments(owner, contract.name.rpartition(".")[2]))
+        result = _specialised(result, _type_arguments(owner, contract.name.rpartition(".")[2]))
     if contract.streams:
         # The result of a stream is the type of its items.
         result = next(iter(typing.get_args(result)), Any)

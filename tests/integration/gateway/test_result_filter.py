@@ -54,7 +54,14 @@ T = TypeVar("T")
 Row = TypeVar("Row")
 
 
+class Page(pydantic.BaseModel, Generic[T]):
+    rows: list[T]
+
+
 class Repository(Generic[T]):
+    async def page(self) -> Page[T]:
+        return Page(rows=[STORED])
+
     async def first(self) -> T:
         return STORED
 
@@ -128,6 +135,11 @@ def gateway(tmp_path_factory):
 )
 def test_a_result_is_filtered(gateway, path):
     assert gateway.ask(f"POST /v1/{path}") == (200, SHOWN)
+
+
+@pytest.mark.slow
+def test_a_generic_model_gets_the_type_argument_of_its_service(gateway):
+    assert gateway.ask("POST /v1/calls/accounts.page") == (200, {"rows": [SHOWN]})
 
 
 @pytest.mark.slow
@@ -232,6 +244,12 @@ class Guest:
     nickname: str
 
 
+@dataclasses.dataclass
+class Party:
+    guests: Iterable[Team | Guest]
+    after: "Party | None"
+
+
 class Cat(pydantic.BaseModel, extra="forbid"):
     lives: int
 
@@ -263,6 +281,11 @@ PLAIN = {"name": "Ada", "token": "private", "password_hash": "private"}
         (Iterable[User], [PLAIN], [SHOWN]),
         (Mapping[str, tuple[Iterable[User], int]] | None, {"a": [[PLAIN], 1]}, {"a": [[SHOWN], 1]}),
         (list[Team | Guest], [{"nickname": "A", "budget": 1}], [{"nickname": "A"}]),
+        (
+            Party,
+            {"guests": [{"nickname": "A", "age": 1}], "after": {"guests": [], "after": None, "budget": 1}},
+            {"guests": [{"nickname": "A"}], "after": {"guests": [], "after": None}},
+        ),
         (None, PLAIN, None),
         (dict[str, str], {"a": [1], "b": 2}, {"a": [1], "b": 2}),
         (Point, [1, "private"], [1]),

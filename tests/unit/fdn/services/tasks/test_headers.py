@@ -126,7 +126,10 @@ async def test_an_actor_refuses_a_known_id_with_other_headers_also_after_a_reloa
             with fdn.headers({"tenant": "acme"}):
                 assert await counter.add() == 1
             for other in ({"tenant": "bolt"}, {}):
-                with fdn.headers(other), pytest.raises(fdn.Conflict, match="other headers"):
+                with (
+                    fdn.headers(other),
+                    pytest.raises(fdn.Conflict, match=r"other headers; this call has (none|.*tenant)"),
+                ):
                     await counter.add()
             await cluster[0].actors.stop(Counter, "a")
 
