@@ -128,7 +128,8 @@ class KeptReplies:
             return result
         if (result := self._find(call.id, call.number, call.task, digest, now)) is not None and not call.number:
             kept = self._short_term.replies.get(call.id) or self._long_term.replies[call.id]
-            if kept.headers not in (None, _checksum(headers)):
+            is_retry = call.task is not None and call.task == kept.task  # a task has one submitter
+            if not is_retry and kept.headers not in (None, _checksum(headers)):
                 hint = "put the header's value into the id, or give each attempt the same value with fdn.headers"
                 names = ", ".join(sorted(headers)) or "none"  # the checksum does not tell which one differs
                 message = f"actor {self._actor} has run the call {call.id!r} with other headers; this call has {names}"

@@ -134,6 +134,29 @@ async def test_an_actor_refuses_a_known_id_with_other_headers_also_after_a_reloa
             await cluster[0].actors.stop(Counter, "a")
 
 
+@virtual
+async def test_the_retry_of_a_task_gets_its_actors_first_reply_under_new_headers():
+    app, replies = fdn.App(), []
+
+    @app.actor("counter")
+    class Counter:
+        state: Count
+
+        async def add(self) -> int:
+            self.state.calls += 1
+            return self.state.calls
+
+    @app.task(retries=1)
+    async def count(node: fdn.Node, task: fdn.TaskContext) -> None:
+        with fdn.headers({"message": str(len(replies))}):
+            replies.append(await node.actor(Counter, "a", id=task.id).add())
+        assert len(replies) == 2
+
+    async with Cluster(1, app=app) as cluster:
+        await (await cluster[0].submit(count)).result(60)
+    assert replies == [1, 1]
+
+
 def test_an_actor_repeats_a_reply_that_was_stored_without_its_headers():
     stored = msgspec.msgpack.decode(msgspec.msgpack.encode([0, 7, 100.0, b"\x01"]), type=KeptReply)
     replies = KeptReplies("counter/a", ActorSettings())
