@@ -39,6 +39,7 @@ from fdn.runtime.loops.fork import ForkGuard
 from fdn.scopes.background import TaskSet, start_task
 from fdn.scopes.process_exits import run_loop
 from fdn.settings import LogSettings, Settings
+from fdn.values.exception_reports import exc_info, summary_of
 from fdn.values.lost_output import has_controlling_terminal, survive_closed_pipe, survive_closed_terminal
 from fdn.values.pinned_release import RELEASE
 from fdn.values.process_hooks import ProcessHooks
@@ -250,7 +251,7 @@ class _NodeMain:
             await asyncio.wait([self._starting])
             if self._starting.cancelled():
                 return INTERRUPTED
-            self._starting.result()
+            self._check_start()
             try:
                 await self._rejoin()
                 self._on_ready(self._node)
@@ -265,6 +266,16 @@ class _NodeMain:
             for number, handler in previous:
                 signal.signal(number, handler)
         return 0
+
+    def _check_start(self) -> None:
+        """Raise the start's failure as an `Error`. The interpreter would print any other exception unredacted."""
+        try:
+            self._starting.result()
+        except Error:
+            raise
+        except Exception as error:  # such as that of a service's constructor
+            _log.error("the node cannot start", exc_info=exc_info(error))
+            raise Error(f"the node cannot start: {summary_of(error)}", hint="the log shows its traceback") from None
 
     async def _rejoin(self) -> None:
         """After a requested restart, join the previous members if the node has no seeds.

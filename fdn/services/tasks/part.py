@@ -42,6 +42,7 @@ from fdn.services.tasks.value_encoding import chunks_of, file_of, outline_of, pa
 from fdn.services.tasks.warning_rejections import KINDS, accept_warning, warning_kind_of
 from fdn.services.tasks.worker.run_state import RunnerHost, upgrade_required
 from fdn.services.tasks.worker.task_runner import TaskRunner
+from fdn.values.redaction import redacted
 from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
@@ -338,7 +339,7 @@ class TasksPart(Part):
         if len(found) > 1:
             names = ", ".join(sorted(info.name for info in found))
             raise Conflict(f"the tasks {names} have the id {task_id!r}", hint="pass the task's name too")
-        return found[0]
+        return self._redacted(found[0])
 
     @responds_to(requests.AwaitTasks)
     async def _await(self, request: requests.AwaitTasks) -> list[TaskEnd]:
@@ -381,7 +382,8 @@ class TasksPart(Part):
             if len(merged) == request.limit or not edge or rounds == _LIST_ROUNDS or now() > ends_at:
                 break
             scans = [max(cursors, key=cursors.__getitem__)]
-        return TaskPage([found[it] for it in merged], merged[-1] if len(merged) == request.limit else edge)
+        infos = [self._redacted(found[it]) for it in merged]
+        return TaskPage(infos, merged[-1] if len(merged) == request.limit else edge)
 
     @responds_to(requests.CountTasks)
     async def _count(self, request: requests.CountTasks) -> list[TaskCounts]:
@@ -457,6 +459,12 @@ class TasksPart(Part):
             pass
 
     # -- internals
+
+    def _redacted(self, info: TaskInfo) -> TaskInfo:
+        """Redact a task's error during an upgrade, because a leader of 0.6.0 describes it with its credentials."""
+        if not info.error or self.may_use("0.7.0"):
+            return info
+        return msgspec.structs.replace(info, error=redacted(info.error), traceback=redacted(info.traceback))
 
     def _queries_for(self, request: requests.ListTasks) -> list[requests.ListTasks]:
         """Return the queries to send for a list request. A leader of version 0.3.0 needs two for a time filter.

@@ -101,6 +101,15 @@ def test_a_start_that_fails_is_raised() -> None:
         run(FakeNode(start))
 
 
+def test_an_unexpected_failure_of_the_start_is_logged_and_raised_redacted(caplog: pytest.LogCaptureFixture) -> None:
+    async def start() -> None:
+        raise OSError("db://me:hunter2@host")
+
+    with pytest.raises(Error, match=r"cannot start: OSError: db://me:\[redacted\]@host"):
+        run(FakeNode(start))
+    assert "Traceback" in caplog.text
+
+
 def test_a_ready_line_that_nobody_reads_stops_the_node() -> None:
     def ready(node: object) -> None:
         raise BrokenPipeError

@@ -4,6 +4,8 @@ import time
 import pytest
 
 import fdn
+from fdn.services.tasks.decisions import task_views
+from fdn.services.tasks.part import TasksPart
 from fdn.testing import Cluster, virtual
 from fdn.values.redaction import redacted, redacted_source
 from tests.unit.fdn.services.traces.shop import ON, ask
@@ -54,6 +56,24 @@ def test_the_time_is_linear_in_the_length(part):
     started = time.process_time()
     redacted("@ token ://a:" + part * (200_000 // len(part)))
     assert time.process_time() - started < 5  # a quadratic pattern takes minutes
+
+
+@virtual
+async def test_the_error_that_a_leader_of_the_last_release_describes_is_redacted(monkeypatch):
+    app = fdn.App()
+
+    @app.task(retries=0)
+    async def connect() -> None:
+        raise OSError
+
+    async with Cluster(1, app=app) as cluster:
+        run = await cluster[0].submit(connect)
+        with pytest.raises(fdn.RemoteError):
+            await run.result()
+        monkeypatch.setattr(task_views, "error_text", lambda _: "OSError: db://me:hunter2@host")
+        monkeypatch.setattr(TasksPart, "may_use", lambda self, version: version != "0.7.0")
+        for request in ("task.get", "task.ls"):
+            assert "db://me:[redacted]@host" in str(await ask(cluster[0], request, name=run.name, id=run.id))
 
 
 @virtual
