@@ -4,7 +4,6 @@ A rolling upgrade replaces those members one by one. So a node without a disk re
 nothing. The first node with a disk becomes ready only when it holds all the data.
 """
 
-import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Sequence
@@ -12,10 +11,11 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from fdn.coordination.key_value.paging import pages
 from fdn.coordination.requests.stored_writes import is_stored_key
-from fdn.errors import ConfigError, Denied, Error
+from fdn.errors import ConfigError, Conflict, Denied
 from fdn.runtime.membership.disks import is_volatile
 from fdn.runtime.membership.view import Member
 from fdn.scopes.background import done_within
+from fdn.system_requests.retry import with_retries
 from fdn.values.entropy import random_bytes
 
 if TYPE_CHECKING:
@@ -44,19 +44,16 @@ async def secure_data_in_memory(kernel: "Kernel", send: _Send, holders: Sequence
 
 
 async def _inherit(kernel: "Kernel", send: _Send, holders: Sequence[Member]) -> None:
-    while True:
-        try:
-            # A holder that has ended has nothing more to give.
-            living = [it for it in holders if it.node in kernel.view().offers]
-            if not living or not await kernel.host.run(_holds_data(kernel, living)):
-                return
-            if await _has_logs(kernel, send) and await _has_crdts(kernel, send, living):
-                return
-        except Denied:
+    async def take_step() -> None:
+        # A holder that has ended has nothing more to give.
+        living = [it for it in holders if it.node in kernel.view().offers]
+        if not living or not await kernel.host.run(_holds_data(kernel, living)):
             return
-        except Error as error:  # an election or another change of the voters is in progress
-            _log.debug("the hand-over from memory goes on: %s", error)
-        await asyncio.sleep(_POLL_S)
+        if not (await _has_logs(kernel, send) and await _has_crdts(kernel, send, living)):
+            raise Conflict("the hand-over is unfinished")
+
+    with contextlib.suppress(Denied):
+        await with_retries(take_step, _POLL_S, when=lambda error: not isinstance(error, Denied))
 
 
 async def _has_crdts(kernel: "Kernel", send: _Send, holders: Sequence[Member]) -> bool:

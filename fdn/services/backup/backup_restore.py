@@ -87,7 +87,7 @@ class BackupRestore:
         if self._request.only:
             return {}
         manifest = self._request.manifest
-        origins = manifest.origins | {manifest.cluster_id: manifest.at}
+        origins = (manifest.origins or {}) | {manifest.cluster_id: manifest.at}
         return dict(list(origins.items())[-_ORIGINS_MAX:])
 
     async def check(self) -> None:

@@ -56,7 +56,7 @@ class BackupManifest(msgspec.Struct):
         paused_s: How long the cut paused the commits of streams, tasks and actors.
         notes: Warnings about data that the backup lacks.
         origins: The cluster's `LastBackup.origins`.
-        follows_at: The cluster's `LastBackup.latest_at` before this backup; None if the cluster keeps no such record.
+        follows_at: The cluster's `LastBackup.latest_at` before this backup; unset if the cluster keeps no such record.
     """
 
     id: str
@@ -68,16 +68,17 @@ class BackupManifest(msgspec.Struct):
     paused_s: float = 0.0
     items: list[BackupItem] = []
     notes: list[str] = []
-    origins: dict[str, float] = {}
-    follows_at: float | None = None
+    origins: dict[str, float] | msgspec.UnsetType = msgspec.UNSET
+    follows_at: float | msgspec.UnsetType = msgspec.UNSET
 
     def succeeds(self, former: "BackupManifest") -> bool:
         """Return whether this backup's state has developed from that of `former`, directly or through restores."""
         if former.cluster_id == self.cluster_id:
             # Old disks lack the record of `former`, also once their revision has overtaken it.
-            is_forgotten = former.follows_at is not None and self.follows_at is not None and self.follows_at < former.at
+            is_recorded = former.follows_at is not msgspec.UNSET
+            is_forgotten = is_recorded and self.follows_at is not msgspec.UNSET and self.follows_at < former.at
             return former.revision <= self.revision and not is_forgotten
-        return former.at <= self.origins.get(former.cluster_id, -math.inf)
+        return former.at <= (self.origins or {}).get(former.cluster_id, -math.inf)
 
 
 class BackupTarget(msgspec.Struct, frozen=True):

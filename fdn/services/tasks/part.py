@@ -568,7 +568,10 @@ class TasksPart(Part):
 
     async def _exists(self) -> bool:
         """Return whether the partitions exist, or this node's runners are creating them. The check creates none."""
-        return (bool(self._runners) and sees_disk(self.kernel.view().members)) or await self._partitions.exists()
+        return self._partitions.is_created or self._creates_partitions() or await self._partitions.exists()
+
+    def _creates_partitions(self) -> bool:
+        return bool(self._runners) and sees_disk(self.kernel.view().members)
 
     async def _send(self, message: messages.ToTaskLeader, timeout_s: float | None = None) -> bytes:
         # `stands` marks an idle node's pull, which stays open far longer.

@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Iterator
 from typing import Any, BinaryIO, Final, TypeVar
 
 import click
+import msgspec
 
 from fdn.cli.options import Invocation, UserPath
 from fdn.cli.output import Column, note, printable
@@ -158,7 +159,7 @@ def report(
 ) -> None:
     """Print a backup's items, its notes and a closing sentence, or all of it as JSON."""
     if invocation.is_json:
-        fields = {name: getattr(manifest, name) for name in manifest.__struct_fields__}
+        fields = {name: it for name, it in msgspec.structs.asdict(manifest).items() if it is not msgspec.UNSET}
         invocation.emit({**facts, **fields, "items": items})
         return
     invocation.emit(items, *_COLUMNS)
