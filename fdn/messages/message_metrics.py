@@ -63,6 +63,7 @@ class Meter(HistogramMetric):
         errors: Failures by the name of the exception.
         handler_faults: The part of `errors` that counts against the handler despite its class.
         retries: Further tries of outgoing calls.
+        running: When each unfinished run began, by the `id` of an object of that run. Only `WorkMeters` has any.
     """
 
     __slots__ = (
@@ -80,6 +81,7 @@ class Meter(HistogramMetric):
         "errors",
         "handler_faults",
         "retries",
+        "running",
         "target",
         "untimed",
         "untimed_max",
@@ -95,6 +97,7 @@ class Meter(HistogramMetric):
         self.target = target
         self.errors: dict[str, int] = {}
         self.handler_faults: dict[str, int] = {}
+        self.running: dict[int, float] = {}
         # `_booked` is the part of `untimed` that the histogram has. `_streak` counts the messages since `_streak_at`,
         # to detect a flood.
         self.untimed = self.untimed_max = self.retries = self._booked = self._streak = 0
@@ -193,6 +196,10 @@ class Meter(HistogramMetric):
         self.observe(self._now() - began)
         if error is not None:
             self.count_exception(error)
+
+    def ages_s(self) -> list[float]:
+        """Return how long each unfinished run has lasted. Any thread may call it."""
+        return [self._now() - began for began in self.running.copy().values()]
 
     def absorb(self, other: "Meter") -> None:
         """Add everything that another meter has recorded."""

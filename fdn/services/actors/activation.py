@@ -599,6 +599,7 @@ class Activation:
         trace = scope.trace_id.hex(), scope.span_id.hex()
         turn.context = Context(host.peers.name, host.peers.node, target, *trace, scope.deadline_at, alarm.headers or {})
         meter = host.peers.meters.get("alarm.in", target, self._loop.time)
+        meter.running[id(turn)] = turn.began_at
         try:
             if (method := host.declared.methods.get(alarm.method)) is None:
                 raise BadRequest(f"actor {host.declared.name} has no method {alarm.method}")
@@ -616,6 +617,8 @@ class Activation:
                 alarm, at=host.peers.wall() + backoff_s, failures=alarm.failures + 1, error=text
             )
             self._next_commit.alarms = self.record.alarms = {**self.record.alarms, turn.alarm: later}
+        finally:
+            del meter.running[id(turn)]
         return b""
 
     def _internal_turn(self, alarm: str) -> ActorTurn:

@@ -26,12 +26,15 @@ __all__ = (
     "pooled",
     "samples_since",
     "unexplained_failures",
+    "unfinished_runs",
 )
 
 _CALLS_MIN: Final = 20
 _MOSTLY: Final = 0.5
 _ALPHA_EARLY: Final = 0.0001  # stricter than the final level, because a trial is tested many times
 _ALPHA_LATE: Final = 0.002
+_ALPHA_HALT: Final = 0.01  # weaker, because a halt decides nothing
+_OVERDUE_S_MIN: Final = 1.0
 # the shares of `worse_errors`, and of the rise that `worse_p99` allows, that an observed difference must reach
 _ERRORS_MARGIN: Final = 0.5
 _P99_MARGIN: Final = 0.75
@@ -116,6 +119,31 @@ def unexplained_failures(changed: Samples, others: Samples) -> str:
             other is None or min(one.seconds.count, other.seconds.count) < _CALLS_MIN
         ):
             return f"{name}: {_format_sample(one)}, against {_format_sample(other) if other else 'no calls'}"
+    return ""
+
+
+def unfinished_runs(
+    finished: tuple[Samples, Samples], running: tuple[Samples, Samples], settings: ConfigSettings
+) -> str:
+    """Describe a method whose runs hang in the changed group alone, or return "".
+
+    `compare` sees only finished runs. An unfinished run is overdue if the control group's runs end much sooner.
+
+    Args:
+        finished: The finished runs of the changed group, and those of the control group.
+        running: The ages of the unfinished runs of both groups, in that order.
+    """
+    for name in sorted(running[0].keys() & finished[1].keys()):
+        ours, theirs = (
+            pooled({name: it[side][name]} for it in (finished, running) if name in it[side])[name].seconds
+            for side in (0, 1)
+        )
+        limit_s = max(_OVERDUE_S_MIN, settings.worse_p99 * (finished[1][name].seconds.quantile(0.99) or 0.0))
+        overdue, other_overdue = count_above(running[0][name].seconds, limit_s), count_above(theirs, limit_s)
+        is_mostly = overdue >= _MOSTLY * ours.count and not other_overdue
+        if is_mostly or _fisher(overdue, ours.count, other_overdue, theirs.count) < _ALPHA_HALT:
+            counts = f"{overdue} of {ours.count} calls are unfinished after {format_duration(limit_s)}"
+            return f"{name}: {counts}, against {_format_sample(finished[1][name])}"
     return ""
 
 

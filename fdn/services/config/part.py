@@ -364,6 +364,10 @@ class ConfigPart(Part):
             if not meter.target.startswith("fdn.") and (seconds := meter.read()).count
         }
 
+    def running(self) -> dict[str, list[float]]:
+        meters = (it for it in self.kernel.recorder.work.meters.copy().values() if not it.target.startswith("fdn."))
+        return {f"{it.activity} {it.target}": ages_s for it in meters if (ages_s := it.ages_s())}
+
     def blocked_s(self) -> float:
         # the latest lag of the user's event loop
         return self.kernel.control.stats().data_lag_s

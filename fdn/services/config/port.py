@@ -76,6 +76,9 @@ class ConfigPort(Protocol):
     def samples(self) -> Samples:
         """Return the errors and latencies of this node's calls since its start."""
 
+    def running(self) -> dict[str, list[float]]:
+        """Return the age in seconds of each unfinished task, step, alarm and timer, under the names of `samples`."""
+
     def blocked_s(self) -> float:
         """Return the lag of the user's event loop."""
 

@@ -44,7 +44,7 @@ import msgspec
 from fdn.coordination.key_value.metadata_store import MetadataRecord, MetadataStore
 from fdn.errors import ConfigError
 from fdn.keys.sealed_secrets import CONFIG_PREFIX, masked
-from fdn.services.config.canary_analysis import Samples, samples_since
+from fdn.services.config.canary_analysis import CallSample, Samples, samples_since
 from fdn.services.config.config_tree import ConfigTree
 from fdn.services.config.model import CLUSTER_WIDE, HEALER, ConfigHead, ConfigState, StoredRelease
 from fdn.services.config.port import ConfigPort
@@ -78,12 +78,14 @@ class NodeMeasurement(msgspec.Struct):
         elapsed_s: The time since the node learned of the trial. Without a trial, the reading of its monotonic clock.
         samples: The calls since the start of the trial, or else since the start of the node.
         problem: A reason why the trial has failed on this node, or empty.
+        running: The ages of the unfinished runs by method. Only the time since the start of the trial counts.
     """
 
     boot: str
     elapsed_s: float
     samples: Samples
     problem: str = ""
+    running: Samples = {}
 
 
 class _TrialStart(NamedTuple):
@@ -261,7 +263,13 @@ class ConfigReplica:
         if number and number == self.tree.abandoned_trial:
             problem = "has restarted, or has waited too long for the verdict"
         busiest = {it: samples[it] for it in names[:_METHODS_MAX]}
-        return NodeMeasurement(self.port.boot, self.port.now() - began, busiest, problem)
+        elapsed_s = self.port.now() - began
+        running: Samples = {}
+        for name, ages_s in list(self.port.running().items())[:_METHODS_MAX] if number else ():
+            ages = running[name] = CallSample()
+            for age_s in ages_s:
+                ages.seconds.add(min(age_s, elapsed_s))
+        return NodeMeasurement(self.port.boot, elapsed_s, busiest, problem, running)
 
     def journal_release(self, release: StoredRelease) -> None:
         """Write a release and its conflicts to the journal."""

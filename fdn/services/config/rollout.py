@@ -22,6 +22,7 @@ from fdn.services.config.canary_analysis import (
     pooled,
     samples_since,
     unexplained_failures,
+    unfinished_runs,
 )
 from fdn.services.config.hill_climbing import best_values, load_class, next_value
 from fdn.services.config.model import ConfigHead, ConfigTrial, Experiment, LearningPlan, end_trial
@@ -195,14 +196,18 @@ class RolloutController:
                 return GroupComparison("worse", f"{name} {found[name].problem or 'has restarted'}")
             if name not in found and (progress >= 1 or missing.get(name) in ("dead", "left")):
                 return GroupComparison("worse", f"{name} does not answer ({missing.get(name, 'behind')})")
-        ours, theirs = (pooled(found[it].samples for it in side if it in found) for side in (trial.nodes, trial.others))
+        groups = [[found[it] for it in side if it in found] for side in (trial.nodes, trial.others)]
+        ours, theirs = (pooled(it.samples for it in group) for group in groups)
         result = compare(ours, theirs, replica.settings, is_late=progress >= _LATE)
         if result.outcome == "worse":
             return result
         if progress < 1:
             return None
-        failures = unexplained_failures(ours, theirs)
-        return GroupComparison("unknown", failures) if failures else result
+        our_ages, their_ages = (pooled(it.running for it in group) for group in groups)
+        doubt = unexplained_failures(ours, theirs) or unfinished_runs(
+            (ours, theirs), (our_ages, their_ages), replica.settings
+        )
+        return GroupComparison("unknown", doubt) if doubt else result
 
     async def _start_experiment(self, plan: LearningPlan) -> None:
         """Start a trial of the next value, unless there is no load or no value left to try."""

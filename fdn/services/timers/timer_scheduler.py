@@ -402,6 +402,7 @@ class _Timer:
                 self._catch_up = catch_up
                 return
         began = self._loop.time()
+        self._meter.running[id(self)] = began
         try:
             result = self._call()
             if inspect.isawaitable(result):
@@ -418,6 +419,8 @@ class _Timer:
             self._errors.append(type(error).__name__)
             self._meter.failed(began, scope_var.get(), "", error)
             log_failure(_log, error, "timer %s failed", self._name, timer=self._name)
+        finally:
+            self._meter.running.pop(id(self), None)
         if self.progress is not None and self.may_wait():  # without the lease, a successor repeats the run
             await self.progress.write(self._to_wall_time(self._schedule.after(self._due, self._clock())[0]))
 

@@ -165,11 +165,14 @@ class StepWorkers:
             on_start()
             now = task.get_loop().time
             meter, began = self._host.meters.get("step.in", f"{self._workflow.name}.{step.name}", now), now()
+            meter.running[id(holding)] = began
             try:
                 result = await contain_exits(executor.run(about, step.function, args, kwargs, limits))
             except Exception as error:
                 meter.ended(began, error)
                 raise
+            finally:
+                del meter.running[id(holding)]
             meter.ended(began)
             return result
         except asyncio.CancelledError as error:

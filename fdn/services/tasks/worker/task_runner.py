@@ -509,6 +509,7 @@ class TaskRunner:
         # These flags tell the error handler what has failed: the function, the decoding, or the storing of the result.
         is_called = is_decoding = has_returned = False
         scope = Scope(grant.trace[:16] or new_trace(), new_span(), headers=grant.headers, parent_id=grant.trace[16:])
+        self._meter.running[id(scope)] = began
         try:
             if grant.has_history and not self._definition.is_workflow:
                 await check_history(self._name, grant, lambda it: self._request_with_retry(it, NotFound))
@@ -551,6 +552,7 @@ class TaskRunner:
                 else self._failure_report(grant, error, may_retry=False)
             )
         finally:
+            del self._meter.running[id(scope)]
             self.run_s += self._loop.time() - began
         self._meter.done(began, scope, "")
         return report

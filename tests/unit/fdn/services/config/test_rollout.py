@@ -45,12 +45,12 @@ def check(node):
         raise ValueError("the batch is too large")
 
 
-def app_with(kind):
+def app_with(kind, work_s=lambda node: 0.05):
     """Return an app whose work fails under `batch=5`, and a function that starts some of that work."""
     app = fdn.App("shop")
 
     async def work(node: fdn.Node) -> None:
-        await asyncio.sleep(0.05)
+        await asyncio.sleep(work_s(node))
         check(node)
 
     if kind == "task":
@@ -72,8 +72,8 @@ def app_with(kind):
             node: fdn.Node
             me: fdn.ActorContext
 
-            def pack(self) -> None:
-                check(self.node)
+            async def pack(self) -> None:
+                await work(self.node)
 
             def pack_later(self) -> None:
                 self.me.alarm("pack", after=0.01)
@@ -104,6 +104,30 @@ async def test_a_trial_that_fails_work_is_reverted(kind):
             await asyncio.gather(begin(cluster[0], number), asyncio.sleep(0.03), return_exceptions=True)
         ended = await outcome(configs[0])
         assert (ended.state, "100.0 % errors" in ended.evidence) == ("reverted", True)
+
+
+@pytest.mark.parametrize(
+    ("kind", "trial_s", "stable_s", "state"),
+    [
+        *((kind, 40, 0.05, "trial") for kind in ("task", "step", "alarm", "timer")),
+        ("task", 40, 40, "stable"),
+        ("task", 2.5, 2.5, "stable"),
+        ("timer", 0.05, 40, "stable"),
+    ],
+)
+@virtual
+async def test_a_trial_halts_if_work_hangs_on_its_node_alone(kind, trial_s, stable_s, state):
+    app, begin = app_with(kind, lambda node: stable_s if node.config(Shop).now.open else trial_s)
+    app.service("ping")(lambda: None)
+    async with Cluster(2, app=app, expect=2, drain_timeout_s=0.1) as cluster:
+        config, _ = (node.config(Shop) for node in cluster.nodes)
+        await cluster[0].kv.put("begun", "", timeout=30)
+        await config.set(open=False, first=0.5, watch="4s")
+        await asyncio.gather(*(begin(cluster[0], number) for number in range(8)))
+        await asyncio.gather(*(cluster[0].call(f"ping@n{it}") for it in (1, 2) * 25))
+        await cluster.advance(5)
+        (release,) = await config.history(1)
+        assert (release.state, "unfinished" in release.evidence) == (state, state == "trial")
 
 
 @pytest.mark.parametrize("ending", ["promote", "rollback", "failures"])
