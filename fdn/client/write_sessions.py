@@ -12,6 +12,7 @@ import functools
 from typing import Any, Final
 
 from fdn.client.client_operations import Steps
+from fdn.client.connection import Phase
 from fdn.client.port import ClientPort
 from fdn.client.request_limiter import ConsensusRequestLimiter
 from fdn.client.signals import Signal
@@ -57,7 +58,7 @@ class WriteSessions:
     """The current session for a client's writes.
 
     The first write opens a session. A later write opens another one if the window of sequence numbers is full, or if
-    the write could outlast the session.
+    the write could outlast the session. So does a write on a new connection, whose cluster may lack the session.
 
     The client's `close` closes the session. A session is never renewed, so a dead client's session expires after
     `ttl_s`. A write with a long timeout gets a longer session.
@@ -69,6 +70,8 @@ class WriteSessions:
         self._ttl_s = ttl_s
         self._session: SessionRequests | None = None
         self._expires_at = 0.0
+        self._connection = port.client._core.connection
+        self._confirmed_on = 0  # the number of the connection on which the session was opened or renewed
         # The number of writes that are opening a session now.
         self._openers = 0
         self._changed = Signal()
@@ -83,14 +86,14 @@ class WriteSessions:
             self._limiter.release()
 
     def _write(self, request: str, payload: dict[str, Any], timeout_s: float) -> Steps[Any]:
-        """Send a write in the current session, or in a new one if that session is missing, full or about to expire.
+        """Send a write in the current session, or in a new one if that session is missing or unusable.
 
         If another write is opening a session, wait for it, until half of the timeout has passed. Then open one anyway.
         The write itself gets the whole `timeout_s`, however long the opening has taken.
         """
         ends_at = self._port.steady() + timeout_s
         ttl_s = self._ttl_for(timeout_s)
-        while (session := self._session) is None or session.full or self._port.steady() + ttl_s / 2 > self._expires_at:
+        while (session := self._session) is None or not self._is_usable(session, ttl_s):
             left_s = ends_at - self._port.steady()
             if not self._openers or left_s < timeout_s * _OWN_SESSION_FRACTION:
                 try:
@@ -113,6 +116,10 @@ class WriteSessions:
         finally:
             session.end(sequence)
 
+    def _is_usable(self, session: SessionRequests, ttl_s: float) -> bool:
+        is_confirmed = self._connection.phase is Phase.READY and self._connection.connected == self._confirmed_on
+        return is_confirmed and not session.full and self._port.steady() + ttl_s / 2 <= self._expires_at
+
     def _ttl_for(self, timeout_s: float) -> float:
         """Return the TTL of a new session. A write uses an existing session only if half of this TTL is left."""
         return min(max(self._ttl_s, _TIMEOUTS_PER_TTL * timeout_s), _TTL_S_MAX)
@@ -126,6 +133,7 @@ class WriteSessions:
             self._openers -= 1
             self._changed.fire()
         self._session = session
+        self._confirmed_on = self._connection.connected
         self._on_opened(session, ttl_s)
         return session
 
@@ -148,7 +156,7 @@ class WriteSessions:
 class EphemeralSessions(WriteSessions):
     """The sessions that own a client's ephemeral keys. Each is renewed through any node, until the client is closed.
 
-    If the renewals are overdue, a write first renews the session itself, and opens a new one if it has expired.
+    If the renewals are overdue or the connection is new, a write first renews the session, or else opens a new one.
     """
 
     def _ttl_for(self, timeout_s: float) -> float:
@@ -201,6 +209,7 @@ class EphemeralSessions(WriteSessions):
             return False
         if session is self._session:
             self._expires_at = max(self._expires_at, sent_at + self._ttl_s)
+            self._confirmed_on = self._connection.connected
         return True
 
     def _report_loss(self) -> Steps[None]:

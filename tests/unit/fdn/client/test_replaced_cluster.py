@@ -113,6 +113,29 @@ async def test_a_client_goes_on_once_its_data_is_restored(tmp_path):
         assert await REQUESTS["actor"](client) == 1
 
 
+@pytest.mark.parametrize("write", ["put", "queue", "ephemeral"])
+@pytest.mark.parametrize("after", ["restore", "restart", "outage"])
+@virtual
+async def test_the_first_write_to_a_successor_works(after, write, tmp_path):
+    request = REQUESTS.get(write, lambda client: client.kv.put("here", "", ephemeral=True))
+    async with Cluster() as cluster:
+        node = await cluster.start("n1", app, data_dir=str(tmp_path / "first") if after == "restore" else ":temp:")
+        client = cluster.client(node)
+        await request(client)
+        if after == "restore":
+            backup = await backed_up(node)
+            await restored(await restart(cluster, tmp_path / "empty"), backup)
+        elif after == "restart":
+            await restart(cluster, ":temp:")
+            await client.call("echo", "connected")
+        else:
+            restarting = asyncio.create_task(restart(cluster, ":temp:"))
+            await cluster.advance(1.5)
+        await request(client)
+        if after == "outage":
+            await restarting
+
+
 @virtual
 async def test_a_client_of_a_recovered_cluster_avoids_the_lost_voters():
     async with three_voters() as cluster:
