@@ -256,7 +256,9 @@ class Node(
                     await self._host.run(self._access.catch_up(self._control))
                 await self._fetch_release()
                 if self._waits_for_cluster:
-                    await self._host.call(lambda: self._control.links.hold_clients(False))
+                    from fdn.assembly.lone_worker import end_wait  # imported late: only a stateless node needs it
+
+                    await self._host.call(lambda: end_wait(self._control))
                 await self._start_apps()
             except Exception:
                 if self._state != "giving up" and self._conflict is None:
@@ -404,7 +406,9 @@ class Node(
         duplicates = self._control.duplicates
         duplicates.on_conflict = self._on_duplicate
         if self._waits_for_cluster:
-            await self._host.call(lambda: self._control.links.hold_clients(True))
+            from fdn.assembly.lone_worker import begin_wait, meet_cluster  # late: only a stateless node needs them
+
+            await self._host.call(lambda: begin_wait(self._control))
         await self._host.call(lambda: self._start_control(identity, offers))
         # This identity last ran at another address, where its process may still be running.
         if node_identity.endpoint not in ("", self.endpoint):
@@ -420,8 +424,6 @@ class Node(
         if self.settings.discovery.looks:
             await self._start_discovery()
         if self._waits_for_cluster:
-            from fdn.assembly.lone_worker import meet_cluster  # imported late: only a stateless node needs it
-
             await self._host.run(meet_cluster(self._control, self.settings, ends_at))
         if self.settings.joins:
             await self._host.run(self._control.wait_settled(_SETTLE_TIMEOUT_S))

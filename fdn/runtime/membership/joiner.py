@@ -108,14 +108,15 @@ class Joiner:
         listed = (*map(coordination_endpoint, self._settings.join), *self._discovered)
         return {endpoint: self._node_at_seed.get(endpoint, "") for endpoint in listed}
 
-    def has_met_listed(self) -> bool:
-        """Return whether another node that `join` lists is a live member, or the settings name only this node."""
-        listed = {coordination_endpoint(seed) for seed in self._settings.join}
-        nodes = {self._node_at_seed.get(it) for it in listed - set(self._endpoints.values())} - {self._node}
-        if not nodes and not self._settings.discovery.looks:
-            return True
-        others = (it for it in self._claims.values() if is_live(it) and it.subject != self._node)
-        return any(it.subject in nodes or not listed.isdisjoint(it.endpoints.values()) for it in others)
+    def listed_members(self) -> set[str]:
+        """Return the ids of the other live members that `join` lists, and "" if a listed address has no such member."""
+        live = {it.subject: it.endpoints.values() for it in self._claims.values() if is_live(it)}
+        found: set[str] = set()
+        for seed in set(map(coordination_endpoint, self._settings.join)) - set(self._endpoints.values()):
+            replied = self._node_at_seed.get(seed)
+            if replied != self._node:
+                found.add(next((node for node, at in live.items() if node == replied or seed in at), ""))
+        return found - {self._node}
 
     def start(self, rng: random.Random, endpoints: Mapping[str, str]) -> None:
         """Start the healer. `endpoints` are the ones that this node advertises."""

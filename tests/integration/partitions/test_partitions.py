@@ -273,11 +273,12 @@ async def test_workers_that_meet_only_each_other_do_not_report_an_empty_store():
         await cluster[0].tasks.submit("bill", after="1d")
         cluster.kill("n1")
         join = "memory://n1", "memory://x", "memory://y"
-        workers = await asyncio.gather(*(cluster.start(name, stateless=True, data_dir="", join=join) for name in "xy"))
+        await cluster.start("x", stateless=True, data_dir="", join=["memory://x"])
+        worker = await cluster.start("y", stateless=True, data_dir="", join=join)
         await cluster.advance(3)
-        assert len(workers[0].members()) == 2
+        assert len(worker.members()) == 2
         with pytest.raises(fdn.Unreachable):
-            await workers[0].tasks.list()
+            await worker.tasks.list()
 
 
 @virtual

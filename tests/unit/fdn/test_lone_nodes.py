@@ -64,6 +64,37 @@ async def test_a_worker_runs_the_release_of_a_state_node_that_returns(tmp_path):
         assert set(seen) == {False}
 
 
+@pytest.mark.parametrize("listed", [("state", "n1", "n2"), ("n1",)])
+@virtual
+async def test_a_waiting_worker_lets_no_other_start(listed):
+    async with Cluster() as cluster:
+        state, seen = await cluster.start("state"), []
+        await state.config(Switch).set(is_open=False)
+        await state.stop()
+        joins = {"n1": ("state", "n1", "n2"), "n2": listed}
+        starting = asyncio.gather(
+            *(
+                cluster.make(name, shop(seen), stateless=True, join=[f"memory://{it}" for it in join]).start()
+                for name, join in joins.items()
+            )
+        )
+        await cluster.advance(6)
+        assert not seen
+        await cluster.start("state", join=())
+        await starting
+        await cluster.advance(1)
+        assert set(seen) == {False}
+
+
+@virtual
+async def test_a_worker_starts_with_a_serving_worker_although_another_is_down():
+    async with Cluster(stateless=True) as cluster:
+        join = [f"memory://n{it}" for it in (1, 2, 3)]
+        _, second, third = await asyncio.gather(*(cluster.start(f"n{it}", shop([]), join=join) for it in (1, 2, 3)))
+        await asyncio.gather(second.stop(), third.stop())
+        await (await cluster.start("n2", shop([]), join=join)).call("look@n1")
+
+
 @pytest.mark.parametrize("listed", [("n1",), ("n1", "n2")])
 @virtual
 async def test_workers_start_with_a_node_that_their_join_lists(listed):
