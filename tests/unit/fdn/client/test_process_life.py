@@ -182,7 +182,7 @@ def test_each_relative_path_of_the_settings_becomes_absolute(tmp_path, monkeypat
 DRAWS_AFTER_A_FORK = """
 import warnings, fdn.sync
 warnings.simplefilter("ignore", DeprecationWarning)  # of a fork beside threads
-with fdn.sync.Node() as node, fdn.sync.Client(node.endpoint, timeout=60) as client:
+with fdn.sync.Node(data_dir=":temp:") as node, fdn.sync.Client(node.endpoint, timeout=60) as client:
     numbers = client.sequence("invoice")
     numbers.next()
     if not os.fork():
