@@ -144,7 +144,8 @@ class ChildHost:
         replied_at = now()
         while True:
             self._changed.clear()
-            report = self._report(timeout_s / 2)
+            # A new leader begins the wait anew, which may outlast the timeout. So a retry asks for a reply at once.
+            report = self._report(0.0 if failures else timeout_s / 2)
             try:
                 wanted = await self._exchange(report, timeout_s)
             except Error as error:

@@ -12,6 +12,7 @@ import pytest
 
 import fdn
 from fdn.scopes.context import current_scope
+from fdn.services.supervision.tree_store import TreeStore
 from fdn.services.supervision.worker_lease import WorkerLease
 from fdn.settings import ConsensusSettings
 from fdn.testing import Cluster, until, virtual
@@ -458,3 +459,19 @@ async def test_the_list_names_a_wedged_node_and_the_log_a_possible_overlap(caplo
         assert (await tree.children())[1].reason == ""
         cluster.partition(["n1"], ["n2"])
         await until(lambda: "may run twice" in caplog.text, "the leader logs the overlap")
+
+
+@virtual
+async def test_children_outlast_leader_changes_that_each_delay_a_report(monkeypatch):
+    crew, on_report = Crew(), TreeStore._on_report
+
+    async def after_a_leader_change(store, node, report):
+        await asyncio.sleep(4)  # the next leader then holds its reply for the whole of `wait_s` again
+        return await on_report(store, node, report)
+
+    async with Cluster(1, app=crew.app, consensus=_CALM) as cluster:
+        await cluster[0].spawn(crew.worker)
+        await until(lambda: crew.running)
+        monkeypatch.setattr(TreeStore, "_on_report", after_a_leader_change)
+        await cluster.advance(30)
+        assert crew.log == ["+worker"]
