@@ -35,6 +35,8 @@ from fdn.transports.wire.envelope import Envelope
 
 __all__ = ("MemoryConnection", "MemoryListener", "MemoryNetwork", "MemoryTransport", "find_listener")
 
+# TCP retransmits a SYN at least 1, 3, 7 and 15 s after the dial. The first of these always counts as lost.
+_SYN_AGAIN_S = 3.0
 _networks: "weakref.WeakValueDictionary[int, MemoryNetwork]" = weakref.WeakValueDictionary()  # the oldest first
 _network_numbers = itertools.count()
 
@@ -235,7 +237,7 @@ class MemoryConnection(SendQueue):
         self._source = b""
         self._in_flight = 0  # frames that the listener has not read
         self.cable: Cable  # set once the connection is established
-        # the timeout of a dial over a cut link
+        # the next retransmission or the timeout of a dial over a cut link
         self._timer: asyncio.TimerHandle | None = None
         transport.network.post(transport, self._connect)
 
@@ -287,15 +289,18 @@ class MemoryConnection(SendQueue):
         """Return the high-water mark, doubled to model what the network holds."""
         return 2 * self._limits.send_hwm
 
-    def _connect(self) -> None:
+    def _connect(self, waited_s: float = 0.0) -> None:
         network = self._transport.network
         if self._ended:
             return
         owner = network.owner(self._endpoint)
         if network.is_cut(self._transport, owner) or (owner is not None and network.is_cut(owner, self._transport)):
             limit = self._limits.connect_timeout_s
-            detail = f"no answer within connect_timeout_s={limit:g}"
-            self._timer = self._loop.call_later(limit, self._finish, EventKind.UNREACHABLE, detail)
+            if (again_s := max(2 * waited_s + 1, _SYN_AGAIN_S)) < limit:
+                self._timer = self._loop.call_later(again_s - waited_s, self._connect, again_s)
+            else:
+                detail = f"no answer within connect_timeout_s={limit:g}"
+                self._timer = self._loop.call_later(limit - waited_s, self._finish, EventKind.UNREACHABLE, detail)
             return
         with network.lock:
             listener = network.listeners.get(self._endpoint)

@@ -5,11 +5,12 @@ from collections.abc import Sequence
 
 import pytest
 
+from fdn.testing import virtual
 from fdn.transports.channel import Channel
 from fdn.transports.errors import EndpointInvalid
 from fdn.transports.keys import OTHER_KEY, Keys
 from fdn.transports.limits import Limits
-from fdn.transports.memory import MemoryTransport
+from fdn.transports.memory import MemoryNetwork, MemoryTransport
 from fdn.transports.transport import EventKind
 from tests.unit.transports.harness import Dialled, Listening, Rig, cast, reply, scenario
 
@@ -97,6 +98,23 @@ async def test_a_dial_into_a_cut_gets_no_reply(rig: Rig):
     dialled = Dialled(here, B)
     await dialled.events.kind(EventKind.UNREACHABLE)
     assert dialled.events.kinds == [EventKind.UNREACHABLE]
+
+
+@pytest.mark.parametrize(
+    ("cut_s", "ends_after_s", "kind"),
+    [(2, 3, EventKind.CONNECTED), (4, 7, EventKind.CONNECTED), (15.5, 16, EventKind.UNREACHABLE)],
+)
+@virtual
+async def test_a_dial_into_a_cut_is_retransmitted_until_its_timeout(cut_s, ends_after_s, kind):
+    loop, network, events = asyncio.get_running_loop(), MemoryNetwork(), asyncio.Queue()
+    here, there = (MemoryTransport(network, loop, Limits(connect_timeout_s=16)) for _ in range(2))
+    Listening(here, A)
+    Listening(there, B)
+    network.cut(A, B)
+    loop.call_later(cut_s, network.heal, A, B)
+    began_at = loop.time()
+    here.dial(Channel.COORDINATION, B, lambda batch: None, events.put_nowait)
+    assert ((await events.get()).kind, loop.time() - began_at) == (kind, pytest.approx(ends_after_s, abs=0.01))
 
 
 @scenario
