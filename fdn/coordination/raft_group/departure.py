@@ -2,8 +2,8 @@
 
 A voter is *lasting* if it has a disk, and the cluster needs that disk. The first case that applies decides:
 
-- The only voter first makes another member a voter. A lasting one chooses only a member with a disk.
-- The last lasting voter removes the voters without a disk, which the autopilot has not removed yet.
+- The only voter first makes another member a voter. A lasting one chooses no member with a worse folder.
+- The last lasting voter removes the voters whose log ends with their process.
 - A lasting voter keeps its vote if the voters are an odd number. An even number tolerates no more failures than one
   voter fewer.
 - Any other voter gives up its vote, if most of the other voters keep running.
@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Final
 
 from fdn.errors import BadRequest, Denied, Error, NotFound
-from fdn.runtime.membership.disks import has_disk
+from fdn.runtime.membership.disks import has_lasting_disk, outranked_members
 from fdn.runtime.membership.view import Member, NodeState
 from fdn.runtime.parts.hand_over import eligible_successors
 
@@ -44,11 +44,12 @@ def change_before_stop(
     others = voters - {me}
     if not others:
         able = eligible_successors(members, may_lack_disk=not is_lasting)
-        successors = [it.node for it in able if it.raft_status and not it.raft_status.aside]
+        worse = outranked_members(members) if is_lasting else ()
+        successors = [it.node for it in able if it.raft_status and not it.raft_status.aside and it.node not in worse]
         # A learner comes first, because it holds the log already.
         return {"add": min(successors, key=lambda it: it not in configuration.learners)} if successors else {}
-    if is_lasting and not any(node not in alive or has_disk(members[node]) for node in others):
-        # Stored data must not come to depend on memory.
+    if is_lasting and not any(node not in alive or has_lasting_disk(members[node]) for node in others):
+        # Stored data must not come to depend on one process.
         return {"remove": min(others)}
     if is_lasting and len(voters) % 2:
         return {}

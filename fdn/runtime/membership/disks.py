@@ -12,6 +12,7 @@ from fdn.runtime.membership.view import Member, Standing, version_key
 
 __all__ = (
     "has_disk",
+    "has_lasting_disk",
     "is_nonvoting_visitor",
     "is_volatile",
     "memory_holders",
@@ -32,6 +33,11 @@ def has_disk(member: Member) -> bool:
     """Return whether a member lives, and can store data in a directory."""
     status = member.raft_status
     return status is not None and member.status in _LIVING and status.storage == "disk" and not status.stateless
+
+
+def has_lasting_disk(member: Member) -> bool:
+    """Return whether a member lives, and can store data in a directory that outlives its process."""
+    return has_disk(member) and member.raft_status is not None and member.raft_status.folder != "temporary"
 
 
 def sees_disk(members: Mapping[str, Member]) -> bool:

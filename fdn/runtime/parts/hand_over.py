@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from fdn.runtime.membership.disks import outranked_members
+from fdn.runtime.membership.disks import has_lasting_disk, outranked_members
 from fdn.runtime.membership.view import Member, NodeState
 
 __all__ = ("PendingMove", "RetireReport", "StopSafety", "eligible_successors", "is_retiring", "no_successor_reason")
@@ -58,6 +58,7 @@ def is_retiring(member: Member) -> bool:
 def eligible_successors(members: Mapping[str, Member], *, may_lack_disk: bool = False) -> list[Member]:
     """Return the members that may inherit this node's data. Data on a disk passes only to a disk, by default."""
     own = next(it.raft_status for it in members.values() if it.me)
+    needs_lasting = not may_lack_disk and any(it.me and has_lasting_disk(it) for it in members.values())
     able = {
         node: it
         for node, it in sorted(members.items())
@@ -65,6 +66,7 @@ def eligible_successors(members: Mapping[str, Member], *, may_lack_disk: bool = 
         if it.raft_status is not None and own is not None and not (it.raft_status.retiring or it.raft_status.witness)
         if it.raft_status.cluster_id in ("", own.cluster_id)
         if may_lack_disk or it.raft_status.storage in ("disk", own.storage)
+        if not needs_lasting or has_lasting_disk(it)
     }
     outranked = outranked_members(able)
     return [it for node, it in able.items() if node not in outranked]

@@ -214,3 +214,21 @@ async def test_a_default_folder_with_stored_data_keeps_its_vote_at_its_stop(tmp_
         for name in ("disk", "n1", "n2"):
             await cluster.stop(name)
         assert (await (await cluster.start("disk", join=[])).kv.get("key")).value == b"kept"
+
+
+@pytest.mark.parametrize("other", ["default", "temporary", "temporary founder"])
+@virtual
+async def test_a_stopping_stated_folder_leaves_no_vote_to_a_worse_one(other):
+    async with Cluster(consensus=QUICK) as cluster:
+        if other == "temporary founder":
+            await (await cluster.start("other", data_dir=":temp:")).kv.get("key")
+        stated = await cluster.start("stated")
+        if other == "default":
+            await start_in_default_folder(cluster, "other")
+        elif other == "temporary":
+            await cluster.start("other", data_dir=":temp:")
+        await stated.kv.put("key", "kept")
+        await cluster.advance(6)
+        await stated.stop()
+        cluster.kill("other")
+        assert (await (await cluster.start("stated", join=[])).kv.get("key")).value == b"kept"
