@@ -302,6 +302,7 @@ class _Run:
         expected = {kind for workload in self._cluster.workloads for kind in workload.PROBLEMS}
         expected.add(_WARNING)
         expected.update(() if is_patient else _REMEMBERED)
+        lasting = {it for workload in self._cluster.workloads for it in workload.lasting_problems()}
         ends_at = self.world.now + (_REMEMBERED_S if is_patient else _PROBLEMS_S)
         pause_s = 1.0
         while True:
@@ -314,8 +315,9 @@ class _Run:
                     if it.kind == _WARNING:  # its notice stays, so no wait would end it
                         warning = it.id.partition("/")[0]
                         self.world.require(warning in expected, f"hygiene: a needless {warning}", it.sentence)
+                excused = lasting.union(unheard)
                 left = [
-                    f"{it.id}: {it.sentence}" for it in problems if it.kind not in expected and it.id not in unheard
+                    f"{it.id}: {it.sentence}" for it in problems if it.kind not in expected and it.id not in excused
                 ]
                 silent = [name for name in problems.missing if f"node_gone:{name}" not in unheard]
                 left += [f"missing: {name} gives no answer" for name in silent]

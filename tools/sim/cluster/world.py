@@ -307,5 +307,9 @@ class Workload:
         """Return the work that has not ended, or nothing. `process` is a client of the healed cluster."""
         return ""
 
+    def lasting_problems(self) -> list[str]:
+        """Return the ids of the problems that, by the manual, outlast this run."""
+        return []
+
     async def judge(self, process: Process) -> None:
         """Compare the healed cluster with the record, through `world.require`. `process` is a client."""

@@ -12,6 +12,7 @@ from fdn.testing import virtual
 from fdn.testing.nemesis import InjectedFault
 from tools.sim.cluster.workloads._excuses import doubts_a_copied_directory, may_be_cut_off, may_be_in_minority
 from tools.sim.cluster.workloads._messages import Message, Messages
+from tools.sim.cluster.workloads.retries import Retries
 from tools.sim.cluster.world import Process, World
 
 KINDS = {"n1": "state", "n2": "state", "n3": "state", "w1": "worker", "c1": "client"}
@@ -36,6 +37,20 @@ def test_only_a_recent_start_on_a_copied_directory_excuses_a_wait(kind, started_
     world, processes = world_with([InjectedFault(number=0, kind=kind, names=("n1",), began_at=1.0, ended_at=2.0)])
     processes["n1"].started_at = started_at
     assert doubts_a_copied_directory(world, 40.0, 44.0) == is_doubted
+
+
+@pytest.mark.parametrize(
+    ("stops_at", "ended_at", "excused"), [(None, 2.0, ["lock_held:retries-c1/1"]), (1.0, 2.0, []), (None, None, [])]
+)
+@virtual
+async def test_only_a_crash_excuses_a_lock_that_stays_held(stops_at, ended_at, excused):
+    world, processes = world_with([])
+    world.is_busy = False
+    workload, process = Retries(world), processes["c1"]
+    process.api = Mock()
+    await workload.drive(process)
+    process.stops_at, process.ended_at = stops_at, ended_at
+    assert workload.lasting_problems() == excused
 
 
 def lasting(faults):

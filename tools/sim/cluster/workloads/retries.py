@@ -73,6 +73,10 @@ class Retries(Workload):
                 return f"the {kind} of {owner.id} has a leftover, or cannot be read"
         return ""
 
+    def lasting_problems(self) -> list[str]:
+        # The lock of a crashed process is free only after its `ttl`.
+        return [f"lock_held:retries-{it.id}" for it in self._kinds if not it.is_alive and it.stops_at is None]
+
 
 def _handle(api: Any, kind: str, owner: Process) -> Any:
     sizes = {"barrier": (_PARTIES,), "semaphore": (1,)}.get(kind, ())
