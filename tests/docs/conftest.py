@@ -115,6 +115,8 @@ class Stage:
 
     def _environment(self, command: str) -> dict[str, str]:
         """A command's default address moves with the ports. Nodes and programs get only what their page gives them."""
+        if command.startswith("fdn keys") and not self._running:  # FDN_JOIN would name a cluster for the change
+            return self._env
         settings = self.folder / "fdn.toml"
         has_join = settings.exists() and "join" in tomllib.loads(settings.read_text(encoding="utf-8"))
         has_default = re.match(r"fdn (?!run|node run)", command) and not has_join

@@ -49,7 +49,6 @@ class _Table:
     """A partition that commits at once."""
 
     number = epoch = 0
-    is_durable = True
     refusal = None
     reply_cache = LogReplyCache(REPLY_CACHE_PREFIX, (), 0)
 

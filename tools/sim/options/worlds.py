@@ -120,7 +120,6 @@ class _DirectWorld(Port):
 
     blocks = False
     has_jitter = False
-    is_durable = True
     refusal = None
     number = epoch = 0
     timeout_s = 5.0
@@ -244,6 +243,9 @@ class _DirectPart(TasksPart):
         return True
 
     def _takes_new_options(self) -> bool:
+        return True
+
+    def may_use(self, version: str) -> bool:
         return True
 
 
