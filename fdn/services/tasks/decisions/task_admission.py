@@ -223,13 +223,13 @@ class TaskAdmission:
         if refusal is not None:
             raise refusal
         files = [task.file for task in tasks]
-        if self._queue.unfinished + len(files) > self._settings.unfinished_max:
+        if (unfinished := self._queue.unfinished) + len(files) > self._settings.unfinished_max:
             raise Overloaded(
-                f"task {self._store.name} has {self._queue.unfinished:,} unfinished tasks; "
+                f"task {self._store.name} has {unfinished:,} unfinished tasks; "
                 f"tasks.unfinished_max is {self._settings.unfinished_max:,}",
                 hint="start more nodes that run it, cancel tasks, or raise the setting",
             )
-        if self._queue.unfinished >= QUEUED_MAX and any(it.headers and self._unique.is_full(it) for it in tasks):
+        if unfinished >= QUEUED_MAX and any(it.headers and self._unique.is_full(it) for it in tasks):
             raise Overloaded(
                 f"task {self._store.name} has {QUEUED_MAX:,} unfinished tasks with this unique key and other headers",
                 hint='name the headers that count, as in unique=["header:tenant"], or equalise them with fdn.headers',

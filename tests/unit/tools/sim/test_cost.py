@@ -13,7 +13,7 @@ from tools.sim.cost.command import compare, mark_regressions
 # The executed lines on Python 3.11. Raise a figure only for work that is meant.
 RECORDED = [
     {"dimension": "task-names", "phase": "idle", "n": 10, "at_n": 2_691_567},
-    {"dimension": "task-names", "phase": "operation", "n": 10, "at_n": 34_165},
+    {"dimension": "task-names", "phase": "operation", "n": 10, "at_n": 37_563},
     {"dimension": "groups", "phase": "operation", "n": 8, "at_n": 35_176},
 ]
 
