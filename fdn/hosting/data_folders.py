@@ -165,7 +165,9 @@ def _holds_replica(store: Path) -> bool:
     # Without a write-ahead log, `immutable` keeps SQLite from creating one.
     mode = "mode=ro" if os.path.exists(f"{store}-wal") else "immutable=1"
     try:
-        with contextlib.closing(sqlite3.connect(f"{store.absolute().as_uri()}?{mode}", 0, uri=True)) as database:
+        with contextlib.closing(
+            sqlite3.connect(f"{store.absolute().as_uri()}?{mode}", timeout=0, uri=True)
+        ) as database:
             return database.execute("SELECT 1 FROM logs").fetchone() is not None
     except sqlite3.Error:
         return True
