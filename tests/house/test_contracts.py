@@ -30,6 +30,7 @@ PLANTS = [
     ("fdn.transports", "fdn.errors", {LOWER_PACKAGES, POINT_DOWN}),
     ("fdn.topologies", "fdn.transports", {POINT_DOWN, LOWER_PACKAGES}),
     ("fdn.transports", "fdn.consensus", {POINT_DOWN, LOWER_PACKAGES}),
+    ("fdn.consensus", "fdn.migrations", {POINT_DOWN, LOWER_PACKAGES}),
     ("fdn.runtime", "fdn.calls", {POINT_DOWN}),
     ("fdn.calls", "zmq", {ZEROMQ}),
     ("fdn.client", "asyncio", {CLIENT}),

@@ -24,6 +24,7 @@ LOADED_AT_FIRST_USE = (
     "fdn.consensus",
     "fdn.events.delivery.acked_delivery",
     "fdn.events.gateway",
+    "fdn.migrations",
     "fdn.registry.balancing.pool",
     "fdn.registry.resilience",
     "fdn.registry.match_expressions",

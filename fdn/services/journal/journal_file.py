@@ -1,10 +1,8 @@
 """The journal on disk, as JSON Lines, so that damage loses only the damaged lines. All methods block."""
 
 import logging
-import re
 import threading
 from pathlib import Path
-from typing import Final
 
 import msgspec
 
@@ -14,7 +12,6 @@ from fdn.runtime.diagnostics.journal import Journal, JournalEntry
 __all__ = ("JournalFile",)
 
 _log = logging.getLogger("fdn.services.journal.file")
-_LEGACY_STOP_EVENTS: Final = {"left": "left", "restarts": "restarts", "is ordered to restart": "restart_ordered"}
 
 
 class JournalFile:
@@ -36,6 +33,8 @@ class JournalFile:
         except OSError as error:
             _log.warning("the journal of earlier runs cannot be read: %s", error)
             return
+        from fdn.migrations.journal import with_event
+
         lines, stored = content.splitlines(), []
         for line in lines:
             try:
@@ -44,7 +43,7 @@ class JournalFile:
                 continue
             # `hlc` is a hybrid logical clock, which grows with each entry. A value out of order, or huge, is damage.
             if self._saved_hlc < entry.hlc < 1 << 62:
-                stored.append(entry if entry.event else _upgraded(entry))
+                stored.append(with_event(entry))
                 self._saved_hlc = entry.hlc
         if len(stored) < len(lines):
             _log.warning("%s: skipped %d damaged lines", self._path, len(lines) - len(stored))
@@ -73,15 +72,3 @@ class JournalFile:
                 self._is_damaged = self._has_warned = True
             else:
                 self._saved_hlc, self._is_damaged, self._has_warned = new[-1].hlc, False, False
-
-
-def _upgraded(entry: JournalEntry) -> JournalEntry:
-    """Fill in the `event` of a start or stop that an older release stored, by parsing its text.
-
-    The texts of older releases cannot change, so parsing them is safe. Without the event, the stop for an upgrade would
-    count as a crash of the tasks that it interrupted.
-    """
-    words = entry.text.removeprefix(f"{entry.subject} ")
-    if entry.kind == "deployment" and words.startswith("started: "):
-        return msgspec.structs.replace(entry, event="started", versions=dict(re.findall(r"(\w+) ([^ ,]+)", words)))
-    return msgspec.structs.replace(entry, event=_LEGACY_STOP_EVENTS.get(words, "")) if entry.kind == "member" else entry
