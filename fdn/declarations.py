@@ -8,9 +8,9 @@ import sys
 import weakref
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
-from fdn._dataclass import dataclass
 from fdn.errors import ConfigError
 from fdn.events.handler_subscriptions import OrderedBy
 from fdn.messages.interceptors import Interceptor

@@ -6,11 +6,11 @@ Wire format: `docs/spec/0001-wire.md`, section 3.
 import dataclasses
 import ipaddress
 import re
+from dataclasses import dataclass
 from typing import Self
 
 from fdn.transports.channel import Channel
 from fdn.transports.errors import EndpointInvalid
-from fdn.transports.lazy_dataclass import dataclass
 
 __all__ = ("Endpoint",)
 

@@ -2,8 +2,7 @@
 
 import dataclasses
 import math
-
-from fdn.transports.lazy_dataclass import dataclass
+from dataclasses import dataclass
 
 __all__ = ("FRAME_SLACK_BYTES", "Limits")
 

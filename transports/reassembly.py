@@ -18,13 +18,13 @@ Pure: the caller provides the clock. Wire format: `docs/spec/0001-wire.md`, sect
 import mmap
 import sys
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Final
 
 import msgspec
 
 from fdn.transports.buffer_ownership import RECEIVED_MEMORY
 from fdn.transports.errors import RemoteProtocolError
-from fdn.transports.lazy_dataclass import dataclass
 from fdn.transports.limits import Limits
 from fdn.transports.parcel import Body, Buffer, Parcel, resolve_attachments
 from fdn.transports.wire.batch import WIRE_VERSION, decode_batch

@@ -8,13 +8,13 @@ Everything here belongs to one event loop and one thread; nothing may be called 
 
 import enum
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
 import msgspec
 
 from fdn.transports.channel import Channel
 from fdn.transports.detours import StagingBudget
-from fdn.transports.lazy_dataclass import dataclass
 from fdn.transports.open_run import OpenRun
 from fdn.transports.send_order import PeerReceivers
 from fdn.transports.shm.handles import Lender

@@ -21,12 +21,12 @@ from collections.abc import (
     Iterable,
     Sequence,
 )
+from dataclasses import dataclass
 from threading import get_ident
 from typing import TYPE_CHECKING, Any
 
 import blake3
 
-from fdn._dataclass import dataclass
 from fdn.blobs.disk_threads import BlobThreadPool
 from fdn.blobs.download import BlobFetch, BlobFetcher, FetchStats, SendBlobRequest
 from fdn.blobs.held_blobs import BlobService, HeldBlobs, HeldSource, HoldingStats

@@ -13,11 +13,11 @@ import asyncio
 import collections
 import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Sequence
+from dataclasses import dataclass
 from typing import Any, Final
 
 import msgspec
 
-from fdn._dataclass import dataclass
 from fdn.blobs.held_blobs import OUTLINE_CHUNKS_MAX, BlobOutlineRequest, BlobReadRequest, BlobStatRequest
 from fdn.errors import BadRequest, Conflict, Corrupt, Denied, Error, NotFound, Unreachable
 from fdn.messages.blob_outline import DIGEST_BYTES, BlobOutline, Buffer, digest

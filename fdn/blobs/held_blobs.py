@@ -6,11 +6,11 @@ Readers do not count: releasing a blob ends the downloads of other nodes, and th
 
 import asyncio
 import collections
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn._dataclass import dataclass
 from fdn.blobs.disk_threads import BlobThreadPool
 from fdn.errors import BadRequest, Conflict, NotFound, Overloaded
 from fdn.handlers.services import Service

@@ -26,12 +26,12 @@ import asyncio
 import random
 from asyncio import Future
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import dataclass
 from math import floor
 from typing import Any, Final
 
 import msgspec
 
-from fdn._dataclass import dataclass
 from fdn.calls.attempts import OpenAttempts
 from fdn.calls.connector import CallPath, Connector, LaneSender
 from fdn.calls.load_shedding import CallBacklogs

@@ -30,7 +30,6 @@ from collections.abc import (
 )
 from typing import Any, Final
 
-from fdn._dataclass import own_annotations
 from fdn.calls.reply_stream import Stream
 from fdn.calls.retry import Retry
 from fdn.errors import ConfigError
@@ -40,6 +39,7 @@ from fdn.messages.payloads import decoder_of
 from fdn.scopes.context import Context
 from fdn.settings.policy import Policy
 from fdn.values import annotations
+from fdn.values.annotations import own_annotations
 
 __all__ = ("ProxyTarget", "make_proxy")
 

@@ -3,9 +3,9 @@
 import functools
 import random
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from fdn._dataclass import dataclass
 from fdn.calls.retry_budget import RETRY_SHARE_MAX, RetryBudget
 from fdn.errors import ConfigError, Error, Overloaded
 from fdn.values.backoff import Backoff

@@ -17,11 +17,11 @@ import collections
 import contextvars
 import dataclasses
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import Any, Final
 
 import msgspec
 
-from fdn._dataclass import dataclass
 from fdn.calls.client_liveness import ClientLiveness
 from fdn.calls.client_window import ClientWindow
 from fdn.calls.reply_relay import relay

@@ -1,11 +1,11 @@
 """`fdn cheat`: short worked examples, by topic."""
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Final
 
 import click
 
-from fdn._dataclass import dataclass
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options
 from fdn.errors import NotFound

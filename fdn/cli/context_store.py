@@ -13,10 +13,10 @@ import json
 import os
 import re
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from fdn._dataclass import dataclass
 from fdn.errors import ConfigError, Conflict, NotFound
 from fdn.settings.config_file import read_toml
 

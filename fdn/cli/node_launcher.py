@@ -7,12 +7,12 @@ import os
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from fdn._dataclass import dataclass
 from fdn.cli.options import DEFAULT_TARGET, Invocation, split_addresses, stacked
 from fdn.cli.output import note
 from fdn.errors import Error

@@ -9,12 +9,12 @@ import dataclasses
 import os
 import sys
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
-from fdn._dataclass import dataclass
 from fdn.cli.output import Column, Output, Printer, note, printable
 from fdn.errors import ConfigError, Unreachable
 from fdn.values.durations import NO_LIMIT_S

@@ -11,11 +11,11 @@ import math
 import re
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, Final, TextIO
 
 import click
 
-from fdn._dataclass import dataclass
 from fdn.values.text import indented
 
 __all__ = ("Column", "Output", "Printer", "escape_unencodable", "jsonable", "note", "printable", "write_raw")

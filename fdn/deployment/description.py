@@ -4,9 +4,9 @@ The generators for Kubernetes, systemd and Docker Compose all render these group
 """
 
 import re
+from dataclasses import dataclass
 from typing import Final, Literal
 
-from fdn._dataclass import dataclass
 from fdn.errors import BadRequest
 
 __all__ = ("DASHBOARD_PORT", "GRACE_S", "HTTP_PORT", "TOKENS_FILE", "Deployment", "NodeGroup", "exact_size", "name_of")

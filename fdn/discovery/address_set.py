@@ -11,8 +11,7 @@ node is alive.
 """
 
 from collections.abc import Collection
-
-from fdn._dataclass import dataclass
+from dataclasses import dataclass
 
 __all__ = ("AddressChange", "DiscoveredAddresses")
 

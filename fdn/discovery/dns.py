@@ -7,6 +7,7 @@ name that does not exist is an empty result. A failing resolver is an error.
 import asyncio
 import contextlib
 import io
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
@@ -15,7 +16,6 @@ import dns.exception
 import dns.inet
 import dns.resolver
 
-from fdn._dataclass import dataclass
 from fdn.discovery.strategy import DiscoveryContext, LookFailed, LookupResult
 from fdn.transports.endpoint import Endpoint
 from fdn.values.discovery_sources import DEFAULT_PORT, Source

@@ -9,10 +9,10 @@ import dataclasses
 import enum
 import json
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from fdn._dataclass import dataclass
 from fdn.discovery.elixir_parser import Atom, ElixirExpression, ShadowedKey, keep_repeated, read_values
 from fdn.discovery.libcluster_strategies import STRATEGIES, LibclusterOptions
 from fdn.errors import ConfigError

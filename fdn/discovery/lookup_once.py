@@ -3,8 +3,8 @@
 import asyncio
 import random
 from collections.abc import Sequence
+from dataclasses import dataclass
 
-from fdn._dataclass import dataclass
 from fdn.discovery.strategies import make_strategy
 from fdn.discovery.strategy import DiscoveryContext, LookFailed, LookupResult, Strategy
 from fdn.values.discovery_sources import Source

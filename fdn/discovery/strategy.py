@@ -6,9 +6,8 @@ missing addresses and intervals for all strategies.
 
 import random
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import ClassVar, Protocol
-
-from fdn._dataclass import dataclass
 
 __all__ = ("DiscoveryContext", "LookFailed", "LookupResult", "Strategy")
 

@@ -7,11 +7,11 @@ announcements from other neighbours, and request the event from those.
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, Final
 
 import msgspec
 
-from fdn._dataclass import dataclass
 from fdn.errors import Unreachable
 from fdn.events.reorder_buffer import EventReorderBuffer
 from fdn.runtime.data.data_plane import DataPlane, Origin, Ticket

@@ -16,11 +16,11 @@ import asyncio
 import functools
 import inspect
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
 import msgspec
 
-from fdn._dataclass import dataclass
 from fdn.errors import ConfigError, Error, Overloaded
 from fdn.events.broadcast_trees import EventTrees, EventTreesStats, TreeEvent
 from fdn.events.event_runs import SharedRun

@@ -10,9 +10,8 @@ import dataclasses
 import math
 from collections import OrderedDict
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final, Generic, TypeVar
-
-from fdn._dataclass import dataclass
 
 __all__ = ("EventReorderBuffer",)
 

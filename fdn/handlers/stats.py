@@ -1,8 +1,7 @@
 """Counters of handled messages, for a node and for each of its services."""
 
 import dataclasses
-
-from fdn._dataclass import dataclass
+from dataclasses import dataclass
 
 __all__ = ("DispatchStats", "ServiceCounts")
 

@@ -6,9 +6,9 @@ only if no node has authenticated around that time.
 """
 
 import collections
+from dataclasses import dataclass
 from typing import Final
 
-from fdn._dataclass import dataclass
 from fdn.transports.keys import OTHER_KEY
 
 __all__ = ("FailedHandshakes",)

@@ -9,11 +9,10 @@ Wire format: docs/spec/0001-wire.md, section 11, which calls a chunk a *piece*.
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final
 
 import blake3
-
-from fdn._dataclass import dataclass
 
 __all__ = ("CHUNKS_MAX", "CHUNK_BYTES_MAX", "CHUNK_BYTES_MIN", "DIGEST_BYTES", "BlobOutline", "OutlineHasher", "digest")
 

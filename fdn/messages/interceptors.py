@@ -6,11 +6,11 @@ Code that only watches belongs in `fdn.messages.observers`.
 
 import dataclasses
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, Literal, Self
 
 import msgspec
 
-from fdn._dataclass import dataclass
 from fdn.messages.encoding import encode_inline
 from fdn.messages.payloads import PLAIN
 from fdn.runtime.data.send_options import SendOptions

@@ -1,8 +1,8 @@
 """The `metrics` section of the settings."""
 
+from dataclasses import dataclass
 from typing import ClassVar
 
-from fdn._dataclass import dataclass
 from fdn.settings.fields import Seconds, duration, within
 
 __all__ = ("MetricsSettings",)

@@ -4,10 +4,10 @@ import math
 import os.path
 import shlex
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 from urllib.parse import urlsplit
 
-from fdn._dataclass import dataclass
 from fdn.errors import ConfigError
 from fdn.values.durations import to_seconds
 

@@ -1,6 +1,7 @@
 """The combined result of one service's health checks. Pure."""
 
-from fdn._dataclass import dataclass
+from dataclasses import dataclass
+
 from fdn.registry.instance import Health
 
 __all__ = ("ServiceCheckStatus",)

@@ -3,10 +3,10 @@
 import dataclasses
 import re
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Final
 from urllib.parse import urlsplit
 
-from fdn._dataclass import dataclass
 from fdn.errors import ConfigError
 from fdn.values.text import unprintable
 

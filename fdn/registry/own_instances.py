@@ -5,10 +5,10 @@ An *offer* is the entry of one service in the record that this node gossips to a
 
 import dataclasses
 from collections.abc import Iterable
+from dataclasses import dataclass
 
 import msgspec
 
-from fdn._dataclass import dataclass
 from fdn.errors import NotFound
 from fdn.messages.offers import Offer, Offers
 from fdn.registry.check_status import ServiceCheckStatus

@@ -20,10 +20,10 @@ import dataclasses
 import json
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from fdn._dataclass import dataclass
 from fdn.errors import ConfigError
 from fdn.parts import resolve
 from fdn.settings import TABLES, Settings, check_value, setting_fields

@@ -1,6 +1,7 @@
 """The `journal` section of the settings."""
 
-from fdn._dataclass import dataclass
+from dataclasses import dataclass
+
 from fdn.settings.fields import within
 
 __all__ = ("JournalSettings",)

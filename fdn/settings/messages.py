@@ -3,9 +3,9 @@
 The comment above each field is its documentation for users.
 """
 
+from dataclasses import dataclass
 from typing import ClassVar, Final
 
-from fdn._dataclass import dataclass
 from fdn.errors import ConfigError
 from fdn.settings.fields import Seconds, duration, one_of, within
 from fdn.settings.validation import check_section

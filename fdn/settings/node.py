@@ -7,9 +7,9 @@ users.
 import dataclasses
 import re
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from typing import Any, ClassVar, Final
 
-from fdn._dataclass import dataclass
 from fdn.errors import ConfigError
 from fdn.parts import PARTS, resolve
 from fdn.settings.cluster import (

@@ -11,9 +11,9 @@ The call's single deadline covers all of these steps.
 """
 
 import dataclasses
+from dataclasses import dataclass
 from typing import ClassVar
 
-from fdn._dataclass import dataclass
 from fdn.errors import ConfigError
 from fdn.settings.fields import Seconds, check_field, duration, one_of, read_field, within
 

@@ -1,6 +1,7 @@
 """The `workers` section of the settings."""
 
-from fdn._dataclass import dataclass
+from dataclasses import dataclass
+
 from fdn.settings.fields import Seconds, duration, one_of
 from fdn.settings.validation import check_section
 

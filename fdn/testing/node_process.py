@@ -15,10 +15,10 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from fdn._dataclass import dataclass
 from fdn.errors import BadRequest, Error
 from fdn.hosting.processes import leash
 from fdn.hosting.processes.child_cluster import describe_end

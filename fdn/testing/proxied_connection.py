@@ -24,11 +24,11 @@ import random
 import socket
 import struct
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, Final, Protocol, cast
 
 import msgspec
 
-from fdn._dataclass import dataclass
 from fdn.scopes.background import cancel
 from fdn.testing.zmtp import ZmtpSegment, ZmtpSegmentKind, ZmtpStream, frames_of
 from fdn.transports.detours import STRIPE_JOIN, STRIPE_OFFER

@@ -7,9 +7,8 @@ any other data as opaque.
 
 import enum
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Final
-
-from fdn._dataclass import dataclass
 
 __all__ = ("ZmtpSegment", "ZmtpSegmentKind", "ZmtpStream", "frames_of")
 

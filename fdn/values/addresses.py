@@ -5,9 +5,9 @@ the base port.
 """
 
 import dataclasses
+from dataclasses import dataclass
 from typing import Final
 
-from fdn._dataclass import dataclass
 from fdn.transports.channel import Channel
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.errors import EndpointInvalid

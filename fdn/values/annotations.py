@@ -15,7 +15,7 @@ from typing import Annotated, Any
 
 from fdn.errors import ConfigError
 
-__all__ = ("annotate", "hints_of", "is_function", "resolved", "signature", "unless_undefined")
+__all__ = ("annotate", "hints_of", "is_function", "own_annotations", "resolved", "signature", "unless_undefined")
 
 
 def hints_of(target: Any, *, include_extras: bool = True, needs_return: bool = False) -> dict[str, Any]:
@@ -39,6 +39,15 @@ def hints_of(target: Any, *, include_extras: bool = True, needs_return: bool = F
             if not error.name or error.name in names or (found := import_deferred(target, error.name)) is None:
                 raise
             names[error.name] = found
+
+
+def own_annotations(cls: type) -> dict[str, Any]:
+    """Return the annotations in a class's body. From Python 3.14, they may use names that are not defined yet."""
+    if sys.version_info >= (3, 14):
+        import annotationlib
+
+        return annotationlib.get_annotations(cls, format=annotationlib.Format.FORWARDREF)
+    return inspect.get_annotations(cls)
 
 
 def _hints_of(target: Any, names: dict[str, Any] | None, include_extras: bool, needs_return: bool) -> dict[str, Any]:

@@ -18,9 +18,9 @@ import ipaddress
 import re
 import urllib.parse
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import Final
 
-from fdn._dataclass import dataclass
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.errors import EndpointInvalid
 from fdn.values.addresses import parse_join

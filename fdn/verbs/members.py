@@ -4,10 +4,10 @@ import dataclasses
 import functools
 import operator
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import fdn
-from fdn._dataclass import dataclass
 from fdn.assembly.builder import Assembly
 from fdn.blobs.blob_store import BlobsStats
 from fdn.calls.caller import CallerStats

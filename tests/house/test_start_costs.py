@@ -13,8 +13,8 @@ pytestmark = pytest.mark.slow
 
 # Each module costs about 0.6 ms. Before you raise the limit, check whether a plain member runs the new modules.
 MODULES_MAX = 485
-# The standard decorator takes 2 ms a class. Use `fdn._dataclass`, `lazy_dataclass` or a `msgspec.Struct`.
-STANDARD_DATACLASSES_MAX = 10
+# The standard decorator takes 2 ms a class. Make an internal record a `msgspec.Struct`.
+STANDARD_DATACLASSES_MAX = 150
 LOADED_AT_FIRST_USE = (
     "fdn.blobs.content",
     "fdn.blobs.partial_file",

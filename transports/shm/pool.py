@@ -17,10 +17,10 @@ import os
 import sys
 import threading
 import weakref
+from dataclasses import dataclass
 from typing import Final
 
 from fdn.transports.errors import SegmentUnavailable
-from fdn.transports.lazy_dataclass import dataclass
 from fdn.transports.shm.file_locks import FOLDER, is_cooling_down, is_name, open_shared, sweep
 from fdn.transports.shm.mapping_cache import MappingCache
 from fdn.transports.shm.segment import Segment, make_segment, release_segment, rename_unused

@@ -14,8 +14,8 @@ Any other node may merely be cut off from an existing group, so it never bootstr
 import math
 import types
 from collections.abc import Mapping
+from dataclasses import dataclass
 
-from fdn._dataclass import dataclass
 from fdn.coordination.founding.candidacy import BootstrapElectorate
 from fdn.runtime.membership.join_attempt import VACANT, coordination_endpoint
 from fdn.runtime.membership.view import Member

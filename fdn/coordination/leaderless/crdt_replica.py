@@ -12,11 +12,11 @@ The driver has the duties that `fdn.topologies.anti_entropy.anti_entropy` lists,
 
 import heapq
 import random
+from dataclasses import dataclass
 from typing import Final
 
 import msgspec
 
-from fdn._dataclass import dataclass
 from fdn.coordination.leaderless.crdts import CrdtEntry, CrdtKind, ObjectUpdate, delta_of, removed_at_ms, value_of
 from fdn.runtime.clocks.hybrid_clock import HybridClock
 from fdn.topologies.anti_entropy import (

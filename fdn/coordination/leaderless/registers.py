@@ -10,11 +10,11 @@ import contextlib
 import heapq
 import random
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass
 from typing import Annotated, Any, Final
 
 import msgspec
 
-from fdn._dataclass import dataclass
 from fdn.consensus.registers import (
     NEVER,
     CopiesFull,

@@ -11,9 +11,8 @@ The exception is a process that is paused between checking and writing; fencing 
 import dataclasses
 import enum
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final
-
-from fdn._dataclass import dataclass
 
 __all__ = ("HeldLease", "Lease", "LeaseState")
 

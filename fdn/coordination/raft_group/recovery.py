@@ -9,12 +9,12 @@ ahead, as in a restore.
 import re
 import shutil
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
-from fdn._dataclass import dataclass
 from fdn.consensus.errors import RecoveryRefused
 from fdn.consensus.forks import fork_index, newest_log, refuses_candidate
 from fdn.consensus.identity import NodeId

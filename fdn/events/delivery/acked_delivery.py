@@ -18,9 +18,9 @@ import asyncio
 import logging
 import random
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import Any, Final
 
-from fdn._dataclass import dataclass
 from fdn.errors import BadRequest, DeadlineExceeded, NotFound, Overloaded, Unreachable
 from fdn.events.delivery.absences import Absences, verdict_on
 from fdn.events.delivery.backoff import RetransmitBackoff

@@ -21,9 +21,9 @@ import collections
 import heapq
 import itertools
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from typing import Any
 
-from fdn._dataclass import dataclass
 from fdn.events.delivery.dedup_windows import DedupWindow, SettledNumbers
 from fdn.events.delivery.wire_format import ACK_RANGES_MAX, DeliveryAck, Dependency, MessageId, Tag
 from fdn.messages.dispatch_outcome import DispatchOutcome

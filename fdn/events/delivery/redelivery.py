@@ -23,9 +23,9 @@ import functools
 import logging
 import math
 from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass
 from typing import Final
 
-from fdn._dataclass import dataclass
 from fdn.events.delivery.backoff import RetransmitBackoff
 from fdn.events.delivery.message_copies import CHANNELS, Destination, Message, MessageCopy, destination_of
 from fdn.events.delivery.sender import Effect, GaveUp, MessageSettled, Reroute, Sender

@@ -29,9 +29,9 @@ import heapq
 import itertools
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Final, NamedTuple, TypeAlias
 
-from fdn._dataclass import dataclass
 from fdn.events.delivery.backoff import RetransmitBackoff
 from fdn.events.delivery.message_copies import CHANNELS, Destination, Message, MessageCopy
 from fdn.events.delivery.outbound_stream import OutboundStream

@@ -11,10 +11,10 @@ import json
 import os
 import signal
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from fdn._dataclass import dataclass
 from fdn.errors import ConfigError, Conflict, DeadlineExceeded, Error, from_wire
 from fdn.hosting.data_folders import DEFAULT_FOLDER
 from fdn.hosting.processes.node_spawner import ChildProcess, NodeSpawner

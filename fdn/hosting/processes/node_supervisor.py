@@ -14,10 +14,10 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from fdn._dataclass import dataclass
 from fdn.errors import DeadlineExceeded, Error, from_wire
 from fdn.hosting.data_folders import DEFAULT_FOLDER
 from fdn.hosting.processes.child_cluster import describe_end, read_start_report, send_signal

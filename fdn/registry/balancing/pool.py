@@ -19,9 +19,9 @@ import functools
 import math
 import random
 from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, Final
 
-from fdn._dataclass import dataclass
 from fdn.errors import DeadlineExceeded, RemoteError, Unreachable, WorkerDied
 from fdn.registry.balancing.backend import Backend, Backends
 from fdn.registry.balancing.consistent_hashing import backend_of_key

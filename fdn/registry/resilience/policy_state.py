@@ -1,8 +1,8 @@
 """A policy's state for one service: the use of its limits, its circuit breaker, and call statistics."""
 
 from collections.abc import Callable
+from dataclasses import dataclass
 
-from fdn._dataclass import dataclass
 from fdn.calls.retry_budget import RetryBudget
 from fdn.errors import Overloaded, Unreachable
 from fdn.registry.resilience.adaptive_limit import CALLS_MAX, AdaptiveLimit

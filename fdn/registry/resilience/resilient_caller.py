@@ -10,11 +10,11 @@ import dataclasses
 import functools
 from collections import Counter
 from collections.abc import Callable, Coroutine, Mapping
+from dataclasses import dataclass
 from typing import Any, Final
 
 import msgspec
 
-from fdn._dataclass import dataclass
 from fdn.calls.caller import Caller
 from fdn.calls.retry import Retry, was_not_begun
 from fdn.errors import DeadlineExceeded, Error, Overloaded, may_have_run, retry_needs_s

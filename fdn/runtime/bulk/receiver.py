@@ -11,11 +11,11 @@ The driver's duties:
 """
 
 import collections
+from dataclasses import dataclass
 from typing import Final
 
 from blake3 import blake3
 
-from fdn._dataclass import dataclass
 from fdn.runtime.bulk.messages import DIGEST_BYTES, Ack, BulkChunk, Refuse, RefuseCode
 from fdn.runtime.bulk.settings import BulkSettings
 from fdn.topologies.errors import RemoteProtocolError

@@ -14,11 +14,11 @@ The driver's duties, in order:
 """
 
 import collections
+from dataclasses import dataclass
 from typing import assert_never
 
 from blake3 import blake3
 
-from fdn._dataclass import dataclass
 from fdn.runtime.bulk.messages import Ack, BulkChunk, Refuse, RefuseCode
 from fdn.runtime.bulk.settings import BulkSettings
 from fdn.topologies.errors import RemoteProtocolError

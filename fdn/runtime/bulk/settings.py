@@ -1,6 +1,7 @@
 """The limits and timeouts of bulk transfers."""
 
-from fdn._dataclass import dataclass
+from dataclasses import dataclass
+
 from fdn.topologies.range_check import check_positive
 
 __all__ = ("BulkSettings",)

@@ -7,11 +7,11 @@ acknowledged. The `coordination` channel never carries chunks.
 import asyncio
 import logging
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final, assert_never
 
 import msgspec
 
-from fdn._dataclass import dataclass
 from fdn.runtime.bulk import (
     Ack,
     BulkChunk,

@@ -1,11 +1,11 @@
 """The control plane's interfaces to the data plane and to layers such as consensus, and its counters."""
 
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import Protocol
 
 import msgspec
 
-from fdn._dataclass import dataclass
 from fdn.runtime.control.control_bulk import BulkStats
 from fdn.runtime.diagnostics import facts
 from fdn.runtime.links.sessions import SessionsStats

@@ -19,11 +19,11 @@ Terms:
 import asyncio
 import math
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
 from typing import Final
 
 import msgspec
 
-from fdn._dataclass import dataclass
 from fdn.runtime.data.lanes import Lanes
 from fdn.runtime.diagnostics.facts import Fact, LinkCongested, LinkRelieved
 from fdn.runtime.flow.congestion_window import CongestionSample, CongestionWindow

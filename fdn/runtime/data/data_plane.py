@@ -11,11 +11,11 @@ import logging
 import math
 import random
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import Protocol
 
 import msgspec
 
-from fdn._dataclass import dataclass
 from fdn.errors import Overloaded, may_have_run, to_wire
 from fdn.runtime.data.chunk_receiver import BULK, ChunkReceiver, read_bulk_credit
 from fdn.runtime.data.congestion_controller import PROBE, CongestionController, FlowStats

@@ -6,8 +6,8 @@ The queue is bounded for each origin, so that one member cannot crowd out the ot
 import asyncio
 import collections
 from collections.abc import Callable
+from dataclasses import dataclass
 
-from fdn._dataclass import dataclass
 from fdn.errors import Unreachable
 from fdn.runtime.links.link import Link
 from fdn.scopes.background import cancel, start_task

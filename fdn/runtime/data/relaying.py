@@ -12,11 +12,11 @@ next node over its own direct link, and reads nothing else.
 import asyncio
 import collections
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, Protocol
 
 import msgspec
 
-from fdn._dataclass import dataclass
 from fdn.runtime.data.relay_connection import (
     BACK,
     DIAL,

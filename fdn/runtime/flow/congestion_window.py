@@ -17,9 +17,8 @@ After Jacobson, "Congestion avoidance and control" (1988), and BBR's `min_rtt` f
 driver only supplies samples and applies `share`.
 """
 
+from dataclasses import dataclass
 from typing import Final
-
-from fdn._dataclass import dataclass
 
 __all__ = ("SHARE_MIN", "CongestionSample", "CongestionWindow")
 

@@ -11,9 +11,8 @@ A lane is also removed after `QUIET` samples without a network limit, at less th
 """
 
 import math
+from dataclasses import dataclass
 from typing import Final
-
-from fdn._dataclass import dataclass
 
 __all__ = (
     "BATCH_BYTES_MAX",

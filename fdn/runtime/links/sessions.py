@@ -19,11 +19,11 @@ import collections
 import functools
 import logging
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 import msgspec
 
-from fdn._dataclass import dataclass
 from fdn.runtime.data.outlets import Outlet
 from fdn.runtime.data.relay_connection import RelayedListener
 from fdn.runtime.flow.queueing_delay import QueueingDelay

@@ -12,11 +12,11 @@ import fcntl
 import json
 import os
 import socket
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from fdn import __version__
-from fdn._dataclass import dataclass
 from fdn.errors import ConfigError, Conflict
 from fdn.parts import PARTS
 from fdn.runtime.membership.view import FIRST_VERSION, version_key

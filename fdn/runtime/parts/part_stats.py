@@ -1,6 +1,6 @@
 """Counters that `node.stats()` reports as zeros while their part is not loaded."""
 
-from fdn._dataclass import dataclass
+from dataclasses import dataclass
 
 __all__ = ("OutsideStats", "TimersStats")
 

@@ -7,9 +7,8 @@ prefers its partition's leader, where a commit needs no request to another node.
 import hashlib
 import math
 from collections.abc import Collection, Mapping, MutableMapping, Sequence
+from dataclasses import dataclass
 from typing import Final
-
-from fdn._dataclass import dataclass
 
 __all__ = ("BUSY_MIN", "ActorNode", "home_near_leader", "home_of", "is_above_share", "overloaded", "plan_moves")
 

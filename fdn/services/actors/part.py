@@ -13,11 +13,11 @@ import heapq
 import itertools
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 
-from fdn._dataclass import dataclass
 from fdn.declarations import DeclaredService
 from fdn.errors import BadRequest, Denied, Error, NotFound, Unreachable
 from fdn.messages.payloads import decoder_of

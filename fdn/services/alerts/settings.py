@@ -1,8 +1,8 @@
 """The `alerts` section of the settings."""
 
+from dataclasses import dataclass
 from typing import ClassVar, Final
 
-from fdn._dataclass import dataclass
 from fdn.errors import ConfigError
 from fdn.settings.fields import Seconds, duration, one_of, within
 

@@ -1,8 +1,8 @@
 """The `backup` section of the settings."""
 
 import re
+from dataclasses import dataclass
 
-from fdn._dataclass import dataclass
 from fdn.errors import ConfigError
 from fdn.settings.fields import Seconds, duration, within
 from fdn.settings.path_checks import folder_fault

@@ -1,6 +1,7 @@
 """The `capacity` section of the settings."""
 
-from fdn._dataclass import dataclass
+from dataclasses import dataclass
+
 from fdn.settings.fields import Seconds, duration, within
 
 __all__ = ("CapacitySettings",)

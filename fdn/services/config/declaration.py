@@ -16,9 +16,9 @@ from typing import Any, ClassVar, Final, Literal, NoReturn, TypeVar, dataclass_t
 
 import msgspec
 
-from fdn._dataclass import own_annotations
 from fdn.errors import ConfigError, Denied
 from fdn.keys.sealed_secrets import MASK
+from fdn.values.annotations import own_annotations
 
 __all__ = (
     "Config",

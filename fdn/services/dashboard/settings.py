@@ -1,6 +1,7 @@
 """The `dashboard` section of the settings."""
 
-from fdn._dataclass import dataclass
+from dataclasses import dataclass
+
 from fdn.errors import ConfigError
 from fdn.settings.fields import within
 from fdn.values.addresses import parse_listen

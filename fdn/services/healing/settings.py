@@ -2,9 +2,9 @@
 
 import re
 from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import ClassVar, Final
 
-from fdn._dataclass import dataclass
 from fdn.errors import BadRequest, ConfigError
 from fdn.settings.fields import Seconds, duration, within
 

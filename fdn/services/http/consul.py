@@ -8,11 +8,11 @@ datacenter. A node's membership status is the check `serfHealth`, and the health
 import re
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, Final
 
 import msgspec
 
-from fdn._dataclass import dataclass
 from fdn.registry.instance import Health
 from fdn.services.http.catalog import Catalog, CatalogEntry
 

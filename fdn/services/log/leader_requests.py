@@ -25,11 +25,11 @@ import contextvars
 import math
 import random
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, Final
 
 import msgspec
 
-from fdn._dataclass import dataclass
 from fdn.errors import Error, NotLeader, from_wire, may_have_run
 from fdn.services.log.long_polls import RENEW, RENEW_S
 from fdn.services.log.messages import LeaderRequest

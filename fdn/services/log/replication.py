@@ -27,11 +27,11 @@ also take work.
 """
 
 import itertools
+from dataclasses import dataclass
 from typing import Final, Protocol
 
 import msgspec
 
-from fdn._dataclass import dataclass
 from fdn.consensus.storage.rollback_mark import Trust
 from fdn.services.log.forks import is_fork, last_leadership, new_leaderships, shared_index
 from fdn.services.log.messages import ReplicaMessage, Replicate, Replicated, SealedLog, SealLog

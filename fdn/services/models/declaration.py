@@ -8,10 +8,10 @@ import os
 import re
 import typing
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from fdn._dataclass import dataclass
 from fdn.errors import BadRequest, ConfigError
 from fdn.handlers.services import valid_name
 from fdn.messages.payloads import decoder_for

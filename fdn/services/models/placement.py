@@ -7,9 +7,9 @@ node to load. Light traffic gathers on the first replicas, so that the others be
 import collections
 import math
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Final
 
-from fdn._dataclass import dataclass
 from fdn.registry.instance import Instance
 from fdn.runtime.data.send_options import rank_by
 

@@ -1,9 +1,9 @@
 """The `models` section of the settings."""
 
 import os
+from dataclasses import dataclass
 from pathlib import Path
 
-from fdn._dataclass import dataclass
 from fdn.settings.fields import Seconds, duration, within
 from fdn.settings.path_checks import folder_fault
 

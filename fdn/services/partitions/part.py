@@ -10,12 +10,12 @@ import asyncio
 import contextlib
 import functools
 from collections.abc import Callable, Coroutine, Iterator
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import msgspec
 
-from fdn._dataclass import dataclass
 from fdn.errors import (
     BadRequest,
     Corrupt,

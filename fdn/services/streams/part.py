@@ -11,11 +11,11 @@ import itertools
 import logging
 import zlib
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 import msgspec
 
-from fdn._dataclass import dataclass
 from fdn.errors import BadRequest, ConfigError, NotFound, NotLeader, Unreachable
 from fdn.events.stream_gate import RunEvent
 from fdn.messages.published import Published

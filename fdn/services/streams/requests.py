@@ -1,9 +1,9 @@
 """The `fdn.stream.*` requests that manage streams. `docs/spec/0003-streams.md` lists them."""
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, Self
 
-from fdn._dataclass import dataclass
 from fdn.errors import BadRequest
 from fdn.parts import ADMIN, FREE, Permission
 from fdn.services.log.records import LogMetadata

@@ -23,11 +23,11 @@ import itertools
 import logging
 import re
 from collections.abc import Collection, Iterable
+from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from fdn._dataclass import dataclass
 from fdn.errors import BadRequest, NotFound, Unreachable
 from fdn.messages.offers import decode_offers
 from fdn.messages.spans import Symptom

@@ -3,11 +3,10 @@
 import copy
 import dataclasses
 import inspect
+from dataclasses import dataclass
 
 import msgspec
 import pytest
-
-from fdn._dataclass import dataclass
 
 
 def declare(decorator):

@@ -13,10 +13,10 @@ import socket
 import sys
 import time
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from fdn._dataclass import dataclass
 from fdn.cli.options import DEFAULT_TARGET, Invocation
 from fdn.errors import Error
 from fdn.settings.config_file import load

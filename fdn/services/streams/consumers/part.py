@@ -7,11 +7,11 @@ import itertools
 import logging
 import math
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn._dataclass import dataclass
 from fdn.declarations import DeclaredSubscription
 from fdn.errors import ConfigError, DeadlineExceeded, NotFound, NotLeader, Unreachable
 from fdn.handlers.holdup_watch import WatchedReceiver, holdup_problem

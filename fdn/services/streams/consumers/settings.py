@@ -1,8 +1,8 @@
 """The `consumers` section of the settings."""
 
+from dataclasses import dataclass
 from typing import ClassVar
 
-from fdn._dataclass import dataclass
 from fdn.settings.fields import within
 
 __all__ = ("ConsumerSettings",)

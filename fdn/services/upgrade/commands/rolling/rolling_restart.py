@@ -10,9 +10,9 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import Final
 
-from fdn._dataclass import dataclass
 from fdn.cli.output import note, printable
 from fdn.errors import Conflict, Denied, Error
 from fdn.services.upgrade.commands.rolling.cluster_health import MemberHealth
