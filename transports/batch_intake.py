@@ -24,7 +24,7 @@ from fdn.transports.wire.runs import run_length
 
 __all__ = ("Intake",)
 
-logger = logging.getLogger("transports.intake")
+logger = logging.getLogger(__name__)
 _SENT = int(Kind.SENT)
 _RUN = int(Kind.RUN)
 # MessagePack's marker of an array with a 16-bit length

@@ -44,7 +44,7 @@ from fdn.transports.wire.runs import RUN_BYTES_MAX
 
 __all__ = ("OnExpired", "SendQueue")
 
-logger = logging.getLogger("transports.outbox")
+logger = logging.getLogger(__name__)
 
 # The estimated bytes of an envelope without its body: array, kind, id, deadline and a usual address. Only the queue's
 # limits use the estimate. Credit counts the bytes really sent.

@@ -50,7 +50,7 @@ from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("QueuedBatch", "SendQueueDrain")
 
-logger = logging.getLogger("transports.outbox")
+logger = logging.getLogger(__name__)
 
 _CALL = int(Kind.CALL)
 _RUN = int(Kind.RUN)

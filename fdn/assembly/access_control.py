@@ -36,7 +36,7 @@ from fdn.warnings.problems import Problem
 
 __all__ = ("AccessControl",)
 
-_log = logging.getLogger("fdn.access")
+_log = logging.getLogger(__name__)
 # After one of these times, a joining node admits clients by its own authorised set. A stateless node never does.
 _HOLD_S_MAX: Final = 5.0
 _HOLD_ALONE_S: Final = 0.5  # from the start of the join, if no member has replied

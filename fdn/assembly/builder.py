@@ -100,7 +100,7 @@ if TYPE_CHECKING:
 
 __all__ = ("Assembly",)
 
-_log = logging.getLogger("fdn.assembly")
+_log = logging.getLogger(__name__)
 
 
 class Assembly:

@@ -23,7 +23,7 @@ from fdn.values.process_hooks import ProcessHooks
 
 __all__ = ("HAS_TRACES", "install_hooks", "otel_observer", "span_ring")
 
-_log = logging.getLogger("fdn.assembly")
+_log = logging.getLogger(__name__)
 HAS_TRACES: Final = any(part.name == "traces" for part in PARTS)
 
 

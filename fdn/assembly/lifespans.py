@@ -17,7 +17,7 @@ from fdn.values.exception_reports import exc_info, summary_of
 
 __all__ = ("Lifespans",)
 
-_log = logging.getLogger("fdn.lifespans")
+_log = logging.getLogger(__name__)
 
 
 class Lifespans:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 __all__ = ("RemainingWork",)
 
-_log = logging.getLogger("fdn.node")
+_log = logging.getLogger(__name__)
 _DRAIN_ANNOUNCE_TIMEOUT_S: Final = 2.0  # the longest wait of a draining node for the members to acknowledge the drain
 _FLUSH_POLL_S: Final = 0.005  # between two polls of the send queues during a drain
 

@@ -20,7 +20,7 @@ __all__ = ("STOPPING", "UNSERVED_S", "BridgeEnd", "is_taken", "unusable")
 
 STOPPING: Final = "the bridge has stopped"
 UNSERVED_S: Final = 1.0  # how long a sender waits for an unserved name before the bridge logs the name
-_log = logging.getLogger("fdn.bridge.sockets")
+_log = logging.getLogger(__name__)
 _RETRY_S: Final = 1.0
 _QUIET_S: Final = 10.0  # the least interval between two warnings with one template
 

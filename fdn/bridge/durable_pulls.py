@@ -31,7 +31,7 @@ from fdn.scopes.background import TaskSet, cancel_all, start_task
 
 __all__ = ("DurableMember",)
 
-_log = logging.getLogger("fdn.bridge.one_way")
+_log = logging.getLogger(__name__)
 _UNACKNOWLEDGED_MAX: Final = 256
 _JAM_S: Final = 0.25  # a full window counts as jammed after this time without an acknowledgement
 _HELD_MAX: Final = 512  # the unacknowledged events of all windows, for each connection

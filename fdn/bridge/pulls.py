@@ -34,7 +34,7 @@ from fdn.system_requests.retry import with_retries
 
 __all__ = ("feed_pulls",)
 
-_log = logging.getLogger("fdn.bridge.one_way")
+_log = logging.getLogger(__name__)
 # the backlog at which a PULL is full; a subscription holds several times as many, for the PUSHes' open windows
 _BACKLOG_MAX: Final = 1024
 _STEP: Final = 128  # events between two checks of the backlog

@@ -24,7 +24,7 @@ from fdn.values.text import split_list
 
 __all__ = ("REQUESTS", "ProgramConnection", "StateRequests")
 
-_log = logging.getLogger("fdn.bridge.state")
+_log = logging.getLogger(__name__)
 REQUESTS: Final = {
     "fdn.kv.get": "KEY",
     "fdn.kv.put": "KEY VALUE",

@@ -23,7 +23,7 @@ from fdn.scopes.background import start_task
 __all__ = ("SLOW", "feed_subs", "take_event")
 
 SLOW: Final = "events arrive faster than the bridge or the program takes them"
-_log = logging.getLogger("fdn.bridge.one_way")
+_log = logging.getLogger(__name__)
 # the backoffs for a full SUB, which may delay the other SUBs by their sum
 _BACKOFFS_S: Final = (0.001, 0.003, 0.01, 0.03, 0.05)
 # events that may wait for a full SUB; a longer backlog would overflow, and lose events of the other SUBs too

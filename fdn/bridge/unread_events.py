@@ -12,7 +12,7 @@ from fdn.bridge.sockets import BridgeSocket
 
 __all__ = ("UnreadEvents",)
 
-_log = logging.getLogger("fdn.bridge.one_way")
+_log = logging.getLogger(__name__)
 _Spans: TypeAlias = dict[str, tuple[int, int]]  # the lowest and the highest sequence number, by stream
 
 

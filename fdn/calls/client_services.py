@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
 __all__ = ("ClientServiceOptions", "ClientServices")
 
-_log = logging.getLogger("fdn.messaging.client_services")
+_log = logging.getLogger(__name__)
 _HEALTH_CHECK_S: Final = 0.25  # between two checks for other instances of a name whose clients are blocked
 _DRAIN_POLL_S: Final = 0.005
 

@@ -33,7 +33,7 @@ from fdn.values.request_ids import request_id_counter
 
 __all__ = ("PendingCalls", "decode_error", "lost_call")
 
-_log = logging.getLogger("fdn.messaging.calls")
+_log = logging.getLogger(__name__)
 _set_result: Final = Future.set_result  # CPython 3.11 does not cache the methods of a future
 _CALL: Final = int(Kind.CALL)
 # A pending call: the callee's node id, the future of the reply, the target, and the call's bucket in `TimingWheel`.

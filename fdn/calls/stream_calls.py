@@ -44,7 +44,7 @@ from fdn.transports.wire.envelope import NIL, Envelope, Kind, MetaKey
 
 __all__ = ("Items", "OpenCall", "StreamCaller")
 
-_log = logging.getLogger("fdn.messaging.stream_calls")
+_log = logging.getLogger(__name__)
 Items = Iterable[Any] | AsyncIterable[Any]
 _PROGRESS: Final = "progress"  # the `to` of an ITEM that is no part of the reply
 _END_TIMEOUT_S: Final = 30.0  # the timeout for sending the END of a complete request stream

@@ -9,7 +9,6 @@ from typing import Any
 
 from fdn.cli.output import note
 from fdn.hosting.node_settings import check_late_variables
-from fdn.runtime.diagnostics.log_limit import LIBRARY_LOGGERS
 from fdn.settings.config_file import LoadedSettings
 
 __all__ = ("importing_apps",)
@@ -29,7 +28,7 @@ def importing_apps(names: Sequence[str], loaded: LoadedSettings) -> Iterator[Non
     # An app that lowers the root logger's level wants its own debug lines, unless the operator has chosen a level.
     if logging.root.level < min(level, root_level) and loaded.origins["log.level"] == "default":
         for package in packages:
-            if package.level == level and package.name not in LIBRARY_LOGGERS:
+            if package.level == level and package.name != "fdn":
                 package.setLevel(logging.NOTSET)
     check_late_variables(loaded, environment)
 

@@ -9,7 +9,7 @@ import sys
 from typing import TextIO
 
 from fdn.hosting.log_format import LineFormatter
-from fdn.runtime.diagnostics.log_limit import LIBRARY_LOGGERS, LogLimit
+from fdn.runtime.diagnostics.log_limit import LogLimit
 from fdn.settings import LogSettings
 
 __all__ = ("configure",)
@@ -32,6 +32,5 @@ def configure(settings: LogSettings, stream: TextIO | None = None, color: bool |
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(max(level, logging.WARNING))
-    for package in LIBRARY_LOGGERS:
-        logging.getLogger(package).setLevel(level)
+    logging.getLogger("fdn").setLevel(level)
     logging.captureWarnings(True)

@@ -162,7 +162,7 @@ from $package.contracts import Counter
 from $package.counter import CounterService
 from $package.greeter import GreeterService
 
-_log = logging.getLogger("fdn.scaffold")
+_log = logging.getLogger(__name__)
 
 app = fdn.App("$name")
 app.service("greeter")(GreeterService)

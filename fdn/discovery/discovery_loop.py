@@ -24,7 +24,7 @@ from fdn.values.backoff import Backoff
 
 __all__ = ("DiscoveryLoop",)
 
-_log = logging.getLogger("fdn.discovery.finder")
+_log = logging.getLogger(__name__)
 _RETRY_S: Final = 0.25  # backoff after the first failure; it doubles with each further one
 _MIN_DELAY_S: Final = 0.05  # between lookups of a watching strategy, so that rapid changes cannot hog the loop
 

@@ -12,7 +12,7 @@ from fdn.scopes.context import nested, scope_var
 
 __all__ = ("note_other_transactions", "submit_on_commit")
 
-_log = logging.getLogger("fdn.services.tasks.submission")
+_log = logging.getLogger(__name__)
 
 
 def submit_on_commit(name: str, submit: Callable[[], object]) -> None:

@@ -18,7 +18,7 @@ from fdn.services.tasks.worker.task_runner import TaskRunner
 
 __all__ = ("worker",)
 
-_log = logging.getLogger("fdn.django.discovery")
+_log = logging.getLogger(__name__)
 _QUEUE_SCAN_INTERVAL_S: Final = 2.0  # the interval of the scan for queues that no setting names
 
 

@@ -21,7 +21,7 @@ from fdn.transports.parcel import Parcel
 
 __all__ = ("EarlyEventBuffer",)
 
-_log = logging.getLogger("fdn.events.unplaced_events")
+_log = logging.getLogger(__name__)
 _EVENT_BYTES: Final = 256  # counted for each event beside its payload
 _STORE_S: Final = 120.0  # the timeout for storing; long, because the cluster may still be electing its leaders
 _HINT: Final = "declare the stream in the app or the settings, or publish with durable=True"

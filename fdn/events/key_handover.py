@@ -25,7 +25,7 @@ from fdn.transports.wire.envelope import Envelope, MetaKey
 
 __all__ = ("KeyBacklog", "KeyHandover")
 
-_log: Final = logging.getLogger("fdn.messaging.delivery.courier")
+_log: Final = logging.getLogger(__name__)
 
 
 class KeyBacklog:

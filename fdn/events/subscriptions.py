@@ -58,7 +58,7 @@ _NO_HEADERS: Final[Mapping[str, str]] = types.MappingProxyType({})
 _CLUSTERS: Final = int(MetaKey.CLUSTERS)
 _MISSED: Final = int(MetaKey.MISSED)
 _STAMP: Final = int(MetaKey.STAMP)
-_discards_log = logging.getLogger("fdn.events.subscriptions")
+_log = logging.getLogger(__name__)
 _TRACE, _TRACESTATE, _HEADERS = int(MetaKey.TRACE), int(MetaKey.TRACESTATE), int(MetaKey.HEADERS)
 _OVERRUN: Final = "the queue is full, and the event came along a tree or without credit; raise queue_max"
 _TOO_MANY_SUBJECTS: Final = "the newest events of all subjects exceed queue_max or events.queue_bytes_max"
@@ -459,7 +459,7 @@ class Subscription(Generic[I_co]):
         if self._warns_of_discards:
             self._drops.report("event", self.pattern, reason, count)
         elif count:
-            _discards_log.info("%s", describe_drop("event", self.pattern, reason, count))
+            _log.info("%s", describe_drop("event", self.pattern, reason, count))
 
     async def aclose(self) -> None:
         """Alias of `close`, for `contextlib.aclosing`."""

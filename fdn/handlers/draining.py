@@ -15,7 +15,7 @@ from fdn.scopes.background import as_future
 
 __all__ = ("DrainReport", "DrainStage", "Stage", "drain")
 
-_log = logging.getLogger("fdn.messaging.draining")
+_log = logging.getLogger(__name__)
 _CANCEL_S: Final = 0.5  # how long a timed-out stage may take to handle its cancellation
 
 

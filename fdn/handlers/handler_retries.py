@@ -16,7 +16,7 @@ from fdn.values.exception_reports import release_frames
 
 __all__ = ("run_with_retries",)
 
-_log = logging.getLogger("fdn.handlers.reruns")
+_log = logging.getLogger(__name__)
 
 
 async def run_with_retries(begin: Callable[[Envelope], Awaitable[Any]], envelope: Envelope, retries: int) -> Any:

@@ -15,7 +15,7 @@ from fdn.warnings.problems import Problem
 
 __all__ = ("Bottleneck", "HoldupWatch", "WatchedReceiver", "holdup_problem")
 
-_log = logging.getLogger("fdn.messaging.holdups")
+_log = logging.getLogger(__name__)
 _POLL_S: Final = 5.0
 
 

@@ -6,7 +6,7 @@ from fdn.handlers.services import Method
 
 __all__ = ("report_self_wait",)
 
-_log = logging.getLogger("fdn.handlers.services")
+_log = logging.getLogger(__name__)
 
 
 def report_self_wait(method: Method) -> str:

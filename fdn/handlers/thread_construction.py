@@ -24,7 +24,7 @@ from fdn.runner.thread_pool import WorkerThreads
 
 __all__ = ("blocks_loop", "build_on_thread", "has_only_plain_methods")
 
-_log = logging.getLogger("fdn.node")
+_log = logging.getLogger(__name__)
 # Python has no exception class for "only works in main thread".
 _REFUSES_THREAD: Final = re.compile(r"thread", re.IGNORECASE)
 # the errors of `asyncio.run`, `run_until_complete`, Django's ORM and Playwright's blocking API

@@ -18,7 +18,7 @@ from fdn.values.exception_reports import summary_of
 
 __all__ = ("load_app", "load_apps", "source_folders")
 
-_log = logging.getLogger("fdn.loading")
+_log = logging.getLogger(__name__)
 _NAME_HINT = "expected MODULE:APP: shop:app is `app = fdn.App()` in shop.py"
 # Files whose frames mean nothing to the app's author: this module and the import machinery.
 _LOADER_FILES: Final = (

@@ -34,7 +34,7 @@ from fdn.hosting.restarts import RESTART_STATUS, RESTARTERS, ProcessRestarter
 from fdn.hosting.stop_signals import StopSignals, ignore_sigterm_at_exit
 from fdn.node import Node
 from fdn.runtime.diagnostics.loaded_code import module_name
-from fdn.runtime.diagnostics.log_limit import LIBRARY_LOGGERS, LogLimit
+from fdn.runtime.diagnostics.log_limit import LogLimit
 from fdn.runtime.loops.fork import ForkGuard
 from fdn.scopes.background import TaskSet, start_task
 from fdn.scopes.process_exits import run_loop
@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 
 __all__ = ("INTERRUPTED", "make_node", "run", "run_node")
 
-_log = logging.getLogger("fdn.running")
+_log = logging.getLogger(__name__)
 _UNTIL_EXIT: Final = ProcessHooks()
 INTERRUPTED: Final = 130  # the exit status after an interrupt, as shells give it
 
@@ -121,7 +121,7 @@ def _enable_own_loggers() -> None:
     if not getattr(loggers.get("concurrent.futures"), "disabled", False):
         return
     for name, logger in loggers.items():
-        if isinstance(logger, logging.Logger) and name.partition(".")[0] in LIBRARY_LOGGERS:
+        if isinstance(logger, logging.Logger) and name.partition(".")[0] == "fdn":
             logger.disabled = False
 
 

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 __all__ = ("FOR_CHANGE", "KEY", "OF_CLUSTER", "AuthorizedSetReplicator", "changes_authorized_set", "undoing_error")
 
-_log = logging.getLogger("fdn.keys.keyring")
+_log = logging.getLogger(__name__)
 KEY: Final = "fdn/authorized"
 # The payloads of `fdn.keys.get` that select the cluster's set instead of the node's.
 OF_CLUSTER: Final = "cluster"

@@ -43,7 +43,7 @@ T = TypeVar("T")
 # The name under which targets and error kinds beyond their limits are counted.
 OTHER: Final = "(other)"
 
-_log = logging.getLogger("fdn.messages.meters")
+_log = logging.getLogger(__name__)
 _MAY_BE_SLOW: Final = ("call.out", "call.in", "cast.in", "event.in")
 _P99_SAMPLES_MIN: Final = 1000
 _ERROR_KINDS_MAX: Final = 16
@@ -397,7 +397,7 @@ class Recorder(Observer):
         self.spans = spans if spans is not None and self.is_on else SpanRing()
         self.now = _clock_of(loop)
         self.drops: DropLog = DropLog(
-            logging.getLogger("fdn.messaging.drops").warning, lambda seconds: loop.call_later(seconds, self.drops.flush)
+            logging.getLogger(__name__).warning, lambda seconds: loop.call_later(seconds, self.drops.flush)
         )
         self.superseded = 0
         self.otel: Observer | None = None

@@ -45,7 +45,7 @@ FILLED: Final["weakref.WeakKeyDictionary[type, set[str]]"] = weakref.WeakKeyDict
 
 _Completion: TypeAlias = Callable[[Any], Any]
 _D = typing.TypeVar("_D", bound="msgspec.msgpack.Decoder[Any] | msgspec.json.Decoder[Any]")
-_log = logging.getLogger("fdn.messages.completion")
+_log = logging.getLogger(__name__)
 
 
 class _Refusal(ValueError):

@@ -321,7 +321,7 @@ class Metrics(Handle):
         for label in labels if result.series else ():
             self._checked.add((label, *query.names))
             if not any(label in it.labels for it in result.series):
-                logging.getLogger("fdn.metrics").warning(
+                logging.getLogger(__name__).warning(
                     "no series of %s has the label %s; `fdn metrics ls` lists the labels",
                     ", ".join(query.names) or "any metric",
                     label,

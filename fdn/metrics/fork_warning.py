@@ -6,7 +6,7 @@ from typing import Any
 
 __all__ = ("orphan_class",)
 
-_log = logging.getLogger("fdn.metrics")
+_log = logging.getLogger(__name__)
 
 
 @functools.cache

@@ -27,7 +27,7 @@ from fdn.values.process_hooks import ProcessHooks
 
 __all__ = ("GC", "GIL", "GcWatch", "GilWatch", "WatchingSelector", "thread_times")
 
-_log = logging.getLogger("fdn.metrics.interpreter")
+_log = logging.getLogger(__name__)
 _PAUSES_MAX: Final = 8192  # between two calls of `drain`
 _LOCATIONS_MAX: Final = 64
 _LATE_S: Final = 0.05  # ten switch intervals: Python code yields the lock sooner

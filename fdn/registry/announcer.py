@@ -19,7 +19,7 @@ from fdn.scopes.background import cancel
 
 __all__ = ("RecordAnnouncer",)
 
-_log = logging.getLogger("fdn.services.registry.announcer")
+_log = logging.getLogger(__name__)
 _AT_ONCE_SERVICES_MAX: Final = 16
 _BATCH_S: Final = 0.05
 _FRAMING_BYTES: Final = 32  # the names and lengths of the record's lists

@@ -21,7 +21,7 @@ from fdn.values.imported_modules import imported
 
 __all__ = ("HealthChecker",)
 
-_log = logging.getLogger("fdn.services.registry.checking")
+_log = logging.getLogger(__name__)
 _RECHECK_FACTOR: Final = 0.2  # share of the interval until the next run, while results contradict the health
 _JITTER: Final = 0.1  # share of the interval, so that the checks do not all run at the same moment
 

@@ -24,7 +24,7 @@ from fdn.settings import RegistrySettings
 
 __all__ = ("OwnServices",)
 
-_log = logging.getLogger("fdn.services.registry.upkeep")
+_log = logging.getLogger(__name__)
 _ANNOUNCE_BURST: Final = 4  # burst of changes that are announced without delay, after a quiet time
 
 

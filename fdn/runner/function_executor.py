@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 __all__ = ("FunctionExecutor",)
 
-_log = logging.getLogger("fdn.runner.place")
+_log = logging.getLogger(__name__)
 _NO_KEYWORDS: Final[Mapping[str, Any]] = {}
 _NO_LIMITS: Final = RunLimits()
 _DURABLE_KINDS: Final = ("task", "step")

@@ -31,7 +31,7 @@ __all__ = (
     "wraps_async",
 )
 
-_log = logging.getLogger("fdn.runner.surroundings")
+_log = logging.getLogger(__name__)
 Hooks: TypeAlias = Sequence[Callable[[FunctionRun], Any]]
 _NODE_MODULES: Final = ("fdn.node", "fdn.sync.node")
 # The name of the last coroutine of fdn that the running code has dropped. Each drop sets a new tuple, so that a

@@ -56,7 +56,7 @@ def wrap_otel_context() -> None:
     """Wrap OpenTelemetry's runtime context, once in each process, and copy its current span into the scope."""
     runtime: Any = getattr(context, "_RUNTIME_CONTEXT", None)
     if not all(hasattr(runtime, name) for name in ("get_current", "attach", "detach", "__dict__")):
-        logging.getLogger("fdn.otel").warning("this version of OpenTelemetry cannot share its context with fdn")
+        logging.getLogger(__name__).warning("this version of OpenTelemetry cannot share its context with fdn")
         return
     inner_get, inner_attach, inner_detach = runtime.get_current, runtime.attach, runtime.detach
 

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 __all__ = ("NodeStream", "NodeSubscription", "iterate_on_thread")
 
-_log = logging.getLogger("fdn.sync.node")
+_log = logging.getLogger(__name__)
 T = TypeVar("T")
 _EVENTS_AT_ONCE_MAX: Final = 256  # events fetched in one round trip to the loop
 _END: Final = object()

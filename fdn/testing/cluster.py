@@ -68,9 +68,9 @@ _SCHEDULED_MAX: Final = 100  # the number of each task's scheduled runs that `cl
 _UNCHARGED_S_MAX: Final = 6 * 3600.0  # `skip` simulates running work for this long outside the test's processor time
 # The beginnings of the warnings about a lost majority, by logger.
 _MAJORITY_WARNINGS: Final = {
-    "fdn.runtime.part_host": "node %s stops with ",
-    "fdn.coordination.asker": "requests to consensus ",
-    "fdn.services.consumers.subscription": "durable subscription %s reached no leader",
+    "fdn.runtime.parts.part_host": "node %s stops with ",
+    "fdn.coordination.requests.requester": "requests to consensus ",
+    "fdn.services.streams.consumers.subscription": "durable subscription %s reached no leader",
 }
 
 

@@ -55,7 +55,7 @@ if TYPE_CHECKING:
 
 __all__ = ("ChunkScheduler", "ItemFailure", "RegisteredFunction", "registered")
 
-_log = logging.getLogger("fdn.workers")
+_log = logging.getLogger(__name__)
 # the run time that a chunk should have
 _CHUNK_S: Final = 0.05
 _CHUNK_ITEMS_MAX: Final = 512

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 __all__ = ("NodeExecutor",)
 
-_log = logging.getLogger("fdn.workers")
+_log = logging.getLogger(__name__)
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 Job = tuple[Callable[..., Any], Sequence[Any], Mapping[str, Any]]

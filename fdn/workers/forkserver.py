@@ -30,7 +30,7 @@ from fdn.workers.server import ForkRequest, ServerRestart, UnsafeImport
 __all__ = ("ForkServer",)
 
 _DJANGO_PROJECT: Final = "fdn.django.whole_project"  # it must be imported before any module with a model
-_log = logging.getLogger("fdn.workers")
+_log = logging.getLogger(__name__)
 # Limit numeric libraries to one thread, because each worker takes one core. A variable that the user has set wins.
 _ONE_THREAD: Final = dict.fromkeys(
     (

@@ -48,7 +48,7 @@ from fdn.workers.worker_process import Callback, ProxiedObjects, WorkerProcess
 
 __all__ = ("Callback", "WorkerPool")
 
-_log = logging.getLogger("fdn.workers")
+_log = logging.getLogger(__name__)
 _MEMORY_CHECK_S: Final = 0.05
 _CLOSE_S: Final = 5.0  # the timeout for a killed process to end
 _RETRY_MIN_S: Final = 0.1

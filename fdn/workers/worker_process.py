@@ -31,7 +31,7 @@ from fdn.workers.pipe import WorkerPipe
 
 __all__ = ("Callback", "ProxiedObjects", "WorkerProcess")
 
-_log = logging.getLogger("fdn.workers")
+_log = logging.getLogger(__name__)
 _METRICS: Final = (Metrics, MetricFamily, CounterMetric, GaugeMetric, HistogramMetric)
 _COPIED_ON_LOOP_BYTES_MAX: Final = 2 * 1024 * 1024
 # messages that `_read` handles before it yields to the loop

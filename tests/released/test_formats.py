@@ -5,7 +5,7 @@ from pathlib import Path
 from tools.testing import formats
 
 
-def test_tags_fields_errors_and_loggers_match_the_recorded_list():
+def test_tags_fields_and_errors_match_the_recorded_list():
     recorded = Path(__file__).with_name("formats.txt").read_text(encoding="utf-8").splitlines()
     listed = formats.listing()
     assert not sorted({*recorded} - {*listed}), "a recorded name has changed; only fields with defaults may be appended"

@@ -1,7 +1,7 @@
-"""Lists the names that leave a process: tags and fields, request names, error names and logger names.
+"""Lists the names that leave a process: tags and fields, request names and error names.
 
-Released peers, stored files and users' logging settings depend on these names, so renaming a class or moving a module
-must not change them. No line of the list holds the name of a struct's class or module.
+Released peers and stored files depend on these names, so renaming a class or moving a module must not change them.
+No line of the list holds the name of a struct's class or module.
 `tests/released/test_formats.py` compares the list with `tests/released/formats.txt`. After adding a format, record it:
 
     .venv/bin/python -m tools.testing.formats > tests/released/formats.txt
@@ -36,7 +36,6 @@ def listing() -> list[str]:
     lines |= {f"request {name}" for part in PARTS for name in part.requests}
     seen: set[type] = set()
     for module, syntax in _modules():
-        lines |= {f"logger {name}" for name in _logger_names(module, syntax)}
         for _, kind in _classes(module, syntax):
             if issubclass(kind, fdn.Error):
                 lines.add(f"error {kind.__module__}:{kind.__qualname__}")
@@ -73,15 +72,6 @@ def _classes(module: str, syntax: ast.Module) -> Iterator[tuple[ast.ClassDef, ty
             kind = getattr(importlib.import_module(module), statement.name)
             if isinstance(kind, type):
                 yield statement, kind
-
-
-def _logger_names(module: str, syntax: ast.Module) -> Iterator[str]:
-    for node in ast.walk(syntax):
-        match node:
-            case ast.Call(func=ast.Attribute(attr="getLogger"), args=[ast.Constant(value=str(name))]):
-                yield name
-            case ast.Call(func=ast.Attribute(attr="getLogger"), args=[ast.Name(id="__name__")]):
-                yield module
 
 
 def _formats(annotation: Any, seen: set[type]) -> Iterator[str]:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 __all__ = ("DetourIntake",)
 
-logger = logging.getLogger("transports.zmq.listener")
+logger = logging.getLogger(__name__)
 # a larger frame is no placeholder, offer or join
 _MARKED_BYTES_MAX: Final = 1024
 _COPY_BYTES_MAX: Final = 32 * 1024  # a smaller batch frame is copied, so that an envelope keeps no staged message

@@ -13,7 +13,7 @@ import zmq
 
 __all__ = ("io_threads", "name_threads", "set_nice")
 
-logger = logging.getLogger("transports.zmq.threads")
+logger = logging.getLogger(__name__)
 
 _TASKS: Final = Path("/proc/self/task")
 _numbers = itertools.count(1)

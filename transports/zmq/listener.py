@@ -46,7 +46,7 @@ from fdn.transports.zmq.zap import USER_ID, require_curve
 
 __all__ = ("ZmqListener",)
 
-logger = logging.getLogger("transports.zmq.listener")
+logger = logging.getLogger(__name__)
 _SENT, _GONE = SendOutcome.SENT, SendOutcome.GONE  # members of an enum are slow to look up
 # the longest wait in `close` for libzmq to free the port
 _UNBIND_MS_MAX = 200

@@ -24,7 +24,7 @@ from fdn.transports.zmq.zap import ZapHandler
 
 __all__ = ("ZmqTransport",)
 
-logger = logging.getLogger("transports.zmq.transport")
+logger = logging.getLogger(__name__)
 
 # With this option on, a small message keeps its whole read buffer of 18 KiB alive while it waits. A thousand calls that
 # arrived one by one held 18 MiB. pyzmq has no name for the option.

@@ -18,7 +18,7 @@ from fdn.transports.zmq.unread_limit import Traffic, resident, traffic
 
 __all__ = ("UnreadWatchdog", "WatchedTransport", "watch")
 
-logger = logging.getLogger("transports.zmq.watch")
+logger = logging.getLogger(__name__)
 _INTERVAL_S: Final = 0.1
 _STEP_BYTES: Final = 8 * 2**20  # the growth of resident memory after which the connections are checked
 _STEP_CPU_S: Final = 0.004  # about the processor time that receiving `_STEP_BYTES` takes

@@ -18,7 +18,7 @@ from fdn.transports.errors import EndpointInvalid
 
 __all__ = ("DirectEnd",)
 
-_log = logging.getLogger("fdn.bridge.tunnel")
+_log = logging.getLogger(__name__)
 _LOOKUP_S: Final = 5.0
 
 

@@ -20,7 +20,7 @@ from fdn.system_requests.retry import with_retries
 
 __all__ = ("ServingEnd",)
 
-_log = logging.getLogger("fdn.bridge.tunnel")
+_log = logging.getLogger(__name__)
 _PROBE_S: Final = 0.1
 _CALLS_PER_CONNECTION: Final = 8  # its old and new legs, and searches; a node balances by the used share of all calls
 

@@ -39,7 +39,7 @@ from fdn.values.backoff import Backoff
 
 __all__ = ("ItemRetries",)
 
-_log = logging.getLogger("fdn.coordination.item_retries")
+_log = logging.getLogger(__name__)
 _PREFIX: Final = "fdn.queues/"
 _BACKOFF: Final = Backoff(10.0, 300.0)
 _BACKOFF_RESET_S: Final = 600.0  # the backoff is reset after this time without a failed item

@@ -41,7 +41,7 @@ from fdn.warnings.state import ITEM_FINISHED_EARLY
 
 __all__ = ("Queue",)
 
-_log = logging.getLogger("fdn.coordination.queue")
+_log = logging.getLogger(__name__)
 _IDLE_S: Final = 3600.0  # after this time, an idle worker leaves the wait queue and joins it again
 # The backoff of a worker after an error, and the poll interval of `acquire` on a draining node.
 _RETRY_S: Final = 0.2

@@ -17,7 +17,7 @@ from fdn.errors import Error
 
 __all__ = ("MetadataRecord", "MetadataStore", "SendToStore", "StoredEntry")
 
-_log = logging.getLogger("fdn.services.config.desired")
+_log = logging.getLogger(__name__)
 _T = TypeVar("_T")
 # The longest wait of one long poll.
 _WATCH_S: Final = 20.0

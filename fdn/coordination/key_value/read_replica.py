@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 __all__ = ("KvReadReplica",)
 
-_log = logging.getLogger("fdn.coordination.keys_copy")
+_log = logging.getLogger(__name__)
 _POLL_S: Final = 1.0
 _GAP_JITTER_S: Final = 0.2  # after a missed batch, poll at a random point in this time, to spread the load
 _IDLE_S: Final = 60.0  # the replica is dropped after this time without a read

@@ -45,7 +45,7 @@ from fdn.topologies.identity import NodeId
 
 __all__ = ("SPACE", "EventualDriver", "PersistWrite")
 
-_log = logging.getLogger("fdn.coordination.leaderless.eventual")
+_log = logging.getLogger(__name__)
 # The protocol name of the replicas' messages.
 EVENTUAL: Final = "fdn.eventual"
 SPACE: Final = "eventual"  # the namespace of CRDT entries on the disk

@@ -17,7 +17,7 @@ from fdn.values.raw_values import valid_text
 
 __all__ = ("Claimable",)
 
-_log = logging.getLogger("fdn.coordination.claimable")
+_log = logging.getLogger(__name__)
 _CLOSING_S: Final = 0.01  # lets asyncio close a generator that its task has abandoned inside a block
 
 

@@ -30,7 +30,7 @@ from fdn.values.entropy import random_bytes
 
 __all__ = ("Gate", "Latch")
 
-_log = logging.getLogger("fdn.coordination.latch")
+_log = logging.getLogger(__name__)
 _FAILED_MAX: Final = 4096  # the failed countdowns that one node or client remembers for their retry
 
 

@@ -13,7 +13,7 @@ from fdn.coordination.locks.lease import HeldLease, LeaseState
 
 __all__ = ("watch_for_leak",)
 
-_log = logging.getLogger("fdn.coordination.leak_watch")
+_log = logging.getLogger(__name__)
 
 
 def watch_for_leak(hold: object, what: object, lease: HeldLease, warn_s: float) -> Callable[[], None]:

@@ -19,7 +19,7 @@ from fdn.errors import DeadlineExceeded, Error, NoQuorum
 
 __all__ = ("HeldLease", "LeaseKeeper")
 
-_log = logging.getLogger("fdn.coordination.lease_keeper")
+_log = logging.getLogger(__name__)
 _RENEWALS: Final = 3  # per session TTL
 _OPEN_TIMEOUT_S_MIN: Final = 5.0  # the minimum timeout for opening a session
 _CLOSE_TIMEOUT_S: Final = 0.25  # for closing the sessions when the node stops; otherwise they expire

@@ -16,7 +16,7 @@ from fdn.system_requests.retry import any_error, with_retries
 
 __all__ = ("SingletonTimer",)
 
-_log = logging.getLogger("fdn.coordination.duty")
+_log = logging.getLogger(__name__)
 _BACKOFF_S: Final = 1.0  # after an error, such as a missing majority
 _SURVEY_DELAY_S: Final = 2.0  # nodes that start together have all entered the election by then
 

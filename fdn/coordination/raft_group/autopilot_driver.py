@@ -27,7 +27,7 @@ from fdn.settings import ConsensusSettings
 
 __all__ = ("CHANGE_TIMEOUT_S", "AutopilotDriver", "candidates", "first_voters")
 
-_log = logging.getLogger("fdn.coordination.steering")
+_log = logging.getLogger(__name__)
 CHANGE_TIMEOUT_S: Final = 90.0  # the timeout of a membership change, in which new members must catch up
 _DECISION_INTERVAL_S: Final = 1.0  # the interval between two decisions
 _VOTERS_MIN: Final = 3  # the smallest group that survives a failure

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 __all__ = ("change_before_stop", "give_up_vote")
 
-_log = logging.getLogger("fdn.coordination.departure")
+_log = logging.getLogger(__name__)
 _RETRY_S: Final = 0.02
 
 

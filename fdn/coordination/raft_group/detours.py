@@ -31,7 +31,7 @@ from fdn.transports.errors import OversizedEnvelope
 
 __all__ = ("DETOUR", "Detours")
 
-_log = logging.getLogger("fdn.coordination.detours")
+_log = logging.getLogger(__name__)
 DETOUR: Final = "fdn.detour"
 # Thresholds in ticks of silence. A tick is one election timeout, so a failed leader is replaced before any relay is
 # probed.

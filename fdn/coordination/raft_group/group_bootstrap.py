@@ -24,7 +24,7 @@ from fdn.values.entropy import wall_ms
 
 __all__ = ("GroupBootstrap",)
 
-_log = logging.getLogger("fdn.coordination.seat")
+_log = logging.getLogger(__name__)
 _BOOTSTRAP_POLL_S: Final = 0.5
 
 

@@ -16,7 +16,7 @@ from fdn.warnings.problems import Problem
 
 __all__ = ("LogIncident", "LogIncidents", "write_incident")
 
-_log = logging.getLogger("fdn.coordination.rollback")
+_log = logging.getLogger(__name__)
 _PREFIX: Final = "consensus.incident-"
 _KEYS_SHOWN: Final = 5
 _KEY_CHARS_SHOWN: Final = 40

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 __all__ = ("ACKNOWLEDGED", "RAFT", "LazyConsensus")
 
-_log = logging.getLogger("fdn.coordination.place")
+_log = logging.getLogger(__name__)
 _PROBLEM_CHARS_MAX: Final = 600  # problems travel in the gossiped record
 _ADOPTED: Final = ("cluster_id", "first_voters", "confirmed", "restored_at")  # the fields of an echo
 _STARVED_GRACE_S_MIN: Final = 5.0

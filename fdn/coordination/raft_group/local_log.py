@@ -67,7 +67,7 @@ from typing import Protocol
 
 __all__ = ("REPLICA_CODE", "LocalLog")
 
-_log = logging.getLogger("fdn.coordination.seat")
+_log = logging.getLogger(__name__)
 _LEASE_HEARTBEATS: Final = 2  # the leader's lease in heartbeat intervals; it must last until the next heartbeat's reply
 _QUIESCENT_ROUND_TIMEOUTS: Final = 4  # election timeouts between the heartbeat rounds of an idle group
 _AFTER_FAILURE_S: Final = 5.0  # before a log that could not be set aside is opened and checked again

@@ -68,7 +68,7 @@ if TYPE_CHECKING:
 
 __all__ = ("ConsensusMember",)
 
-_log = logging.getLogger("fdn.coordination.seat")
+_log = logging.getLogger(__name__)
 _TRANSFER_TIMEOUT_S: Final = 0.5
 _NOTIFY_LOSS_S: Final = 0.5  # the delay before a peer is notified of a lost link; it prevents a busy loop
 # Two texts of `no_quorum_reason`: for a group that no request has needed yet, and the advice for a node without a data

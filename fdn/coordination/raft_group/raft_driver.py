@@ -86,7 +86,7 @@ from fdn.scopes.background import cancel, settle
 
 __all__ = ("GroupStorage", "RaftDriver", "read_snapshot_state")
 
-_log = logging.getLogger("fdn.coordination.group")
+_log = logging.getLogger(__name__)
 _LATE_S: Final = 0.02  # a timer that fires this much too late means that the loop was blocked
 # A larger jump between the clocks means that the machine slept or was paused. A lease allows for more drift than this.
 _JUMP_S: Final = 0.005

@@ -32,7 +32,7 @@ from fdn.consensus.storage import LogCorrupted, Storage, StorageError, Write
 
 __all__ = ("GroupStorage", "StorageDriver", "read_snapshot_state")
 
-_log = logging.getLogger("fdn.coordination.group")
+_log = logging.getLogger(__name__)
 _T = TypeVar("_T")
 
 

@@ -54,7 +54,7 @@ from fdn.values.request_ids import request_id_counter
 
 __all__ = ("LeaderRoutes", "OnReply", "Requester", "SentCommand", "error_of", "new_handle")
 
-_log = logging.getLogger("fdn.coordination.asker")
+_log = logging.getLogger(__name__)
 _CHECK_S: Final = 0.05  # the interval of the check of unanswered requests
 _RETRY_S: Final = 1.0  # after this time without a reply, the request or its reply counts as lost
 _WAIT_QUEUE_RETRY_S: Final = 12.0  # a wait queue request waits at the leader for 10 s at most

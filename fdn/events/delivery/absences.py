@@ -23,7 +23,7 @@ from fdn.scopes.background import cancel
 
 __all__ = ("Absences", "verdict_on")
 
-_log = logging.getLogger("fdn.messaging.delivery.courier")  # one logger for the sending side
+_log = logging.getLogger(__name__)
 _SWEEP_S: Final = 1.0  # between two checks for expired copies
 
 

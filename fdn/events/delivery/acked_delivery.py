@@ -76,7 +76,7 @@ from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
 __all__ = ("AckedDelivery", "AckedDeliveryStats")
 
-_log = logging.getLogger("fdn.messaging.delivery.courier")
+_log = logging.getLogger(__name__)
 _EVENTS, _DATA = Channel.EVENTS.value, Channel.DATA.value
 _HAND_OVER_S: Final = 1.0  # how long a draining node waits for the ACKs of the messages that it passes on
 _LIVING: Final = ("alive", "suspect")

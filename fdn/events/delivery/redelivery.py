@@ -42,7 +42,7 @@ from fdn.transports.wire.envelope import MetaKey
 
 __all__ = ("Redelivery", "RedeliveryStats")
 
-_log = logging.getLogger("fdn.messaging.delivery.courier")  # one logger for the sending side
+_log = logging.getLogger(__name__)
 _EXPIRED: Final = "its deadline has passed"
 _STOPS: Final = "this node stops"
 _END_TO_END: Final = frozenset(

@@ -28,7 +28,7 @@ from fdn.scopes.context import Context
 
 __all__ = ("PatternWatch", "report_losses")
 
-_log = logging.getLogger("fdn.events.patterns.live")
+_log = logging.getLogger(__name__)
 _TICK_S: Final = 0.5
 _PING_S: Final = 2.0
 # a dead member counts towards the cluster size for this long, or for as long as the node is cut off

@@ -14,7 +14,7 @@ from fdn.messages.type_descriptions import Constrained
 
 __all__ = ("constraints_of", "schema_of")
 
-_log = logging.getLogger("fdn.services.schema.model_schemas")
+_log = logging.getLogger(__name__)
 _CONSTRAINTS = (
     *("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum", "multipleOf", "pattern", "description"),
     *("minLength", "maxLength", "minItems", "maxItems", "minProperties", "maxProperties"),

@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
 __all__ = ("ClusterClock",)
 
-_log = logging.getLogger("fdn.runtime.cluster_clock")
+_log = logging.getLogger(__name__)
 # The key of a counter in this node's gossiped record. It rises with each clock step, so that the members synchronise
 # again.
 _RECORD: Final = "clock"

@@ -16,7 +16,7 @@ from fdn.topologies.records import RecordsSettings
 __all__ = ("BROADCAST", "Broadcaster")
 
 BROADCAST = "fdn.broadcast"
-_log = logging.getLogger("fdn.runtime.broadcasting")
+_log = logging.getLogger(__name__)
 _HOPS = 4  # the typical depth of the tree
 _LATE_WAIT_S_MAX = 2.0
 _PAYLOAD_BYTES_MAX = RecordsSettings().record_bytes_max + 1024  # the largest payload is a record, plus its framing

@@ -40,7 +40,7 @@ __all__ = ("BULK", "BULK_FEATURE", "BulkStats", "ControlBulk", "OnEnded")
 
 BULK: Final = "fdn.bulk"
 BULK_FEATURE: Final = "bulk"  # in HELLO and WELCOME; a peer without this feature gets every message unchunked
-_log = logging.getLogger("fdn.runtime.control_bulk")
+_log = logging.getLogger(__name__)
 _ID_MASK: Final = 2**64 - 1
 
 OnEnded = Callable[[str], None]

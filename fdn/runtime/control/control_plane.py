@@ -69,7 +69,7 @@ if TYPE_CHECKING:
 
 __all__ = ("ControlPlane", "features")
 
-_log = logging.getLogger("fdn.runtime.control_plane")
+_log = logging.getLogger(__name__)
 _EVIDENCE = {
     EventKind.CLOSED: swim.EvidenceKind.CLOSED,
     EventKind.REFUSED: swim.EvidenceKind.REFUSED,

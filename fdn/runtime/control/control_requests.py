@@ -39,7 +39,7 @@ requester_var: contextvars.ContextVar[bytes | str] = contextvars.ContextVar("ask
 session_var: contextvars.ContextVar[Session | None] = contextvars.ContextVar("fdn_session", default=None)
 """The connection on which the current asynchronous handler's request has arrived, or None for this node itself."""
 
-_log = logging.getLogger("fdn.runtime.control_requests")
+_log = logging.getLogger(__name__)
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
 _REQUEST_BYTES_MAX = 2 * 1024 * 1024  # twice the Raft log's limit; decoding more would delay heartbeats

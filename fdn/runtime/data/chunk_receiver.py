@@ -22,7 +22,7 @@ __all__ = ("BULK", "ChunkReceiver", "read_bulk_credit")
 BULK: Final = "bulk"  # `to` of a CREDIT for the window of large messages
 _REASON_MAX: Final = 300  # characters
 
-_log = logging.getLogger("fdn.runtime.bulk_intake")
+_log = logging.getLogger(__name__)
 _encode = msgspec.msgpack.Encoder().encode
 _grants = msgspec.msgpack.Decoder(tuple[int, int | str])
 

@@ -56,7 +56,7 @@ from fdn.transports.wire.runs import run_length
 
 __all__ = ("DATA_FEATURES", "OVERTAKEN", "DataPlane", "DataPlaneStats", "Handler", "NoTicket", "Origin", "Ticket")
 
-_log = logging.getLogger("fdn.runtime.data_plane")
+_log = logging.getLogger(__name__)
 _LATE_REPLY_GRACE_S = 1.0  # for the last replies of a member that has left: the membership update may overtake them
 _OVERDRAFT_REPORT_S = 1.0  # between two facts about a peer that sends without credit
 _SENT = int(Kind.SENT)

@@ -16,7 +16,7 @@ from fdn.topologies.identity import NodeId
 
 __all__ = ("RELAY", "RELAY_FEATURE", "RouteDriver")
 
-_log = logging.getLogger("fdn.runtime.control_plane")
+_log = logging.getLogger(__name__)
 RELAY = "fdn.relay"
 RELAY_FEATURE = "relay"  # in HELLO and WELCOME: the node forwards for others, and accepts relayed connections
 

@@ -33,7 +33,7 @@ from fdn.transports.wire.envelope import Envelope, Kind
 __all__ = ("SHM", "NodeSharedMemory")
 
 SHM: Final = "fdn.shm"
-_log = logging.getLogger("fdn.runtime.sharing")
+_log = logging.getLogger(__name__)
 _encode = msgspec.msgpack.Encoder().encode
 _tokens = msgspec.msgpack.Decoder(list[int])
 _LOG_EVERY_S: Final = 1.0

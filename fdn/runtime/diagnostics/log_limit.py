@@ -6,9 +6,8 @@ import threading
 import time
 from typing import Final
 
-__all__ = ("LIBRARY_LOGGERS", "LINES_MAX", "LogLimit")
+__all__ = ("LINES_MAX", "LogLimit")
 
-LIBRARY_LOGGERS: Final = ("fdn", "transports", "topologies", "consensus")
 LINES_MAX: Final = 2000  # per logging call and minute: a thousand members may join or leave at once
 _MINUTE_S: Final = 60.0
 
@@ -25,7 +24,7 @@ class LogLimit(logging.Filter):
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Return whether the record is written. Called with the handler's lock held."""
-        if record.name.partition(".")[0] not in LIBRARY_LOGGERS:
+        if record.name.partition(".")[0] != "fdn":
             return True
         if time.monotonic() >= self._ends:
             self._ends = time.monotonic() + _MINUTE_S
@@ -53,7 +52,7 @@ class LogLimit(logging.Filter):
             atexit.unregister(self.flush)
         self._timer, unwritten, self._unwritten = None, self._unwritten, {}
         for (path, line), count in list(unwritten.items()):
-            logging.getLogger("fdn.log_limit").warning("%d log lines of %s:%d were not written", count, path, line)
+            logging.getLogger(__name__).warning("%d log lines of %s:%d were not written", count, path, line)
 
 
 def _append_note(record: logging.LogRecord, what: str) -> None:

@@ -15,7 +15,7 @@ from fdn.transports.endpoint import Endpoint
 
 __all__ = ("AddressWatch",)
 
-_log = logging.getLogger("fdn.runtime.address_watch")
+_log = logging.getLogger(__name__)
 _INTERVAL_S: Final = 2.0
 _PERMANENT: Final = ("127.", "0.0.0.0", "::")  # prefixes of loopback and wildcard addresses
 

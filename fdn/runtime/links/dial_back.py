@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 __all__ = ("DIAL_BACK", "DIAL_BACK_FEATURE", "DialBack")
 
-_log = logging.getLogger("fdn.runtime.control_plane")
+_log = logging.getLogger(__name__)
 DIAL_BACK: Final = "fdn.dial_back"
 DIAL_BACK_FEATURE: Final = "dial_back"
 _FAR_S: Final = 0.005  # the round trip from which a second handshake is worth a message

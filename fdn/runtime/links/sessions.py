@@ -39,7 +39,7 @@ from fdn.values.transit_time import CLOCK, TransitTime, clock_ms
 __all__ = ("HANDOVER", "Session", "Sessions", "SessionsStats")
 
 HANDOVER = "handover"  # the feature with which a client leaves a draining node without a gap
-_log = logging.getLogger("fdn.runtime.sessions")
+_log = logging.getLogger(__name__)
 _hello_decoder = msgspec.msgpack.Decoder(Hello)
 _encode = msgspec.msgpack.Encoder().encode
 _PER_PEER_MAX = 4  # sessions of one peer on one lane of one channel

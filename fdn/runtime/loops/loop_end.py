@@ -28,7 +28,7 @@ from fdn.values.process_hooks import ProcessHooks
 
 __all__ = ("AT_ONCE_S", "stop_with_loop", "unregister")
 
-_log = logging.getLogger("fdn.node")
+_log = logging.getLogger(__name__)
 AT_ONCE_S: Final = 2.0  # the longest wait for a stop that Ctrl-C has cut short
 _CLEAN_UP_S: Final = 1.0  # how long the program's cancelled tasks may go on using a node before its stop begins
 

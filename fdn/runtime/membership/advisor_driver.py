@@ -32,7 +32,7 @@ from fdn.topologies.switching import Shape
 
 __all__ = ("AdvisorDriver",)
 
-_log = logging.getLogger("fdn.runtime.advising")
+_log = logging.getLogger(__name__)
 
 
 class AdvisorDriver:

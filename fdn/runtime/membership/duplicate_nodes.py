@@ -32,7 +32,7 @@ from fdn.transports.wire.handshake import Hello, Identity, Refused, RefusedCode,
 
 __all__ = ("DUPLICATE_HINT", "DuplicateWatch", "lives_elsewhere")
 
-_log = logging.getLogger("fdn.runtime.duplicates")
+_log = logging.getLogger(__name__)
 DUPLICATE_HINT: Final = "give this node an empty data_dir and a name of its own, or stop the other process"
 # a process that has refused its duplicate skips its own check for this long, or both could stop
 _CHECK_HOLDOFF_S: Final = 1.0

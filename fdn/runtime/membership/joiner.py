@@ -39,7 +39,7 @@ from fdn.values.backoff import Backoff
 
 __all__ = ("Joiner",)
 
-_log = logging.getLogger("fdn.runtime.control_plane")
+_log = logging.getLogger(__name__)
 _SLOW_SEED_S_MAX = 300.0  # longer than a starved seed delays a batch of joiners
 _DIAL_BACK_S = 6.0  # after its handshake, a seed dials this node within this time
 _BACKOFF_S_MIN = 1.0

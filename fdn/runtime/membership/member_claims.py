@@ -13,7 +13,7 @@ from fdn.transports.wire.handshake import Hello, Identity, Refused, RefusedCode,
 
 __all__ = ("claim_of", "is_live", "is_restarted", "log_refutation", "name_refusal", "should_broadcast")
 
-_log = logging.getLogger("fdn.runtime.control_plane")
+_log = logging.getLogger(__name__)
 
 
 def claim_of(identity: Identity) -> swim.MemberClaim:

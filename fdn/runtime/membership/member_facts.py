@@ -13,7 +13,7 @@ from fdn.topologies.swim import MemberChanged, MemberClaim, Status
 
 __all__ = ("MemberReports",)
 
-_log = logging.getLogger("fdn.runtime.member_facts")
+_log = logging.getLogger(__name__)
 _LOGGED_MAX: Final = 32  # up to this many members, each arrival has its own log line
 _NAMED_MAX: Final = 10
 

@@ -49,7 +49,7 @@ _SHUFFLE_INTERVAL_S = 120.0  # rarer than in the paper: membership already remov
 _GROWN_DIRECT_MIN = 100  # after an automatic switch, clusters up to this size keep the direct delivery of a full mesh
 _HISTORY_MAX = 32
 _KEY = "fdn/topology"  # the key under which consensus stores the chosen topology
-_log = logging.getLogger("fdn.runtime.overlays")
+_log = logging.getLogger(__name__)
 
 
 Decided = Callable[[int, str], None]  # called with the revision, or with the reason of a failure

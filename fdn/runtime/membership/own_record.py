@@ -26,7 +26,7 @@ from fdn.topologies.swim import Tick
 
 __all__ = ("OwnRecord",)
 
-_log = logging.getLogger("fdn.runtime.own_record")
+_log = logging.getLogger(__name__)
 _TIMER_DELAY_S_MIN = 0.001
 _IDLE_AFTER = 8  # consecutive beats that found the user's loop asleep, after which the loop counts as idle
 _IDLE_INTERVALS = 4  # the next beat to an idle loop may wait this many beat intervals for another timer

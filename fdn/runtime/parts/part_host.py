@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
 __all__ = ("PartHost",)
 
-_log = logging.getLogger("fdn.runtime.part_host")
+_log = logging.getLogger(__name__)
 # messages buffered for a part while it loads; the protocols on this plane retransmit lost messages
 _EARLY_MAX: Final = 256
 # Between two attempts to import a part while the process lacks file descriptors.

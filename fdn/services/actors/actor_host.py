@@ -65,7 +65,7 @@ from fdn.warnings.log import WarningLog
 
 __all__ = ("ActorHost", "ActorPeers")
 
-_log = logging.getLogger("fdn.services.actors.host")
+_log = logging.getLogger(__name__)
 _HOLDERS_MAX: Final = 100_000  # cached holders of actors on other nodes
 _BACKOFF: Final = Backoff(0.008, 0.1)
 _MOVING_MAX: Final = 256  # actors that a draining node moves at once

@@ -47,7 +47,7 @@ from fdn.services.partitions.tenant import OutboxEntry, Table
 __all__ = ("ActorStore",)
 
 _PAGE_BYTES: Final = 2**20
-_log = logging.getLogger("fdn.services.actors.ledger")
+_log = logging.getLogger(__name__)
 _encode = msgspec.msgpack.Encoder().encode
 _decode_request = msgspec.msgpack.Decoder(ActorStoreRequest).decode
 _decode_commit = msgspec.msgpack.Decoder(CommitActor).decode

@@ -21,7 +21,7 @@ from fdn.services.alerts.settings import AlertSettings
 
 __all__ = ("PatternAlerts",)
 
-_log = logging.getLogger("fdn.services.alerts.matches")
+_log = logging.getLogger(__name__)
 
 
 class PatternAlerts:

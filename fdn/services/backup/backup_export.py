@@ -26,7 +26,7 @@ from fdn.services.backup.requests import BackupItem, BackupManifest
 
 __all__ = ("BackupExport",)
 
-_log = logging.getLogger("fdn.services.backup.export")
+_log = logging.getLogger(__name__)
 _CUTS_MAX: Final = 10
 _CUT_RETRY_S: Final = 1.0
 _KEEP_ALIVE_S: Final = 3.0

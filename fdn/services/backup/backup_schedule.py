@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
 __all__ = ("LAST_KEY", "BackupSchedule", "update_last")
 
-_log = logging.getLogger("fdn.services.backup.schedule")
+_log = logging.getLogger(__name__)
 LAST_KEY: Final = "fdn.backup/last"
 _DAY_S: Final = 86_400.0
 _TIMEOUT_S: Final = 10.0

@@ -40,7 +40,7 @@ from fdn.warnings.work import SCHEDULE_STOPPED
 
 __all__ = ("LOCAL_OPTIONS", "ClientTaskRunner", "WorkerOffer", "read_offer", "refuse_unknown")
 
-_log = logging.getLogger("fdn.services.client_workers.task_runner")
+_log = logging.getLogger(__name__)
 # The options of `@app.task` that concern the worker's own process, and so are never sent to the node.
 LOCAL_OPTIONS: Final = frozenset(
     ("name", "retry_on", "no_retry", "threads", "processes", "memory", "recycle_after", "soft_timeout")

@@ -42,7 +42,7 @@ from fdn.settings import Settings
 
 __all__ = ("ConfigTree", "RunningSection", "SavedTree")
 
-_log = logging.getLogger("fdn.services.config.tree")
+_log = logging.getLogger(__name__)
 
 
 class SavedTree(msgspec.Struct):

@@ -31,7 +31,7 @@ from fdn.settings.config_file import DEFAULT_FILES, LoadedSettings, field_of, li
 
 __all__ = ("LocalConfig",)
 
-_log = logging.getLogger("fdn.services.config.holder")
+_log = logging.getLogger(__name__)
 
 
 class LocalConfig:

@@ -11,7 +11,6 @@ from typing import Any, Final
 
 from fdn.errors import ConfigError
 from fdn.keys.sealed_secrets import MASK
-from fdn.runtime.diagnostics.log_limit import LIBRARY_LOGGERS
 from fdn.services.config.layers import Layers, LayerValue, effective_values, stacked
 from fdn.services.config.model import path_of
 from fdn.settings import Settings, setting_fields, value_of
@@ -38,7 +37,7 @@ class OwnSettings:
         self.origins: Mapping[str, str] = {}
         self.in_force = self._given = given
         self._applied = {path: it for path, it in released.items() if self.knows(path) and path != LOG_LEVEL}
-        self._levels: dict[str, int] = {}  # the level of each logger before a release changed it
+        self._level_before: int | None = None  # the level of the logger `fdn` before a release changed it
         try:
             self.in_force = self.build(effective_values(self._applied))
         except ConfigError as error:
@@ -81,13 +80,15 @@ class OwnSettings:
         """Apply the layers of `fdn.log.level` to the process. Without layers, restore the earlier levels."""
         level = logging.getLevelNamesMapping().get(str(layers[-1].value).upper()) if layers else None
         self._applied.pop(LOG_LEVEL, None)
+        logger = logging.getLogger("fdn")
         if level is not None:
             self._applied[LOG_LEVEL] = layers
-            self._levels = self._levels or {name: logging.getLogger(name).level for name in LIBRARY_LOGGERS}
-        for name, before in self._levels.items():
-            logging.getLogger(name).setLevel(level or before)
-        if level is None:
-            self._levels = {}
+            if self._level_before is None:
+                self._level_before = logger.level
+            logger.setLevel(level)
+        elif self._level_before is not None:
+            logger.setLevel(self._level_before)
+            self._level_before = None
 
     @property
     def applied(self) -> Layers:

@@ -31,7 +31,7 @@ from fdn.services.config.replica import ConfigReplica
 
 __all__ = ("ConfigUpkeep",)
 
-_log = logging.getLogger("fdn.services.config.rollout")
+_log = logging.getLogger(__name__)
 _STORE_TIMEOUT_S: Final = 4.0
 _PAUSE_S: Final = 1.0
 _POLL_S: Final = 10.0  # no gossip announces an edited file

@@ -20,7 +20,7 @@ from fdn.values.text_files import read_text, refuse_shared
 
 __all__ = ("DashboardAuthenticator", "DashboardUser", "foreign_origin", "is_cross_site")
 
-_log = logging.getLogger("fdn.services.dashboard.admission")
+_log = logging.getLogger(__name__)
 _LINE: Final = re.compile(r"(reader|operator)\s+([\w.@-]{1,64})\s+([\w.~+/=-]{20,200})", re.ASCII)
 _KEY: Final = "dashboard.tokens_file"
 _HINT: Final = "write lines `reader NAME TOKEN` or `operator NAME TOKEN`; `openssl rand -hex 24` makes a token"

@@ -37,7 +37,7 @@ from fdn.transports.wire.envelope import Envelope, MetaKey
 
 __all__ = ("EventForwarder", "EventHost")
 
-_log = logging.getLogger("fdn.services.federation.link")
+_log = logging.getLogger(__name__)
 _RETRY_S: Final = 0.1  # after a failure, while the link still counts as up
 _CLOSE_S: Final = 2.0  # for the last events of a link that closes
 _EVENTS_PER_PASS_MAX: Final = 256  # events sent before the task yields to the event loop

@@ -52,7 +52,7 @@ from fdn.values.backoff import Backoff
 
 __all__ = ("FederationLink", "FederationLinkHost", "FederationLinkState")
 
-_log = logging.getLogger("fdn.services.federation.link")
+_log = logging.getLogger(__name__)
 _POLL_TIMEOUT_S_MIN: Final = 1.0  # the shortest timeout for a poll
 _BACKOFF: Final = Backoff(0.1, 5.0, jitter=1.0)
 _CLOSE_S: Final = 2.0

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 __all__ = ("Federation",)
 
-_log = logging.getLogger("fdn.services.federation.service")
+_log = logging.getLogger(__name__)
 _CHANGE_TIMEOUT_S: Final = 5.0  # the wait for the user's loop to change a link
 _EVENT_ID_BITS: Final = 96
 _FIELDS: Final = frozenset(field.name for field in dataclasses.fields(FederationSettings))

@@ -36,7 +36,7 @@ from fdn.transports.wire.envelope import MetaKey
 
 __all__ = ("ReverseGateway", "ReverseTunnel", "TunnelHost")
 
-_log = logging.getLogger("fdn.services.federation.link")
+_log = logging.getLogger(__name__)
 _NO_RETRY: Final = Retry(0)
 _POLL_RETRY: Final = Retry(2)  # the gate of another dialling gateway may answer
 _GATE_TIMEOUT_S: Final = 5.0  # for the gate's handshakes and registrations

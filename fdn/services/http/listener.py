@@ -16,7 +16,7 @@ from fdn.transports.resolver import addresses_of
 
 __all__ = ("HttpListener", "is_this_machine", "status_of")
 
-_protocol_log = logging.getLogger("fdn.services.http.service.protocol")  # aiohttp logs each malformed request
+_protocol_log = logging.getLogger(f"{__name__}.protocol")  # aiohttp logs each malformed request
 _protocol_log.setLevel(logging.CRITICAL)
 _CONNECTIONS_MAX: Final = 2048
 _FIRST_REQUEST_TIMEOUT_S: Final = 10.0  # a connection must send its first request within this time

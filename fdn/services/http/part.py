@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 __all__ = ("HttpDns", "OutsideStats")
 
-_log = logging.getLogger("fdn.services.outside")
+_log = logging.getLogger(__name__)
 # The longest time for which a start fails `/readyz`. The generated startup probe kills a pod after 180 s.
 _STARTING_S_MAX: Final = 150.0
 _PROBES: Final = ("/livez", "/readyz")

@@ -11,7 +11,7 @@ from fdn.runtime.diagnostics.journal import Journal, JournalEntry
 
 __all__ = ("JournalFile",)
 
-_log = logging.getLogger("fdn.services.journal.file")
+_log = logging.getLogger(__name__)
 
 
 class JournalFile:

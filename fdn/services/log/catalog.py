@@ -27,7 +27,7 @@ from fdn.values.entropy import wall_ms
 
 __all__ = ("PREFIX", "LogCatalog")
 
-_log = logging.getLogger("fdn.services.streams.catalog")
+_log = logging.getLogger(__name__)
 PREFIX: Final = "fdn.streams/"
 _SUBJECTS_MAX: Final = 4096  # cached look-ups
 _PROPOSALS_MAX: Final = 32  # in one transaction

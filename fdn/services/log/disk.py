@@ -31,7 +31,7 @@ from fdn.values.units import format_size
 
 __all__ = ("StoreFault", "StreamDisk", "damage_for_caller")
 
-_log = logging.getLogger("fdn.services.streams.disk")
+_log = logging.getLogger(__name__)
 _RETRY_S: Final = 0.5
 _WATCH_S: Final = 1.0
 _ROW_BYTES: Final = 256  # an estimate of what a batch takes beside its events

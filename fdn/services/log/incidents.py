@@ -18,7 +18,7 @@ from fdn.services.log.records import Incident
 
 __all__ = ("counted", "read_incidents", "utc_text", "write_incident")
 
-_log = logging.getLogger("fdn.services.streams.holder")
+_log = logging.getLogger(__name__)
 _FILE_BYTES_MAX: Final = 128 * 1024 * 1024
 _FILES_MAX: Final = 100  # the most files that are reported
 

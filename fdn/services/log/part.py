@@ -59,7 +59,7 @@ if TYPE_CHECKING:
 
 __all__ = ("LogsPart",)
 
-_log = logging.getLogger("fdn.services.streams.logs")
+_log = logging.getLogger(__name__)
 _LARGE_CLUSTER_MEMBERS: Final = 32  # members; a cluster with more counts as large
 _POLL_S: Final = 0.02
 _WAIT_S_MAX: Final = 2.0  # for a declaration, and between two polls

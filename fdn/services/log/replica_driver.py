@@ -32,7 +32,7 @@ from fdn.values.entropy import random_bits
 
 __all__ = ("LeaderT", "LogLeader", "ReplicaDriver")
 
-_log = logging.getLogger("fdn.services.streams.holder")
+_log = logging.getLogger(__name__)
 _TICK_S: Final = 0.1
 _SWEEP_S: Final = 1.0
 _SWEEP_S_MAX: Final = 60.0  # the wall clock may jump, and other programs may fill the disk

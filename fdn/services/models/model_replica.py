@@ -51,7 +51,7 @@ from fdn.values.exception_reports import summary_of
 
 __all__ = ("ModelReplica",)
 
-_log = logging.getLogger("fdn.services.models.replica")
+_log = logging.getLogger(__name__)
 _SPEED_DECAY: Final = 0.7  # decay of the moving average of the speed, per batch
 _SPEED_STALE_S: Final = 10.0  # after this idle time, a slow replica takes a request and is measured again
 _OVERDUE_S: Final = 1.0  # without a measured speed, a batch counts as overdue after this time

@@ -28,7 +28,7 @@ from fdn.warnings.problems import Problem
 
 __all__ = ("OutboxRelay",)
 
-_log = logging.getLogger("fdn.services.outbox.relay")
+_log = logging.getLogger(__name__)
 _T = TypeVar("_T")
 _BACKOFF_S: Final = 1.0  # after a failure
 # sleep this multiple of a count's duration, so that counting a large table takes a tenth of the time

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 __all__ = ("PartitionController",)
 
-_log = logging.getLogger("fdn.services.partitions.steward")
+_log = logging.getLogger(__name__)
 _METADATA_KEYS: Final = "fdn.partitions/>"
 _REQUEST_TIMEOUT_S: Final = 3.0
 _BACKOFF: Final = Backoff(0.25, 8.0)

@@ -22,7 +22,7 @@ from fdn.values.backoff import Backoff
 
 __all__ = ("OUTBOX", "PartitionOutbox", "RequestTenant")
 
-_log = logging.getLogger("fdn.services.partitions.outbox")
+_log = logging.getLogger(__name__)
 OUTBOX: Final = "!"  # takes the place of the tenant's name in a key
 _ENTRIES_MAX: Final = 256  # in one request
 _BYTES_MAX: Final = 1024 * 1024

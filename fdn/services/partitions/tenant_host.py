@@ -26,7 +26,7 @@ from fdn.services.partitions.tenant import PARTITIONS, REPLY_CACHE_PREFIX, Outbo
 
 __all__ = ("HostedPartition", "TenantHost")
 
-_log = logging.getLogger("fdn.services.partitions.hosting")
+_log = logging.getLogger(__name__)
 _RETRY_S: Final = 5.0  # between attempts to open a tenant that has rows
 _encode = msgspec.msgpack.Encoder().encode
 _RequestId = tuple[str, int]  # the sender and the request's number

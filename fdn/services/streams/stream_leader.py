@@ -26,7 +26,7 @@ from fdn.services.streams.sequencer import Sequencer
 
 __all__ = ("StreamLeader",)
 
-_log = logging.getLogger("fdn.services.streams.led")
+_log = logging.getLogger(__name__)
 # the prefix of the state keys that hold `request_replies`
 _REQUESTS_PREFIX: Final = "fdn.o/"
 _WAIT_S_MAX: Final = 300.0

@@ -35,7 +35,7 @@ from fdn.warnings.work import CHILD_LEFT_BEHIND, TASK_OUTLIVES_CHILD
 
 __all__ = ("ChildHost",)
 
-_log = logging.getLogger("fdn.services.supervision.host")
+_log = logging.getLogger(__name__)
 _RETRY_S: Final = 0.5
 _MOVE_CHECK_S: Final = 5.0
 _DRAINED: Final = "its node has drained"

@@ -25,7 +25,7 @@ from fdn.values.exception_reports import log_failure, summary_of
 
 __all__ = ("LocalRun",)
 
-_log = logging.getLogger("fdn.services.supervision.host")
+_log = logging.getLogger(__name__)
 _REASON_MAX: Final = 300
 _START_S_MAX: Final = 10.0  # a child whose worker process takes longer counts as started, so that it can be stopped
 _CLOSE_S_MIN: Final = 0.5  # the time for the leftovers of a child that has used up `stop_timeout_s`

@@ -48,7 +48,7 @@ from fdn.warnings.problems import Problem
 
 __all__ = ("TreeStore",)
 
-_log = logging.getLogger("fdn.services.supervision.host")
+_log = logging.getLogger(__name__)
 _PAGE_MAX: Final = 500
 _LISTED_MAX: Final = 2000
 _STARTUP_GRACE_S: Final = 0.5  # a new leader waits this long for all hosts, so that the first does not get every child

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 __all__ = ("WorkerLease",)
 
-_log = logging.getLogger("fdn.services.supervision.lease")
+_log = logging.getLogger(__name__)
 _TICKS: Final = 8  # renewals in one lease period
 
 

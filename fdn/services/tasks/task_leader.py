@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 
 __all__ = ("TaskLeader",)
 
-_log = logging.getLogger("fdn.services.tasks.leader")
+_log = logging.getLogger(__name__)
 _RECHECK_S: Final = 30.0  # the longest timer, because the wall clock may be set while a timer waits
 _FIRST_PULL_S: Final = 2.0  # time within which a node that has started during a failover sends its first pull
 # The timers, and the ended tasks of each state, that one `DropQueue` deletes.

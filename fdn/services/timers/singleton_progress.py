@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 __all__ = ("NextRun", "TimerProgress")
 
-_log = logging.getLogger("fdn.runtime.timers")
+_log = logging.getLogger(__name__)
 _T = TypeVar("_T")
 _RETRY_S: Final = 1.0
 

@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
 __all__ = ("Timers", "TimersStats")
 
-_log = logging.getLogger("fdn.runtime.timers")
+_log = logging.getLogger(__name__)
 # The wall clock may be set while a cron timer waits, so it is read again at least this often.
 _RECHECK_S: Final = 60.0
 _STEP_S: Final = 1.0  # if the wall clock goes back by less than this, the timer just waits longer

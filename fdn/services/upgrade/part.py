@@ -13,7 +13,7 @@ from fdn.services.upgrade.requests import CheckRestart, RestartNode, RestartOutl
 
 __all__ = ("RestartPart",)
 
-_log = logging.getLogger("fdn.services.restart.part")
+_log = logging.getLogger(__name__)
 _RISKS_TIMEOUT_S: Final = 2.0  # the wait for the user's loop to report the risks of a stop
 _REPLY_S: Final = 0.3  # the time to send the reply and the journal entry
 _EXIT_S: Final = 5.0  # the time for the interpreter to exit after the node has stopped

@@ -20,7 +20,7 @@ from fdn.warnings.work import (
 
 __all__ = ("RESTORE_HINT", "ChangeReview")
 
-_log = logging.getLogger("fdn.services.workflows.replay")
+_log = logging.getLogger(__name__)
 RESTORE_HINT: Final = "start a node with code that fits"
 _OVERRIDE_HINT: Final = (
     f"{RESTORE_HINT}; resume(keep=True) takes the stored result, and resume(force=True) runs a new step"

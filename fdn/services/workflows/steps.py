@@ -38,7 +38,7 @@ __all__ = (
 )
 
 GRACE_S: Final = 30.0  # how long an undo waits for the end of its step
-_log = logging.getLogger("fdn.services.workflows.replay")
+_log = logging.getLogger(__name__)
 # The context of each running step whose function takes one, by the step's asyncio task.
 _contexts: "weakref.WeakKeyDictionary[asyncio.Task[Any], TaskContext]" = weakref.WeakKeyDictionary()
 

@@ -22,7 +22,7 @@ from fdn.services.workflows.steps import GRACE_S, interrupt_step
 __all__ = ("UnsettledSteps",)
 
 _KEYS_MAX: Final = 100  # each record rewrites the keys, so further steps are listed once for each name
-_log = logging.getLogger("fdn.services.workflows.replay")
+_log = logging.getLogger(__name__)
 
 
 class UnsettledSteps:

@@ -15,7 +15,7 @@ from fdn.settings import LinkSettings, SharedSettings
 
 role, options = sys.argv[1], json.loads(sys.argv[2])
 logging.basicConfig(level=logging.INFO, format="%(levelname)s %(message)s")
-logging.getLogger("fdn.node").setLevel(logging.DEBUG)
+logging.getLogger("fdn.assembly.remaining_work").setLevel(logging.DEBUG)
 settings = options.get("settings", {})
 if "idle_close_s" in options:
     settings["links"] = LinkSettings(idle_close_s=options["idle_close_s"])

@@ -17,7 +17,7 @@ from fdn.transports.resolver import addresses_of
 
 __all__ = ("DnsService",)
 
-_log = logging.getLogger("fdn.services.dns.service")
+_log = logging.getLogger(__name__)
 _CONNECTIONS_MAX: Final = 128
 _LOOKUPS_MAX: Final = 1024  # UDP queries that wait for the system resolver
 _LOOKUP_S: Final = 3.0  # below the 5 s that a stub resolver waits

@@ -39,7 +39,7 @@ from fdn.values.redaction import redacted
 
 __all__ = ("UNSTARTED_S", "ConsumerIdentity", "EventRun", "GroupFeed")
 
-_log = logging.getLogger("fdn.services.consumers.feed")
+_log = logging.getLogger(__name__)
 UNSTARTED_S: Final = 1.0  # how long a consumer keeps events that it has not started
 _TRANSIT_S: Final = 0.5  # a reply older than this is confirmed before its events start
 _RETRY_BACKOFF_S: Final = 0.5

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 __all__ = ("GroupCoordinator", "reply_bytes_max")
 
-_log = logging.getLogger("fdn.services.consumers.host")
+_log = logging.getLogger(__name__)
 # heartbeats in `consumers.timeout_s`. Silence is counted in timer ticks, so a stalled leader expires nobody.
 _HEARTBEATS_PER_TIMEOUT: Final = 5
 _PULL_BYTES_MAX: Final = 2**20

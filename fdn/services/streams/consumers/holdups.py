@@ -17,7 +17,7 @@ from fdn.system_requests.typed import Port
 
 __all__ = ("ConsumerHoldups",)
 
-_log = logging.getLogger("fdn.messaging.holdups")
+_log = logging.getLogger(__name__)
 _CHECK_INTERVAL_S: Final = 5.0
 
 

@@ -9,7 +9,7 @@ from fdn.services.streams.part import StreamsPart
 
 __all__ = ("start_elsewhere", "unfinished_streams")
 
-_log = logging.getLogger("fdn.services.consumers.host")
+_log = logging.getLogger(__name__)
 _TIMEOUT_S: Final = 2.0  # a stream without a leader must not keep a group from its other streams
 
 

@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 
 __all__ = ("ConsumerStats", "ConsumersPart")
 
-_log = logging.getLogger("fdn.services.consumers.subscription")
+_log = logging.getLogger(__name__)
 _PREFIX: Final = "fdn.stream."
 _AT_LEADER: Final = "consumers."  # replaces `_PREFIX` in a request's name when a node forwards it to a stream's leader
 

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 __all__ = ("ReplayCursor", "find_former_streams", "find_streams", "replay", "stream_exists", "stream_uid")
 
-_log = logging.getLogger("fdn.services.consumers.replay")
+_log = logging.getLogger(__name__)
 _FOLLOW_INTERVAL_S: Final = 0.1  # between polls of several streams; a single stream uses a long poll instead
 _OUTAGE_S: Final = 30.0  # how long a failed read is retried; longer than a change of leader
 

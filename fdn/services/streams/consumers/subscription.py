@@ -79,7 +79,7 @@ T = TypeVar("T")
 StoredHandler = Callable[[str, StoredEvent, int], Awaitable[object]]  # takes the stream, the event and the attempt
 # a started event: its run, the event, the attempt, and the loop time of the start
 _Started = tuple[EventRun, StoredEvent, int, float]
-_log = logging.getLogger("fdn.services.consumers.subscription")
+_log = logging.getLogger(__name__)
 _YIELD_INTERVAL_S: Final = 0.005  # how long handlers that never wait may run before they yield to the event loop
 _LEAVE_S: Final = 3.0
 _FINISH_S: Final = 5.0  # how long a close waits for other readers, which may be idle; half of a node's default drain

@@ -53,7 +53,7 @@ __all__ = ("TaskRun", "Tasks", "eager_ports", "store_task", "submit")
 
 eager_ports: "list[EagerPort]" = []  # the ports of the open `eager_tasks` blocks; the last one takes all submissions
 
-_log = logging.getLogger("fdn.services.tasks.api")
+_log = logging.getLogger(__name__)
 _R = TypeVar("_R")
 _P = ParamSpec("_P")
 _Ts = TypeVarTuple("_Ts")

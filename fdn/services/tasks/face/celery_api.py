@@ -48,7 +48,7 @@ else:
 
 __all__ = ("AsyncResult", "apply_async", "handle_of")
 
-_log = logging.getLogger("fdn.services.tasks.face.delaying")
+_log = logging.getLogger(__name__)
 # A wait for a result may be long. It must neither fill the program's default executor, nor delay the process's exit.
 _WAITERS: Final = OnDemandExecutor("fdn-result", 256, daemon=True)
 # Celery's names for fdn's states. `scheduled` and `waiting` are both `PENDING`.

@@ -50,7 +50,7 @@ __all__ = (
     "warn_if_date",
 )
 
-_log = logging.getLogger("fdn.services.tasks.definition")
+_log = logging.getLogger(__name__)
 _ATTRIBUTE: Final = "__fdn_task__"
 _NAME: Final = re.compile(r"[\w-]+(\.[\w-]+)*")
 _NAME_CHARACTERS_MAX: Final = 200

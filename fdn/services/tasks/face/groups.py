@@ -30,7 +30,7 @@ from fdn.values.durations import Duration, to_seconds
 
 __all__ = ("TaskGroup", "progress_of", "size_of")
 
-_log = logging.getLogger("fdn.services.tasks.groups")
+_log = logging.getLogger(__name__)
 _R = TypeVar("_R")
 _MISSING_HINT: Final = (
     "it has passed keep=, was merged, or was not submitted; submit_many returns the ids of merged tasks"

@@ -44,7 +44,7 @@ _EPOCH_MIN: Final = 1e9
 _PAST_S: Final = 60.0  # a start time less far in the past causes no warning
 _WARNED_NAMES_MAX: Final = 1000
 _warned_names: set[str] = set()  # the task names for which this process has warned of a start time in the past
-_log = logging.getLogger("fdn.services.tasks.submission")
+_log = logging.getLogger(__name__)
 
 
 def read_call(

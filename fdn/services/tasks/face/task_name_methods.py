@@ -30,7 +30,7 @@ from fdn.values.stored_arguments import fits_parameters
 
 __all__ = ("TaskNameMethods",)
 
-_log = logging.getLogger("fdn.services.tasks.controls")
+_log = logging.getLogger(__name__)
 
 
 class TaskNameMethods(Handle):

@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
 __all__ = ("TaskRun",)
 
-_log = logging.getLogger("fdn.services.tasks.api")
+_log = logging.getLogger(__name__)
 _R = TypeVar("_R")
 _T = TypeVar("_T")
 _POLL_S_MAX: Final = 20.0  # the longest wait of one long poll for an update or a query

@@ -12,7 +12,7 @@ from fdn.django import outbox
 from fdn.services.tasks.face.eager import EagerPort
 from fdn.testing import ProcessCluster, eager_tasks, eventually
 
-NOTES = "fdn.services.tasks.submission"
+NOTES = "fdn.django.transactions"
 
 
 class ClusterTests(TransactionTestCase):

@@ -13,7 +13,7 @@ from fdn.settings import LogSettings
 
 @pytest.fixture(autouse=True)
 def _logging_restored() -> Iterator[None]:
-    loggers = [logging.getLogger(name) for name in ("", "fdn", "transports", "topologies", "consensus")]
+    loggers = [logging.getLogger(name) for name in ("", "fdn")]
     before = [(logger, logger.level, logger.handlers[:]) for logger in loggers]
     yield
     logging.captureWarnings(False)

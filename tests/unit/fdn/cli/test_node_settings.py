@@ -66,7 +66,7 @@ def start(request, monkeypatch):
     ],
 )
 def test_a_node_without_a_data_dir_gets_a_private_folder_and_says_so(project, folder, start, nodes, capsys, caplog):
-    caplog.set_level("INFO", "fdn.running")
+    caplog.set_level("INFO", "fdn.hosting.node_main")
     assert start(project) == start(project) == 0
     path = Path("fdn-data", folder).absolute()
     assert [(node.settings.data_dir, node._has_default_folder) for node in nodes] == [(str(path), True)] * 2
@@ -91,7 +91,7 @@ def test_other_nodes_get_no_default_folder(project, data_dir, start, nodes):
 
 
 def test_a_node_that_cannot_make_its_folder_has_no_disk(start, nodes, capsys, caplog):
-    caplog.set_level("INFO", "fdn.running")
+    caplog.set_level("INFO", "fdn.hosting.node_main")
     Path("fdn-data").write_text("a file")
     assert start('name = "n1"') == 0
     assert nodes[0].settings.data_dir == ""

@@ -76,7 +76,7 @@ def test_a_leave_request_ends_the_process() -> None:
 
 @pytest.mark.parametrize("is_deliberate", [True, False])
 def test_a_logger_stays_disabled_unless_all_loggers_are(is_deliberate: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(logger := logging.getLogger("fdn.running"), "disabled", True)
+    monkeypatch.setattr(logger := logging.getLogger("fdn.hosting.node_main"), "disabled", True)
     monkeypatch.setattr(logging.getLogger("concurrent.futures"), "disabled", not is_deliberate)
     run(FakeNode(), on_ready=lambda node: asyncio.get_running_loop().create_task(node.stop()))
     assert logger.disabled is is_deliberate

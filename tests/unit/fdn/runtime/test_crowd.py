@@ -33,7 +33,7 @@ def accusations(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 @virtual
 async def test_a_join_storm_outgrows_the_mesh_with_few_links_and_still_notices_deaths(caplog):
-    caplog.set_level(logging.INFO, "fdn.runtime.member_facts")
+    caplog.set_level(logging.INFO, "fdn.runtime.membership.member_facts")
     async with Cluster(1, preset="lan", overlay=OverlaySettings(mesh_members_max=18)) as cluster:
         await start_at_once(cluster, [""] * 21)
         await cluster.advance(6)

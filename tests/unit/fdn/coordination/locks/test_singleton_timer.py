@@ -106,7 +106,7 @@ async def test_a_run_that_is_due_while_no_node_can_lead_is_made_up(outage) -> No
 async def test_an_orderly_stop_of_the_timers_node_logs_no_warning(caplog) -> None:
     app, runs = fdn.App(), []
     app.every(1, singleton=True)(lambda: runs.append(1))
-    caplog.set_level("INFO", "fdn.coordination.duty")
+    caplog.set_level("INFO", "fdn.coordination.locks.singleton_timer")
 
     cluster = Cluster(1, app=app)
     cluster.use_latencies()  # so that the node outlives its lease
