@@ -1,4 +1,4 @@
-"""A member of the first version: it says what such a node said, byte for byte, and passes over what it never heard of.
+"""A member of the last release: it replays what such a node said, and ignores what it does not know.
 
 The frames are those of `elder.json`. Only ports and numbers are put into them.
 """
@@ -132,7 +132,8 @@ class Elder:
         body: Any = rest[2] if len(rest) > 2 else None
         if kind == _HELLO:
             self._senders[routing_id] = body["identity"]["node"]
-            self._listener.send_multipart([routing_id, self._read_frame("welcome", body["epoch"])])
+            welcome = "welcome on data" if body["channel"] in ("data", "events") else "welcome"
+            self._listener.send_multipart([routing_id, self._read_frame(welcome, body["epoch"])])
             self._meet(body["identity"])
             return
         gossip = self._links[self._senders[routing_id], "gossip"]
@@ -173,7 +174,7 @@ def _with_news(frame: bytes) -> bytes:
     """The same, as a later version may say it."""
     [[kind, to, id_, deadline_ms, _, body]] = msgpack.unpackb(frame[1:], strict_map_key=False)
     if kind in (_HELLO, _WELCOME, _BYE):
-        body |= {"mood": "curious", "features": ["telepathy"]}
+        body |= {"mood": "curious", "features": [*body.get("features", ()), "telepathy"]}
     if kind == _HELLO:
         body["versions"] = [1, 9]
     news = [4711, "fdn.thoughts", 0, 0, None, {"of": "a later version"}]

@@ -21,7 +21,7 @@ READERS = {
 
 
 @pytest.mark.parametrize("name", FRAMES)
-def test_messages_of_the_first_version_are_readable(name: str) -> None:
+def test_messages_of_the_last_release_are_readable(name: str) -> None:
     [envelope], malformed = decode_batch(bytes.fromhex(FRAMES[name]))
     assert malformed == 0
     if envelope.kind == Kind.CORE:
@@ -31,7 +31,7 @@ def test_messages_of_the_first_version_are_readable(name: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("comes_later", [False, True], ids=["the first", "one to come"])
+@pytest.mark.parametrize("comes_later", [False, True], ids=["the last release", "one to come"])
 def test_two_versions_are_one_cluster(town: list[NodeProcess], comes_later: bool) -> None:
     first, second = town
     with Elder(first.endpoint, comes_later=comes_later) as elder, second.client(PATIENCE_S) as script:
