@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from fdn.errors import ConfigError
+from fdn.values.text_files import decode
 
 __all__ = ("compare", "load", "rates")
 
@@ -19,7 +20,7 @@ def load(path: Path) -> dict[str, Any]:
         ConfigError: The file cannot be read, or holds no benchmark result.
     """
     try:
-        result = json.loads(path.read_text(encoding="utf-8"))
+        result = json.loads(decode(path.read_bytes(), str(path)))
     except (OSError, ValueError) as error:
         raise ConfigError(f"{path} cannot be read: {error}", hint="make one with --save") from error
     if not isinstance(result, dict) or not rates(result):

@@ -9,7 +9,7 @@ import os
 import shlex
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Final, TypeVar
+from typing import IO, Any, Final, TypeVar
 
 import click
 
@@ -64,7 +64,7 @@ priority_option = click.option(
     "--priority", type=click.IntRange(-4, 4), default=0, help="From -4 to 4; higher priorities leave the node first."
 )
 items_option = click.option(
-    "--items", metavar="FILE", help="NDJSON: one item a line, sent as they are read; - reads standard input."
+    "--items", metavar="FILE", help="NDJSON: one item a line. A pipe is sent as it is read; - reads standard input."
 )
 
 
@@ -203,15 +203,27 @@ def write_value(invocation: Invocation, value: Any, raw: bool = False) -> None:
 
 
 def items_of(source: str) -> Iterator[Any]:
-    """Yield each value of an NDJSON file (`-` is standard input) as soon as it is read. Skip empty lines.
+    """Yield each value of an NDJSON file (`-` is standard input). Skip empty lines.
+
+    A file is checked to its end first, so that a bad line sends nothing. A pipe yields each value as it arrives.
 
     Raises:
         click.UsageError: The file cannot be read, or a line is not JSON.
     """
+    name = "standard input" if source == _STDIN else source
     with opened(source, "--items") as stream:
-        for number, line in lines_of(stream, "the items"):
-            if line.strip():
-                yield _parse_json(line, f"line {number} of the items", "--items")
+        if stream.seekable() and not stream.isatty():
+            start = stream.tell()
+            for _ in _items(stream, name):
+                pass
+            stream.seek(start)
+        yield from _items(stream, name)
+
+
+def _items(stream: IO[bytes], name: str) -> Iterator[Any]:
+    for number, line in lines_of(stream, name):
+        if line.strip():
+            yield _parse_json(line, f"line {number} of {name}", "--items")
 
 
 def read_payload(body: str | None, fields: Sequence[str], raw: bool) -> Any:

@@ -19,6 +19,7 @@ from typing import Final
 
 from fdn.errors import ConfigError, Conflict, NotFound
 from fdn.settings.config_file import read_toml
+from fdn.values.text_files import decode
 
 __all__ = ("ClusterContext", "ContextStore", "user_folder")
 
@@ -134,9 +135,10 @@ class ContextStore:
 
     def current(self) -> str:
         """Return the current context's name, or an empty string. That context may have been deleted."""
+        path = self._root / "current"
         try:
-            name = (self._root / "current").read_text().strip()
-        except (OSError, UnicodeDecodeError):
+            name = decode(path.read_bytes(), str(path)).strip()
+        except OSError:
             return ""
         return name if _NAME.fullmatch(name) else ""
 

@@ -14,10 +14,10 @@ from fdn.cli.connection import node_client, send_request
 from fdn.cli.debug_cluster import print_all_stacks, profile, trace
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
+from fdn.cli.input_files import text_of
 from fdn.cli.options import Invocation, cluster_options, output_options
 from fdn.cli.output import note, printable
 from fdn.errors import NotFound
-from fdn.values.text import decode
 
 __all__ = ("command",)
 
@@ -122,7 +122,8 @@ def frames(invocation: Invocation, /, frames: str, raw: bool, name: str | None) 
     from fdn.cli.frame_decoder import explain_frame
 
     content = read_body(frames, raw=True)
-    decoded = [explain_frame(frame) for frame in ([content] if raw else _parse_frames(decode(content), name))]
+    source = "standard input" if frames == "-" else frames[1:] if frames.startswith("@") else "FRAMES"
+    decoded = [explain_frame(frame) for frame in ([content] if raw else _parse_frames(text_of(content, source), name))]
     if invocation.is_json:
         invocation.emit([_to_jsonable(frame) for frame in decoded])
     else:

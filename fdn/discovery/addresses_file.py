@@ -16,7 +16,7 @@ from fdn.discovery.strategy import DiscoveryContext, LookFailed, LookupResult
 from fdn.errors import ConfigError
 from fdn.values.addresses import parse_join
 from fdn.values.discovery_sources import DEFAULT_PORT, Source
-from fdn.values.text import check_encoding, trim, unquote
+from fdn.values.text import trim, unquote
 from fdn.values.text_files import read_text
 
 __all__ = ("AddressesFile", "read_address")
@@ -41,7 +41,7 @@ class AddressesFile:
         """Wait until the file has changed, and return its addresses. The first call does not wait."""
         await self._wait_for_change()
         try:
-            text = read_text(self._path, strict=False)
+            text = read_text(self._path)
         except ConfigError as error:
             raise LookFailed(error.message) from error
         nodes: dict[str, str] = {}
@@ -50,7 +50,6 @@ class AddressesFile:
             where = f"{self._path}:{number}"
             if written := _without_comment(trim(line)).rstrip(",; \t"):
                 try:
-                    check_encoding(written)
                     nodes.setdefault(read_address(written), where)
                 except ValueError as error:
                     faults.append(f"{where}: {written[:80]!r}: {str(error)[:200]}")

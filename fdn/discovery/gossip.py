@@ -6,6 +6,7 @@ datagrams are sent to it directly, for example as a broadcast. This is unrelated
 """
 
 import asyncio
+import codecs
 import ipaddress
 import socket
 import struct
@@ -165,7 +166,8 @@ class MulticastDiscovery(asyncio.DatagramProtocol):
         if not path:
             return written
         try:
-            mode, secret = Path(path).stat().st_mode, Path(path).read_bytes().strip()
+            mode = Path(path).stat().st_mode
+            secret = Path(path).read_bytes().removeprefix(codecs.BOM_UTF8).strip()  # it may be random bytes
         except OSError as error:
             raise LookFailed(f"the secret {path} cannot be read: {error.strerror}") from error
         if mode & 0o077:

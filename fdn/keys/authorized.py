@@ -129,7 +129,7 @@ class Authorized:
         """Read the lines of a file.
 
         An unreadable key or allow rule grants nothing and hides no other line. It is listed in `refused`, as is each
-        rule that can match nothing.
+        rule that can match nothing, and each comment that is not UTF-8.
 
         Args:
             text: The content of the file.
@@ -149,6 +149,10 @@ class Authorized:
                 if strict or not _only_grants(line) or not line.endswith("\n"):
                     raise ValueError(unreadable) from None
                 continue
+            try:
+                check_encoding(line)
+            except ValueError as error:  # only the comment is affected, so the line counts
+                refused.append(f"line {number}: {error}")
             if isinstance(item, Rule):
                 rules.append(item)
                 if cause := rule_error(item):

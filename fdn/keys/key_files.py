@@ -22,8 +22,8 @@ from fdn.consensus.storage.files import sync
 from fdn.errors import BadRequest, ConfigError, Conflict, NotFound
 from fdn.keys.authorized import Authorized, AuthorizedKey, Line, described
 from fdn.keys.rules import Rule, split_comment
-from fdn.values.text import decode, first_names
-from fdn.values.text_files import user_path
+from fdn.values.text import first_names
+from fdn.values.text_files import decode, user_path
 
 __all__ = (
     "AUTHORIZED",
@@ -48,7 +48,7 @@ _LINES_SHOWN: Final = 5
 _HEAD: Final = "# Secret. Whoever can read this file can pose as {name}.\n"
 _STORAGE_KEYS: Final = "storage-keys"
 _STORAGE_HEAD: Final = "# Secret. These keys decrypt the secrets of the live configuration, also in backups.\n"
-# The line has the form of a comment, so that versions of fdn without encryption ignore it.
+# The line has the form of a comment, so that a reader of the key pair ignores it.
 _STORAGE_KEY: Final = re.compile(r"^[ \t]*#[ \t]*storage-key[ \t]+(.*)\n?", re.MULTILINE)
 
 
@@ -121,9 +121,9 @@ def read_authorized(folder: Path) -> Authorized:
     """
     path = folder / AUTHORIZED
     # 0o022 is write permission for the group or for others.
-    text = _read(path, forbidden=0o022, risk="others can write it, and could let themselves in", chmod_hint="go-w")
+    content = _read(path, forbidden=0o022, risk="others can write it, and could let themselves in", chmod_hint="go-w")
     try:
-        return Authorized.parse(text)
+        return Authorized.parse(decode(content, str(path), strict=False))  # a bad line must not hide a revocation
     except ValueError as error:
         raise ConfigError(f"{path}: {error}", hint="edit the file with `fdn keys`", key="key") from None
 
@@ -136,7 +136,7 @@ def write_authorized(folder: Path, authorized: Authorized, mode: int = 0o644) ->
     """
     path = folder / AUTHORIZED
     try:
-        text = authorized.merged_into(decode(path.read_bytes()))
+        text = authorized.merged_into(decode(path.read_bytes(), str(path), strict=False))
     except (FileNotFoundError, PermissionError):
         text = str(authorized)
     write_atomically(path, text, mode)
@@ -488,10 +488,11 @@ def _storage_lines(keys: Iterable[StorageKey]) -> str:
 
 
 def _read_secret(path: Path) -> str:
-    return _read(path, forbidden=0o077, risk="others can read it, and could pose as its owner", chmod_hint="600")
+    content = _read(path, forbidden=0o077, risk="others can read it, and could pose as its owner", chmod_hint="600")
+    return decode(content, str(path))
 
 
-def _read(path: Path, forbidden: int, risk: str, chmod_hint: str) -> str:
+def _read(path: Path, forbidden: int, risk: str, chmod_hint: str) -> bytes:
     """Read a file, unless it has one of the `forbidden` mode bits, or belongs to another user than this one or root."""
     try:
         with open(path, "rb") as stream:
@@ -503,7 +504,7 @@ def _read(path: Path, forbidden: int, risk: str, chmod_hint: str) -> str:
                     hint=f"chown it to the user of this process, and chmod {chmod_hint} {path}",
                     key="key",
                 )
-            return decode(stream.read(_BYTES_MAX))
+            return stream.read(_BYTES_MAX)
     except OSError as error:
         raise _unusable(path, error) from error
 

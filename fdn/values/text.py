@@ -1,10 +1,9 @@
-"""The shared rules for reading text that people write: encodings, line ends, surrounding blanks and quotes.
+"""The shared rules for reading text that people write: surrounding blanks, quotes and lists.
 
 The module does no I/O, and is light enough for a client to import. `fdn.values.text_files` applies it to files and
 paths.
 """
 
-import codecs
 import re
 from collections.abc import Sequence
 from typing import Final
@@ -12,7 +11,6 @@ from typing import Final
 __all__ = (
     "TRUTH_WORDS",
     "check_encoding",
-    "decode",
     "first_names",
     "full_address",
     "indented",
@@ -32,39 +30,19 @@ TRUTH_WORDS: Final = {
     "no": False,
     "off": False,
 }
-# Byte-order marks. UTF-32 comes first, because its little-endian mark begins with that of UTF-16.
-_BYTE_ORDER_MARKS: Final = {
-    "utf-32": (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE),
-    "utf-16": (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE),
-}
 _INVISIBLE: Final = "\ufeff\u200b\u200e\u200f\u2060"  # left behind by copying from a web page
+_NOT_TEXT: Final = re.compile("[\0\udc80-\udcff]")  # UTF-16 without a mark is valid UTF-8, with zero bytes
 _QUOTES: Final = {'"': '"', "'": "'", "\u201c": "\u201d", "\u2018": "\u2019", "\u201e": "\u201c"}
 
 
-def decode(content: bytes) -> str:
-    """Return the text of a file, without byte-order marks, and with a line feed for every kind of line end.
-
-    It never fails, so that one damaged line does not hide the others. `check_encoding` finds the bytes that are not
-    UTF-8.
-    """
-    for encoding, marks in _BYTE_ORDER_MARKS.items():
-        if content.startswith(marks):
-            content = content.decode(encoding, "replace").encode()
-            break
-    lines = re.split(rb"\r\r\n|\r\n|\r|\n", content.removesuffix(b"\x1a"))  # DOS ends a file with Ctrl-Z
-    return "\n".join(_decode_line(line).lstrip("\ufeff") for line in lines)  # `cat` leaves marks in mid-file
-
-
 def check_encoding(line: str) -> None:
-    """Refuse a line from `decode` whose bytes were not valid text.
+    """Refuse a line from `fdn.values.text_files.text_lines` whose bytes were not UTF-8 text.
 
     Raises:
         ValueError: The line has a zero byte, or bytes that are not UTF-8.
     """
-    if "\0" in line:
-        raise ValueError("not UTF-8: it has zero bytes, as UTF-16 has")
-    if not line.isascii() and any("\udc80" <= character <= "\udcff" for character in line):
-        raise ValueError("not UTF-8")
+    if _NOT_TEXT.search(line):
+        raise ValueError("not UTF-8 text; save the file as UTF-8")
 
 
 def trim(text: str) -> str:
@@ -129,15 +107,3 @@ def unprintable(text: str) -> str:
 
     name = "line end" if found in "\r\n" else unicodedata.name(found, "control character").lower()
     return f"U+{ord(found):04X} ({name})"
-
-
-def _decode_line(line: bytes) -> str:
-    """Decode a line as UTF-8. Invalid bytes become surrogates, or are read as Windows-1252 inside a comment."""
-    try:
-        return line.decode()
-    except UnicodeDecodeError as error:
-        before, mark, _ = line[: error.start].partition(b"#")
-        # guessing the encoding is harmless in a comment
-        if mark and not before.count(b'"') % 2 and not before.count(b"'") % 2:
-            return before.decode() + line[len(before) :].decode("cp1252", "replace")
-        return line.decode(errors="surrogateescape")

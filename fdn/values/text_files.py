@@ -1,15 +1,18 @@
 """Reads paths and text files that people have written, by the rules of `fdn.values.text`."""
 
+import io
 import os
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Final
+from typing import IO, Final
 
 from fdn.errors import ConfigError
-from fdn.values.text import check_encoding, decode, unquote
+from fdn.values.text import check_encoding, unquote
 
-__all__ = ("read_text", "refuse_shared", "user_path")
+__all__ = ("decode", "read_text", "refuse_shared", "text_lines", "user_path")
 
 _BYTES_MAX: Final = 1024 * 1024
+_CONVERT: Final = "choose UTF-8 in the program that saves it, or run `iconv -f ENCODING -t UTF-8`"
 
 
 def user_path(written: str | os.PathLike[str]) -> str:
@@ -53,12 +56,39 @@ def refuse_shared(path: str, key: str) -> None:
         raise ConfigError(f"{key} {path} is not safe: other users can access it", hint=f"chmod 600 {path}", key=key)
 
 
-def read_text(path: str | Path, *, strict: bool = True) -> str:
-    """Return the text of a file of at most 1 MiB.
+def text_lines(stream: IO[bytes], name: str, *, length_max: int = -1, strict: bool = True) -> Iterator[str]:
+    """Yield each line of UTF-8 text as soon as it is read, without a byte order mark. Each line end becomes LF.
 
     Args:
-        path: The file.
-        strict: Whether to refuse a file with a line that is not UTF-8. Otherwise call `check_encoding` on each line.
+        stream: The file or pipe, which stays open.
+        name: The stream's name in an error.
+        length_max: The number of characters after which a longer line is split.
+        strict: Whether to refuse a line that is not UTF-8. Otherwise the caller runs `check_encoding` on each line.
+
+    Raises:
+        ConfigError: A line is not UTF-8 text.
+    """
+    reader = io.TextIOWrapper(stream, "utf-8-sig", "surrogateescape")
+    try:
+        for number, line in enumerate(iter(lambda: reader.readline(length_max), ""), 1):
+            try:
+                if strict:
+                    check_encoding(line)
+            except ValueError as error:
+                raise ConfigError(f"{name}:{number}: {error}", hint=_CONVERT, file=name, line=number) from None
+            yield line.lstrip("\ufeff").removesuffix("\x1a")  # `cat` leaves marks in mid-file; DOS adds Ctrl-Z
+    finally:
+        if not reader.closed:
+            reader.detach()  # a collected wrapper would close the stream
+
+
+def decode(content: bytes, name: str, *, strict: bool = True) -> str:
+    """Return a whole text, with the arguments and errors of `text_lines`."""
+    return "".join(text_lines(io.BytesIO(content), name, strict=strict))
+
+
+def read_text(path: str | Path) -> str:
+    """Return the text of a file of at most 1 MiB.
 
     Raises:
         ConfigError: The file cannot be read, is too large, or is not text.
@@ -73,12 +103,4 @@ def read_text(path: str | Path, *, strict: bool = True) -> str:
         ) from error
     if len(content) > _BYTES_MAX:
         raise ConfigError(f"{path} is larger than {_BYTES_MAX} bytes", hint="check the path", file=str(path))
-    text = decode(content)
-    for number, line in enumerate(text.split("\n") if strict else (), 1):
-        try:
-            check_encoding(line)
-        except ValueError as error:
-            raise ConfigError(
-                f"{path}:{number}: {error}", hint="save the file as UTF-8", file=str(path), line=number
-            ) from None
-    return text
+    return decode(content, str(path))

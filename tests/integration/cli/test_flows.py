@@ -54,7 +54,7 @@ def test_a_request_stream_from_standard_input_or_a_file(cluster: ProcessCluster)
     assert cluster.command("request", "flow.doubled", "--items", "numbers.ndjson").stdout == "2\n4\n6\n"
     wrong = cluster.command("request", "flow.total", "--items", "-", given="1\noops\n")
     assert (wrong.returncode, wrong.stdout) == (2, "")
-    assert "line 2 of the items is not JSON" in wrong.stderr
+    assert "line 2 of standard input is not JSON" in wrong.stderr
 
 
 @pytest.mark.long

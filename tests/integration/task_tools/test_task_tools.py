@@ -102,7 +102,7 @@ def test_cancelling_many_needs_a_confirmation(task):
 def test_submit_many_stores_the_same_tasks_for_each_saved_form(task, client, tmp_path):
     names = ["Ada", "José €", 'say "hi", then go', "007"]
     lines = ["Ada", '["José €"]', '"say ""hi"", then go"', "007", ""]
-    for encoding, end in itertools.product(("utf-8", "utf-8-sig", "utf-16", "cp1252"), ("\n", "\r\n", "\r")):
+    for encoding, end in itertools.product(("utf-8", "utf-8-sig"), ("\n", "\r\n", "\r")):
         (tmp_path / "list").write_bytes(end.join(lines).encode(encoding))
         group = f"{encoding}-{end.encode().hex()}"
         task("submit-many", "text", group, str(tmp_path / "list"))
@@ -112,6 +112,8 @@ def test_submit_many_stores_the_same_tasks_for_each_saved_form(task, client, tmp
 def test_submit_many_stores_nothing_of_a_list_with_a_bad_line(task, client, tmp_path):
     (tmp_path / "list").write_text('["Ada"]\n' * 1199 + '["Ada",\n')
     assert "line 1200 of" in task("submit-many", "unchecked", "late", str(tmp_path / "list"), status=2)
+    (tmp_path / "list").write_text("Ada\n" * 1199 + "Łukasz\n", encoding="cp1250")
+    assert "list:1200: not UTF-8" in task("submit-many", "unchecked", "late", str(tmp_path / "list"), status=2)
     assert client.tasks.list("unchecked") == []
 
 

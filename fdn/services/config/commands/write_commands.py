@@ -10,7 +10,7 @@ from typing import Any, Final
 import click
 
 from fdn.cli.examples import examples
-from fdn.cli.input_files import read_stdin
+from fdn.cli.input_files import read_stdin, text_of
 from fdn.cli.options import Invocation, cluster_options, duration
 from fdn.cli.output import note, printable
 from fdn.errors import BadRequest, ConfigError, Conflict, Error, NotFound
@@ -36,7 +36,7 @@ from fdn.services.config.requests import (
     RollbackConfig,
     SetConfig,
 )
-from fdn.values.text import check_encoding, decode, trim, unquote
+from fdn.values.text import trim, unquote
 from fdn.values.units import parse_share
 
 __all__ = ("COMMANDS",)
@@ -278,11 +278,7 @@ def _from_stdin(position: int) -> str:
     """
     if sys.stdin.isatty():
         return str(click.prompt(f"value {position}", hide_input=True, err=True))
-    text = decode(read_stdin()).removesuffix("\n")
-    try:
-        check_encoding(text)
-    except ValueError as error:
-        raise click.UsageError(f"standard input is {error}") from None
+    text = text_of(read_stdin(), "standard input").removesuffix("\n")
     if not text:
         raise click.UsageError(f"standard input has no value for argument {position}; PATH= sets empty text")
     return text

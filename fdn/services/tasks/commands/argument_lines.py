@@ -44,7 +44,7 @@ def read_argument_lines(
     separators = set(_SEPARATORS)  # the separators found in every line so far, which suggest a CSV file
     has_quoted_list = False
     count = 0
-    for number, written in lines_of(file, name, PAYLOAD_BYTES_MAX, on_note):
+    for number, written in lines_of(file, name, PAYLOAD_BYTES_MAX):
         line = trim(written)
         if _COMMENT.fullmatch(line):
             on_note(f"note: line {number} is a comment or a fence; put it in double quotes to submit it")

@@ -123,8 +123,8 @@ def submit_many(invocation: Invocation, /, name: str, group_name: str, file: Bin
     """Store one task for each line of a file, as a group. Repeating the command is safe.
 
     A line is a JSON list of positional arguments, or one argument. Markdown's fences, and comments that begin with
-    `# ` or `// `, are skipped. The file is UTF-8, UTF-16 or Windows-1252, and has at most 2 GiB. If a line is bad,
-    the command names it and stores nothing.
+    `# ` or `// `, are skipped. The file is UTF-8, and has at most 2 GiB. If a line is bad, the command names it and
+    stores nothing.
     """
     from fdn.services.tasks.commands.argument_lines import read_argument_lines
 

@@ -54,7 +54,7 @@ def test_spellings_of_one_socket(line):
     ],
 )
 def test_a_mistake_is_named_with_its_line(tmp_path, line, cause):
-    (tmp_path / "sockets").write_text(f"# sockets\r\n\r\n{line}\r\n", encoding="utf-16")
+    (tmp_path / "sockets").write_text(f"# sockets\r\n\r\n{line}\r\n", encoding="utf-8-sig")
     with pytest.raises(ConfigError, match=f"sockets:3: .*{cause}"):
         read_sockets(tmp_path / "sockets")
 

@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 
 from fdn.cli.root import run
+from fdn.keys.key_files import read_authorized
 
 
 @pytest.fixture(autouse=True)
@@ -59,10 +60,20 @@ def test_mistakes_are_named(capsys: pytest.CaptureFixture[str]):
     assert "late has no key yet" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("kept", [b"allow n1 call k\xf6ln", b"# unreadable: k\xf6ln", b"# unreadable: \0a"])
+def test_a_kept_line_that_is_not_utf_8_is_named_and_hides_no_rule(kept, capsys):
+    path = Path("keys/authorized")
+    path.write_bytes(path.read_bytes() + kept + b"\n")
+    acl(capsys, "set", "deny", "n1", "call", "billing.>")
+    authorized = read_authorized(path.parent)
+    assert authorized.refused == ("line 5: not UTF-8 text; save the file as UTF-8",)
+    assert [*map(str, authorized.rules.all)] == ["deny n1 call billing.>"]
+
+
 def test_a_rule_that_can_match_nothing_is_refused_and_can_be_removed(capsys):
     assert "billing.>" in acl(capsys, "set", "deny", "n1", "call", "billing*", status=2)["error"]["message"]
     path = Path("keys/authorized")
-    path.write_text(path.read_text() + "deny n1 call billing*  # until May\n", encoding="utf-16")
+    path.write_text(path.read_text() + "deny n1 call billing*  # until May\n", encoding="utf-8-sig")
     assert "authorized: line 5" in acl(capsys, "check", "n1", "call", "a", status=2)["error"]["message"]
     assert len(acl(capsys, "ls", status=2)) == 3
     acl(capsys, "set", "default", "n1", "call", "billing*")

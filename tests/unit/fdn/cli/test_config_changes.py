@@ -48,7 +48,7 @@ def typed(node, words):
 def test_a_piped_secret_comes_back_exactly_and_bad_input_keeps_it(node, capsys, monkeypatch):
     for words, content, status in (
         ("shop.key=-", "a\tb\r\n".encode("utf-8-sig"), 0),
-        ("shop.key=-", "a\tb\r\n".encode("utf-16"), 0),
+        ("shop.key=-", "c\r\n".encode("utf-16"), 2),
         ("shop.key=-", b"", 2),
         ("shop.key=-", b"\xff", 2),
         ("shop.banner=- shop.key=-", b"one", 2),

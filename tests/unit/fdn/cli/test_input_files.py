@@ -4,6 +4,7 @@ import io
 import itertools
 import os
 import re
+from pathlib import Path
 
 import click
 import pytest
@@ -13,22 +14,18 @@ from fdn.cli.call_payloads import items_of, read_body
 from fdn.cli.root import run
 from fdn.services.tasks.commands.argument_lines import read_argument_lines
 
-ENCODINGS = ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252")
-
 
 def calls(content: bytes, takes_text: bool = False):
     notes: list[str] = []
     return [*read_argument_lines(io.BytesIO(content), "list", takes_text, notes.append)], notes
 
 
-@pytest.mark.parametrize("encoding", ENCODINGS)
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_each_reader_takes_each_saved_form(encoding, tmp_path):
     path = tmp_path / "saved"
     for end, last in itertools.product(("\n", "\r\n", "\r", "\r\r\n"), ("", "\r\n", "\r\n\x1a")):
         path.write_bytes(f'["Ada", 1]{end}"José €"{last}'.encode(encoding))
-        found, notes = calls(path.read_bytes())
-        assert found == [["Ada", 1], ["José €"]]
-        assert ["Windows-1252" in it and "José" in it for it in notes] == [True] * (encoding == "cp1252")
+        assert calls(path.read_bytes()) == ([["Ada", 1], ["José €"]], [])
         assert [*items_of(str(path))] == [["Ada", 1], "José €"]
         path.write_bytes(f'{{{end}"name": "José"{end}}}{last}'.encode(encoding))
         assert read_body(f"@{path}") == {"name": "José"}
@@ -43,7 +40,7 @@ def test_each_reader_takes_each_saved_form(encoding, tmp_path):
             "",
         ),
         (b'"C:\\temp\\new, old"\n"C:\\\\temp"\n', [["C:\\temp\\new, old"], ["C:\\temp"]], ""),
-        ("上海\nਪੰਜਾਬ".encode("utf-16"), [["上海"], ["ਪੰਜਾਬ"]], ""),
+        ("上海\nਪੰਜਾਬ".encode(), [["上海"], ["ਪੰਜਾਬ"]], ""),
         (b'"Hi" she said\n5" disk\n', [['"Hi" she said'], ['5" disk']], ""),
         (b"\xef\xbb\xbfa\n\xef\xbb\xbfb\n", [["a"], ["b"]], ""),
         (b"sep=;\na\n;;\n\t\t\n", [["a"]], "line 1 is a spreadsheet's row"),
@@ -65,18 +62,44 @@ def test_a_spreadsheets_cells_are_read_or_noted(content, expected, noted):
         (b"a\n[18446744073709551616]\n", "cannot be sent"),
         (b'a\n"\\ud800"\n', "cannot be sent"),
         (b'a\n"two\nlines"\n', "closing quote"),
-        (b"abcd\nb\0c\n", "not UTF-8"),
-        (b"a\nb\x81\n", "not UTF-8"),
-        (b"\xc3\xa9\n\xe9\n", "not UTF-8"),
-        (b"\xe9\n\xc3\xa9\n", "an earlier line is not"),
-        (b"\xef\xbb\xbfa\n\xe9\n", "not UTF-8"),
-        ("a\nbc".encode("utf-16")[:-1], "not UTF-8"),
-        ("a\r\n".encode("utf-16") + b"bob@x.org\r\ncy@x.org\n", "not UTF-8"),
     ],
 )
 def test_a_bad_line_is_named(content, reason):
     with pytest.raises(click.UsageError, match=f"^line 2 of list.*{reason}"):
         calls(content)
+
+
+@pytest.mark.parametrize(
+    ("encoding", "line"),
+    [("cp1250", 2), ("utf-16", 1), ("utf-16-le", 1), ("utf-16-be", 1), ("utf-32", 1), ("utf-32-be", 1)],
+)
+@pytest.mark.parametrize(
+    "words",
+    [
+        "kv txn -",
+        "config set app.key=-",
+        "request echo @saved",
+        "pub subject -",
+        "pub subject --items saved",
+        "debug frames @saved",
+        "config validate saved",
+    ],
+)
+def test_another_encoding_is_refused_with_file_line_and_remedy(words, encoding, line, world, monkeypatch, capsys):
+    world.add("n1", 7400)
+    content = '1\r\n"Łukasz"\r\n'.encode(encoding)
+    Path("saved").write_bytes(content)
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(content)))
+    assert run(words.split()) == 2
+    name = "saved" if "saved" in words else "standard input"
+    assert f"{name}:{line}: not UTF-8 text; save the file as UTF-8" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("bad", [b'"K\xf6ln"', b"[1,"])
+def test_a_file_with_a_bad_line_yields_no_item(bad, tmp_path):
+    (tmp_path / "items").write_bytes(b"1\n" * 899 + bad)
+    with pytest.raises(click.UsageError, match="900"):
+        next(items_of(str(tmp_path / "items")))
 
 
 def test_an_item_is_read_before_its_pipe_ends():

@@ -71,7 +71,7 @@ def test_one_event_a_line(capsys: pytest.CaptureFixture[str]) -> None:
 def test_a_line_that_is_no_json_is_named(capsys: pytest.CaptureFixture[str]) -> None:
     Path("items").write_text("1\noops\n")
     assert run(["pub", "a.b", "--items", "items"]) == 2
-    assert "line 2 of the items is not JSON" in capsys.readouterr().err
+    assert "line 2 of items is not JSON" in capsys.readouterr().err
     assert run(["pub", "a.b", "--items", "no-such-file"]) == 2
 
 

@@ -59,7 +59,7 @@ async def test_an_unreadable_file_is_an_error_and_not_an_empty_list(tmp_path: Pa
 @virtual
 async def test_a_bad_line_is_named_and_hides_no_good_one(tmp_path):
     path = tmp_path / "nodes"
-    path.write_bytes(b'\xef\xbb\xbf"N1:1",\r\nn2:22OO4\r\n[fe80::1%eth0]:3 % K\xf6ln\r\nk\xf6ln\r\ntcp://n5/\r\n7400')
+    path.write_bytes(b'\xef\xbb\xbf"N1:1",\r\nn2:22OO4\r\n[fe80::1%eth0]:3 % Bonn\r\nb nn\r\ntcp://n5/\r\n7400')
     found = await AddressesFile(parse_source(f"FILE://{path} "), AROUND).lookup()
     assert [*found.nodes] == ["tcp://n1:1", "tcp://[fe80::1%eth0]:3", "tcp://n5:7400"]
     assert [number for number in range(7) if f"{path}:{number}: " in found.fault] == [2, 4, 6]

@@ -1,21 +1,6 @@
 import pytest
 
-from fdn.values.text import check_encoding, decode, full_address, unprintable, unquote
-
-
-@pytest.mark.parametrize("end", ["\n", "\r\n", "\r", "\r\r\n"])
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32", "cp1252"])
-def test_encodings_and_line_ends_give_the_same_text(encoding, end):
-    text = 'a = "b"  # Köln\n\nc\n'
-    assert decode(text.replace("\n", end).encode(encoding)) == text
-
-
-@pytest.mark.parametrize("line", [b"K\xf6ln", b'a = "#K\xf6ln"', "ab".encode("utf-16-le")])
-def test_a_value_in_another_encoding_is_refused_and_hides_no_other_line(line):
-    bad, good = decode(line + b"\ngood").split("\n")
-    assert good == "good"
-    with pytest.raises(ValueError, match="not UTF-8"):
-        check_encoding(bad)
+from fdn.values.text import full_address, unprintable, unquote
 
 
 @pytest.mark.parametrize("text", ['"a b"\r', " 'a b' ", "\u201ca b\u201d", "\ufeffa b\u00a0", "a b\u200b"])

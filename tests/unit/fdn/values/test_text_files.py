@@ -41,3 +41,11 @@ def test_a_line_that_is_not_text_is_named():
     Path("a").write_bytes(b"good\rK\xf6ln")
     with pytest.raises(ConfigError, match="~/a:2: not UTF-8"):
         read_text("~/a")
+
+
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+def test_a_byte_order_mark_and_line_ends_give_the_same_text(encoding, end, tmp_path):
+    text = 'a = "b"  # Köln\n\nc\n'
+    (tmp_path / "a").write_bytes(text.replace("\n", end).encode(encoding) * 2)
+    assert read_text(tmp_path / "a") == text * 2
