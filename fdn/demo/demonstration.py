@@ -22,8 +22,9 @@ import sys
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Final, TextIO
+from typing import TYPE_CHECKING, Any, Final, TextIO
 
+import click
 import msgspec
 
 from fdn.calls.retry import Retry
@@ -31,7 +32,6 @@ from fdn.client.client import Client
 from fdn.demo.gated_tasks import WAIT_S, PendingOrders
 from fdn.demo.indexer import FileSource, Indexed, Sum
 from fdn.demo.merged_index import MergedIndex
-from fdn.demo.progress import ProgressBar
 from fdn.demo.reference import ReferenceResult
 from fdn.demo.report import DETECT_MS_MAX, DemoReport
 from fdn.demo.source import choose_files, library_root
@@ -45,6 +45,9 @@ from fdn.scopes.background import run_all
 from fdn.system_requests.retry import with_retries
 from fdn.transports.channel import Channel
 from fdn.transports.offload import offload
+
+if TYPE_CHECKING:
+    from click._termui_impl import ProgressBar
 
 __all__ = ("APP", "QUERIES", "Demonstration")
 
@@ -89,6 +92,7 @@ class Demonstration:
         self._killed: _Killed | None = None
         # The time of each indexing result.
         self._done_at: list[float] = []
+        self._half_way = asyncio.Event()  # set when half of the files are indexed
         # The names of the members that were declared dead without having been killed.
         self._falsely_dead: set[str] = set()
         self.index = MergedIndex()
@@ -185,28 +189,27 @@ class Demonstration:
         size = sum((self._root / path).stat().st_size for path in self._files)
         self._print(f"work: {len(self._files)} files, {size / 1e6:.1f} MB, of {self._root}")
         started = time.monotonic()
-        self._begin_work(started)
-        death = asyncio.create_task(self._kill_and_restart())
+        death = asyncio.create_task(self._kill_and_restart(started))
         self._queue.extend(self._files)
-        try:
-            await self._index_queued()
-            await death
-        finally:
-            death.cancel()
-        assert self._killed is not None
-        await self._reindex_lost(self._killed)
+        with self._progress:
+            try:
+                await self._index_queued()
+                await death
+            finally:
+                death.cancel()
+            assert self._killed is not None
+            await self._reindex_lost(self._killed)
         self.report.index_s = round(time.monotonic() - started, 3)
-        self._progress.clear()
         shares = ", ".join(f"{name} {count}" for name, count in sorted(self.index.by_node().items()))
         self._print(
             f"indexed {len(self.index.results)} files in {self.report.index_s:.2f} s, death and repeated work included"
             f" ({self.report.files_per_s:.0f} files/s before the kill): {shares}"
         )
 
-    def _begin_work(self, started: float) -> None:
-        """Create the progress bar, and the event that is set when half of the files are indexed."""
-        self._progress = ProgressBar(self._stream, len(self._files), self._stream.isatty(), started)
-        self._half_way = asyncio.Event()
+    @functools.cached_property
+    def _progress(self) -> "ProgressBar[int]":
+        """The bar of the indexed files. Only a terminal shows it."""
+        return click.progressbar(length=len(self._files), label="indexing", show_pos=True, file=self._stream)
 
     async def _index_queued(self) -> None:
         """Index the queued files, with a few calls in flight per node, until every file has its reply."""
@@ -218,9 +221,8 @@ class Demonstration:
             request = FileSource(path, (self._root / path).read_bytes())
             result = await self._driver.call("index.file", request, returns=Indexed, timeout=_CALL_S, retry=_RETRY)
             self.index.record(result)
-            now = time.monotonic()
-            self._done_at.append(now)
-            self._progress.update(len(self.index.results), self.index.by_node(), now)
+            self._done_at.append(time.monotonic())
+            self._progress.update(len(self.index.results) - self._progress.pos)
             if 2 * len(self.index.results) >= len(self._files):
                 self._half_way.set()
 
@@ -237,10 +239,10 @@ class Demonstration:
 
     # -- 3: the kill and the restart
 
-    async def _kill_and_restart(self) -> None:
+    async def _kill_and_restart(self, started: float) -> None:
         await self._half_way.wait()
         victim = self._victim
-        self.report.files_per_s = round(len(self._done_at) / (self._done_at[-1] - self._progress.started), 1)
+        self.report.files_per_s = round(len(self._done_at) / (self._done_at[-1] - started), 1)
         killed = self._killed = _Killed(victim, victim.pid, self._generation(victim), time.monotonic())
         self._print_above_bar(f"{victim.name} is killed (SIGKILL, pid {victim.pid}) after {len(self._done_at)} files")
         self._cluster.kill(victim)
@@ -407,9 +409,8 @@ class Demonstration:
 
     def _print_above_bar(self, text: str) -> None:
         """Print a line during the indexing, after erasing the progress bar."""
-        # `_begin_work` creates the bar.
-        if hasattr(self, "_progress"):
-            self._progress.clear()
+        if self._stream.isatty():
+            click.echo("\r\x1b[K", self._stream, nl=False)
         self._print(text)
 
 

@@ -54,10 +54,10 @@ def test_each_file_is_dealt_once_and_half_way_is_noticed(demonstration: Demonstr
 
     async def deal() -> None:
         demonstration._root, demonstration._files = tmp_path, tuple(files)
-        demonstration._begin_work(0.0)
         demonstration._queue.extend(files)
         await demonstration._index_queued()
         assert demonstration._half_way.is_set()
+        assert demonstration._progress.finished
 
     asyncio.run(deal())
     assert demonstration.index.is_complete(files)
