@@ -16,9 +16,8 @@ from typing import Final
 
 from fdn.transports.errors import MalformedBatch
 
-__all__ = ("COMPRESSED_MARK", "COMPRESS_BYTES_MAX", "COMPRESS_BYTES_MIN", "ZLIB", "FrameCompressor", "decompress_frame")
+__all__ = ("COMPRESSED_MARK", "COMPRESS_BYTES_MAX", "COMPRESS_BYTES_MIN", "FrameCompressor", "decompress_frame")
 
-ZLIB: Final = "zlib"  # the feature, in HELLO and WELCOME
 COMPRESSED_MARK: Final = 0x5A
 COMPRESS_BYTES_MIN: Final = 1024  # smaller frames are not worth compressing
 COMPRESS_BYTES_MAX: Final = 1024 * 1024  # limits decompression bombs: 16 MiB of zeros fit into 16 KiB, and take 30 ms

@@ -16,6 +16,7 @@ Terms:
   message that waits behind a transfer with the same order key (`fdn.transports.send_order`).
 - A *rank* is a pair of a priority and a `latest` name. A message with such a name replaces an older queued one.
 - A *joined* payload is larger than a usual batch, but is still copied into a shared batch frame.
+- A *plain* connection sends only whole envelopes: no runs, attachments, transfers or clock stamps.
 - *Staging* passes whole large messages through shared memory.
 - A *lone* message leaves at once, and does not wait for the end of its pass. `_follows_lone_send` decides that.
 - A parcel has `departures` if its sender waits until it has left. A caller waits for the reply anyway. So both may
@@ -37,8 +38,6 @@ from fdn.transports.priority_queue import RankedQueue
 from fdn.transports.send_order import HeldMessage, OnExpired, OrderedMessage, SendOrder, SendRank, order_keys
 from fdn.transports.send_queue_drain import QueuedBatch, SendQueueDrain
 from fdn.transports.shm.handles import as_handles, handle_weight, lendable_segment
-from fdn.transports.transport import ATTACHMENTS, CHUNKS, RUN_FEATURES, SENT
-from fdn.transports.wire.batch_trace import BATCH_TRACE
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.runs import RUN_BYTES_MAX
 
@@ -140,7 +139,7 @@ class SendQueue(SendQueueDrain):
         batch = self._open
         free_bytes = self._slow_path_bytes - batch.size - _ENVELOPE_BYTES
         run = OpenRun(to, free_bytes, self._batch_messages_max)
-        if kind not in self._peer_accepts.run_kinds or not run.add(body):
+        if not (self._sends_runs and run.add(body)):
             self.send(Envelope(kind, to, 0, 0, None, body))
             return CLOSED_RUN
         envelope = Envelope(kind, to, 0, 0, None, run.bodies)
@@ -214,14 +213,10 @@ class SendQueue(SendQueueDrain):
         """Whether large messages go through shared memory."""
         return False
 
-    def enable_features(self, features: Collection[str]) -> None:
-        """See `Connection.enable_features`."""
-        self._peer_accepts.attachments = ATTACHMENTS in features
-        self._peer_accepts.chunks = self._peer_accepts.attachments and CHUNKS in features
-        self._peer_accepts.clock_stamps = SENT in features
-        self._peer_accepts.batch_traces = BATCH_TRACE in features
-        if self._batch_bytes_max < RUN_BYTES_MAX:
-            self._peer_accepts.run_kinds = tuple(kind for kind, it in RUN_FEATURES.items() if it in features)
+    def use_payload_forms(self) -> None:
+        """See `Connection.use_payload_forms`."""
+        self._is_plain = False
+        self._sends_runs = self._batch_bytes_max < RUN_BYTES_MAX
 
     def withdraw(self, kinds: Collection[int], message_id: int) -> None:
         """See `Connection.withdraw`."""
@@ -420,7 +415,7 @@ class SendQueue(SendQueueDrain):
         whole_bytes_max = limits.chunk_bytes
         if is_reply and envelope.kind == Kind.REPLY and self._is_exempt_queue_tight():
             whole_bytes_max = ATTACHED_BYTES_MIN
-        if not self._peer_accepts.chunks or self._ended:
+        if self._is_plain or self._ended:
             return False
         if len(body) <= whole_bytes_max or (type(body) is Parcel and not self._needs_chunking(body, whole_bytes_max)):
             if rank is not None or not self._yields_to_small(envelope):
@@ -468,7 +463,7 @@ class SendQueue(SendQueueDrain):
 
         Its parts in shared memory travel as handles, and do not count.
         """
-        if not self._peer_accepts.chunks or not is_bulk(parcel, whole_bytes_max):
+        if self._is_plain or not is_bulk(parcel, whole_bytes_max):
             return False
         if self._lender is None or len(parcel.body) > self._limits.body_bytes_max:
             return True
@@ -557,19 +552,19 @@ class SendQueue(SendQueueDrain):
     def _wire_form(self, envelope: Envelope, size: int) -> tuple[Envelope, Sequence[Buffer], int]:
         """Return the wire form of a large envelope, its attachment frames, and its size in the queue.
 
-        Large parts become attachments if the peer accepts attachments, and are inlined otherwise.
+        Large parts become attachments. A plain connection inlines them.
 
         Raises:
             OversizedEnvelope: The body or a part does not fit into one frame.
         """
         body = envelope.body
-        if type(body) is bytes and self._peer_accepts.attachments and len(body) >= ATTACHED_BYTES_MIN:
+        if type(body) is bytes and not self._is_plain and len(body) >= ATTACHED_BYTES_MIN:
             body = Parcel.of_buffer(body)
         if type(body) is not Parcel:
             self._check_fits(size - _ENVELOPE_BYTES)
             return envelope, (), size
         fields = (envelope.kind, envelope.to, envelope.id, envelope.deadline_ms, envelope.meta)
-        if not self._peer_accepts.attachments:
+        if self._is_plain:
             self._check_fits(len(body))
             return Envelope(*fields, body.inline()), (), size
         shared: Sequence[int] = ()

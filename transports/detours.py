@@ -19,7 +19,7 @@ __all__ = (
     "STRIPED",
     "STRIPE_JOIN",
     "STRIPE_OFFER",
-    "WIDE",
+    "STRIPE_OFFER_END",
     "StagingBudget",
     "group_credit",
     "is_large",
@@ -28,7 +28,7 @@ __all__ = (
 # The first byte of a detour's frame. A batch has the wire version in that place.
 DETOUR_MARKS: Final = frozenset(range(0x50, 0x55))
 STAGING_OFFER, STAGED, STRIPE_OFFER, STRIPE_JOIN, STRIPED = sorted(DETOUR_MARKS)
-WIDE: Final = b"\x01"  # the suffix of a stripe offer after which every chunk of a transfer costs `group_credit`
+STRIPE_OFFER_END: Final = b"\x01"  # follows the token
 DETOUR_BYTES_MIN: Final = 96 * 1024  # above a full batch of small messages
 STAGED_BATCH_BYTES_MAX: Final = 4 * 2**20  # a receiver with a lower frame limit declines staging
 
@@ -39,7 +39,7 @@ def is_large(frame: bytes, attachments: Sequence[Buffer]) -> bool:
 
 
 def group_credit(size: int) -> int:
-    """Return the bytes of credit that a staged group of transfers costs, or a chunk on wide stripes.
+    """Return the bytes of credit that a staged group of transfers costs, or a chunk on stripes.
 
     The bulk window bounds their memory. At their full size, too few would be in flight, and the sender would idle.
     """

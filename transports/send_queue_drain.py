@@ -91,17 +91,6 @@ class QueuedBatch:
         return count
 
 
-class _PeerFeatures:
-    """The optional forms of messages that the peer has announced in its handshake."""
-
-    __slots__ = ("attachments", "batch_traces", "chunks", "clock_stamps", "run_kinds")
-
-    def __init__(self) -> None:
-        self.attachments = self.chunks = self.clock_stamps = False
-        self.run_kinds: tuple[int, ...] = ()  # the kinds of messages that may travel in runs
-        self.batch_traces = False  # a batch's trace context in its clock stamp
-
-
 class _Counts:
     """The totals that only `ConnectionStats` reads. No decision depends on them."""
 
@@ -172,12 +161,13 @@ class SendQueueDrain(abc.ABC):
         "_exempt",
         "_flush_follows",
         "_is_pass_end_due",
+        "_is_plain",
         "_lender",
         "_limits",
         "_messages_queued",
         "_open",
-        "_peer_accepts",
         "_run",
+        "_sends_runs",
         "_slow_path_bytes",
         "_writable",
         "full",
@@ -236,7 +226,8 @@ class SendQueueDrain(abc.ABC):
         self._busy_until = 0.0  # no message leaves alone before this loop time
 
         # The form in which messages leave.
-        self._peer_accepts = _PeerFeatures()
+        self._is_plain = True  # no attachments, chunks or clock stamps; see `use_payload_forms`
+        self._sends_runs = False
         self._compressor: FrameCompressor | None = None  # if this connection compresses
         self._lender: Lender | None = None  # set if the peer is on this host
         self._clock_stamp_sent_at = 0.0
@@ -636,9 +627,9 @@ class SendQueueDrain(abc.ABC):
                 run.kind = _RUN
                 in_runs += len(run.body) - 1
         unstamped, trace = envelopes, None
-        if self._peer_accepts.clock_stamps and needs_credit and batch.timed and not batch.attachments:
+        if batch.timed and needs_credit and not (self._is_plain or batch.attachments):
             now = self._now()
-            if self._peer_accepts.batch_traces and len(envelopes) > 1 and (trace := common_trace(envelopes)):
+            if len(envelopes) > 1 and (trace := common_trace(envelopes)):
                 set_meta(envelopes, None)
             if trace or now - self._clock_stamp_sent_at >= _CLOCK_S:
                 self._clock_stamp_sent_at = now

@@ -27,15 +27,13 @@ class StripeGroup:
     Attributes:
         main: The routing id of the main connection.
         secret: The token and the public key that a stripe must present.
-        is_wide: Whether chunks of transfers cost half of their size in credit.
         queues: The waiting messages, by routing id.
         held_bytes: The memory of the waiting messages.
     """
 
-    def __init__(self, main: bytes, secret: bytes, is_wide: bool = False) -> None:
+    def __init__(self, main: bytes, secret: bytes) -> None:
         self.main = main
         self.secret = secret
-        self.is_wide = is_wide
         self.queues: dict[bytes, deque[_Message]] = {main: deque()}
         self.held_bytes = 0
         self._is_abandoned = False

@@ -18,20 +18,13 @@ from fdn.transports.detours import StagingBudget
 from fdn.transports.open_run import OpenRun
 from fdn.transports.send_order import PeerReceivers
 from fdn.transports.shm.handles import Lender
-from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.envelope import Envelope
 
 __all__ = (
     "ATTACHMENTS",
     "CHUNKS",
-    "DETOURS",
-    "DRAINS",
-    "MEMBER_EVENT_RUNS",
     "PACED_REPLIES",
-    "RUNS",
-    "RUN_FEATURES",
-    "SENT",
     "SHARED_MEMORY",
-    "WIDE_STRIPES",
     "Batch",
     "Connection",
     "ConnectionEvent",
@@ -44,18 +37,11 @@ __all__ = (
     "Transport",
 )
 
-ATTACHMENTS: Final = "attachments"  # a feature of the handshake: the peer accepts attachment frames after a batch
+ATTACHMENTS: Final = "attachments"  # a client's feature: it accepts attachment frames after a batch
 # in a WELCOME: the listener can open the dialler's probe file, and accepts handles
 SHARED_MEMORY: Final = "shared_memory"
-CHUNKS: Final = "chunks"  # feature: large messages in chunks
+CHUNKS: Final = "chunks"  # a client's feature: large messages in chunks
 PACED_REPLIES: Final = "paced_replies"  # a client's feature: other messages between the chunks of a REPLY
-SENT: Final = "sent"  # feature: each batch carries its time of sending
-RUNS: Final = "runs"  # feature: similar CASTs in one envelope
-MEMBER_EVENT_RUNS: Final = "member_event_runs"  # feature: similar EVENTs of a member in one envelope
-RUN_FEATURES: Final = {int(Kind.CAST): RUNS, int(Kind.EVENT): MEMBER_EVENT_RUNS}
-DETOURS: Final = "detours"  # feature: staged or striped messages
-WIDE_STRIPES: Final = "wide_stripes"  # feature: stripes on which chunks cost half of their size in credit
-DRAINS: Final = "drains"  # in a HELLO: the dialler drains a connection before it changes the route
 
 
 class Batch(msgspec.Struct, eq=False):
@@ -358,8 +344,8 @@ class Connection(Protocol):
         Call it again after each round trip until it succeeds: an offer of shared memory gets that long to be accepted.
         """
 
-    def enable_features(self, features: Collection[str]) -> None:
-        """Enable the optional protocol features that the peer's WELCOME names. None is used before this call."""
+    def use_payload_forms(self) -> None:
+        """From now on use runs, attachments, chunks and clock stamps. Only the data plane's listeners read them."""
 
     def grant_bulk(self, total: int) -> None:
         """Raise the bulk window: the cumulative bytes of the large messages that may begin on this connection."""

@@ -69,7 +69,7 @@ from fdn.runtime.loops.fork import ForkGuard
 from fdn.runtime.loops.loop_call import run_there
 from fdn.runtime.loops.plane_thread import InlinePlane, PlaneHost, PlaneThread
 from fdn.runtime.membership.identity import NodeIdentity
-from fdn.runtime.membership.view import EMPTY_VIEW, NodeState, View, predates_handover
+from fdn.runtime.membership.view import EMPTY_VIEW, NodeState, View
 from fdn.runtime.parts.part_host import PartHost
 from fdn.scopes.background import settle
 from fdn.scopes.context import get_scope
@@ -643,10 +643,7 @@ class Assembly:
         clients = self._clients.built
         if clients is None or not self._hands_over:
             return (), ()
-        interests = clients.events.subscriptions.moving_interests()
-        if predates_handover(self._view):  # an older node drops the stamp, so a plain event could arrive twice
-            interests = {it for it in interests if it.queue}
-        return clients.services.moving_names(), interests
+        return clients.services.moving_names(), clients.events.subscriptions.moving_interests()
 
     def _has_successor(self) -> bool:
         """Return whether this node is draining, and another member could take over its clients."""

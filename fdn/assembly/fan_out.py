@@ -15,13 +15,12 @@ from fdn.handlers.dispatch import no_longer_served
 from fdn.messages.preferred_client import NAMED_CLIENT
 from fdn.registry.instance import Instance
 from fdn.registry.match_expressions import parse_match
-from fdn.runtime.membership.view import NodeState, version_key
+from fdn.runtime.membership.view import NodeState
 from fdn.scopes.background import cancel_all, start_task
 from fdn.scopes.context import current_scope, headers
 
 __all__ = ("FanOut",)
 
-_LISTS_CLIENTS_SINCE: Final = (0, 6)
 _TIMEOUT_S_MIN: Final = 1e-6  # a call with a past deadline raises its own error
 Call: TypeAlias = Callable[[str, float], Awaitable[Any]]  # takes `TARGET@NODE` and the timeout, and returns the reply
 Report: TypeAlias = Callable[[str, Any], Awaitable[None]]  # takes an instance's name, and its reply or error
@@ -112,8 +111,7 @@ class FanOut:
 
     async def _clients_of(self, instance: Instance) -> list[str]:
         kernel = self._kernel
-        member = kernel.view().members.get(instance.node)
-        if instance.methods or member is None or version_key(member.version) < _LISTS_CLIENTS_SINCE:
+        if instance.methods or instance.node not in kernel.view().members:
             return []
         try:
             return await kernel.client_lists.get().fetch(instance.node, self._target, self._match or "", self._left_s())

@@ -5,12 +5,12 @@ import dataclasses
 import functools
 import random
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from fdn.events.delivery.wire_format import HANDLED
 from fdn.runtime.control.data_side import LoopSide
-from fdn.runtime.data.data_plane import DATA_FEATURES, DataPlane
-from fdn.runtime.data.send_options import MATCH
+from fdn.runtime.data.data_plane import DataPlane
+from fdn.runtime.data.flow_credit import FLOWS, PROGRESS
 from fdn.runtime.data.shared_memory import SHM, NodeSharedMemory
 from fdn.runtime.diagnostics.facts import Fact
 from fdn.runtime.links.greeter import Greeter, fingerprint
@@ -21,7 +21,7 @@ from fdn.runtime.membership.machine_load import is_busy, is_overloaded
 from fdn.settings import Settings
 from fdn.transports.keys import Keys
 from fdn.transports.limits import Limits
-from fdn.transports.transport import Transport
+from fdn.transports.transport import ATTACHMENTS, CHUNKS, Transport
 from fdn.transports.wire.handshake import Identity
 from fdn.transports.wire.runs import CAST_RUNS, EVENT_RUNS, HEADER_RUNS
 
@@ -32,6 +32,14 @@ if TYPE_CHECKING:
 __all__ = ("PlaneFactory", "TransportFactory", "connect_planes")
 
 TransportFactory = Callable[[asyncio.AbstractEventLoop, Limits, Keys | None], Transport]
+
+# What the data plane announces in HELLO and WELCOME. Clients and members of 0.6.0 test for these. This node tests only
+# its clients, for the features that have a constant.
+_DATA_FEATURES: Final = (
+    *(ATTACHMENTS, CHUNKS, FLOWS, PROGRESS, HANDLED, HANDOVER, CAST_RUNS, EVENT_RUNS, HEADER_RUNS),
+    *("zlib", "sent", "runs", "member_event_runs", "drains", "detours", "wide_stripes", "batch_trace"),
+    *("match", "subscription_end", "latest", "call_all"),
+)
 
 
 class PlaneFactory:
@@ -97,18 +105,7 @@ class PlaneFactory:
             self._identity,
             self._settings_digest,
             (settings.data.credit_messages, settings.data.credit_bytes),
-            features=(
-                *DATA_FEATURES,
-                HANDLED,
-                MATCH,
-                CAST_RUNS,
-                EVENT_RUNS,
-                HEADER_RUNS,
-                "subscription_end",
-                "latest",
-                "call_all",
-                HANDOVER,
-            ),
+            features=_DATA_FEATURES,
             probe=shared_memory.checked_probe,
             sees=shared_memory.sees,
             bulk=settings.data.bulk_window_bytes,

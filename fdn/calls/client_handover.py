@@ -26,7 +26,6 @@ from fdn.messages.payloads import encode
 from fdn.runtime.data.data_plane import DataPlane, Origin, Ticket
 from fdn.runtime.links.link import Link
 from fdn.runtime.links.sessions import Session
-from fdn.runtime.membership.view import version_key
 from fdn.scopes.background import TaskSet, cancel_all
 from fdn.system_requests.retry import with_retries
 from fdn.transports.channel import Channel
@@ -38,14 +37,14 @@ if TYPE_CHECKING:
 
 __all__ = ("ClientHandover",)
 
-_RESUBSCRIBED_SINCE: Final = (0, 6)
 # the timeout of the former node's reply; a frozen node fences its clients by itself
 _FORMER_NODE_TIMEOUT_S: Final = 0.25
 _FLUSH_TIMEOUT_S: Final = 0.75  # less than a client without `handover` waits before it resumes sending
 _REPORT_S: Final = 0.2  # how long a report waits for the client's messages to leave
 _REPORTED_RECEIVERS_MAX: Final = 1024  # a longer report is nil, which means any receiver
 _POLL_S: Final = 0.01
-# A notice holds an id and the epoch of the former connection. Its reply holds the number of dropped messages.
+# A notice holds an id and the epoch of the former connection. Its reply holds the number of dropped messages,
+# or nil for none.
 _moved_decoder = msgspec.msgpack.Decoder(tuple[str, int] | int | None)
 _resubscribed_decoder = msgspec.msgpack.Decoder(tuple[str, int, int])
 
@@ -104,18 +103,16 @@ class ClientHandover:
                 self._on_former_named(origin, moved[0], moved[1], lambda: None)
         elif isinstance(moved, tuple):
             dropped = self._queues.on_moved(moved[0], origin.channel, moved[1])
-            # A node of 0.5.0 understands only nil, and otherwise waits for its timeout.
-            reply = Envelope(Kind.CORE, CLIENT_MOVED, envelope.id, 0, None, encode(dropped or None))
+            reply = Envelope(Kind.CORE, CLIENT_MOVED, envelope.id, 0, None, encode(dropped))
             self.when_arrived(lambda late: origin.reply(reply))
         elif (awaited := self._replies.get(envelope.id)) is not None and not awaited.done():
             awaited.set_result(moved or 0)
 
     def on_resubscribed(self, session: Session, number: int, node: str, epoch: int) -> None:
         """End the subscription that a client has repeated, at the node of its lost connection."""
-        member = self._links.view.members.get(node)
         if node == self._node:
             self.end_subscription(session.peer, epoch, number)
-        elif member is not None and version_key(member.version) >= _RESUBSCRIBED_SINCE:
+        elif node in self._links.view.members:
             notice = Envelope(Kind.CORE, RESUBSCRIBED, body=encode((session.peer, epoch, number)))
             with contextlib.suppress(Error):
                 link = self._links.link(node, Channel.EVENTS)

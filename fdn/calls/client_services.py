@@ -474,11 +474,8 @@ def _update_offer(served: ServingClients) -> Offer:
     service.is_draining = served.is_draining
     service.variants = tuple(variants) if len(variants) > 1 else ()
     if variants:
-        # Callers before 0.6.0 see only these fields, which stay as they are while a client has them.
-        shown = Variant(service.version, service.capabilities)
-        shown = shown if shown in variants else variants[0]
-        service.version = shown.version
-        service.capabilities = shown.capabilities
+        service.version = variants[0].version
+        service.capabilities = variants[0].capabilities
     return service.offer
 
 

@@ -10,7 +10,7 @@ goes straight into its mailbox, and its result straight to `forward_reply`.
 
 A *flow* is one client's traffic to one receiver. A cast that cannot be sent at once waits in its flow's queue, without
 a timeout: see `fdn.calls.flow_queues`. The node logs a cast that it must drop. It sends no ERROR, because that would
-make `flush` raise in released clients. A call on the general path has its own task, for its deadline and its
+make `flush` raise in clients. A call on the general path has its own task, for its deadline and its
 cancellation. That task waits behind the queued casts of the same flow.
 
 A call belongs to the session on which it arrived, and not to the client's id. A client chooses its own id, so two

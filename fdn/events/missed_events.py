@@ -17,13 +17,12 @@ from fdn.messages.drop_log import DropLog
 from fdn.messages.payloads import encode
 from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.data.data_plane import Origin, Ticket
-from fdn.runtime.membership.view import NodeState, version_key
+from fdn.runtime.membership.view import NodeState
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("MissedEvents",)
 
-_SINCE_VERSION: Final = (0, 6)
 _UNCOUNTED: Final = ("", "")  # stands for all interests, after a link has broken with events that may be in flight
 _notices = msgspec.msgpack.Decoder(list[tuple[str, str, Annotated[int, msgspec.Meta(ge=1, le=2**48)]]])
 
@@ -80,9 +79,7 @@ class MissedEvents:
                 link.dial_until_open()
                 return
             rows = [(pattern, group, count) for (pattern, group), count in self._counts.pop(node).items()]
-            member = self._links.view.members.get(node)
-            if member is not None and version_key(member.version) >= _SINCE_VERSION:
-                link.send_exempt(Envelope(Kind.CORE, MISSED_EVENTS, body=encode(rows)))
+            link.send_exempt(Envelope(Kind.CORE, MISSED_EVENTS, body=encode(rows)))
 
     def on_notice(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Pass a member's counts to the subscriptions. Ignore a client's notice, and a malformed one."""

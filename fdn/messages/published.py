@@ -10,7 +10,7 @@ class Published(int):
 
     Attributes:
         duplicate: Whether the stream already had an event with this `id`, and so dropped this event. None if a
-            client cannot tell: its node is too old, or it has lost a node that may have stored this very event.
+            client cannot tell: it has lost a node that may have stored this very event.
     """
 
     duplicate: bool | None

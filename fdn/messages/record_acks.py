@@ -197,7 +197,7 @@ class RecordAcks:
             except temporary:  # there may be a link, or capacity, by the next view
                 await asyncio.wait([self._control.next_view()], timeout=min(timeout_s, _REQUEST_TIMEOUT_S))
             except Error:
-                return False  # the member's version lacks this request, or the member is overloaded
+                return False  # for example, the member is overloaded
         return False
 
 

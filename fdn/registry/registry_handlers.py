@@ -139,7 +139,7 @@ def describe(instance: Instance, state: str) -> dict[str, Any]:
 
 
 def instance_from(row: Mapping[str, Any]) -> Instance:
-    """Rebuild an instance from the result of `describe`. Fields that an older node omits get their defaults."""
-    fields = {name: row[name] for name in _VERBATIM_FIELDS if name in row}
-    renamed = {"node": row.get("id", row["node"]), "node_name": row["node"], "capabilities": row["capabilities"]}
+    """Rebuild an instance from the result of `describe`."""
+    fields = {name: row[name] for name in _VERBATIM_FIELDS}
+    renamed = {"node": row["id"], "node_name": row["node"], "capabilities": row["capabilities"]}
     return msgspec.convert(fields | renamed, Instance)

@@ -281,7 +281,7 @@ class ChunkScheduler:
         return bool(self._first_probes) and 0 not in self._distances.values()
 
     def _admit(self, node: str, slots: int, digest: str) -> None:
-        """Make a node usable. An older release of fdn sends no digest."""
+        """Make a node usable. The digest is empty if the node cannot tell its code."""
         self._slots[node] = slots
         theirs = CodeDigest(*digest.split()[:4])
         self._distances[node] = self._digest.distance(theirs) if self._digest.code else 0
@@ -322,7 +322,7 @@ class ChunkScheduler:
             if access and (denied := access.permissions.denial(node, "serve", f"fdn.task.{self._name}")):
                 raise denied
             warn_of_options(self._node._warnings, self._name, reply.get("ignored", ()))
-            self._admit(node, max(1, int(reply["slots"])), reply.get("digest", ""))
+            self._admit(node, max(1, int(reply["slots"])), reply["digest"])
         except NotFound as error:
             self._distances.pop(node, None)
             self._probe_at[node] = self._loop.time() + _REPROBE_S

@@ -9,9 +9,9 @@ from typing import Any, Final
 
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
-__all__ = ("BATCH_TRACE", "BatchTrace", "common_trace", "set_meta", "spread_trace")
+__all__ = ("BatchTrace", "common_trace", "set_meta", "spread_trace")
 
-BATCH_TRACE: Final = "batch_trace"  # the feature of a listener that reads the trace context of a SENT envelope
+
 _CALL: Final = int(Kind.CALL)
 _TRACE: Final = int(MetaKey.TRACE)
 _CALLS_MIN: Final = 4  # fewer calls save less than the SENT envelope costs

@@ -4,16 +4,15 @@ The events of the socket monitor move it from DIALLING to GREETING (TCP is conne
 listener that hangs up on a CURVE key sends it back to DIALLING. Any state can end in OVER, which is final.
 
 A large message may take a *detour* (`fdn.transports.detours`), while this socket carries only a placeholder. *Staging*
-passes it through an *area* of shared memory. *Stripes* are further TCP connections to the same listener; on *wide*
-stripes a chunk costs half of its size in credit. The base class `SendQueue` queues and batches the messages, and calls
-`_write`.
+passes it through an *area* of shared memory. *Stripes* are further TCP connections to the same listener, on which a
+chunk costs half of its size in credit. The base class `SendQueue` queues and batches the messages, and calls `_write`.
 """
 
 import asyncio
 import enum
 import os
 from collections import deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 
 import zmq
 
@@ -31,7 +30,7 @@ from fdn.transports.parcel import Buffer
 from fdn.transports.resolver import resolver
 from fdn.transports.stall_aware_timeout import StallAwareTimeout
 from fdn.transports.task_start import start_task
-from fdn.transports.transport import WIDE_STRIPES, Batch, ConnectionEvent, ConnectionStats, EventKind, OnEvent, Receive
+from fdn.transports.transport import Batch, ConnectionEvent, ConnectionStats, EventKind, OnEvent, Receive
 from fdn.transports.zmq.detour_outlets import DialStripe, StagingOutlet, StripeOutlet
 from fdn.transports.zmq.dial_diagnosis import lacks_keys, probe, resolve
 from fdn.transports.zmq.monitor import Monitor
@@ -90,8 +89,7 @@ class ZmqConnection(SendQueue):
         self._reactor = reactor
         self._dial_stripe = dial_stripe
         self._detour: StagingOutlet | StripeOutlet | None = None
-        # whether detours may be used, and whether the peer supports wide stripes
-        self._takes_detours = self._takes_wide = False
+        self._takes_detours = False
         self._endpoint = endpoint
         self._on_event = on_event
         self._on_closed = on_closed
@@ -204,11 +202,6 @@ class ZmqConnection(SendQueue):
         """See `Connection.stats`."""
         return self._stats(self._intake)
 
-    def enable_features(self, features: Collection[str]) -> None:
-        """See `Connection.enable_features`."""
-        super().enable_features(features)
-        self._takes_wide = WIDE_STRIPES in features
-
     def use_detour(self, staging: StagingBudget | None, stripes: int) -> None:
         """See `Connection.use_detour`."""
         self._takes_detours = True
@@ -222,10 +215,9 @@ class ZmqConnection(SendQueue):
         if isinstance(self._detour, StagingOutlet) and self._detour.is_declined():
             self._end_detour()
         if self._detour is None and self._takes_detours and self._dial_stripe is not None:
-            self._detour = StripeOutlet(count, self._dial_stripe, self._write, self._on_stripe_lost, self._takes_wide)
-            if self._takes_wide:
-                # every chunk costs half of its size in credit, not only a group of two or more
-                self._group_credit_attachments_min = 1
+            self._detour = StripeOutlet(count, self._dial_stripe, self._write, self._on_stripe_lost)
+            # every chunk costs half of its size in credit, not only a group of two or more
+            self._group_credit_attachments_min = 1
         return isinstance(self._detour, StripeOutlet)
 
     def try_write(self, frame: bytes, attachments: Sequence[Buffer] = ()) -> bool:

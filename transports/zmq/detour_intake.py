@@ -1,8 +1,8 @@
 """The listener's end of detours: it turns staged and striped messages back into ordinary ones.
 
 On a *detour*, a large message bypasses its connection, which carries a small placeholder frame. A *staged* message lies
-in an *area* of shared memory. A *striped* one arrives on a *stripe*, a further TCP connection. On *wide* stripes a
-chunk costs half of its size in credit. The first byte of a detour's frame is its *mark* (`fdn.transports.detours`).
+in an *area* of shared memory. A *striped* one arrives on a *stripe*, a further TCP connection. On stripes a chunk
+costs half of its size in credit. The first byte of a detour's frame is its *mark* (`fdn.transports.detours`).
 
 A dialler *offers* a detour on its main connection. Each stripe then *joins* with the offer's token.
 `fdn.transports.zmq.detour_outlets` is the dialler's end.
@@ -12,7 +12,14 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from fdn.transports.detours import STAGED, STAGED_BATCH_BYTES_MAX, STAGING_OFFER, STRIPE_JOIN, STRIPE_OFFER, WIDE
+from fdn.transports.detours import (
+    STAGED,
+    STAGED_BATCH_BYTES_MAX,
+    STAGING_OFFER,
+    STRIPE_JOIN,
+    STRIPE_OFFER,
+    STRIPE_OFFER_END,
+)
 from fdn.transports.parcel import Buffer
 from fdn.transports.stripes import TOKEN_BYTES, StripeGroup
 from fdn.transports.transport import Listener
@@ -111,16 +118,14 @@ class DetourIntake:
             return area.read(frame)
         # a secret is the token plus the peer's public key, so only a peer with the same key can join
         is_admitted, secret = source in self.admitted, bytes(frame[1 : 1 + TOKEN_BYTES]) + key
-        is_wide = frame[1 + TOKEN_BYTES :] == WIDE
         if mark == STAGING_OFFER and is_admitted and source not in self._areas:
             from fdn.transports.shm.staging import accept_offer
 
             self._areas[source] = accept_offer(frame, self._port) if self._takes_staged else None
-        # an offer is the mark, the token, and one more byte if it is wide
-        elif mark == STRIPE_OFFER and is_admitted and len(frame) == 1 + TOKEN_BYTES + is_wide:
+        elif mark == STRIPE_OFFER and is_admitted and frame[1 + TOKEN_BYTES :] == STRIPE_OFFER_END:
             if secret in self._offers:
                 raise ValueError("a token that is in use")
-            self._offers[secret] = self.groups[source] = StripeGroup(source, secret, is_wide)
+            self._offers[secret] = self.groups[source] = StripeGroup(source, secret)
         # a join is the mark, the token and the stripe's number
         elif mark == STRIPE_JOIN and not is_admitted and len(frame) == 2 + TOKEN_BYTES:
             self._join(source, secret, frame[-1])
@@ -147,8 +152,8 @@ class DetourIntake:
         """
         self._holding.add(group)
         for message in group.put(source, frame, attachments):
-            # the message counts as the main connection's; on wide stripes every chunk costs half (1)
-            self._take(group.main, *message, key, int(group.is_wide))
+            # the message counts as the main connection's, and every chunk costs half (1)
+            self._take(group.main, *message, key, 1)
         if not group.held_bytes:
             self._holding.discard(group)
         elif sum(each.held_bytes for each in self._holding) > self._held_bytes_max:

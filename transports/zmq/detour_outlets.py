@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Protocol
 
-from fdn.transports.detours import STRIPE_JOIN, STRIPE_OFFER, STRIPED, WIDE, StagingBudget
+from fdn.transports.detours import STRIPE_JOIN, STRIPE_OFFER, STRIPE_OFFER_END, STRIPED, StagingBudget
 from fdn.transports.errors import TransportError
 from fdn.transports.parcel import Buffer
 from fdn.transports.stripes import TOKEN_BYTES
@@ -91,18 +91,12 @@ class StripeOutlet:
         write: Sends a frame on the main connection.
         on_lost: Called with the reason when a stripe in use ends. Its messages are lost, so the main connection must
             end too. A stripe that never joins is only left out.
-        is_wide: Whether the offer says that chunks of transfers cost half of their size in credit.
     """
 
     area = None
 
     def __init__(
-        self,
-        count: int,
-        dial: DialStripe,
-        write: Callable[[bytes], object],
-        on_lost: Callable[[str], None],
-        is_wide: bool = False,
+        self, count: int, dial: DialStripe, write: Callable[[bytes], object], on_lost: Callable[[str], None]
     ) -> None:
         self._dial = dial
         self._on_lost = on_lost
@@ -112,7 +106,7 @@ class StripeOutlet:
         # connected stripes whose join is not acknowledged yet; an acknowledged stripe moves to `_turns`
         self._joining: set[int] = set()
         self._turns = deque([0])  # 0 is the main connection
-        write(bytes((STRIPE_OFFER,)) + self._token + (WIDE if is_wide else b""))
+        write(bytes((STRIPE_OFFER,)) + self._token + STRIPE_OFFER_END)
 
     @property
     def backoff_s(self) -> float:

@@ -26,7 +26,7 @@ from fdn.coordination.requests.messages import (
 )
 from fdn.coordination.requests.requester import OnReply, Requester, SentCommand
 from fdn.errors import Error, Unreachable
-from fdn.runtime.control.control_links import DIRECT_FEATURE, DIRECT_LANE
+from fdn.runtime.control.control_links import DIRECT_LANE
 from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.links.link import REPLY_ROUND_TRIPS, Link
 from fdn.runtime.loops.plane_thread import PlaneHost
@@ -136,8 +136,7 @@ class DirectCommands:
     # -- link callbacks
 
     def on_link_open(self, link: Link, welcome: Welcome) -> None:
-        if DIRECT_FEATURE not in welcome.features:
-            self._fall_back()
+        """Do nothing: `try_send` finds the link open."""
 
     def on_link_refused(self, link: Link, refused: Refused) -> None:
         self._fall_back()

@@ -40,7 +40,6 @@ from fdn.events.delivery.sender import (
 )
 from fdn.events.delivery.transmitter import DeliveryTransmitter
 from fdn.events.delivery.wire_format import (
-    HANDLED,
     QUERY,
     Dependency,
     MessageId,
@@ -380,14 +379,12 @@ class AckedDelivery:
             return
         destination = self._sender.destination_of(origin.peer, ack.stream)
         if destination is not None:
-            # None tells `Redelivery` to expect no HANDLED.
             assert isinstance(origin, Session)
-            hello = origin.hello
-            self._redelivery.on_ack(destination, ack, hello.identity.generation if HANDLED in hello.features else None)
+            self._redelivery.on_ack(destination, ack, origin.hello.identity.generation)
 
     def on_handled(self, session: Session, envelope: Envelope) -> None:
         """Handle a HANDLED from another node: a receiver's report, or a sender's query."""
-        if envelope.to == QUERY and HANDLED in session.hello.features and (numbers := read_query(envelope.body)):
+        if envelope.to == QUERY and (numbers := read_query(envelope.body)):
             self._receipts.on_query(session, envelope.id, numbers)
         elif not envelope.to and (report := read_handled(envelope.body)):
             destination = self._sender.destination_of(session.peer, envelope.id)

@@ -16,7 +16,7 @@ from fdn.errors import Error
 from fdn.events.delivery.causal import CausalPast
 from fdn.events.delivery.receipt_tracker import ReceiptTracker
 from fdn.events.delivery.receiver import Arrival, DispatchOutcome, Receiver
-from fdn.events.delivery.wire_format import HANDLED, pack_ack, read_causal, read_message_id, read_tag
+from fdn.events.delivery.wire_format import pack_ack, read_causal, read_message_id, read_tag
 from fdn.events.pubsub import Events
 from fdn.handlers.dispatch import Dispatcher
 from fdn.messages.delivery_receipt import Receipt
@@ -168,9 +168,8 @@ class DeliveryIntake:
         for dropped in self._receiver.take_dropped():
             if dropped.holds_credit:
                 dropped.ticket.release()
-            settled = self._receiver.is_settled(dropped.origin.peer, dropped.stream, dropped.envelope.id)
-            if settled and (receipt := self._issue_receipt(dropped)) is not None:
-                receipt.handled()  # a duplicate
+            if self._receiver.is_settled(dropped.origin.peer, dropped.stream, dropped.envelope.id):
+                self._issue_receipt(dropped).handled()  # a duplicate
         if self._acks_due:
             self._schedule_acks()
 
@@ -182,8 +181,7 @@ class DeliveryIntake:
             self.expired += 1
             kind = "cast" if item.envelope.kind == Kind.CAST else "event"
             self._events.recorder.drops.report(kind, item.envelope.to, EXPIRED)
-            if receipt is not None:
-                receipt.handled()
+            receipt.handled()
             # An expired message is acknowledged, so that its sender neither retransmits nor reroutes it.
             return DispatchOutcome.ACCEPTED
         if self.check_permission is not None and self.check_permission(item.origin, item.envelope) is not None:
@@ -192,16 +190,16 @@ class DeliveryIntake:
             outcome = self._offer_during_restart(item, receipt)
         else:
             outcome = self._offer(item, receipt)
-        if receipt is not None and outcome is not DispatchOutcome.ACCEPTED:
+        if outcome is not DispatchOutcome.ACCEPTED:
             self.receipts.discard(receipt)
         return outcome
 
-    def _offer(self, item: _Incoming, receipt: Receipt | None) -> DispatchOutcome:
+    def _offer(self, item: _Incoming, receipt: Receipt) -> DispatchOutcome:
         if item.envelope.kind == Kind.CAST:
             return self._dispatcher.accept_acked_cast(item.origin, item.envelope, item.ticket, receipt)
         return self._events.take(item.envelope, item.origin.peer, item.ticket, item.deadline_at, receipt)
 
-    def _offer_during_restart(self, item: _Incoming, receipt: Receipt | None) -> DispatchOutcome:
+    def _offer_during_restart(self, item: _Incoming, receipt: Receipt) -> DispatchOutcome:
         """Offer a message, but leave it unacknowledged if only a later handler of this node can take it."""
         predecessor, envelope = self._events.predecessor, item.envelope
         position = item.origin.peer, item.stream, envelope.id
@@ -223,11 +221,9 @@ class DeliveryIntake:
         for _, item in sorted(early.items()):
             self.on_message(item.origin, item.envelope, NoTicket(), item.deadline_at)
 
-    def _issue_receipt(self, item: _Incoming) -> Receipt | None:
-        """Issue a receipt, if the sender understands HANDLED."""
+    def _issue_receipt(self, item: _Incoming) -> Receipt:
         session, envelope = item.origin, item.envelope
-        if not isinstance(session, Session) or HANDLED not in session.hello.features:
-            return None
+        assert isinstance(session, Session)
         return self.receipts.issue(session, item.stream, envelope, _group_of(envelope), item.deadline_at)
 
     def _on_returned(self, receipt: Receipt) -> None:

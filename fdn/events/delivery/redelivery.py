@@ -126,12 +126,10 @@ class Redelivery:
         """
         return self._sender.pinned_destination(group, key) or self._copies.pinned_destination(group, key)
 
-    def on_ack(self, destination: Destination, ack: DeliveryAck, generation: int | None) -> None:
-        """Process an ACK. `generation` is the receiver's boot generation, or None if the receiver sends no HANDLED."""
-        keep = None
-        if generation is not None:
-            self.on_restart(destination[0], generation)
-            keep = functools.partial(self._copies.keep, destination, generation)
+    def on_ack(self, destination: Destination, ack: DeliveryAck, generation: int) -> None:
+        """Process an ACK. `generation` is the receiver's boot generation."""
+        self.on_restart(destination[0], generation)
+        keep = functools.partial(self._copies.keep, destination, generation)
         self.carry_out(self._sender.on_ack(destination, ack, self._loop.time(), keep))
         self._transmitter.send(destination)
 

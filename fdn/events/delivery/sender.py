@@ -420,7 +420,7 @@ class Sender:
         outbound.resends.clear()
 
     def on_ack(
-        self, destination: Destination, ack: DeliveryAck, now: float, keep: Callable[[MessageCopy], None] | None = None
+        self, destination: Destination, ack: DeliveryAck, now: float, keep: Callable[[MessageCopy], None]
     ) -> list[Effect]:
         """Process an ACK, and pass each accepted copy to `keep`. An ACK of another stream is ignored."""
         outbound = self._streams.get(destination)
@@ -443,8 +443,7 @@ class Sender:
                 newest = copy = outbound.open[number]
                 self._remove_from_stream(copy)
                 self._acked += 1
-                if keep is not None:
-                    keep(copy)
+                keep(copy)
                 effects += self.release(copy)
         if newest is not None and newest.kept_until:
             self.kept_acked_at = now

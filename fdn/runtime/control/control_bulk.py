@@ -36,10 +36,9 @@ from fdn.scopes.background import cancel
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope, Kind
 
-__all__ = ("BULK", "BULK_FEATURE", "BulkStats", "ControlBulk", "OnEnded")
+__all__ = ("BULK", "BulkStats", "ControlBulk", "OnEnded")
 
 BULK: Final = "fdn.bulk"
-BULK_FEATURE: Final = "bulk"  # in HELLO and WELCOME; a peer without this feature gets every message unchunked
 _log = logging.getLogger(__name__)
 _ID_MASK: Final = 2**64 - 1
 

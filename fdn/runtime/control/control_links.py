@@ -49,7 +49,6 @@ from fdn.transports.wire.handshake import Hello, Identity, Refused, RefusedCode,
 
 __all__ = (
     "CONTROL_CHANNELS",
-    "DIRECT_FEATURE",
     "DIRECT_LANE",
     "NEWCOMER_FEATURE",
     "UNDELIVERED",
@@ -58,8 +57,8 @@ __all__ = (
 )
 
 CONTROL_CHANNELS = (Channel.COORDINATION, Channel.GOSSIP)
-DIRECT_FEATURE = "direct"  # a member's user loop may dial `coordination` too, and gets its replies on that connection
-# The lane number in the HELLO of such a connection, which tells it apart from the control plane's own link.
+# A member's user loop may dial `coordination` too, and gets its replies on that connection. This lane in its HELLO
+# tells it apart from the control plane's own link.
 DIRECT_LANE = 1
 _DIRECT_BYTES_MAX = 128 * 1024  # of a reply on such a connection; every frame limit is higher
 NEWCOMER_FEATURE = "newcomer"  # in HELLO: the node is joining, has no member list yet, and can wait for one
@@ -328,7 +327,7 @@ class ControlLinks:
         return link
 
     def send_direct(self, node: str, protocol: str, body: bytes) -> bool:
-        """Reply on the connection that a member's user loop has dialled; see `DIRECT_FEATURE`.
+        """Reply on the connection that a member's user loop has dialled; see `DIRECT_LANE`.
 
         Returns:
             False if there is no such connection, or the message does not fit.
@@ -420,9 +419,9 @@ class ControlLinks:
         """The number of links, open or not."""
         return len(self._links)
 
-    def open_to(self, feature: str) -> list[str]:
-        """Return the peers that support a feature and have open links on both channels."""
-        return [node for node, features in self._features.items() if feature in features and self.are_open(node)]
+    def open_peers(self, feature: str = "") -> list[str]:
+        """Return the peers that have open links on both channels. With `feature`, return those that announce it."""
+        return [node for node, features in self._features.items() if feature in ("", *features) and self.are_open(node)]
 
     def down(self) -> list[str]:
         """Return the neighbours for which `is_down` is true."""
@@ -436,13 +435,9 @@ class ControlLinks:
         """Whether the link to that node on this channel is kept."""
         return node in self._wanted and channel in self._kept_channels(node)
 
-    def lacks(self, node: str, feature: str) -> bool:
-        """Whether a member is known not to support a feature. False until our gossip link to it has opened."""
-        return node in self._features and feature not in self._features[node]
-
-    def supports(self, node: str, feature: str) -> bool:
-        """Whether a member announced a feature when our gossip link to it last opened."""
-        return feature in self._features.get(node, ())
+    def has_opened(self, node: str) -> bool:
+        """Whether our gossip link to a member has opened since the last `release`."""
+        return node in self._features
 
     def when_idle(self, node: str, channel: Channel, callback: Callable[[], None]) -> None:
         """Call `callback` once, when our link to a node has an empty send queue.

@@ -22,16 +22,16 @@ import msgspec
 
 from fdn.runtime.control.broadcaster import BROADCAST, Broadcaster
 from fdn.runtime.control.cluster_load import ClusterLoad
-from fdn.runtime.control.control_bulk import BULK, BULK_FEATURE, ControlBulk
+from fdn.runtime.control.control_bulk import BULK, ControlBulk
 from fdn.runtime.control.control_interface import ControlLayer, ControlPlaneStats, DataPlaneSide, TopologyDecider
-from fdn.runtime.control.control_links import DIRECT_FEATURE, NEWCOMER_FEATURE, ControlLinks
+from fdn.runtime.control.control_links import NEWCOMER_FEATURE, ControlLinks
 from fdn.runtime.control.control_requests import ControlRequests
 from fdn.runtime.control.member_sender import MemberSender
 from fdn.runtime.control.membership_driver import MembershipDriver
 from fdn.runtime.data.route_driver import RELAY, RELAY_FEATURE, RouteDriver
 from fdn.runtime.diagnostics import facts
 from fdn.runtime.diagnostics.stall_watch import LoopStall
-from fdn.runtime.links.dial_back import DIAL_BACK, DIAL_BACK_FEATURE, DialBack
+from fdn.runtime.links.dial_back import DIAL_BACK, DialBack
 from fdn.runtime.links.greeter import Greeter
 from fdn.runtime.links.link import REPLY_ROUND_TRIPS, ROUND_TRIP_S_MAX, Link
 from fdn.runtime.links.sessions import HANDOVER, Session
@@ -48,9 +48,9 @@ from fdn.runtime.membership.member_claims import (
 )
 from fdn.runtime.membership.member_facts import MemberReports
 from fdn.runtime.membership.network_partition import CutOffNotices
-from fdn.runtime.membership.overlay_driver import OVERLAY, OVERLAY_FEATURE, OverlayDriver
+from fdn.runtime.membership.overlay_driver import OVERLAY, OverlayDriver
 from fdn.runtime.membership.own_record import OwnRecord
-from fdn.runtime.membership.view import EMPTY_VIEW, NodeRecord, Standing, View, predates_handover
+from fdn.runtime.membership.view import EMPTY_VIEW, NodeRecord, Standing, View
 from fdn.runtime.membership.view_pacer import ViewPacer
 from fdn.settings import Settings
 from fdn.topologies import records, relay, swim, switching
@@ -82,13 +82,13 @@ _LINK_REPORT_DELAY_S = 0.5
 _FIRST_NEIGHBOUR_S = 60.0  # the first view of a huge cluster waits this long for a link to a neighbour
 _READ_S_MAX = 0.1  # after a stall of this loop: time to read pending replies, before any peer is suspected
 _encode = msgspec.msgpack.Encoder().encode
-_DRAINING_WITH_GAP = Envelope(Kind.CORE, "fdn.draining", body=msgspec.Raw(msgspec.msgpack.encode({"gap": True})))
+_DRAINING = Envelope(Kind.CORE, "fdn.draining")
 _STOPPING = Envelope(Kind.CORE, "fdn.draining", body=msgspec.Raw(msgspec.msgpack.encode({"stopping": True})))
 
 
 def features(settings: Settings) -> tuple[str, ...]:
     """Return the optional protocol features that this plane announces in HELLO and WELCOME."""
-    always = (BULK_FEATURE, OVERLAY_FEATURE, DIRECT_FEATURE, DIAL_BACK_FEATURE, HANDOVER)
+    always = ("bulk", "overlay", "direct", "dial_back", HANDOVER)  # members of 0.6.0 test for the first four
     return (*always, RELAY_FEATURE) if settings.relay.enabled else always
 
 
@@ -305,8 +305,7 @@ class ControlPlane:
 
     def notify_clients_of_drain(self, only: str = "") -> None:
         """Notify all clients, or the client `only`, that this node will stop. Wire specification: section 5."""
-        notice = _DRAINING_WITH_GAP if predates_handover(self.view()) else Envelope(Kind.CORE, "fdn.draining")
-        self.links.send_clients(notice, only)
+        self.links.send_clients(_DRAINING, only)
 
     def notify_clients_of_stop(self) -> None:
         """Send away the clients with `handover`, and refuse further ones. Wire specification: section 6.4."""

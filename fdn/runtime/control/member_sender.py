@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from fdn.runtime.control.control_bulk import BULK_FEATURE, ControlBulk
+from fdn.runtime.control.control_bulk import ControlBulk
 from fdn.runtime.control.control_links import ControlLinks
 from fdn.runtime.membership.member_claims import is_live
 from fdn.topologies import swim
@@ -49,11 +49,7 @@ class MemberSender:
             endpoints: The peer's endpoints, used if membership does not know the peer.
             is_whole: Never send chunks, which need further turns of this loop.
         """
-        if (
-            not is_whole
-            and len(body) > self._bulk.settings.whole_bytes_max
-            and self._links.supports(peer, BULK_FEATURE)
-        ):
+        if not is_whole and len(body) > self._bulk.settings.whole_bytes_max and self._links.has_opened(peer):
             self._bulk.send(peer, protocol, body)
             return
         claim = self._claims.get(peer)

@@ -33,7 +33,6 @@ from fdn.transports.limits import Limits
 from fdn.transports.send_order import PeerReceivers
 from fdn.transports.shm.handles import Lender
 from fdn.transports.transport import (
-    DETOURS,
     SHARED_MEMORY,
     Batch,
     Connection,
@@ -536,7 +535,7 @@ class DataLinks:
                 link.connection.set_lender(lender)
         # A detour takes large messages off the connection itself: through shared memory (`staging`), or over parallel
         # connections (stripes).
-        if DETOURS in welcome.features and link.connection is not None:
+        if link.connection is not None:
             staging = self.staging if SHARED_MEMORY in welcome.features else None
             link.connection.use_detour(staging, self._settings.data.stripes)
         if link.channel is Channel.DATA and (self._trials.get(link.peer) is link or link.peer not in self._routes):

@@ -20,7 +20,7 @@ from fdn.errors import Overloaded, may_have_run, to_wire
 from fdn.runtime.data.chunk_receiver import BULK, ChunkReceiver, read_bulk_credit
 from fdn.runtime.data.congestion_controller import PROBE, CongestionController, FlowStats
 from fdn.runtime.data.data_links import DataLinks
-from fdn.runtime.data.flow_credit import FLOWS, PROGRESS, BatchCredit, FlowCredit, FlowTicket
+from fdn.runtime.data.flow_credit import BatchCredit, FlowCredit, FlowTicket
 from fdn.runtime.data.outlets import Outlet
 from fdn.runtime.data.relay_connection import RelayedListener
 from fdn.runtime.data.relaying import RelayingStats
@@ -31,30 +31,22 @@ from fdn.runtime.links.sessions import Session, Sessions, SessionsStats
 from fdn.runtime.membership.view import View
 from fdn.settings import Settings
 from fdn.transports.channel import Channel
-from fdn.transports.compression import ZLIB
 from fdn.transports.credit import EXEMPT_KINDS
 from fdn.transports.limits import Limits
 from fdn.transports.reassembly import AssemblyStats
 from fdn.transports.transport import (
-    ATTACHMENTS,
-    CHUNKS,
-    DETOURS,
-    DRAINS,
-    RUN_FEATURES,
-    SENT,
-    WIDE_STRIPES,
     Batch,
     ConnectionStats,
     Listener,
     ListenerStats,
     Transport,
 )
-from fdn.transports.wire.batch_trace import BATCH_TRACE, spread_trace
+from fdn.transports.wire.batch_trace import spread_trace
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Bye, Hello, Refused
 from fdn.transports.wire.runs import run_length
 
-__all__ = ("DATA_FEATURES", "OVERTAKEN", "DataPlane", "DataPlaneStats", "Handler", "NoTicket", "Origin", "Ticket")
+__all__ = ("OVERTAKEN", "DataPlane", "DataPlaneStats", "Handler", "NoTicket", "Origin", "Ticket")
 
 _log = logging.getLogger(__name__)
 _LATE_REPLY_GRACE_S = 1.0  # for the last replies of a member that has left: the membership update may overtake them
@@ -65,20 +57,6 @@ _REPLY_TIME_S = 0.005  # the least time that a reply needs
 _TRANSIT_SHARE = 1 / 32  # a margin, as a share of the message's delay: a long delay is measured less precisely
 _OVERLOAD_SHARE = 1 / 8  # the margin for `_OVERLOAD_S` after an expired message: a busy node replies slowly too
 _OVERLOAD_S = 1.0
-# optional in the protocol
-DATA_FEATURES = (
-    ATTACHMENTS,
-    CHUNKS,
-    ZLIB,
-    SENT,
-    *RUN_FEATURES.values(),
-    DRAINS,
-    DETOURS,
-    WIDE_STRIPES,
-    FLOWS,
-    BATCH_TRACE,
-    PROGRESS,
-)
 # The reason reported for the messages that `drop_overtaken` drops.
 OVERTAKEN = "the client has moved to another node, where its newer messages would overtake"
 _MOVED = "moved"  # the code in the BYE of a client that has switched to another node

@@ -63,7 +63,7 @@ class FlowSender(NamedTuple):
     Attributes:
         capacity: The fill up to which a flow returns the connection's credit.
         notify: Sends the allowances, by receiver.
-        report: Sends the reports, by receiver. None for a sender without the feature `progress`.
+        report: Sends the reports, by receiver. None for a client without the feature `progress`.
     """
 
     channel: Channel

@@ -38,11 +38,11 @@ from fdn.values.progress import NO_REPORT, REPORTS, Report
 
 __all__ = ("ALLOWANCES", "CAPACITY", "FLOWS", "PROGRESS", "BatchCredit", "FlowCredit", "FlowTicket")
 
-FLOWS: Final = "flows"  # the feature of nodes that send allowances, and of senders that obey them
-PROGRESS: Final = "progress"  # the feature of nodes that report on their receivers, and of senders that read that
+FLOWS: Final = "flows"  # the feature of a client that obeys allowances
+PROGRESS: Final = "progress"  # the feature of a client that reads the reports on its receivers
 ALLOWANCES: Final = "fdn.flows"  # the `to` of a CORE with allowances
 
-CAPACITY: Final = 4.0  # the fill beyond which tickets keep their credit, for a sender with the feature `flows`
+CAPACITY: Final = 4.0  # the fill beyond which tickets keep their credit, for a sender that obeys allowances
 _ALL_FLOWS_MAX: Final = 64.0  # the same limit for the summed fill of all flows, which bounds small messages
 _ALL_BYTES_MAX: Final = 1024 * 1024 * 1024  # the same limit in bytes, which bounds large messages too
 _RESERVE_SHARE: Final = 0.75  # of both limits; cycles leave the rest, so that they stop no connection
@@ -201,8 +201,7 @@ class FlowCredit:
         # `tickets`.
         for each in list(tickets.values()):
             each.release()
-        # A member's tickets stay on the connection's credit if it lacks `FLOWS`.
-        if not tickets or not (session.is_client or FLOWS in session.hello.features):
+        if not tickets:
             return
         if self._accounts and (account := self._accounts.get(_key_of(session))) is not None:
             self._move(credit, account)
@@ -314,13 +313,13 @@ class FlowCredit:
         def report(reports: dict[str, Report]) -> None:
             session.reply(Envelope(Kind.CORE, REPORTS, body=msgspec.Raw(_encode(reports))))
 
-        obeys_allowances = FLOWS in session.hello.features
+        obeys_allowances = not session.is_client_without(FLOWS)
         sender = FlowSender(
             channel=session.channel,
             is_client=session.is_client,
             capacity=CAPACITY if obeys_allowances else FULL,
             notify=notify,
-            report=report if obeys_allowances and PROGRESS in session.hello.features else None,
+            report=report if obeys_allowances and not session.is_client_without(PROGRESS) else None,
         )
         return self._account(_key_of(session), sender)
 

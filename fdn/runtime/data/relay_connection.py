@@ -9,7 +9,7 @@ guarantee as a direct one: the receiver gets a prefix of the sent messages, in o
 """
 
 import asyncio
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -146,11 +146,8 @@ class RelayConnection(SendQueue):
         """See `Connection.stats`."""
         return self._stats(self._intake)
 
-    def enable_features(self, features: Collection[str]) -> None:
-        """See `Connection.enable_features`.
-
-        Does nothing: the optional frame formats apply to direct connections only.
-        """
+    def use_payload_forms(self) -> None:
+        """See `Connection.use_payload_forms`: a relayed connection stays plain."""
 
     def on_back(self, sequence: int, frame: bytes) -> None:
         """Receive a frame from the listener. A gap in the sequence numbers ends the connection."""
@@ -182,7 +179,7 @@ class RelayConnection(SendQueue):
 
         The frame is always taken; False means that the next must wait for `_resume`.
         """
-        assert not attachments, "the peer was not told of attachments"
+        assert not attachments, "a plain connection has no attachments"
         self._sequence += 1
         node = self._carrier.node
         envelope = relay_envelope(DIAL, self._number, node, self.target, self.relays, self._sequence, frame)

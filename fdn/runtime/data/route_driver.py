@@ -85,7 +85,7 @@ class RouteDriver:
         """Tell the core which direct links are up and which are down."""
         if self.core is not None:
             # This runs at each change of a link, so it iterates over the few links, and not over all members.
-            up, down = (self._claims.keys() & nodes for nodes in (links.open_to(RELAY_FEATURE), links.down()))
+            up, down = (self._claims.keys() & nodes for nodes in (links.open_peers(RELAY_FEATURE), links.down()))
             self.feed(relay.LinksUp(frozenset(up), frozenset(down)))
 
     def _carry_out(self, effect: relay.RelayEffect) -> None:

@@ -14,7 +14,6 @@ from fdn.values.arrays import plain_integer
 
 __all__ = (
     "KEY_BYTES_MAX",
-    "MATCH",
     "NO_OPTIONS",
     "PRIORITIES",
     "ForwardOptions",
@@ -30,7 +29,7 @@ __all__ = (
 
 Key: TypeAlias = str | bytes
 KEY_BYTES_MAX: Final = 256
-MATCH: Final = "match"  # the feature of nodes that apply a client's `match`
+
 PRIORITIES: Final = range(-4, 5)
 _CLUSTERS_MAX: Final = 16
 _FORWARDED: Final = frozenset(

@@ -27,11 +27,10 @@ from fdn.transports.wire.envelope import Envelope, Kind
 if TYPE_CHECKING:
     from fdn.warnings.problems import Problem
 
-__all__ = ("DIAL_BACK", "DIAL_BACK_FEATURE", "DialBack")
+__all__ = ("DIAL_BACK", "DialBack")
 
 _log = logging.getLogger(__name__)
 DIAL_BACK: Final = "fdn.dial_back"
-DIAL_BACK_FEATURE: Final = "dial_back"
 _FAR_S: Final = 0.005  # the round trip from which a second handshake is worth a message
 _CHECKERS: Final = 3
 _CHECKS_MAX: Final = 16  # for other members, at once
@@ -94,7 +93,7 @@ class DialBack:
 
     def on_dial(self, node: str, channel: Channel) -> None:
         """Tell a far member that the data plane has begun to dial it."""
-        if self._links.supports(node, DIAL_BACK_FEATURE) and self._round_trip_s(node) >= _FAR_S:
+        if self._links.has_opened(node) and self._round_trip_s(node) >= _FAR_S:
             self._send(node, Channel.GOSSIP, _DialBackMessage("open", (channel,)))
 
     def on_message(self, sender: str, body: msgspec.Raw | bytearray) -> None:
@@ -141,7 +140,7 @@ class DialBack:
         await asyncio.sleep(_FIRST_CHECK_S)
         unanswered = 0
         while unanswered < _UNANSWERED_ROUNDS_MAX:
-            self._reports = dict.fromkeys(self._links.open_to(DIAL_BACK_FEATURE)[:_CHECKERS])
+            self._reports = dict.fromkeys(self._links.open_peers()[:_CHECKERS])
             for node in self._reports:
                 self._send(node, Channel.GOSSIP, _DialBackMessage("check"))
             await asyncio.sleep(_ROUND_S)

@@ -29,7 +29,6 @@ from fdn.runtime.links.greeter import HANDSHAKE_BYTES_MAX, Greeter
 from fdn.scopes.background import cancel, settle
 from fdn.settings import LinkSettings
 from fdn.transports.channel import Channel
-from fdn.transports.compression import ZLIB
 from fdn.transports.errors import TransportError
 from fdn.transports.stall_aware_timeout import StallAwareTimeout
 from fdn.transports.transport import Batch, Connection, ConnectionEvent, EventKind, Transport
@@ -94,7 +93,7 @@ class Link:
         peer: The node id that is expected at the endpoint, or empty while unknown (a seed).
         kept: Whether the link redials by itself after a loss.
         lane: The link's number among the parallel links to this peer on this channel.
-        compresses: Whether to compress the batches that shrink, if the peer supports that.
+        compresses: Whether to compress the batches that shrink.
 
     Attributes:
         connection: The connection while the link is open, else None. The hot path sends on it directly.
@@ -442,8 +441,9 @@ class Link:
         self._attempts, self._retries_until_open, self._is_second_try = 0, False, False
         self.opened_count += 1
         self.last_loss = None
-        connection.enable_features(welcome.features)
-        if self._compresses and ZLIB in welcome.features:
+        if self.channel.carries_payloads:
+            connection.use_payload_forms()
+        if self._compresses:
             connection.compress()
         connection.grant_bulk(welcome.bulk)
         self.lanes_admitted = welcome.lanes

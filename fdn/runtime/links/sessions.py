@@ -10,8 +10,7 @@ dead, or by eviction. A peer with too many sessions loses its oldest one. If the
 the most loses its least recently used one.
 
 A member's newer connection replaces its older ones on the same channel and lane with its first message. Otherwise, data
-that TCP retransmits on an abandoned connection after an outage would arrive behind newer messages. A member without the
-feature `drains` keeps using its connections after a change of route, so those are exempt.
+that TCP retransmits on an abandoned connection after an outage would arrive behind newer messages.
 """
 
 import asyncio
@@ -25,13 +24,12 @@ from typing import Any
 import msgspec
 
 from fdn.runtime.data.outlets import Outlet
-from fdn.runtime.data.relay_connection import RelayedListener
 from fdn.runtime.flow.queueing_delay import QueueingDelay
 from fdn.runtime.links.descriptor_reserve import descriptor_shortage
 from fdn.runtime.links.greeter import HANDSHAKE_BYTES_MAX, Greeter
 from fdn.transports.channel import Channel
 from fdn.transports.credit import GrantWindow
-from fdn.transports.transport import DRAINS, PACED_REPLIES, Batch, Listener
+from fdn.transports.transport import PACED_REPLIES, Batch, Listener
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Bye, Hello, Identity, Refused, RefusedCode, Role, Welcome
 from fdn.values.transit_time import CLOCK, TransitTime, clock_ms
@@ -66,7 +64,6 @@ class Session:
         is_client: Whether the peer is a client, and not a member.
         key: The peer's public key, or None without CURVE.
         owner: The identity that quotas apply to: the key, which may use any number of ids. Without keys, it is the id.
-        is_replaceable: Whether a newer connection of the member may end this session.
         replaces: The older sessions that end with the first message on this one.
         has_sent_bye: Whether the peer has ended the session on purpose.
         has_moved: Whether the peer is a client that has switched to another node.
@@ -96,7 +93,6 @@ class Session:
         "hello",
         "is_client",
         "is_leaving",
-        "is_replaceable",
         "key",
         "lane",
         "listener",
@@ -118,7 +114,6 @@ class Session:
         self.hello = hello
         self.peer = hello.identity.node
         self.lane = hello.lane
-        self.is_replaceable = True
         self.has_sent_bye = self.has_moved = False
         self.replaces: tuple[Session, ...] = ()
         self.transit = QueueingDelay()
@@ -135,6 +130,10 @@ class Session:
         self.reply: Callable[[Envelope], None] = self._reply_on_connection
         self.outlet: Callable[[], Outlet]  # set by the plane, which knows the links
         self.withdraw: Callable[[int], None] = _nothing_to_withdraw
+
+    def is_client_without(self, feature: str) -> bool:
+        """Whether the peer is a client that has not announced a feature. A member has all features of clients."""
+        return self.is_client and feature not in self.hello.features
 
     def _reply_on_connection(self, envelope: Envelope) -> None:
         self.listener.send(self.source, envelope)  # the listener counts a failed send
@@ -298,14 +297,8 @@ class Sessions:
         if batch.envelopes and batch.envelopes[0].kind != Kind.BYE:
             older, session.replaces = session.replaces, ()
             for each in older:
-                if each.is_replaceable and self._by_source.get((each.channel, each.source)) is each:
+                if self._by_source.get((each.channel, each.source)) is each:
                     self.give_up(each, "a newer connection has replaced this one")
-
-    def _keep_all_of(self, peer: str) -> None:
-        """Exempt all sessions of a peer from being replaced by a newer connection."""
-        for channel in Channel:
-            for session in self._by_peer.get((channel, peer), ()):
-                session.is_replaceable = False
 
     def _eviction_candidate(self) -> Session:
         """Return the least recently used session of the owner with the most, so that no peer can evict the others."""
@@ -384,9 +377,6 @@ class Sessions:
         self._by_source[channel, batch.source] = session
         self._count_by_owner[session.owner] += 1
         self._by_peer.setdefault((channel, session.peer), []).append(session)
-        # A member without `drains` keeps using its older connections after a change of route, so none may be replaced.
-        if isinstance(listener, RelayedListener) and DRAINS not in hello.features:
-            self._keep_all_of(session.peer)
         self._admitted += 1
         listener.admit(batch.source)
         if channel is Channel.DATA and PACED_REPLIES in hello.features:

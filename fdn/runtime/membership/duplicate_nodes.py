@@ -147,8 +147,6 @@ class DuplicateWatch:
         self.close()
 
     def on_link_open(self, link: Link, welcome: Welcome) -> None:
-        if _address(welcome.identity.endpoints) != _address(self._greeter.identity.endpoints):
-            self._stop(link.endpoint)  # an older version welcomes its duplicate
         self.close()
 
     def on_link_lost(self, link: Link, event: ConnectionEvent, was_open: bool, dropped: int) -> None:

@@ -41,10 +41,10 @@ from fdn.topologies.switching import Shape
 from fdn.topologies.switching.messages import AnnounceDecision
 from fdn.transports.channel import Channel
 
-__all__ = ("OVERLAY", "OVERLAY_FEATURE", "OverlayDriver", "OverlayOwner", "shape_named")
+__all__ = ("OVERLAY", "OverlayDriver", "OverlayOwner", "shape_named")
 
 OVERLAY = "fdn.overlay"
-OVERLAY_FEATURE = "overlay"  # in HELLO and WELCOME: the node supports the overlay protocol, and forwards broadcasts
+
 _SHUFFLE_INTERVAL_S = 120.0  # rarer than in the paper: membership already removes the dead from passive views
 _GROWN_DIRECT_MIN = 100  # after an automatic switch, clusters up to this size keep the direct delivery of a full mesh
 _HISTORY_MAX = 32
@@ -367,8 +367,6 @@ class OverlayDriver:
             case overlay.DropLink(peer):
                 self._links.release(peer, "no neighbour any more")
             case overlay.OverlaySend(peer, message, endpoints):
-                if self._links.lacks(peer, OVERLAY_FEATURE):
-                    return  # an older version, which keeps links to all members and needs no overlay messages
                 self._owner.send_core(peer, OVERLAY, switching.encode(message), endpoints)
             case switching.CommitSwitch(layer):
                 self._owner.decide(

@@ -22,7 +22,6 @@ __all__ = (
     "NodeState",
     "Standing",
     "View",
-    "predates_handover",
     "version_key",
 )
 
@@ -101,7 +100,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
         state: Whether the node is serving, stalled, wedged or draining.
         lag_ms: The lag of the node's user loop; 0 while the node is serving.
         offers: The node's encoded services and subscriptions. Only the messaging layer decodes them.
-        standing: The node's Raft status; None from a version without consensus.
+        standing: The node's Raft status; None while unknown.
         parts: The bytes that the node's parts gossip, by part name.
         pid: The process id of the node on its host.
         version: The version of fdn; empty for 0.1.0.
@@ -139,7 +138,7 @@ class Member(msgspec.Struct, frozen=True, gc=False):
         neighbour: Whether this node has direct links to the member.
         via: The node ids of the relays on the route, in order; empty for a direct route.
         standing: The member's role in consensus; None while unknown.
-        pid: Process id of the member on its host; None until its record has come, and for older versions.
+        pid: Process id of the member on its host; None until its record has come.
         version: The member's version of fdn; empty until its record has come.
     """
 
@@ -271,12 +270,6 @@ EMPTY_VIEW = View(types.MappingProxyType({}), types.MappingProxyType({}))
 def _replaced(new: Mapping[str, object], old: Mapping[str, object]) -> Iterator[str]:
     """Yield the keys of `new` whose value is another object than in `old`, or is missing there."""
     return itertools.compress(new, map(operator.is_not, new.values(), map(old.get, new)))
-
-
-def predates_handover(view: View) -> bool:
-    """Return whether a living member stamps no events, so that a subscribing client cannot move without a gap."""
-    living = (it for it in view.members.values() if it.status in ("alive", "suspect"))
-    return any(it.version and version_key(it.version) < (0, 6) for it in living)
 
 
 @functools.lru_cache(maxsize=64)  # each stored task checks whether the upgrade is confirmed

@@ -291,7 +291,7 @@ async def test_a_client_with_the_feature_is_sent_large_parts_beside_the_message(
         node = await world.start("n1", app)
         client = Mallory(world)
         dialled = await client.dial(node, role=Role.CLIENT, identity=Identity("c-1"), features=("attachments",))
-        dialled.connection.enable_features(("attachments",))
+        dialled.connection.use_payload_forms()
         dialled.connection.send_exempt(Envelope(Kind.CALL, "store.echo", 1, 0, None, BIG))
         answers = await dialled.inbox.count(2)
         assert (answers[-1].kind, type(answers[-1].body)) == (Kind.REPLY, Parcel)

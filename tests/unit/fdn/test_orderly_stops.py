@@ -9,7 +9,6 @@ import msgspec
 import pytest
 
 import fdn
-from fdn.calls.client_handover import ClientHandover
 from fdn.events.client_subscriptions import ClientSubscriptions
 from fdn.events.gateway import EventGateway
 from fdn.runtime.data.data_plane import NoTicket
@@ -210,19 +209,6 @@ async def test_the_restart_of_the_only_node_loses_nothing_between_its_clients(ki
 
 
 @virtual
-async def test_a_subscription_that_moves_beside_an_older_member_reports_a_gap(monkeypatch):
-    async with slow_cluster(2) as cluster, cluster.client("n1") as reader:
-        monkeypatch.setattr("fdn.runtime.control.control_plane.predates_handover", lambda view: True)
-        monkeypatch.setattr("fdn.assembly.builder.predates_handover", lambda view: True)
-        got, gaps = [], []
-        await reader.subscribe("a", lambda event: got.append(event.payload), on_gap=lambda: gaps.append(1))
-        async with traffic(lambda number: cluster["n2"].publish("a", number)):
-            await cluster.stop("n1")
-        assert got == sorted(set(got))
-        assert gaps
-
-
-@virtual
 async def test_a_moving_subscriber_gets_no_late_copy_that_arrives_together_with_its_subscribe(monkeypatch):
     def on_subscribe(self, *request):
         subscribe(self, *request)
@@ -236,34 +222,6 @@ async def test_a_moving_subscriber_gets_no_late_copy_that_arrives_together_with_
         await cluster.stop("n1")
         await cluster["n2"].publish("a", "new")
         assert (await events.next(1)).payload == "new"
-
-
-@pytest.mark.parametrize("older", ["former", "member"])
-@pytest.mark.parametrize("drains", [False, True])
-@virtual
-async def test_a_move_with_a_gap_lets_the_former_nodes_late_events_pass_the_next_node(older, drains, monkeypatch):
-    async def arrived(self):  # the link to the next node lags
-        await asyncio.sleep(0.3)
-        late = Envelope(Kind.EVENT, "a", body=msgspec.Raw(msgspec.msgpack.encode("late")))
-        cluster["n2"]._events.take(late, "n1", NoTicket(), 0.0, None)
-        return []
-
-    async with slow_cluster(2) as cluster, cluster.client("n1") as reader:
-        events = await reader.subscribe("a")
-        monkeypatch.setattr("fdn.runtime.control.control_plane.predates_handover", lambda view: True)
-        monkeypatch.setattr(ClientHandover, "arrived", arrived)
-        for link in reader._core.connection.links.values():
-            link.has_handover = older != "former"
-        draining = asyncio.create_task(cluster["n1"].drain())
-        await asyncio.sleep(0.2)
-        if drains:
-            await events.drain()
-            assert [it async for it in events] == []
-        else:
-            await reader.publish("a", "new")
-            assert (await events.next(1)).payload == "new"
-            assert await events.next(1) is None
-        await draining
 
 
 @pytest.mark.parametrize("size", [1, 2])

@@ -10,7 +10,7 @@ from fdn.transports.errors import EndpointInUse, EndpointInvalid, OversizedEnvel
 from fdn.transports.limits import Limits
 from fdn.transports.parcel import Parcel
 from fdn.transports.reassembly import Assembled, BufferPool, Reassembly
-from fdn.transports.transport import ATTACHMENTS, CHUNKS, EventKind
+from fdn.transports.transport import EventKind
 from fdn.transports.wire.batch import encode_batch
 from fdn.transports.wire.envelope import NIL, Envelope, Kind
 from tests.unit.transports.harness import Dialled, Events, Inbox, Listening, Rig, body_of, cast, reply, scenario
@@ -582,7 +582,7 @@ async def test_large_parts_arrive_beside_the_message_and_chunks_as_one(rig: Rig)
     limits = Limits(chunk_bytes=100_000)
     listening, dialled = rig.pair(limits)
     await dialled.connected()
-    dialled.connection.enable_features((ATTACHMENTS, CHUNKS))
+    dialled.connection.use_payload_forms()
     dialled.connection.grant_bulk(0)
     parts = [bytes([number]) * 80_000 for number in (1, 2)]
     dialled.connection.send(Envelope(Kind.CAST, "t.cast", 1, 0, None, Parcel(NIL, parts)))

@@ -18,7 +18,7 @@ from fdn.transports.connection_send_queue import SendQueue
 from fdn.transports.errors import OversizedEnvelope
 from fdn.transports.limits import Limits
 from fdn.transports.parcel import Buffer, Parcel
-from fdn.transports.transport import ATTACHMENTS, CHUNKS, RUNS, ConnectionStats
+from fdn.transports.transport import ConnectionStats
 from fdn.transports.wire.batch import decode_batch
 from fdn.transports.wire.envelope import NIL, Envelope, Kind, MetaKey
 from tests.unit.transports.harness import cast, reply
@@ -105,12 +105,12 @@ async def test_small_messages_obey_a_lowered_batch_size():
 
 
 @on_loop
-async def test_a_large_buffer_leaves_beside_the_batch_once_the_peer_takes_it_so():
+async def test_a_large_buffer_leaves_beside_the_batch_unless_the_connection_is_plain():
     wire = Wire()
     wire.open()
     wire.send(cast(1, bytes(300_000)))
     assert (len(wire.frames[-1]) > 300_000, wire.attachments[-1]) == (True, ())
-    wire.enable_features(("attachments", "something newer"))
+    wire.use_payload_forms()
     for send in (wire.send, wire.send_exempt):
         send(cast(2, bytes(300_000)))
         await turn(3)
@@ -122,7 +122,7 @@ async def test_a_large_buffer_leaves_beside_the_batch_once_the_peer_takes_it_so(
 @on_loop
 async def test_payloads_of_some_100_kib_share_a_batch_with_what_was_sent_before_and_after():
     wire = Wire(room=0)
-    wire.enable_features(("attachments",))
+    wire.use_payload_forms()
     sizes = [10, 100_000, 65_536, 10, 200_000, 10, 200_000, 10]
     for number, size in enumerate(sizes):
         body = bytes(size)
@@ -139,7 +139,7 @@ async def test_payloads_of_some_100_kib_share_a_batch_with_what_was_sent_before_
 @on_loop
 async def test_one_with_attachments_travels_alone_and_in_its_place():
     wire = Wire(room=0)
-    wire.enable_features(("attachments",))
+    wire.use_payload_forms()
     for number in range(5):
         wire.send(cast(number, bytes(300_000) if number in (1, 3) else b""))
     wire.open()
@@ -149,7 +149,7 @@ async def test_one_with_attachments_travels_alone_and_in_its_place():
 
 
 @on_loop
-async def test_a_parcel_is_flattened_for_a_peer_without_parcel_support():
+async def test_a_parcel_is_flattened_on_a_plain_connection():
     wire = Wire()
     wire.open()
     wire.send(Envelope(Kind.CAST, "t", 1, 0, None, Parcel.of_buffer(bytes(100_000))))
@@ -161,7 +161,7 @@ async def test_a_parcel_is_flattened_for_a_peer_without_parcel_support():
 @on_loop
 async def test_no_part_may_be_larger_than_a_frame():
     wire = Wire(Limits(frame_bytes_max=300_000))
-    wire.enable_features(("attachments",))
+    wire.use_payload_forms()
     wire.send(Envelope(Kind.CAST, "t", 1, 0, None, Parcel(NIL, [bytes(150_000)] * 4)))
     with pytest.raises(OversizedEnvelope):
         wire.send(Envelope(Kind.CAST, "t", 1, 0, None, Parcel.of_buffer(bytes(200_000))))
@@ -257,7 +257,7 @@ async def test_waiters_go_on_in_the_order_of_waiting():
 
 def chunked(room: int = 1000, **limits: Any) -> Wire:
     wire = Wire(Limits(chunk_bytes=100_000, frame_bytes_max=600_000, **limits), room)
-    wire.enable_features(("attachments", "chunks"))
+    wire.use_payload_forms()
     wire.grant_bulk(0)
     return wire
 
@@ -265,7 +265,7 @@ def chunked(room: int = 1000, **limits: Any) -> Wire:
 def congested(granted: int = 0) -> Wire:
     """Return an open wire on a link that has acknowledged nothing."""
     wire, window = Wire(), ChunkWindow()
-    wire.enable_features(("attachments", "chunks"))
+    wire.use_payload_forms()
     wire.grant_bulk(granted)
     wire._sample_path = lambda now: window
     wire.open()
@@ -546,11 +546,11 @@ async def test_a_large_message_is_refused_where_it_can_never_go():
 
 
 class RunsWire(Wire):
-    """To a peer that takes runs, and has no other feature."""
+    """An open wire that sends runs."""
 
     def __init__(self, limits: Limits | None = None) -> None:
         super().__init__(limits)
-        self.enable_features((RUNS,))
+        self.use_payload_forms()
         self.open()
 
     @property
@@ -635,7 +635,7 @@ async def test_a_run_ends_with_its_batch_and_large_bodies_are_in_none():
 @on_loop
 async def test_a_body_above_the_frame_limit_with_a_small_attachment_reaches_a_node_of_this_host():
     wire = Wire()
-    wire.enable_features((ATTACHMENTS, CHUNKS))
+    wire.use_payload_forms()
     wire.grant_bulk(0)
     wire.set_lender(mock.Mock())
     wire.open()

@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 
 import fdn
-from fdn.assembly import fan_out
 from fdn.scopes.context import current_scope
 from fdn.testing import Cluster, virtual
 from tests.unit.fdn.keys.test_every_request import guest_of_a_node
@@ -132,16 +131,6 @@ async def test_a_moving_client_is_called_once_and_a_stopping_node_has_no_error(i
             assert results == dict.fromkeys(it.id for it in clients)
         assert set(runs.values()) == {1}
         assert "n1" not in {it.node_name for it in clients}
-
-
-@virtual
-async def test_an_older_node_counts_as_one_instance(monkeypatch):
-    monkeypatch.setattr(fan_out, "_LISTS_CLIENTS_SINCE", (99,))
-    async with Cluster(2) as cluster, serving(cluster, [0, 0], lambda _: lambda: "done") as (client, _):
-        assert await cluster[1].call_all("work") == {"n1": "done"}
-        client._core.connection.links["data"].has_call_all = False
-        with pytest.raises(fdn.VersionMismatch, match="call_all"):
-            await client.call_all("work")
 
 
 @on_node_and_client

@@ -12,8 +12,6 @@ from fdn.events.event_runs import CLIENT_RUN_BYTES_MAX, RUN_EVENTS_MIN, SharedRu
 from fdn.events.pubsub import Events
 from fdn.events.queue import EventQueue, OverflowPolicy
 from fdn.testing import Cluster, virtual
-from fdn.transports.connection_send_queue import SendQueue
-from fdn.transports.transport import MEMBER_EVENT_RUNS
 from fdn.transports.wire.runs import run_length
 from tests.unit.fdn.events.test_handlers import NO_TICKET, Counting, deliver, handled
 from tests.unit.fdn.harness import until
@@ -39,13 +37,9 @@ def in_member_runs(monkeypatch) -> list[int]:
     return lengths
 
 
-@pytest.mark.parametrize("is_negotiated", [True, False])
 @pytest.mark.parametrize("from_client", [True, False])
 @virtual
-async def test_every_kind_of_subscriber_gets_a_burst_in_order(from_client, is_negotiated, in_member_runs, monkeypatch):
-    if not is_negotiated:
-        enable = SendQueue.enable_features
-        monkeypatch.setattr(SendQueue, "enable_features", lambda self, it: enable(self, {*it} - {MEMBER_EVENT_RUNS}))
+async def test_every_kind_of_subscriber_gets_a_burst_in_order(from_client, in_member_runs):
     # The subject changes within the burst, and one payload exceeds a client's run.
     burst = [(f"a.{number // 400}", bytes(20_000) if number == 77 else b"%100d" % number) for number in range(1000)]
     async with Cluster(3) as cluster, cluster.client(0) as sender, cluster.client(1) as client:
@@ -81,7 +75,7 @@ async def test_every_kind_of_subscriber_gets_a_burst_in_order(from_client, is_ne
         stats = [(await node.stats()).events for node in cluster]
         assert (stats[0].published, stats[0].sent) == (1 + len(burst), 2 + 2 * len(burst))
         assert [it.received for it in stats] == [0, 1 + len(burst), 1 + len(burst)]
-        assert sum(in_member_runs) > len(burst) if is_negotiated else not in_member_runs
+        assert sum(in_member_runs) > len(burst)
 
 
 @pytest.mark.parametrize("kind", ["def", "async def", "suspending"])

@@ -9,7 +9,6 @@ import pytest
 
 from fdn.errors import Unreachable
 from fdn.runtime.control.cluster_load import ClusterLoad
-from fdn.runtime.control.control_bulk import BULK_FEATURE
 from fdn.runtime.control.control_plane import ControlPlane
 from fdn.runtime.membership.batch_admission import SWIM
 from fdn.settings import EventSettings, OverlaySettings, Settings
@@ -119,7 +118,7 @@ async def test_a_large_message_reaches_a_member_whose_link_has_closed():
         one = cluster[0]
         far = next(it for it in cluster.nodes[1:] if it.name not in {member.name for member in one.neighbours()})
         one._control.send_core(far.id, "fdn.unknown", b"\xc0")
-        await until(lambda: one._control.links.supports(far.id, BULK_FEATURE), "the link has opened")
+        await until(lambda: one._control.links.has_opened(far.id), "the link has opened")
         await until(lambda: not one._control.links.has(far.id) and not far._control.links.has(one.id), "it closed", 60)
         ended = asyncio.get_running_loop().create_future()
         one._control.bulk.send(far.id, "fdn.unknown", bytes(200_000), ended.set_result)

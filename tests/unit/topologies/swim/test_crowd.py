@@ -124,9 +124,9 @@ def test_a_joiner_that_gives_up_is_not_admitted():
     assert "late" not in seed.members()
 
 
-def test_a_node_of_an_earlier_release_never_waits():
+def test_a_node_that_is_no_newcomer_never_waits():
     seed = seed_with_waiting_joiner()
-    sent = [it.message for it in seed.handle(PeerMet(claim("old")), 0.0) if isinstance(it, Send)]
+    sent = [it.message for it in seed.handle(PeerMet(claim("returned")), 0.0) if isinstance(it, Send)]
     assert [type(it) for it in sent] == [PushPull]
 
 

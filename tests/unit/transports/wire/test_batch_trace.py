@@ -7,9 +7,8 @@ import pytest
 import fdn
 from fdn.testing import Cluster, virtual
 from fdn.transports.limits import Limits
-from fdn.transports.transport import SENT
 from fdn.transports.wire.batch import decode_batch
-from fdn.transports.wire.batch_trace import BATCH_TRACE, spread_trace
+from fdn.transports.wire.batch_trace import spread_trace
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from tests.unit.transports.test_outbox import Wire
 
@@ -17,10 +16,10 @@ TRACE = {int(MetaKey.TRACE): [b"t" * 16, b"s" * 8, 1]}
 WITH_HEADERS = {**TRACE, int(MetaKey.HEADERS): {"tenant": "a"}}
 
 
-def sent_batches(features, envelopes):
+def sent_batches(envelopes):
     """Queue the envelopes behind a closed network, open it, and return the decoded batches."""
     wire = Wire(Limits())
-    wire.enable_features(features)
+    wire.use_payload_forms()
     for envelope in envelopes:
         wire.send(envelope, asyncio.get_running_loop().time() + 5)
     wire.open()
@@ -29,7 +28,7 @@ def sent_batches(features, envelopes):
 
 @virtual
 async def test_a_batch_of_one_span_carries_its_context_once():
-    ((stamp, *calls),) = sent_batches((SENT, BATCH_TRACE), [Envelope(Kind.CALL, "a", n, 0, TRACE) for n in range(8)])
+    ((stamp, *calls),) = sent_batches([Envelope(Kind.CALL, "a", n, 0, TRACE) for n in range(8)])
     assert (stamp.kind, stamp.meta) == (Kind.SENT, TRACE)
     assert [call.meta for call in calls] == [None] * 8
     spread_trace(stamp.meta, calls)
@@ -37,17 +36,16 @@ async def test_a_batch_of_one_span_carries_its_context_once():
 
 
 @pytest.mark.parametrize(
-    ("features", "kind", "metas"),
+    ("kind", "metas"),
     [
-        ((SENT,), Kind.CALL, [TRACE] * 8),  # a released node
-        ((SENT, BATCH_TRACE), Kind.CALL, [*[TRACE] * 4, None, *[TRACE] * 4]),
-        ((SENT, BATCH_TRACE), Kind.CALL, [WITH_HEADERS] * 8),
-        ((SENT, BATCH_TRACE), Kind.EVENT, [TRACE] * 8),  # other connections send the same envelopes
+        (Kind.CALL, [*[TRACE] * 4, None, *[TRACE] * 4]),
+        (Kind.CALL, [WITH_HEADERS] * 8),
+        (Kind.EVENT, [TRACE] * 8),  # other connections send the same envelopes
     ],
 )
 @virtual
-async def test_any_other_batch_keeps_each_context_in_its_message(features, kind, metas):
-    ((stamp, *messages),) = sent_batches(features, [Envelope(kind, "a", 1, 0, meta) for meta in metas])
+async def test_any_other_batch_keeps_each_context_in_its_message(kind, metas):
+    ((stamp, *messages),) = sent_batches([Envelope(kind, "a", 1, 0, meta) for meta in metas])
     assert (stamp.meta, [message.meta for message in messages]) == (None, metas)
 
 
@@ -55,7 +53,7 @@ async def test_any_other_batch_keeps_each_context_in_its_message(features, kind,
 async def test_calls_beside_an_unsendable_one_keep_their_context():
     calls = [Envelope(Kind.CALL, "a", number, 0, TRACE) for number in range(8)]
     calls[3].id = 2**64
-    assert [call.meta for (call,) in sent_batches((SENT, BATCH_TRACE), calls)] == [TRACE] * 7
+    assert [call.meta for (call,) in sent_batches(calls)] == [TRACE] * 7
 
 
 @pytest.mark.parametrize("trace", [None, 7, [], [b"t" * 16, b"s" * 8], [b"t", b"s" * 8, 0], ["t" * 16, b"s" * 8, 0]])

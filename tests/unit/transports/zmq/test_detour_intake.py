@@ -6,7 +6,7 @@ from fdn.transports.detours import STAGED, STAGING_OFFER, STRIPE_JOIN, STRIPE_OF
 from fdn.transports.zmq.detour_intake import DetourIntake
 
 TOKEN = b"t" * 16
-OFFER, JOIN = bytes([STRIPE_OFFER, *TOKEN]), bytes([STRIPE_JOIN, *TOKEN, 1])
+OFFER, JOIN = bytes([STRIPE_OFFER, *TOKEN, 1]), bytes([STRIPE_JOIN, *TOKEN, 1])
 
 
 @pytest.fixture

@@ -256,7 +256,7 @@ class Party:
     def _acked(self, peer: str, ack: Any) -> None:
         party = self.network.parties[peer]
         if party.alive:
-            party.apply(party.sender.on_ack((self.name, "events"), ack, self.network.now))
+            party.apply(party.sender.on_ack((self.name, "events"), ack, self.network.now, keep=lambda copy: None))
             party.pump()
 
     def _hand_over(self, ready: list[Arrival]) -> None:

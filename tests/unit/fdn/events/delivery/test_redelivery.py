@@ -6,7 +6,6 @@ import contextlib
 import pytest
 
 import fdn
-from fdn.runtime.data.data_plane import DATA_FEATURES
 from fdn.settings import DeliverySettings
 from fdn.transports.wire.envelope import Kind
 from tests.unit.fdn.harness import World, virtual
@@ -225,18 +224,3 @@ async def test_failures_validation_errors_and_policy_drops_count_as_handled():
             await Billing(form).send(sender, [0, 1, "misfit"])
         stats = await settled(sender, 1)
         assert (stats.handled, stats.unhandled) == (15, 0)
-
-
-@virtual
-async def test_with_an_older_peer_queued_counts_as_handled():
-    async with World() as world:
-        old, new = await world.cluster(2)
-        old._data_greeter._features = DATA_FEATURES
-        heard = []
-        old._data._exempt[Kind.HANDLED] = lambda *message: heard.append(message)
-        await old.subscribe("to.old", queue="g")
-        await new.publish("to.old", confirm=True)
-        billing = Billing()
-        await billing.join(new)
-        await billing.send(old)
-        assert ((await settled(new)).unhandled, heard, len(billing.billed)) == (0, [], 5)

@@ -3,6 +3,8 @@
 import random
 from typing import Any
 
+import pytest
+
 from fdn.events.delivery.backoff import RetransmitBackoff
 from fdn.events.delivery.sender import GaveUp, Message, MessageCopy, MessageSettled, Reroute, Sender
 from fdn.events.delivery.wire_format import DeliveryAck, Tag
@@ -30,7 +32,7 @@ class There:
         return found
 
     def ack(self, way: Any, upto: int, ranges: Any = (), refused: Any = (), now: float = 0.0) -> list[Any]:
-        return self.sender.on_ack(way, DeliveryAck(self.sender.stream_of(way), upto, ranges, refused), now)
+        return self.sender.on_ack(way, DeliveryAck(self.sender.stream_of(way), upto, ranges, refused), now, [].append)
 
 
 def test_sent_once_and_again_until_it_is_acknowledged():
@@ -79,8 +81,8 @@ def test_ranges_and_late_acks():
     assert there.ack(A, 1, [(3, 4)]) == []
     assert there.ack(A, 10**18, [(1, 2**63)]) != []
     assert there.sender.unacked == 0
-    assert there.sender.on_ack(A, DeliveryAck(12345, 9), 0.0) == []
-    assert there.sender.on_ack(C, DeliveryAck(1, 9), 0.0) == []
+    assert there.sender.on_ack(A, DeliveryAck(12345, 9), 0.0, pytest.fail) == []
+    assert there.sender.on_ack(C, DeliveryAck(1, 9), 0.0, pytest.fail) == []
 
 
 def test_a_new_connection_gets_all_that_is_open_in_order():
@@ -220,7 +222,7 @@ def test_a_node_that_comes_back_has_a_new_stream():
     there.sender.on_gone("a", "it is dead")
     there.put(A)
     assert there.sender.stream_of(A) != former
-    assert there.sender.on_ack(A, DeliveryAck(former, 9), 0.0) == []
+    assert there.sender.on_ack(A, DeliveryAck(former, 9), 0.0, pytest.fail) == []
 
 
 def test_a_refused_event_takes_along_later_events_with_its_key():

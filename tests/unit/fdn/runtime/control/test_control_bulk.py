@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from fdn.runtime.bulk import BulkChunk, BulkSettings, decode
-from fdn.runtime.control.control_bulk import BULK, BULK_FEATURE, ControlBulk
+from fdn.runtime.control.control_bulk import BULK, ControlBulk
 from fdn.runtime.control.control_links import CONTROL_CHANNELS, ControlLinks
 from fdn.runtime.diagnostics.facts import Fact
 from fdn.runtime.links.greeter import Greeter
@@ -42,7 +42,7 @@ class Side:
         self.on_reply: Callable[[], None] = lambda: None
         self.on_chunk: Callable[[BulkChunk], bool] = lambda piece: True
         self.transport = transport
-        greeter = Greeter("fdn", Identity(f"{name}-id", name, (1, 0)), "0123", features=(BULK_FEATURE,))
+        greeter = Greeter("fdn", Identity(f"{name}-id", name, (1, 0)), "0123")
         self.links = ControlLinks(
             transport=transport,
             greeter=greeter,
@@ -264,13 +264,12 @@ async def test_garbage_is_reported_for_counting():
 
 
 @virtual
-async def test_the_features_of_a_peer_are_known_once_the_link_is_open():
+async def test_a_link_counts_as_opened_until_its_peer_is_disconnected():
     network = MemoryNetwork()
     one, two = memory(network, "one"), memory(network, "two")
-    assert not one.links.supports(two.node, BULK_FEATURE)
+    assert not one.links.has_opened(two.node)
     one.connect(two)
     await until(lambda: one.links.is_open(two.node, GOSSIP))
-    assert one.links.supports(two.node, BULK_FEATURE)
-    assert not one.links.supports(two.node, "telepathy")
+    assert one.links.has_opened(two.node)
     one.links.disconnect(two.node)
-    assert not one.links.supports(two.node, BULK_FEATURE)
+    assert not one.links.has_opened(two.node)

@@ -8,7 +8,7 @@ import pytest
 
 from fdn.errors import Unreachable
 from fdn.runtime.bulk import BulkChunk, encode
-from fdn.runtime.control.control_bulk import BULK, BULK_FEATURE
+from fdn.runtime.control.control_bulk import BULK
 from fdn.runtime.control.control_plane import ControlPlane
 from fdn.runtime.diagnostics import facts
 from fdn.runtime.links.greeter import Greeter
@@ -40,7 +40,6 @@ class Plane:
         *,
         at: str = "",
         generation: int = 1,
-        speaks: tuple[str, ...] = (BULK_FEATURE,),
         **settings: Any,
     ) -> None:
         self.identity = identity(name, at=at, generation=generation)
@@ -57,7 +56,6 @@ class Plane:
             bare,
             "0123",
             check_hello=lambda hello: self.control.check_hello(hello),
-            features=speaks,
         )
         self.control = ControlPlane(
             transport=self.transport,

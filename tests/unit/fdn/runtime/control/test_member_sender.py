@@ -11,7 +11,6 @@ from tests.unit.fdn.runtime.control.test_control_plane import (
     GOSSIP,
     LONG,
     OFFERS,
-    Plane,
     accuse,
     pair,
 )
@@ -42,14 +41,3 @@ async def test_a_long_record_goes_in_chunks():
     assert one.control.stats().bulk.sent.delivered == 1
     assert two.control.stats().bulk.received.delivered == 1
     assert two.control.stats().malformed == 0
-
-
-@virtual
-async def test_a_peer_without_bulk_support_is_sent_everything_whole():
-    network = MemoryNetwork()
-    one, two = Plane(network, "one").start(), Plane(network, "two", speaks=()).start()
-    await two.control.join([one.endpoint])
-    await until(lambda: one.sees(two) and two.sees(one))
-    one.control.offer(LONG, draining=False)
-    await until(lambda: two.last.offers[one.node] == LONG)
-    assert one.control.stats().bulk.sent.pieces == 0

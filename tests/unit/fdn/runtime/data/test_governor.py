@@ -14,6 +14,9 @@ from tests.unit.fdn.harness import Mallory, World, body, until, virtual
 from tests.unit.fdn.runtime.data.test_lanes import Side
 from tests.unit.fdn.runtime.harness import said
 
+# Under a lowered window, waiting messages keep their credit. The governor then sees them.
+LOWERED = {"credit_messages": 8191}
+
 
 class Work:
     """A service with twenty workers that take their time."""
@@ -54,12 +57,6 @@ def flow(node: fdn.Node) -> FlowStats:
     return made
 
 
-@pytest.fixture(autouse=True)
-def without_flows(monkeypatch):
-    """Let waiting messages keep their credit, as those of a released member do. The governor then sees them."""
-    monkeypatch.setattr("fdn.runtime.data.flow_credit.FLOWS", "unknown")
-
-
 # -- on whole nodes
 
 
@@ -84,7 +81,7 @@ async def test_a_link_that_carries_little_is_neither_probed_nor_limited():
 async def test_no_more_is_in_flight_than_the_receiver_processes_in_a_moment():
     async with World() as world:
         work = Work()
-        await world.start("n1", app(work))
+        await world.start("n1", app(work), data=LOWERED)
         sender = await world.start("n2")
         await world.settle()
         facts: list[Fact] = []
@@ -109,12 +106,12 @@ async def test_no_more_is_in_flight_than_the_receiver_processes_in_a_moment():
 @pytest.mark.parametrize("adapt", ["on", "off"])
 async def test_off_measures_only(adapt: str):
     async with World() as world:
-        await world.start("n1", app(Work()))
+        await world.start("n1", app(Work()), data=LOWERED)
         sender = await world.start("n2", data={"adapt": adapt})
         await world.settle()
         await load(sender, 10, 0.01)
         (connection,) = sender._data.stats().links.values()
-        under_way = 8192 - connection.credit_messages
+        under_way = 8191 - connection.credit_messages
         assert flow(sender).share < 0.2
         assert (under_way > 8000) is (adapt == "off") or connection.credit_messages < 0
 

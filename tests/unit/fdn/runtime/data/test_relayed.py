@@ -214,9 +214,9 @@ async def test_a_body_that_does_not_fit_is_refused_with_the_reason():
 
 
 @virtual
-async def test_attachments_go_inline_whatever_the_peer_understands():
+async def test_attachments_go_inline_over_a_relay():
     dialled = Dialled(FakeWays())
-    dialled.connection.enable_features(("attachments",))
+    dialled.connection.use_payload_forms()
     dialled.connection.send(cast(1, bytes(200_000)))
     await spin()
     ((received,), _) = decode_batch(dialled.open_destinations.fake.sent[0].body)

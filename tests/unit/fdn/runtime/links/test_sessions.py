@@ -3,7 +3,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from fdn.runtime.data.data_plane import DATA_FEATURES
 from fdn.runtime.data.relay_connection import RelayedListener
 from fdn.runtime.links.sessions import Session, Sessions
 from fdn.transports.channel import Channel
@@ -360,18 +359,10 @@ def test_a_members_newer_connection_replaces_the_older_with_its_first_message(di
     assert (Kind.BYE in door.listener.kinds) is replaced
 
 
-@pytest.mark.parametrize(
-    ("routes", "features", "still_read"),
-    [
-        ("relay direct", (), [0, 1]),
-        ("direct relay direct direct", (), [0, 1, 3]),
-        ("direct relay direct", DATA_FEATURES, [2]),
-    ],
-)
-def test_a_member_that_does_not_drain_keeps_its_connections_when_it_changes_route(routes, features, still_read):
+def test_a_member_that_changes_route_keeps_only_its_newest_connection():
     door = Door()
     listeners = {"direct": door.listener, "relay": RelayedListener(Limits(), lambda source, frame: True)}
-    for number, route in enumerate(routes.split()):
-        first = batch(hello(Channel.DATA, identity=identity("n1"), features=features), CAST, source=bytes([number]))
+    for number, route in enumerate(["direct", "relay", "direct"]):
+        first = batch(hello(Channel.DATA, identity=identity("n1")), CAST, source=bytes([number]))
         door.sessions.of(Channel.DATA, listeners[route], first)
-    assert [number for number in range(4) if door.of(batch(CAST, source=bytes([number])))] == still_read
+    assert [number for number in range(4) if door.of(batch(CAST, source=bytes([number])))] == [2]
