@@ -370,8 +370,7 @@ PARTS: Final = [
                 "face.": "call_types decorator.declare_with decorator.options_of signature.TaskSignature",
                 "face.definition.": "TaskDefinition define_task definition_of is_limited_task valid_task_name",
                 "face.celery_options.": "CELERY_HINTS",
-                "face.retries.": "next_arguments pack_values replaced_values stored_values "
-                "retry_arguments_refusal within_limit",
+                "face.retries.": "next_arguments pack_values replaced_values stored_values within_limit",
                 "face.submission.": "new_task new_task_id read_call valid_task_id",
                 "worker.": "context_registry execution run_state task_runner",
             }.items()

@@ -45,10 +45,10 @@ def current_task() -> fdn.TaskContext:
     return _current.get(None) or fdn.TaskContext()
 
 
-def define(path: str, backend: str, queue: str, *, may_share: bool = True) -> TaskDefinition:
+def define(path: str, backend: str, queue: str) -> TaskDefinition:
     """Return the definition of a task in one queue. Only the task's own queue has the schedule.
 
-    With `may_share`, all queues of the task share its `rate` and its `concurrency`.
+    All queues of the task share its `rate` and its `concurrency`.
 
     Raises:
         ConfigError: An option is invalid.
@@ -64,7 +64,7 @@ def define(path: str, backend: str, queue: str, *, may_share: bool = True) -> Ta
     queues = {it for each in own_backends() for it in each.queues or (None, queue)}
     # `queue_of` returns its argument unless an option pins the task to one queue.
     is_spread = len(queues) > 1 and queue_of(path, "") == ""
-    if may_share and is_spread and (options.get("rate") or options.get("concurrency")):
+    if is_spread and (options.get("rate") or options.get("concurrency")):
         options["shared"] = options.get("shared") or name_of(path, "default")
     function = _task_function(path, backend, queue)
     vars(function)["__signature__"] = _named_parameters(task)

@@ -51,8 +51,6 @@ def worker() -> fdn.App:
         definition = define(*placement)
         if app.tasks.setdefault(definition.name, definition) is not definition:
             raise fdn.ConfigError(f"two tasks have the name {definition.name!r}", hint="correct name=")
-    if any(it.limits.shared for it in app.tasks.values()):
-        _share_once_upgraded(app, placements)
     for database in databases:
         outbox.rows(database)  # it raises if the outbox is not installed
         outbox.relay(app, database)
@@ -88,20 +86,6 @@ def _backend_of(path: str, queue: str) -> Any:
     return next((it for it in (home_of(path)[0], *own_backends()) if not it.queues or queue in it.queues), None)
 
 
-def _share_once_upgraded(app: fdn.App, placements: list[tuple[str, str, str]]) -> None:
-    """Fall back to one limit for each queue if the cluster has members of version 0.2.0.
-
-    A task with a shared limit would not run in such a cluster.
-    """
-
-    @app.lifespan
-    async def choose_limits(node: fdn.Node) -> AsyncIterator[None]:
-        # false while the cluster may have members of an older version
-        if not (await node._parts.load(TasksPart))._takes_new_options():
-            app.tasks |= {it.name: it for it in (define(*placement, may_share=False) for placement in placements)}
-        yield
-
-
 def _follow_queues(app: fdn.App, aliases: set[str]) -> None:
     """Make each node declare the queues in which tasks are waiting. With empty `QUEUES`, Django allows any queue."""
 
@@ -115,4 +99,4 @@ def _follow_queues(app: fdn.App, aliases: set[str]) -> None:
             if (it.waiting or it.scheduled) and path in declared and not part.declares(it.name):
                 backend = _backend_of(path, queue)
                 if backend is not None and backend.alias in aliases:
-                    part.add(define(path, backend.alias, queue, may_share=part._takes_new_options()), TaskRunner)
+                    part.add(define(path, backend.alias, queue), TaskRunner)

@@ -37,7 +37,7 @@ _FIELDS: Final = ((7, "week"), (12, "year"), (31, "month"), (24, "day"), (60, "h
 
 @functools.lru_cache(maxsize=1024)  # so each warning is logged once
 def plain_cron(expression: str) -> str:
-    """Expand nicknames such as `@daily` and wrapping ranges such as `sat-sun`, which version 0.2.0 cannot read.
+    """Expand nicknames such as `@daily` and wrapping ranges such as `sat-sun`, which `cronsim` cannot read.
 
     Log a warning for a step that gives uneven or unexpected intervals, such as `*/90` for the minute.
     """

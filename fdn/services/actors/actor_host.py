@@ -97,9 +97,6 @@ class ActorPeers(Protocol):
     def wall(self) -> float:
         """Return the seconds since 1970."""
 
-    def is_upgraded(self) -> bool:
-        """Return whether the upgrade to version 0.3.0 is confirmed."""
-
     def active(self) -> int:
         """Return the number of actors of all classes in this node's memory."""
 
@@ -147,7 +144,7 @@ class ActorHost:
         self._version_left_at: dict[int, float] = {}  # the loop time at which a version's last node has left
         self._ids = CallIds()
         self.duplicates = DuplicateRepair(self)
-        self.commits = CommitBatcher(peers.request_leader, self._request_with_retry, peers.is_upgraded)
+        self.commits = CommitBatcher(peers.request_leader, self._request_with_retry)
 
     # -- routing
 

@@ -3,7 +3,6 @@
 import difflib
 import functools
 import itertools
-import math
 import os
 import sys
 import uuid
@@ -21,7 +20,6 @@ from fdn.services.actors.messages import ActorCall, CallOutcome, is_lost, pack, 
 from fdn.services.actors.requests import ActorInfo, FindActorClass, ListActors, MoveActor, ShowActor, StopActor
 from fdn.services.tasks.worker.context_registry import task_of
 from fdn.system_requests.handle import Handle
-from fdn.system_requests.reason_codes import unknown_field
 from fdn.system_requests.retry import with_retries
 from fdn.system_requests.typed import Port
 from fdn.values.backoff import Backoff
@@ -40,7 +38,6 @@ _HOLDERS_MAX: Final = 100_000
 _WINDOWS_MAX: Final = 1024
 # The longest wait for the reply to `FindActorClass`.
 _FIND_S: Final = 1.0
-_OLD_NODE_S: Final = 60.0  # time for which calls omit `parameters`, after a node of version 0.5.0 has refused it
 _BACKOFF: Final = Backoff(0.005, 0.2)
 
 
@@ -110,7 +107,6 @@ class _ActorCaller:
         self._windows: dict[str, CallWindow] = {}  # by class
         self._first_calls: dict[tuple[str, object], FirstCall] = {}  # by (class, key)
         self.mailbox_limits: dict[str, int] = {}  # the `mailbox_max` of the imported classes that declare one
-        self._omits_names_until = -math.inf
 
     async def send(self, name: str, method: str, call: ActorCall, timeout_s: float | None) -> bytes:
         """Return a call's encoded result. In a burst, the call first waits in its class's `CallWindow`."""
@@ -183,9 +179,7 @@ class _ActorCaller:
         """
         port, actor = self._port, (name, call.key)
         limit_s = port.timeout_s if timeout_s is None else timeout_s
-        gives_up_at = (now := port.steady()) + limit_s
-        if now < self._omits_names_until:
-            call.parameters = ""
+        gives_up_at = port.steady() + limit_s
         misses: int | None = None  # consecutive attempts that found no such class; None before the first failure
 
         async def attempt() -> CallOutcome:
@@ -197,10 +191,6 @@ class _ActorCaller:
             try:
                 outcome: CallOutcome = await port.call(target, call, CallOutcome, left_s)
             except Error as error:
-                if call.parameters and unknown_field(error) == "parameters":
-                    self._omits_names_until = port.steady() + _OLD_NODE_S
-                    call.parameters = ""
-                    return await attempt()
                 if call.is_repeated and isinstance(error, Overloaded):  # an earlier attempt may still have run
                     may_have_run(error).facts["has_copies"] = True
                 # Keep the cached holder under overload: it is probably still right, and a call without it costs another

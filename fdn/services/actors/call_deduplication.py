@@ -178,7 +178,7 @@ class KeptReplies:
     def keep_error(
         self, call: ActorCall, digest: int, error: Exception, now: float, left_s: float, changes: _Changes
     ) -> None:
-        """Keep an error for duplicates of this call. The inverted digest makes version 0.2.0 refuse a duplicate."""
+        """Keep an error for duplicates of this call. The inverted digest tells it from a result."""
         is_refusal(error)  # classify the error while it still has its traceback
         frames, error.__traceback__ = error.__traceback__, None  # a traceback is slow to format
         body = to_wire(error)

@@ -44,7 +44,6 @@ class CommitBatcher:
     Args:
         request_once: Sends a request once to the leader of an actor's partition.
         request_with_retry: Sends such a request, and retries until the leader has decided it.
-        is_upgraded: Returns whether every leader understands `CommitActors`.
 
     Attributes:
         busy_from: The number of commits in flight from which further commits wait.
@@ -54,11 +53,9 @@ class CommitBatcher:
         self,
         request_once: Callable[[str, bytes], Awaitable[bytes]],
         request_with_retry: Callable[[str, bytes], Awaitable[bytes]],
-        is_upgraded: Callable[[], bool],
     ) -> None:
         self._request_once = request_once
         self._request_with_retry = request_with_retry
-        self._is_upgraded = is_upgraded
         self._loop = asyncio.get_running_loop()
         self.busy_from = _BUSY_COMMITS
         self._in_flight: set[str] = set()  # the actors whose commits the next batch waits for
@@ -73,7 +70,7 @@ class CommitBatcher:
     def commit(self, actor: str, request: bytes) -> "asyncio.Future[bool]":
         """Store an encoded `CommitActor`. The result is False if the actor has another holder."""
         is_busy = self._expected or len(self._in_flight) >= self.busy_from
-        if not is_busy or len(request) > _COMMIT_BYTES_MAX or not self._is_upgraded():
+        if not is_busy or len(request) > _COMMIT_BYTES_MAX:
             return self._send_alone(actor, request)
         result: asyncio.Future[bool] = self._loop.create_future()
         self._waiting.append((actor, request, result))

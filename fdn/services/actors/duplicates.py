@@ -87,7 +87,6 @@ class DuplicateRepair:
         host = self._host
         if running := self._running(keys):
             request = ProbeActors(host.declared.name, running, host.peers.node, running=True)
-            # A node before 0.6.0 returns its keys whatever its id.
             self._end(await host.peers.request_node(node, request), node)
 
     def _running(self, keys: Iterable[str]) -> list[str]:

@@ -100,7 +100,7 @@ class ActorAlarm(msgspec.Struct, frozen=True, omit_defaults=True):
     failures: int = 0
     error: str = ""
     headers: dict[str, str] | None = None  # the headers of the call that set the alarm
-    is_constrained: bool = False  # as in `TurnEffects`; version 0.3.0 stores False
+    is_constrained: bool = False  # as in `TurnEffects`
     parameters: str = ""  # the names for `args`; see `fdn.values.stored_arguments`
 
     def displaces(self, earlier: "ActorAlarm | None") -> bool:
@@ -221,7 +221,7 @@ class ScanActors(msgspec.Struct, tag="scan"):
 class ScanStates(msgspec.Struct, tag="states"):
     """A request for one page of a class's saved states after the key `after`, each with its key and version.
 
-    With `has_alarms`, the actor's alarms follow its state. Version 0.2.0 sends none.
+    With `has_alarms`, the actor's alarms follow its state.
     """
 
     name: str

@@ -242,10 +242,6 @@ class ActorsPart(Part):
         """Return the seconds since 1970."""
         return self.kernel.wall()
 
-    def is_upgraded(self) -> bool:
-        """Return whether the upgrade to version 0.3.0 is confirmed."""
-        return self.kernel.identity.may_write("0.3.0")
-
     def active(self) -> int:
         """Return the number of actors in memory."""
         return sum(len(host.active) for host in self.hosts.values())
@@ -459,9 +455,8 @@ class ActorsPart(Part):
         )
         page = msgspec.msgpack.decode(reply)  # each row has a key, a version, a state, and perhaps alarms
         states = [(key, version, state) for key, version, state, *_ in page if state]
-        has_alarms = all(len(it) > 3 for it in page)
-        alarms = [(it[0], method, args) for it in page for method, args in it[3]] if has_alarms else None
-        names = [each for it in page if len(it) > 4 for each in it[4]]
+        alarms = [(it[0], method, args) for it in page for method, args in it[3]] if request.has_alarms else None
+        names = [each for it in page for each in it[4]] if request.has_alarms else []
         return SavedStates(states, (number, page[-1][0]) if page else (number + 1, ""), alarms, names)
 
     @responds_to(MoveActor)

@@ -137,7 +137,7 @@ class SavedStates(msgspec.Struct, frozen=True):
     # The partition's number, and the last key that was read in it.
     next: tuple[int, str] | None
     alarms: list[tuple[str, str, list[bytes]]] | None = None
-    alarm_parameters: list[str] = []  # the parameter list of each alarm; empty before version 0.6.0
+    alarm_parameters: list[str] = []  # the parameter list of each alarm
 
 
 @request("fdn.actors.states", Permission("read", "fdn.actors/{name}/>"), "read")

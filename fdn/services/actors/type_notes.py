@@ -78,7 +78,7 @@ class TypeNote(msgspec.Struct, array_like=True, omit_defaults=True):
         detail: A zone's name or offset in seconds, a deque's `maxlen`, a default factory's name, or an order of keys.
         parts: The notes of its parts: by index, attribute or text key, or by the MessagePack of another key.
         keys: The notes of a mapping's keys or a set's elements, by their MessagePack.
-        held: A model's fields that replace those of the copy, by name. Version 0.3.0 ignores them.
+        held: A model's fields that replace those of the copy, by name.
         aliases: The stored keys of a model's noted fields, by name. The root of a `RootModel` has None.
     """
 

@@ -56,8 +56,7 @@ async def consume(kernel: "Kernel", worker: RemoteWorker, group: str, options: M
         try:
             await worker.run(WorkerRun(body, _RESULT_BYTES_MAX))
         except WorkerGone as gone:
-            is_crash = gone.is_crash and kernel.identity.may_write("0.3.0")
-            raise DeliveryInterrupted(is_crash=is_crash, is_begun=gone.is_begun) from None
+            raise DeliveryInterrupted(is_crash=gone.is_crash, is_begun=gone.is_begun) from None
 
     part = await kernel.load(ConsumersPart)
 

@@ -35,7 +35,7 @@ from fdn.services.client_workers.client_task_runner import LOCAL_OPTIONS
 from fdn.services.tasks.context import RetryAfter, TaskContext
 from fdn.services.tasks.face.decorator import options_of
 from fdn.services.tasks.face.definition import definition_of
-from fdn.services.tasks.face.retries import next_arguments, retry_arguments_refusal
+from fdn.services.tasks.face.retries import next_arguments
 from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.value_encoding import chunks_of, pack_value
 from fdn.services.tasks.worker.execution import function_of, slots_of
@@ -121,9 +121,9 @@ class TaskWorker(ServedName):
         await self._confirm(job)  # the loop may have been blocked during the first request
         try:
             warn = client._warnings.warn if body.get("unvalidated") else None
-            stored, parameters = body["packed"], body.get("parameters", "")
+            stored, parameters = body["packed"], body["parameters"]
             body["packed"] = definition.signature.rebind(stored, parameters)
-            values = definition.signature.read(body["packed"], checks=body.get("constrained", False), warn=warn)
+            values = definition.signature.read(body["packed"], checks=body["constrained"], warn=warn)
             definition.signature.report_renamings(client._warnings.warn, stored, parameters, values)
         except Error as error:
             raise _not_retryable(error) from None
@@ -175,8 +175,6 @@ class TaskWorker(ServedName):
             return _not_retryable(refusal)
         if not arguments:
             return Error(str(error), retry_after_s=error.pause_s)
-        if not body.get("takes_arguments"):
-            return _not_retryable(retry_arguments_refusal())
         for _, chunk in chunks_of(arguments):
             await resolved(self._client._run_steps(self._client._operations.put_reply(job, chunk)))
         return Error(str(error), retry_after_s=error.pause_s, has_arguments=True)
@@ -222,10 +220,9 @@ class TaskWorker(ServedName):
         context = TaskContext(
             about.id, about.name, about.attempt, report if reports is None else functools.partial(reports.post, report)
         )
-        # A node of version 0.4.0 or older sends none of these fields.
-        context.priority = body.get("priority", 0)
-        context.submitted_at = body.get("submitted_at", 0.0)
-        context.start_at = body.get("start_at", 0.0)
+        context.priority = body["priority"]
+        context.submitted_at = body["submitted_at"]
+        context.start_at = body["start_at"]
 
         def on_signal() -> None:
             # a job that is over while its handler still runs needs no reply any more

@@ -62,8 +62,7 @@ class CallSite(msgspec.Struct, frozen=True, array_like=True, gc=False):
         positional: The number of positional arguments, or -1 if the call unpacks arguments.
         keywords: The names of the keyword arguments.
         payload: The payload of a call over the cluster, as far as the source spells it out.
-        use: How the result is used: `awaited`, `passed` to a call or into a collection, or `plain`. A node of version
-            0.2.0 leaves it empty.
+        use: How the result is used: `awaited`, `passed` to a call or into a collection, or `plain`.
     """
 
     callee: str

@@ -160,7 +160,7 @@ class NodeModules(msgspec.Struct, frozen=True):
 class NodeApps(msgspec.Struct, frozen=True):
     """The handlers of one member, and its callers. `apps` has each app's name and its `MODULE:ATTRIBUTE`s.
 
-    `children` names the functions of `@app.child`. Version 0.2.0 leaves it empty.
+    `children` names the functions of `@app.child`.
     """
 
     node: str

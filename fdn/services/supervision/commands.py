@@ -9,7 +9,6 @@ from fdn.cli.connection import connected, send_request
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column
-from fdn.errors import VersionMismatch
 from fdn.services.supervision.requests import ListChildren, SpawnTree
 from fdn.system_requests.typed import plain
 from fdn.values.entropy import random_bytes
@@ -52,8 +51,7 @@ def tree(invocation: Invocation, /, name: str, stop: bool, restart: bool, scale:
         handle = client.children.tree(name.strip())
         if restart:
             spec = send_request(client, ListChildren(handle.name, has_tree=True)).tree
-            if spec is None:
-                raise VersionMismatch(f"the cluster cannot restart {handle.name}", hint="spawn it from a program")
+            assert spec is not None
             handle.stop()
             send_request(client, SpawnTree(spec, random_bytes(8).hex(), is_restart=True))
         if supervisor is not None:

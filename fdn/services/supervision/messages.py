@@ -65,8 +65,8 @@ class TreeRequest(msgspec.Struct, tag="TreeRequest"):
 
     name: str
     payload: msgspec.Raw
-    function: str = ""
-    order: str = ""
+    function: str
+    order: str
 
 
 TreeStoreMessage: TypeAlias = HostReport | TreeRequest

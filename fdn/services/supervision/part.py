@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import msgspec
 
 from fdn.declarations import DeclaredService
-from fdn.errors import BadRequest, NotFound, VersionMismatch
+from fdn.errors import BadRequest, NotFound
 from fdn.parts import PartOf
 from fdn.registry.description import ServiceDescription
 from fdn.registry.instance import Instance
@@ -105,12 +105,6 @@ class SupervisionPart(Part):
         if isinstance(request, SpawnTree | ChangeTree):
             self._check(request.tree, depth=0)
         partitions = await self.kernel.load(PartitionsPart)
-        if isinstance(request, ChangeTree | ScaleTree):
-            if not self.kernel.identity.confirmed:
-                await partitions.exists()  # a node that has just started waits for its cluster
-            if not self.may_use("0.3.0"):
-                hint = "finish the upgrade, and confirm it; see `fdn upgrade`"
-                raise VersionMismatch("a tree can be changed only when version 0.3.0 is confirmed", hint=hint)
         if not isinstance(request, SpawnTree | ChangeTree) and not await partitions.exists():
             if name := getattr(request, "name", ""):
                 raise NotFound(f"no supervision tree is named {name!r}", hint="`fdn actor tree` lists them")

@@ -305,7 +305,7 @@ class TreeStore:
                 raise Denied(f"the service {message.function} reaches only trees of its own function", hint="name one")
         # `order` is the request id. If this request has been applied before, this is the token of the tree that it
         # changed.
-        token = self._table.reply_cache.find(message.order) if message.order else None
+        token = self._table.reply_cache.find(message.order)
         if token is not None and not isinstance(request, StopTree):
             return None
         # A retried `StopTree` whose tree is gone or was replaced: that tree has ended.
@@ -342,11 +342,8 @@ class TreeStore:
         return DeathPage(deaths, tree.has_ended and len(deaths) < _PAGE_MAX)
 
     def _record_applied(self, request_id: str, name: str) -> None:
-        """Record that a request has been applied to a tree. Nodes of earlier releases send no request id."""
-        if request_id:
-            self._table.write(
-                self._table.reply_cache.store(request_id, self._headers.get(name, _Header()).token.encode())
-            )
+        """Record that a request has been applied to a tree."""
+        self._table.write(self._table.reply_cache.store(request_id, self._headers.get(name, _Header()).token.encode()))
 
     def _spawn(self, request: SpawnTree) -> None:
         spec, name = request.tree, request.tree.name

@@ -160,8 +160,8 @@ class PullTasks(_Message, tag="pull"):
         slots: The number of tasks that the node holds at most; 0 while it drains.
         running: The fencing tokens of the runs in progress.
         ending: The fencing tokens of the runs that are being stopped or reported.
-        build: The digest of a workflow's code, or of a task's signature. It is empty on version 0.2.0.
-        origin: Where the node's function is defined; empty on version 0.2.0.
+        build: The digest of a workflow's code, or of a task's signature. It is empty for a client worker.
+        origin: Where the node's function is defined; empty for a client worker.
         room: The number of further tasks that the node can begin now, or None if only `slots` limits them.
         stands: Whether the node is idle. The pull then stays open far longer, and one heartbeat renews it together with
             the node's other long polls.
@@ -191,7 +191,7 @@ class TaskGrant(msgspec.Struct, array_like=True, gc=False):
         token: The fencing token. The leader accepts only reports with the task's current token.
         crashes: `ISOLATED_FROM_CRASHES` for a task that is suspected of crashing nodes, and otherwise 0.
         probation_s: After a crash, the time for which the run must survive to clear the suspicion; otherwise 0.
-        is_fresh: Whether the task has no history to load. Version 0.2.0 never sets it.
+        is_fresh: Whether the task has no history to load.
         has_bare_keys: With `is_fresh`, the value for the workflow's `WorkflowRow`.
         is_constrained: Whether pydantic's constraints outside a model apply to the arguments.
         is_unvalidated: Whether the arguments are new input, which no validator outside a model has seen.
@@ -241,7 +241,7 @@ class RunReport(msgspec.Struct, array_like=True, gc=False):
         is_misfit: With `failed`: the arguments do not fit this node's function, which was not called.
         had_others: With `crashed`: the dead process may have run other tasks too, as a node does.
         id: The task's id, if the run has lasted so long that its node may have been declared dead.
-        arguments: With `retry`: the stored arguments of the later runs, or empty. Version 0.4.0 ignores them.
+        arguments: With `retry`: the stored arguments of the later runs, or empty.
             With `file`, they are only the outline of that file.
         parameters: The names for the new arguments of `retry` or `restarted`.
         is_pause_requested: With `retry`: `pause_s` comes from `RetryAfter`, and not from `backoff`.
@@ -365,7 +365,7 @@ class StepPage(msgspec.Struct, omit_defaults=True):
     """One page of a workflow's history, ordered by key.
 
     Attributes:
-        now: The leader's time; 0 from version 0.2.0, which keeps no time limit.
+        now: The leader's time.
         packed: The workflow's arguments, if they were requested, and if `file` does not hold them.
     """
 
@@ -399,7 +399,7 @@ class RecordSteps(_Message, tag="record"):
     exposed: dict[str, WorkflowReply] | None = None
     answers: dict[str, WorkflowReply] = {}  # the replies to the updates whose handlers were interrupted, by id
     timers: dict[str, tuple[int, float]] = {}  # adds to `WorkflowRow.timers`
-    unsettled: dict[str, str] | None = None  # replaces `WorkflowRow.unsettled`; None before version 0.6.0
+    unsettled: dict[str, str] | None = None  # replaces `WorkflowRow.unsettled`; None changes nothing
 
 
 class RecordRuns(_Message, tag="records"):

@@ -40,7 +40,7 @@ from fdn.services.tasks.task_leader import TaskLeader
 from fdn.services.tasks.time_filter import TaskTimeFilter
 from fdn.services.tasks.value_encoding import chunks_of, file_of, outline_of, pack_arguments, too_large
 from fdn.services.tasks.warning_rejections import KINDS, accept_warning, warning_kind_of
-from fdn.services.tasks.worker.run_state import RunnerHost, upgrade_required
+from fdn.services.tasks.worker.run_state import RunnerHost
 from fdn.services.tasks.worker.task_runner import TaskRunner
 from fdn.values.redaction import redacted
 from fdn.warnings.problems import Problem
@@ -101,10 +101,7 @@ class TasksPart(Part):
             otel=kernel.recorder.otel,
             runner=kernel.runner,
             clock=kernel.boottime,
-            is_upgraded=self._takes_new_options,
             warnings=kernel.warnings,
-            takes_retry_arguments=lambda: self.may_use("0.5.0"),
-            takes_retry_files=lambda: self.may_use("0.6.0"),
             is_draining=lambda: kernel.node._draining,
             begins_steps=lambda: kernel.loop.time() < self._steps_end_at,
         )
@@ -159,12 +156,7 @@ class TasksPart(Part):
         """Store a batch of rows from a database's outbox, and return the receipt that the leader holds afterwards."""
         name = valid_task_name(batch.name)
         batch.tasks = [await self._normalised(name, task) for task in batch.tasks]
-        # True once the upgrade to that version is confirmed.
-        if self.kernel.identity.may_write("0.3.0"):
-            return msgspec.msgpack.decode(await self._send(batch), type=list[str])
-        # version 0.2.0 has no receipts, and deduplicates only by task id
-        await self._send(messages.AddTasks(name, batch.tasks))
-        return batch.receipt
+        return msgspec.msgpack.decode(await self._send(batch), type=list[str])
 
     def lead(self, table: Table) -> TaskLeader:
         """Return the tenant of a partition that this node has begun to lead."""
@@ -176,7 +168,6 @@ class TasksPart(Part):
             kernel.wall,
             self._generation_of,
             kernel.allows,
-            self._is_upgraded,
             self._has_stopped,
             kernel.identity.node,
             self._pacer,
@@ -271,14 +262,12 @@ class TasksPart(Part):
 
     @responds_to(requests.PauseTasks)
     async def _pause(self, request: requests.PauseTasks) -> bool:
-        self._require_upgrade("a pause")
         message = messages.SetPause(valid_task_name(request.name), request.is_paused, self._request_id(request))
         message.is_declared = message.name in self._definitions
         return msgspec.msgpack.decode(await self._send(message), type=bool)
 
     @responds_to(requests.PutSchedule)
     async def _schedule(self, request: requests.PutSchedule) -> None:
-        self._require_upgrade("a stored schedule")
         given = request.schedule
         try:
             read_timing(given.cron, given.timezone, given.every_s or None)
@@ -298,18 +287,15 @@ class TasksPart(Part):
         message = messages.ChangeSchedule(
             valid_task_name(request.name), valid_task_id(request.id), None, self._request_id(request)
         )
-        return await self._may_have_schedules(message.name) and msgspec.msgpack.decode(await self._send(message))
+        return await self._exists() and msgspec.msgpack.decode(await self._send(message))
 
     @responds_to(requests.ListSchedules)
     async def _schedules(self, request: requests.ListSchedules) -> list[requests.TaskSchedule]:
         message = messages.LoadSchedules(valid_task_name(request.name), request.after)
-        if not await self._may_have_schedules(message.name):
-            return []
         return await self._collect(message, list[requests.TaskSchedule])
 
     @responds_to(requests.ListGroup)
     async def _group(self, request: requests.ListGroup) -> requests.GroupPage:
-        self._require_upgrade("the handle of a group")
         group = request.group and valid_task_id(request.group)
         message = messages.LoadGroup(valid_task_name(request.name), group, _trimmed(request.ids), request.after)
         if not await self._exists():
@@ -356,32 +342,28 @@ class TasksPart(Part):
         numbers = [partition_of(valid_task_name(request.name))] if request.name else [*range(PARTITIONS)]
         if not await self._exists():
             return TaskPage()
-        queries = self._queries_for(request)
-        # A scan is a partition's number and an index into `queries`. `cursors` keeps only the scans that may have more
-        # pages.
-        scans = list(itertools.product(numbers, range(len(queries))))
-        cursors, found = dict.fromkeys(scans, request.before), dict[str, TaskInfo]()
+        # `cursors` keeps only the partitions that may have more pages.
+        cursors, found = dict.fromkeys(numbers, request.before), dict[str, TaskInfo]()
         time_filter = TaskTimeFilter(request.since, request.until, self.kernel.wall())
         now = asyncio.get_running_loop().time
         ends_at = now() + _LIST_S
 
-        async def read_page(scan: tuple[int, int]) -> None:
-            number, place = scan
-            query = msgspec.structs.replace(queries[place], before=cursors.pop(scan))
+        async def read_page(number: int) -> None:
+            query = msgspec.structs.replace(request, before=cursors.pop(number))
             message = messages.ScanTasks(request.name, query)
             page = _decode_scan(await self._partitions.request_tenant(number, TENANT, _encode(message)))
             found.update((cursor, info) for cursor, info in page if info and time_filter.lists(info, request.limit))
             if len(page) == request.limit:
-                cursors[scan] = page[-1][0]
+                cursors[number] = page[-1][0]
 
         for rounds in itertools.count(1):
-            await _all_of(map(read_page, scans))
-            # Every scan has been read down to `edge`, so the merged list is complete only that far.
+            await _all_of(map(read_page, numbers))
+            # Every partition has been read down to `edge`, so the merged list is complete only that far.
             edge = max(cursors.values(), default="")
             merged = sorted((it for it in found if it >= edge), reverse=True)[: request.limit]
             if len(merged) == request.limit or not edge or rounds == _LIST_ROUNDS or now() > ends_at:
                 break
-            scans = [max(cursors, key=cursors.__getitem__)]
+            numbers = [max(cursors, key=cursors.__getitem__)]
         infos = [self._redacted(found[it]) for it in merged]
         return TaskPage(infos, merged[-1] if len(merged) == request.limit else edge)
 
@@ -421,8 +403,6 @@ class TasksPart(Part):
 
     @responds_to(requests.UpdateWorkflow)
     async def _update(self, request: requests.UpdateWorkflow) -> requests.WorkflowReply:
-        if self.kernel.identity.confirmed and not self.kernel.identity.may_write("0.3.0"):
-            raise Conflict("an update needs version 0.3.0 on all nodes", hint="run `fdn upgrade confirm`")
         name, signal = valid_task_name(request.name), UPDATE + valid_task_name(request.update)
         task_id, update_id = valid_task_id(request.id), UPDATE + valid_task_id(request.update_id)
         # An update travels as a signal whose value is the pair of its id and its argument.
@@ -465,20 +445,6 @@ class TasksPart(Part):
         if not info.error or self.may_use("0.7.0"):
             return info
         return msgspec.structs.replace(info, error=redacted(info.error), traceback=redacted(info.traceback))
-
-    def _queries_for(self, request: requests.ListTasks) -> list[requests.ListTasks]:
-        """Return the queries to send for a list request. A leader of version 0.3.0 needs two for a time filter.
-
-        Such a leader would filter only one of a scheduled task's two times. So scheduled tasks are requested without
-        bounds, and filtered on this node.
-        """
-        states = request.states or STATES
-        if not (request.since or request.until) or "scheduled" not in states or self.may_use("0.4.0"):
-            return [request]
-        queries = [msgspec.structs.replace(request, states=["scheduled"], since=0.0, until=0.0)]
-        if others := [it for it in states if it != "scheduled"]:
-            queries.append(msgspec.structs.replace(request, states=others))
-        return queries
 
     def _request_id(self, request: requests.IdempotentTaskRequest[Any]) -> str:
         # `order` is the request id that the sender has chosen, or empty.
@@ -527,27 +493,6 @@ class TasksPart(Part):
     def _leaders(self) -> list[TaskLeader]:
         return [it for it in self._partitions.local_tenants(TENANT).values() if isinstance(it, TaskLeader)]
 
-    def _is_upgraded(self) -> bool:
-        """Return whether the upgrade to version 0.3.0 is confirmed, so that its stored formats may be written."""
-        return self.kernel.identity.may_write("0.3.0")
-
-    def _takes_new_options(self) -> bool:
-        """Return whether requests may use the features of version 0.3.0.
-
-        Unlike `_is_upgraded`, this is also true in a new cluster without a confirmed version, if no known member is
-        older.
-        """
-        return self.may_use("0.3.0")
-
-    async def _may_have_schedules(self, name: str) -> bool:
-        if not self._takes_new_options():  # a node that reaches no leader may have missed the confirmation
-            await self._collect(messages.CountQueues(name), list[TaskCounts])
-        return self._takes_new_options() and await self._exists()
-
-    def _require_upgrade(self, feature: str) -> None:
-        if not self._takes_new_options():
-            raise upgrade_required(feature)
-
     def _has_stopped(self, node: str, generation: int, since: float) -> bool:
         """Return whether a member's process has stopped on purpose since a time, and has not crashed.
 
@@ -591,9 +536,7 @@ class TasksPart(Part):
     async def _normalised(self, name: str, task: NewTask) -> NewTask:
         """Give a submission an id and packed arguments, and move large arguments into a file."""
         task.id = valid_task_id(task.id) if task.id else new_task_id()
-        if task.needs_upgrade:
-            self._require_upgrade("a unique, debounced or expiring task")
-            task.unique = task.unique and (task.unique is True or valid_task_id(task.unique))
+        task.unique = task.unique and (task.unique is True or valid_task_id(task.unique))
         if task.packed:
             try:
                 split_arguments(task.packed)

@@ -72,7 +72,7 @@ STAMP_DIGITS: Final = 14
 NEVER: Final = 2e10
 HEADER: Final = "header:"  # the prefix of a header's name in `per` and `unique`
 _RATE_SLACK_S: Final = 0.02  # a late timer may catch up by this much
-# `BEFORE`, `FORMER` and `MARKER` are prefixes of keys in a history. Version 0.2.0 treats such entries as removed steps.
+# `BEFORE`, `FORMER` and `MARKER` are prefixes of keys in a history.
 BEFORE: Final = "before/"  # an entry that holds the undo that was registered before its step ran
 _WARNINGS_MAX: Final = 8  # of one workflow
 _WARNING_CHARACTERS_MAX: Final = 500
@@ -160,11 +160,6 @@ class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.unique is not None or self.expires_s > 0
 
     @property
-    def needs_upgrade(self) -> bool:
-        """Whether a leader of version 0.2.0 would ignore an option."""
-        return self.has_lanes or self.has_unique_or_expiry or bool(self.shared)
-
-    @property
     def gap_s(self) -> float:
         """The time between two starts under `rate`; 0 without a rate."""
         return self._pace()[1] if self.rate_starts else 0.0
@@ -221,7 +216,7 @@ class QueueRow(msgspec.Struct, omit_defaults=True):
 
     Attributes:
         policy_at: The start time of the node that declared `policy`. The youngest running node's policy applies.
-        policy_by: The node or the worker that declared `policy`, as the access rules name it; empty from version 0.3.0.
+        policy_by: The node or the worker that declared `policy`, as the access rules name it; or empty.
         counts: The number of stored tasks, by state.
         totals: The number of events since the name's first use, by kind.
         stamp: The last stamp given out. Stamps only grow, so each is also a fencing token.
@@ -284,7 +279,7 @@ class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
         is_begun: Whether the holder has announced the start of a task that is suspected of crashes.
         error: The MessagePack of the last error's wire form.
         headers: The submitter's headers, or None.
-        has_bare_keys: Whether the task was stored after the upgrade to 0.3.0 was confirmed; see `WorkflowRow`.
+        has_bare_keys: The value for the workflow's `WorkflowRow`. It is true for each new task.
         is_checked: Whether the arguments have fitted the submitter's own function.
         strikes: The consecutive deaths of nodes during the probation of this task's runs.
         worker_deaths: The deaths of the run's worker process.
@@ -306,7 +301,7 @@ class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
         lapsed: The runs whose nodes were declared dead, and may yet report.
         patience_s: The grace period for which the task stays with a holder that is declared dead. It is 0 until such a
             death has proved false.
-        options: The options of the submission, by their names in `submit`; None from version 0.3.0.
+        options: The options of the submission, by their names in `submit`. For None, see `fdn.migrations.tasks`.
         merges: The number of submissions from outside its named group that have merged into the task.
         parameters: The names for the positional arguments, or empty; see `fdn.values.stored_arguments`.
         is_last_run: Whether the task is cancelled if its present run does not end it.
@@ -392,7 +387,7 @@ class WorkflowRow(msgspec.Struct, omit_defaults=True):
 
     Attributes:
         submitted_at: The record's time, which distinguishes the stable keys of two workflows with one id.
-        round: A component of each stable key. It grows with a restart, and with a retry that version 0.2.0 may run.
+        round: A component of each stable key. It grows with a restart.
         sequence: The last sequence number given to an entry or a signal.
         accepted: An operator has accepted changed code up to this sequence number, so those entries cause no parking.
         steps: The number of entries in the history.

@@ -147,8 +147,8 @@ class NewTask(msgspec.Struct, omit_defaults=True):
     submitter: Annotated[str, msgspec.Meta(max_length=256)] = ""
 
     @property
-    def needs_upgrade(self) -> bool:
-        """Whether a node of version 0.2.0 would ignore an option."""
+    def has_merge_or_expiry(self) -> bool:
+        """Whether the submission itself sets a unique key, a debounce or an expiry."""
         return bool(self.unique or self.expires_s or self.expires_at) or self.debounce_s is not None
 
 
@@ -230,7 +230,10 @@ class IdempotentTaskRequest(Request[A], kw_only=True):
 # `@request` takes the name on the wire, the required permission, and the reason why a retry is safe.
 @request("fdn.task.submit", _SUBMIT, "deduplicated")
 class SubmitTasks(IdempotentTaskRequest[list[str]]):
-    """Stores tasks of one name, all or none, and returns their ids. A known id with equal arguments changes nothing."""
+    """Stores tasks of one name, all or none, and returns their ids. A known id with equal arguments changes nothing.
+
+    For a submission that has merged into an unfinished task, the returned id is that task's.
+    """
 
     name: str
     tasks: Annotated[list[NewTask], msgspec.Meta(max_length=PAGE_MAX)]
@@ -239,10 +242,7 @@ class SubmitTasks(IdempotentTaskRequest[list[str]]):
 
 @request("fdn.task.enqueue", _SUBMIT, "deduplicated")
 class EnqueueTasks(SubmitTasks):
-    """`fdn.task.submit` for tasks with `unique`, `debounce_s` or an expiry, which version 0.2.0 must not ignore.
-
-    For a submission that has merged into an unfinished task, the returned id is that task's.
-    """
+    """The specification's second name of `fdn.task.submit`."""
 
 
 @request("fdn.task.put", _SUBMIT, "idempotent")
@@ -301,12 +301,6 @@ class ListTasks(Request[TaskPage]):
     before: Annotated[str, msgspec.Meta(max_length=1000)] = ""
     is_full: bool = False
     labels: dict[str, str] = {}
-
-    def read_reply(self, reply: Any) -> TaskPage:
-        """Apply `labels` again, because a node of version 0.2.0 ignores them."""
-        page = super().read_reply(reply)
-        page.tasks = [it for it in page.tasks if self.labels.items() <= it.labels.items()]
-        return page
 
 
 @request("fdn.task.counts", _READ, "read")

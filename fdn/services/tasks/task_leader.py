@@ -78,7 +78,6 @@ class TaskLeader:
     Args:
         generation_of: Returns the current boot generation of a member, or 0 if that is unknown.
         allows: Returns whether the access rules let a member do an action to a subject. None in a cluster without keys.
-        is_upgraded: Returns whether the upgrade to version 0.3.0 is confirmed.
         has_stopped: Takes a node id, a generation and a time. Returns whether that process has since stopped on
             purpose, and not crashed.
         node: The id of this node.
@@ -96,7 +95,6 @@ class TaskLeader:
         wall: Callable[[], float],
         generation_of: Callable[[str], int],
         allows: Callable[[str, str, str], bool] | None = None,
-        is_upgraded: Callable[[], bool] = lambda: True,
         has_stopped: Callable[[str, int, float], bool] = lambda node, generation, since: False,
         node: str = "",
         pacer: MaintenancePacer | None = None,
@@ -105,7 +103,6 @@ class TaskLeader:
         self._node = node
         self._warnings = warnings or WarningLog()
         self._pacer = pacer or MaintenancePacer()
-        self._is_upgraded = is_upgraded
         self._has_stopped = has_stopped
         self._table, self._settings, self._wall = table, settings, wall
         self._generation_of, self._allows = generation_of, allows
@@ -489,9 +486,7 @@ class TaskLeader:
 
     def _open(self, name: str) -> TaskQueue:
         may_serve = None if self._allows is None else functools.partial(self._may_serve, name=name)
-        return TaskQueue(
-            name, self._rows, self._settings, self._commits.checkpoint, self._is_upgraded, self._node, may_serve
-        )
+        return TaskQueue(name, self._rows, self._settings, self._commits.checkpoint, self._node, may_serve)
 
     def _is_alive(self, node: str, generation: int) -> bool:
         """Return whether a node is alive, and has not restarted since its boot `generation`."""

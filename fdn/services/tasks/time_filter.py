@@ -1,15 +1,13 @@
 """The time filter of task lists and bulk changes: which scheduled tasks `since` and `until` select. Pure.
 
-A scheduled task has two times: when it entered that state, and when it is due. Programs written for released versions
-mean either of them, so:
+A scheduled task has two times: when it entered that state, and when it is due. A program may mean either of them, so:
 
 - A list shows the task if either time matches.
 - A bulk cancellation or retry changes the task only if both times match.
 - A bound in the future applies to the due time, because no task can have entered a state in the future.
 
-Clients of version 0.3.0 change every task that a list returns, and read that list in pages of `PAGE_MAX`. A page of
-exactly that size therefore holds only the tasks that a bulk change may affect. Later clients request
-`TIME_FILTER_PAGE_MAX`.
+The specification lets a client change every task in a page of `PAGE_MAX`. A page of exactly that size therefore holds
+only the tasks that a bulk change may affect. To list the others too, request at most `TIME_FILTER_PAGE_MAX`.
 """
 
 import math
@@ -53,7 +51,7 @@ class TaskTimeFilter(NamedTuple):
     def _matches(self, info: TaskInfo) -> tuple[bool, bool]:
         """Return whether a scheduled task matches by its due time, and by the time at which it became scheduled."""
         due_at = info.due_at or NEVER
-        # version 0.3.0 does not report `scheduled_at`
+        # `scheduled_at` is 0 for a record without `entered`; see `TaskRecord.entered_position`
         entered_at = info.scheduled_at or max(info.submitted_at, info.started_at)
         until = self.until or math.inf
         is_late_enough = self.since <= (due_at if self._is_future(self.since) else entered_at)

@@ -9,7 +9,7 @@ warning, and retries with that id added. No reply needs a new format, and only a
 round trip.
 
 `accepts` is None if the sender cannot handle such a rejection. The next hop then logs the warning instead: a node does
-so for HTTP and older clients, and the leader for older nodes and outboxes.
+so for HTTP and for clients that omit the field, and the leader for outboxes.
 """
 
 from typing import Final

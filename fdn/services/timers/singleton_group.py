@@ -58,7 +58,6 @@ class SingletonGroup:
                 f"{self._name}#{len(self._declared)}" if self._timers else self._name,
                 str(schedule),
                 lambda: kernel.node.kv,
-                lambda: kernel.identity.may_write("0.2.0"),
                 kernel.warnings,
             )
             options |= {"progress": progress, "may_wait": self.leader.is_held}
@@ -85,7 +84,7 @@ class SingletonGroup:
 
     def _warn_of_conflict(self, candidates: dict[str, bytes]) -> None:
         for node, origins in candidates.items():
-            if origins and origins != self._origins:  # a node of version 0.5.0 publishes none
+            if origins and origins != self._origins:  # a stored claim may have no value
                 own, other = (it.decode(errors="replace") for it in (self._origins, origins))
                 detail = f"this node has it from {own}, and {node} from {other}; only one of them runs"
                 self._kernel.warnings.warn(TIMER_NAME_CONFLICT, f"timer {self._name}", detail)

@@ -47,19 +47,15 @@ class TimerProgress:
         name: The timer's name.
         schedule: The text of the timer's schedule.
         kv: Returns the key-value store.
-        may_write: Returns whether all members maintain the record. A holder of version 0.1.0 would leave it stale.
         warnings: The node's warnings.
     """
 
-    def __init__(
-        self, name: str, schedule: str, kv: "Callable[[], Kv]", may_write: Callable[[], bool], warnings: WarningLog
-    ) -> None:
+    def __init__(self, name: str, schedule: str, kv: "Callable[[], Kv]", warnings: WarningLog) -> None:
         self._name = name
         self._key = f"fdn.every/{name}"
         self._schedule = schedule
         self._kv = kv
         self._warnings = warnings
-        self._may_write = may_write
         self._hold: Guarding | None = None
         self._has_warned = False
 
@@ -76,9 +72,8 @@ class TimerProgress:
 
     async def write(self, due: float, tries: int = 0) -> None:
         """Store when the next run is due."""
-        if self._may_write():
-            next_run = NextRun(self._schedule, due, tries)
-            await self._with_retry(lambda: self._kv().put(self._key, next_run, guard=self._hold))
+        next_run = NextRun(self._schedule, due, tries)
+        await self._with_retry(lambda: self._kv().put(self._key, next_run, guard=self._hold))
 
     async def _with_retry(self, request: Callable[[], Awaitable[_T]]) -> _T | None:
         """Retry a request through outages. Return None if it fails for another reason, which is logged once."""

@@ -202,8 +202,7 @@ class Flow:
             hint = "pass a datetime or seconds since 1970; flow.sleep takes a duration"
             raise BadRequest(f"flow.sleep_until({moment!r:.80}) is not a point in time", hint=hint)
         call = self._new_call("sleep", "sleep", ["until", float(at)])
-        # an older leader reads only the duration in `due_at`
-        call.row.until, call.row.due_at = at, max(at - time.time(), 1e-6)
+        call.row.until = at
         call.returns_nothing = True
         self._history.deliver(call, await self._await_entry(call))
 

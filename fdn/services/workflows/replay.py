@@ -436,7 +436,7 @@ class Replay(WorkflowPass):
             self._has_timed_out = True
             self.wake_driver()
 
-        if not (self._limit_s and now):
+        if not self._limit_s:
             return False
         # Even an empty record carries `limit_s`, at which the leader stores `began_at`.
         if not (began_at := self.history.head.began_at):
@@ -500,13 +500,9 @@ class Replay(WorkflowPass):
         """
         if (undos := await plan_undos(self, body)) is None:
             raise self._parked()
-        children = open_children(self.history)
-        if undos and children and not self.history.head.undoing_from:
+        if undos and open_children(self.history) and not self.history.head.undoing_from:
             await self._record(stops_children=True)
             self.history.head.undoing_from = (await self._load_page(_AFTER_ALL_KEYS)).head.undoing_from
-            if not self.history.head.undoing_from:  # the leader has version 0.2.0
-                for child in children:
-                    await self._send_request(messages.CancelChild(child.name, child.child_id, child.sequence))
         return undos
 
     async def result_of(self, step: StepRow) -> bytes:

@@ -1,12 +1,13 @@
 """Batching of step records: the steps that several workflows finish in one loop iteration share one request."""
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final
 
 import msgspec
 
-from fdn.errors import BadRequest, Error
+from fdn.errors import Error
 from fdn.services.tasks.messages import RecordRuns, RecordSteps, ToTaskLeader
 
 __all__ = ("StepBatcher",)
@@ -14,7 +15,6 @@ __all__ = ("StepBatcher",)
 _STEPS_MAX: Final = 128  # in one request
 _RESULT_BYTES_MAX: Final = 4096  # a step with a larger result is sent alone
 _REQUEST_TIMEOUT_S: Final = 10.0
-_DISABLED_S: Final = 10.0  # how long batching stays off after a leader of an earlier release has refused a batch
 _Batch = list[tuple[RecordSteps, "asyncio.Future[Any]"]]
 
 
@@ -34,14 +34,13 @@ class StepBatcher:
         self._spawn = spawn
         self._loop = asyncio.get_running_loop()
         self._open: _Batch = []
-        self._resumes_at = 0.0
 
     def add(self, message: RecordSteps) -> "asyncio.Future[Any] | None":
         """Add a message to the open batch, or return None if the message must be sent alone.
 
         The future's result is the stored entries, or None if the batch has brought no result for the message.
         """
-        if len(message.steps) != 1 or message.children or self._loop.time() < self._resumes_at:
+        if len(message.steps) != 1 or message.children:
             return None
         if (
             message.steps[0].has_undo
@@ -61,10 +60,8 @@ class StepBatcher:
         replies: list[Any] = [None] * len(batch)
         try:
             request = RecordRuns(batch[0][0].name, [message for message, _ in batch])
-            replies = msgspec.msgpack.decode(await self._send_request(request, _REQUEST_TIMEOUT_S)) or replies
-        except Error as error:
-            if isinstance(error, BadRequest):
-                self._resumes_at = self._loop.time() + _DISABLED_S
+            with contextlib.suppress(Error):
+                replies = msgspec.msgpack.decode(await self._send_request(request, _REQUEST_TIMEOUT_S)) or replies
         finally:
             for (_, future), reply in zip(batch, replies, strict=True):
                 if not future.done():

@@ -17,7 +17,7 @@ from fdn.runner.slots import HeldSlots, Slots
 from fdn.scopes.process_exits import contain_exits
 from fdn.services.tasks.context import RetryAfter, TaskContext
 from fdn.services.tasks.face.definition import TaskDefinition, define_task
-from fdn.services.tasks.face.retries import pack_values, replaced_values, retry_arguments_refusal, stored_values
+from fdn.services.tasks.face.retries import pack_values, replaced_values, stored_values
 from fdn.services.tasks.face.signature import TaskSignature
 from fdn.services.tasks.records import StepRow
 from fdn.services.tasks.worker.execution import limits_of
@@ -209,8 +209,6 @@ class StepWorkers:
         signature = step_signature(step.name, step.function)
         try:
             if values := replaced_values(signature, error):
-                if not self._host.takes_retry_arguments():
-                    raise retry_arguments_refusal()
                 earlier = stored_values(signature, replaced) if replaced else {}
                 replaced = pack_values(signature, earlier | values)
         except Error as refusal:

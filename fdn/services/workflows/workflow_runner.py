@@ -106,8 +106,8 @@ class WorkflowRunner(TaskRunner):
 
     def _send_note(self, note: ReportWorkflowNote) -> None:
         async def send() -> None:
-            with contextlib.suppress(BadRequest, Denied):  # a leader of an earlier release keeps no notes
-                await self._request_with_retry(note, BadRequest, Denied)
+            with contextlib.suppress(Denied):
+                await self._request_with_retry(note, Denied)
 
         if not self._is_closed:
             self._background.spawn(send())

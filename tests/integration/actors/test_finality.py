@@ -59,7 +59,7 @@ def reloaded(kind: Any, value: Any, *, saves: int = 0) -> tuple[Any, list[str]]:
     codec, state = StateCodec(kind, 1, {}), LoadedState(value)
     codec._saves = saves
     encoded, notes = codec.save("a/b", state)
-    msgspec.msgpack.decode(encoded)  # as version 0.2.0 does
+    msgspec.msgpack.decode(encoded)  # the state is plain MessagePack without its notes
     return StateCodec(kind, 1, {}).load("a/b", encoded, 1, notes).value, state.losses
 
 

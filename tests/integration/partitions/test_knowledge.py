@@ -6,7 +6,6 @@ import itertools
 import pytest
 
 import fdn
-from fdn.services.supervision.requests import ScaleTree
 from fdn.settings import ConsensusSettings
 from fdn.testing import Cluster, virtual
 
@@ -127,19 +126,3 @@ async def test_a_stored_actor_is_not_denied_while_its_only_node_restarts():
         await cluster.advance(1)
         with pytest.raises(fdn.Unreachable, match="no running node has the actor class"):
             await cluster[0].actors.stop(Cart, "a", delete=True)
-
-
-@virtual
-async def test_a_joining_node_does_not_take_its_ignorance_for_an_unconfirmed_upgrade():
-    async with Cluster(1) as cluster:
-        await cluster.start("worker", app, stateless=True)
-        await cluster["worker"].spawn(fdn.Supervisor("crew", fdn.Child(tail, name="tail")))
-        late = cluster.make("late", stateless=True)
-        cluster.partition(late)
-        starting = asyncio.create_task(late.start())
-        await cluster.advance(0.5)
-        part = await late._parts.load("supervision")
-        scaling = asyncio.create_task(part.respond(ScaleTree("crew", "tail", 2), None))
-        await cluster.advance(0.5)
-        cluster.heal()
-        await asyncio.gather(starting, scaling)

@@ -19,8 +19,7 @@ from fdn.services.supervision import tree_store as trees
 from fdn.services.supervision.messages import TreeRequest, TreeStoreMessage
 from fdn.services.tasks import messages
 from fdn.services.tasks.part import TasksPart
-from fdn.services.tasks.requests import CancelTasks, NewTask
-from fdn.system_requests.typed import Request
+from fdn.services.tasks.requests import NewTask
 from fdn.testing import Cluster, until, virtual
 
 READS = "it changes nothing that is stored"
@@ -356,22 +355,6 @@ async def test_a_client_does_not_call_its_own_repeated_event_a_duplicate(monkeyp
         assert (await client.publish("orders.a", 2, id="second")).duplicate is None
         assert (await client.publish("orders.a", 2, id="second")).duplicate is True
         assert (await client.streams.info("orders")).events == 2
-
-
-@virtual
-async def test_a_client_omits_the_id_for_a_node_of_an_earlier_release(monkeypatch):
-    class Earlier(Request[list[str]]):
-        NAME = CancelTasks.NAME
-        name: str
-        ids: list[str]
-
-    def from_client(kind, payload):
-        Earlier.from_client(payload)
-        return kind.from_payload(payload)
-
-    monkeypatch.setattr(CancelTasks, "from_client", classmethod(from_client))
-    async with Cluster(1) as cluster:
-        assert await (await cluster.client().submit("mail", after="1h")).cancel()
 
 
 @pytest.mark.long(keep_one_in=3)

@@ -242,9 +242,6 @@ class _DirectPart(TasksPart):
     async def _exists(self) -> bool:
         return True
 
-    def _takes_new_options(self) -> bool:
-        return True
-
     def may_use(self, version: str) -> bool:
         return True
 

@@ -11,7 +11,6 @@ value that decodes: a renamed field, or a removed handler.
 import asyncio
 import contextlib
 import functools
-import itertools
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
@@ -43,7 +42,6 @@ __all__ = ("StoredValueCheck",)
 
 _SHOWN_MAX: Final = 5  # the limit for examples, and for distinct reasons, in one finding
 _GONE: Final = "the new build does not have it"
-_TOO_OLD: Final = "a node of version 0.2.0 does not send them"
 _Verdict = tuple[str, str]  # a stored value's label, and why the new build cannot read it; empty if it can
 
 
@@ -105,9 +103,9 @@ class StoredValueCheck:
             for root in (
                 it.path for it in listed.children if "/" not in it.path and it.state not in ("ended", "failed")
             ):
-                if (tree := send_request(self._client, ListChildren(root, has_tree=True)).tree) is None:
-                    self._report.unchecked.append(f"the children of the tree {root}: {_TOO_OLD}")
-                for child in (it for it in (tree.leaves() if tree else ()) if it.function in verdicts):
+                tree = send_request(self._client, ListChildren(root, has_tree=True)).tree
+                assert tree is not None
+                for child in (it for it in tree.leaves() if it.function in verdicts):
                     function = declared.get(child.function)
                     reason = (
                         _decode_error(functools.partial(function.arguments, child.arguments)) if function else _GONE
@@ -188,10 +186,7 @@ class StoredValueCheck:
         page = SavedStates([], (0, ""))
         while page.next is not None:
             page = send_request(self._client, ReadActorStates(name, page.next, has_alarms=True))
-            if page.alarms is None:
-                self._report.unchecked.append(f"the alarms of {name}: {_TOO_OLD}")
-            lists = itertools.chain(page.alarm_parameters, itertools.repeat(""))
-            for (key, method, args), parameters in zip(page.alarms or (), lists, strict=False):
+            for (key, method, args), parameters in zip(page.alarms or (), page.alarm_parameters, strict=True):
                 reason = _alarm_decode_error(declared, method, args, parameters)
                 alarms.append((key, reason or self._moved("actor", f"{name}.{method}", args)))
             for key, version, state in page.states:

@@ -24,7 +24,7 @@ _SAME_START_S: Final = 1.0  # a submitter may compute a delay from a fixed time,
 
 def submitted_options(task: NewTask) -> dict[str, Any]:
     """Return the options that a submission has given, by their names in `submit`."""
-    if not (task.after_s or task.at or task.priority is not None or task.needs_upgrade):
+    if not (task.after_s or task.at or task.priority is not None or task.has_merge_or_expiry):
         return {}
     is_derived = task.unique is True or len(task.unique or "") == DIGEST_CHARACTERS  # from the arguments
     options = {

@@ -306,7 +306,7 @@ class SharedLimits:
     def _check_authors(self, limit: _LimitRow) -> None:
         """Recompute `foreign` for each name from the current access rules.
 
-        Version 0.3.0 reports no author, so its declarations count as unrestricted.
+        A stored declaration without an author counts as unrestricted.
         """
         members = limit.members
         differs = len({_values_of(it) for it in members.values()}) > 1

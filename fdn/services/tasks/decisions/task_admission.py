@@ -49,20 +49,15 @@ class _Queue(Protocol):
 
 
 class TaskAdmission:
-    """Turns the submissions of one name into stored tasks.
+    """Turns the submissions of one name into stored tasks."""
 
-    Args:
-        is_upgraded: Returns whether the upgrade to version 0.3.0 is confirmed.
-    """
-
-    def __init__(self, queue: _Queue, settings: TaskSettings, is_upgraded: Callable[[], bool]) -> None:
+    def __init__(self, queue: _Queue, settings: TaskSettings) -> None:
         self._queue = queue
         self._store = queue.store
         self._unique = queue.unique
         self._keys = queue.granter.keys
         self._pullers = queue.granter.pullers
         self._settings = settings
-        self._is_upgraded = is_upgraded
 
     def add(
         self,
@@ -103,7 +98,7 @@ class TaskAdmission:
                     raise conflict
                 if store.get(own_id := conflicting_id(task)) is None:
                     error = Conflict(conflict.message, hint="this task has not run; a retry runs it")
-                    self.store_task(msgspec.structs.replace(task, id=own_id), now, is_promised=True, error=error)
+                    self.store_task(msgspec.structs.replace(task, id=own_id), now, error=error)
             elif on_warning and (detail := ignored_for_known_id(known, task, self._store.row.policy, now)):
                 on_warning(TASK_ID_REUSED, detail)
         if on_warning:
@@ -112,7 +107,7 @@ class TaskAdmission:
         if new and not is_promised:
             self._admit(new.values(), refusal)
         stored = {
-            key: self.store_task(task, now, is_promised=is_promised, may_merge=may_merge, is_constrained=is_constrained)
+            key: self.store_task(task, now, may_merge=may_merge, is_constrained=is_constrained)
             for key, task in new.items()
         }
         return {key: task_id for key, task_id in stored.items() if task_id != key}
@@ -123,14 +118,13 @@ class TaskAdmission:
 
     def submit_scheduled(self, task: NewTask, now: float, schedule: str) -> None:
         if self._store.get(task.id) is None:
-            self.store_task(task, now, is_promised=True, schedule=schedule)
+            self.store_task(task, now, schedule=schedule)
 
     def store_task(
         self,
         task: NewTask,
         now: float,
         *,
-        is_promised: bool,
         may_merge: bool = False,
         is_constrained: bool = True,
         schedule: str = "",
@@ -140,13 +134,13 @@ class TaskAdmission:
 
         With `error`, the task is stored as failed. `schedule` is the id of the stored schedule that submits it.
         """
-        store, policy, is_upgraded = self._store, self._store.row.policy, self._is_upgraded()
+        store, policy = self._store, self._store.row.policy
         received_at, now = now, store.next_time(now)
         priority = policy.priority if task.priority is None else task.priority
         # The 0 is a placeholder for the stamp, which `transition` sets. The last argument is `submitted_at`.
         record = TaskRecord(task.id, "waiting", 0, priority, task.packed, task.file, task.trace, now)
         # Selects the format of a workflow's history keys; see `WorkflowRow` in `fdn.services.tasks.records`.
-        record.has_bare_keys = is_upgraded
+        record.has_bare_keys = True
         record.is_constrained = is_constrained and not schedule  # a stored schedule may predate the constraint check
         record.schedule = schedule
         record.start_at = task.at
@@ -154,8 +148,7 @@ class TaskAdmission:
         record.options = submitted_options(task)
         task.at = store.break_tie(task.at, now)
         due_at, target = max(now + task.after_s, task.at), None
-        # `needs_upgrade` means that the submission itself sets a unique key, a debounce or an expiry.
-        if policy.has_unique_or_expiry or (task.needs_upgrade and (is_upgraded or not is_promised)):
+        if policy.has_unique_or_expiry or task.has_merge_or_expiry:
             record.canonical = self._unique.resolve_key(task)
             target = self._unique.merge_target(task) if task.unique and may_merge else None
             # Give a whole batch the same expiry. Otherwise each task's expiry would let the next start, with

@@ -65,7 +65,6 @@ class TaskQueue:
 
     Args:
         checkpoint: Called between changes of tasks. The driver may commit there, so that no write grows too large.
-        is_upgraded: Returns whether the upgrade to version 0.3.0 is confirmed.
         leader: The id of this node.
         may_serve: Returns whether the access rules let a node id run the tasks. None without keys.
 
@@ -85,7 +84,6 @@ class TaskQueue:
         rows: PendingRows,
         settings: TaskSettings,
         checkpoint: Callable[[], None],
-        is_upgraded: Callable[[], bool] = lambda: True,
         leader: str = "",
         may_serve: Callable[[str], bool] | None = None,
     ) -> None:
@@ -93,8 +91,8 @@ class TaskQueue:
         self.granter = Granter(self.store, settings, self._requeue, leader, may_serve)
         self.pullers = self.granter.pullers
         self.unique = UniqueKeys(self.store)
-        self.admission = TaskAdmission(self, settings, is_upgraded)
-        self.lifecycle = WorkflowLifecycle(self, is_upgraded)
+        self.admission = TaskAdmission(self, settings)
+        self.lifecycle = WorkflowLifecycle(self)
         self.scheduler = PeriodicScheduler(self.store, settings, self.admission.submit_scheduled)
         self._time_corrector = FutureTimeCorrector(self.store, self.scheduler, self.granter.keys)
         # Each pair is the name and the id of an awaited task.

@@ -4,7 +4,6 @@ A workflow's *head* is its `WorkflowRow`. An *undo* is a step's compensation. A 
 or for an operator. A plain task is parked in the same way if its arguments do not fit its function.
 """
 
-from collections.abc import Callable
 from typing import Final, Protocol
 
 import msgspec
@@ -45,14 +44,11 @@ class _Queue(Protocol):
 class WorkflowLifecycle:
     """Changes the state of the workflows of one name. `WorkflowStore` holds their histories.
 
-    Args:
-        is_upgraded: Returns whether the upgrade to version 0.3.0 is confirmed.
-
     Attributes:
         reopening: The ids of the ended workflows whose unread signals or whose parent may start a new run.
     """
 
-    def __init__(self, queue: _Queue, is_upgraded: Callable[[], bool]) -> None:
+    def __init__(self, queue: _Queue) -> None:
         self.reopening: dict[str, None] = {}
         self._queue = queue
         self._store = queue.store
@@ -60,7 +56,6 @@ class WorkflowLifecycle:
         self._granter = queue.granter
         self._keys = queue.granter.keys
         self._parked = queue.granter.parked
-        self._is_upgraded = is_upgraded
 
     # -- requests
 
@@ -259,7 +254,7 @@ class WorkflowLifecycle:
         if head.is_suspended and not step and not request.undo:  # its sleeps and its waits for signals go on
             workflows.end_backoffs(record.id, now)
             return
-        if (kept := workflows.rewind(record.id, head, step, now, is_upgraded=self._is_upgraded())) is None:
+        if (kept := workflows.rewind(record.id, head, step, now)) is None:
             hint = f"`fdn task show {record.id}` lists the steps"
             raise NotFound(f"{self._store.name} {record.id} has no step named {step!r}", hint=hint)
         self._warn_of_kept(head, kept)
@@ -287,7 +282,7 @@ class WorkflowLifecycle:
                     continue
                 if (start := self._store.workflows.reopen(task_id, now)) is not None:
                     self._store.delete(record, keeps_workflow=True)
-                    self._admission.store_task(start, now, is_promised=True)
+                    self._admission.store_task(start, now)
             del self.reopening[task_id]
 
     def on_end(self, record: TaskRecord, head: WorkflowRow) -> None:
@@ -320,7 +315,7 @@ class WorkflowLifecycle:
         head = workflows.head(record.id)
         is_repeated, head.next_run = head.next_run == "repeat", ""
         if is_repeated and head.is_workflow:
-            kept = workflows.rewind(record.id, head, "", now, is_upgraded=self._is_upgraded(), from_start=True) or []
+            kept = workflows.rewind(record.id, head, "", now, from_start=True) or []
             self._warn_of_kept(head, kept + ["the steps before flow.restart"] * bool(head.restarted))
             head.causes = []
         if is_repeated:

@@ -353,7 +353,7 @@ class WorkflowStore:
             self.mark(mark, task_id, False)
 
     def rewind(
-        self, task_id: str, head: WorkflowRow, name: str, now: float, *, is_upgraded: bool, from_start: bool = False
+        self, task_id: str, head: WorkflowRow, name: str, now: float, *, from_start: bool = False
     ) -> list[str] | None:
         """Remove the history entries that a retry must run again, and renew the stable keys of undone steps.
 
@@ -365,7 +365,6 @@ class WorkflowStore:
 
         Args:
             name: The step that an operator wants to run again, or empty.
-            is_upgraded: Whether no node has version 0.2.0, which can only renew all stable keys at once.
             from_start: Whether the workflow is a child that its parent's retry repeats.
 
         Returns:
@@ -423,9 +422,8 @@ class WorkflowStore:
         renewed = undone | {it.key.removeprefix(BEFORE) for it in steps if it.key in undone}
         renewed |= {it.key for it in named if it.state == "succeeded"}
         renewed |= {it.key for it in removed if it.is_undone}
-        if is_upgraded:
-            renewed |= _keep_origins(head, steps, removed, renewed)
-        _renew_stable_keys(head, renewed, [it.key for it in steps if it.title[0] != "undo"], is_upgraded=is_upgraded)
+        renewed |= _keep_origins(head, steps, removed, renewed)
+        head.rounds = head.rounds | dict.fromkeys(renewed, -head.sequence)  # `round` is never negative
         for mark in "px":
             self.mark(mark, task_id, False)
         later = [it for it in kept if it.sequence >= start and (name or from_start)]
@@ -632,15 +630,6 @@ def _keep_origins(head: WorkflowRow, steps: list[StepRow], removed: list[StepRow
     head.origins = dict([it for it in origins.items() if it[0] not in ended][-_ORIGINS_MAX:])
     # An origin's second line is the entry's key.
     return {it.split("\n")[1] for it in ended}
-
-
-def _renew_stable_keys(head: WorkflowRow, renewed: set[str], keys: Iterable[str], *, is_upgraded: bool) -> None:
-    """Give the entries in `renewed` new stable keys, and let the other entries of `keys` keep theirs."""
-    if is_upgraded:
-        head.rounds = head.rounds | dict.fromkeys(renewed, -head.sequence)  # `round` is never negative
-    elif renewed:
-        head.rounds = {key: head.round_of(key) for key in (*head.rounds, *keys) if key not in renewed}
-        head.round += 1
 
 
 def _bounded(steps: Iterable[StepRow]) -> list[StepRow]:

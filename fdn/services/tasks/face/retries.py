@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from fdn.errors import BadRequest, Conflict
+from fdn.errors import BadRequest
 from fdn.scopes.scope_blocks import warn_in_process
 from fdn.services.tasks.arguments import split_arguments
 from fdn.services.tasks.context import RetryAfter
@@ -27,7 +27,6 @@ __all__ = (
     "next_arguments",
     "pack_values",
     "replaced_values",
-    "retry_arguments_refusal",
     "stored_values",
     "within_limit",
 )
@@ -137,12 +136,6 @@ def within_limit(packed: bytes, former: bytes = b"") -> bytes:
         text = f"the arguments after RetryAfter have {format_size(size)}, over {format_size(STEP_BYTES_MAX)}"
         raise BadRequest(text, hint="submit a new task with them")
     return packed
-
-
-def retry_arguments_refusal() -> Conflict:
-    """Return the refusal of new arguments, which a node of version 0.4.0 would ignore."""
-    hint = "upgrade all nodes, and run `fdn upgrade confirm`"
-    return Conflict("RetryAfter with new arguments needs the confirmed upgrade to version 0.5.0", hint=hint)
 
 
 def _encoded_values(packed: bytes) -> set[bytes]:

@@ -126,7 +126,7 @@ def new_task(
         task.headers = dict(scope.headers) if scope.headers else None
     if unique is not False or debounce is not None or expires is not None:
         _set_merge_and_expiry(task, unique, debounce, expires)
-    if definition is not None and (definition.limits.has_unique_or_expiry or task.needs_upgrade):
+    if definition is not None and (definition.limits.has_unique_or_expiry or task.has_merge_or_expiry):
         _apply_declared_options(task, definition)
     # List the defaults that fdn has filled into received dataclasses, because an equal stored task may lack them.
     if FILLED and len(task.packed) <= INLINE_BYTES_MAX:
@@ -208,7 +208,7 @@ def _may_have_key(definition: TaskDefinition | None) -> bool:
 def _drop_marks(task: NewTask, name: str, warn: Warn) -> None:
     """Remove the marks of unset model fields from very large arguments, and warn if there were any.
 
-    The leader compares arguments of this size by their bytes, which must equal those that an older release sends.
+    The leader compares arguments of this size by their bytes, which the marks of equal values may change.
     """
     if (unmarked := without_marks(task.packed)) != task.packed:
         detail = "above 1 MiB, a submission that may have a key sets every field of its models, so split the work"

@@ -102,14 +102,7 @@ class TaskNameMethods(Handle):
         given = NewSchedule(valid_task_id(id), new.packed, timing.cron, timezone, timing.every_s, new.is_checked)
         given.headers = new.headers
         given.parameters = new.parameters
-        try:
-            await self._sender.send_request(PutSchedule(name, given))
-        except BadRequest:
-            if not given.headers:
-                raise
-            given.headers = None  # a node of an earlier version refuses the field
-            await self._sender.send_request(PutSchedule(name, given))
-            _log.warning("the schedule %s of %s is stored without its headers; upgrade all nodes", given.id, name)
+        await self._sender.send_request(PutSchedule(name, given))
         if definition is None and (call := (name, len(args), sorted(kwargs or ()))) != self._checked_call:
             self._checked_call = call
             with contextlib.suppress(Error):  # the schedule is stored, and the key may lack the right to read

@@ -2,7 +2,6 @@
 
 import contextlib
 import copy
-import logging
 import math
 import uuid
 from collections.abc import Awaitable, Callable, Sequence
@@ -10,14 +9,14 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
 
 import msgspec
 
-from fdn.errors import BadRequest, Cancelled, Conflict, DeadlineExceeded, Denied, NotFound, from_wire
+from fdn.errors import BadRequest, Cancelled, DeadlineExceeded, Denied, NotFound, from_wire
 from fdn.messages.lossy_values import report_changes
 from fdn.runner.slot_lending import with_lent_slot
 from fdn.services.tasks.face.definition import definition_of
 from fdn.services.tasks.face.submission import new_task, new_task_id, valid_task_id
 from fdn.services.tasks.face.task_sender import TaskSender
 from fdn.services.tasks.messages import StepPage
-from fdn.services.tasks.records import UPDATE, WorkflowExport
+from fdn.services.tasks.records import WorkflowExport
 from fdn.services.tasks.requests import (
     CancelTasks,
     GetTask,
@@ -36,18 +35,15 @@ from fdn.services.tasks.requests import (
     WorkflowReply,
 )
 from fdn.services.tasks.value_encoding import pack_value
-from fdn.services.tasks.warning_rejections import reused_id
 from fdn.system_requests.handle import Handle
 from fdn.system_requests.typed import Port
 from fdn.values.durations import Duration, to_seconds
-from fdn.warnings.work import SIGNAL_ID_REUSED
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
 __all__ = ("TaskRun",)
 
-_log = logging.getLogger(__name__)
 _R = TypeVar("_R")
 _T = TypeVar("_T")
 _POLL_S_MAX: Final = 20.0  # the longest wait of one long poll for an update or a query
@@ -258,14 +254,12 @@ class TaskRun(Handle, Generic[_R]):
 
         Raises:
             NotFound: No such workflow is stored.
-            Conflict: The leader of the workflow's partition has version 0.2.0.
         """
         pages = list[StepPage]()
         while not pages or not pages[-1].is_last:
             request = ReadHistory(self.name, self.id, pages[-1].steps[-1].key if pages else "")
             pages.append(msgspec.msgpack.decode(await self._sender.send_request(request), type=StepPage))
-        if not (first := pages[0]).packed:
-            raise Conflict(f"the leader of {self.name} exports no history", hint="upgrade all nodes to version 0.3.0")
+        first = pages[0]
         packed = first.packed if first.file is None else await self._sender.download(self.name, first.file)
         steps = [step for page in pages for step in page.steps]
         return msgspec.msgpack.encode(WorkflowExport(self.name, self.id, packed, first.head, steps, first.parameters))
@@ -302,9 +296,6 @@ class TaskRun(Handle, Generic[_R]):
         if not reply.packed:
             text = f"workflow {self.name} {self.id} has not answered {what} within {timeout_s:g} s"
             raise DeadlineExceeded(text, hint=hint)
-        if reply.is_of_other_update and isinstance(request, UpdateWorkflow) and not request.accepts:
-            # A leader of version 0.3.0 does not reject a reused id, so warn here.
-            self._port.warnings.warn(SIGNAL_ID_REUSED, *reused_id(self.name, UPDATE + request.update))
         if reply.state == "failed":
             raise from_wire(_plain(reply.packed))
         try:
@@ -319,11 +310,8 @@ class TaskRun(Handle, Generic[_R]):
         """Cancel the task, but let its present run end."""
         if await self.status() != "running":
             await self.cancel()
-            return
-        try:
+        else:
             await self._sender.send_request(CancelTasks(self.name, [self.id], after_run=True))
-        except BadRequest:
-            _log.warning("task %s %s runs, and keeps its retries; upgrade all nodes to 0.6.0", self.name, self.id)
 
     async def _change(self, kind: type[CancelTasks | RetryTasks]) -> bool:
         """Cancel or retry the task, and return whether it has changed. Raise `NotFound` for an unknown task."""

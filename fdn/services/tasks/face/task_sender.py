@@ -25,7 +25,6 @@ from fdn.errors import (
     Conflict,
     DeadlineExceeded,
     Error,
-    NotFound,
     Overloaded,
     Unreachable,
 )
@@ -35,12 +34,8 @@ from fdn.services.tasks.requests import (
     INLINE_BYTES_MAX,
     PAGE_MAX,
     AwaitTasks,
-    EnqueueTasks,
     IdempotentTaskRequest,
-    ListGroup,
     NewTask,
-    PauseTasks,
-    PutSchedule,
     PutTaskChunk,
     ReadTaskChunk,
     StoredFile,
@@ -49,7 +44,6 @@ from fdn.services.tasks.requests import (
 )
 from fdn.services.tasks.value_encoding import chunks_of, file_of, join_file_chunks, outline_of
 from fdn.services.tasks.warning_rejections import accept_warning
-from fdn.system_requests.reason_codes import reason_of, unknown_field
 from fdn.system_requests.retry import with_retries
 from fdn.system_requests.typed import Port, Request
 
@@ -60,9 +54,6 @@ _A = TypeVar("_A")
 _RETRY_TIMEOUT_S_MIN: Final = 1.0
 _BACKOFF_S: Final = 0.2
 _LOST_NODES_MAX: Final = 3
-_OLD_NODE_S: Final = 60.0  # time for which requests omit a field, after a node of an earlier release has refused it
-# the fields that older nodes refuse, each with the default value that keeps it off the wire
-_NEWER_FIELDS: Final = {"order": "", "accepts": None, "parameters": ""}
 # With more background tasks than this, new polls are delayed, and no early wait is sent.
 _POLLS_UNPACED: Final = 256
 # A poll is followed by a sleep if more ids remain than `_IDS_UNPACED`, plus `_IDS_PER_END` for each outcome.
@@ -72,7 +63,6 @@ _PACE_S: Final = 0.02
 # length of an early wait's first poll; short, because a node keeps it open even if no caller wants the result
 _EARLY_WAIT_S: Final = 0.5
 _BATCH_BYTES_MAX: Final = 512 * 1024
-_NEED_UPGRADE: Final = (EnqueueTasks, PauseTasks, PutSchedule, ListGroup)  # version 0.2.0 lacks these requests
 # The futures of the waiting callers, by task id.
 _Waiters = dict[str, list["asyncio.Future[TaskEnd]"]]
 # a task, the future of its stored id, and whether its id is generated
@@ -93,7 +83,6 @@ class TaskSender:
         self._early_waits: dict[tuple[str, str], asyncio.Future[TaskEnd] | None] = {}
         self._awaited_name = ""  # the last name whose submitters have all awaited their results at once
         self._waits: dict[str, _Waiters] = {}
-        self._omitted_until = dict.fromkeys(_NEWER_FIELDS, -math.inf)
         self._background = TaskSet("fdn-tasks-send")
 
     @classmethod
@@ -107,16 +96,13 @@ class TaskSender:
         Unlike `Port.send_request`, it gives each of three further nodes the whole timeout, so a submission outlasts a
         restart. An idempotent request gets its request id here, so that all attempts share it.
         """
-        now = self._port.steady()
         # `order` is the request id. `accepts` lists the warnings that this sender has logged and accepts.
         if isinstance(request, IdempotentTaskRequest):
-            request.order = new_task_id() if now >= self._omitted_until["order"] else ""
+            request.order = new_task_id()
         accepts: list[str] = []
         if hasattr(request, "accepts"):
-            request.accepts = accepts if now >= self._omitted_until["accepts"] else None
-        if now < self._omitted_until["parameters"]:
-            _omit(request, "parameters")
-        ends_at = now + (timeout_s or self._port.timeout_s)
+            request.accepts = accepts
+        ends_at = self._port.steady() + (timeout_s or self._port.timeout_s)
         self._port.declare_retried(request.NAME)
         losses = itertools.count(1)
 
@@ -133,22 +119,12 @@ class TaskSender:
         )
 
     async def _negotiate(self, request: Request[_A], accepts: list[str], timeout_s: float | None) -> _A:
-        """Send a request, and resend it without a field that an older node refuses, or with a warning accepted."""
+        """Send a request, and resend it with each warning accepted for which the leader rejects it."""
         while True:
             try:
                 return await self._port.send_once(request, timeout_s)
-            except BadRequest as error:
-                if (field := unknown_field(error)) not in _NEWER_FIELDS:
-                    raise
-                _omit(request, field)
-                self._omitted_until[field] = self._port.steady() + _OLD_NODE_S
             except Conflict as error:
                 accept_warning(error, accepts, self._port.warnings)
-            except NotFound as error:
-                if isinstance(request, _NEED_UPGRADE) and reason_of(error) == "unknown_request":
-                    hint = "if it runs version 0.2.0, upgrade all nodes, and run `fdn upgrade confirm`"
-                    raise Conflict(error.message, hint=hint) from None
-                raise
 
     async def submit(self, name: str, task: NewTask, *, has_generated_id: bool = False) -> str:
         """Store one task, and return its id, or the id of the task into which it has merged."""
@@ -180,7 +156,7 @@ class TaskSender:
                 await self._upload(name, task)
         ids = []
         for start, end in _batches(tasks):
-            ids += await self.send_request(_submission(name, list(tasks[start:end])))
+            ids += await self.send_request(SubmitTasks(name, list(tasks[start:end])))
         return ids
 
     async def _upload(self, name: str, task: NewTask) -> None:
@@ -278,7 +254,7 @@ class TaskSender:
         failure: Exception | None = None
         ids = [""] * len(batch)
         try:
-            ids = await self.send_request(_submission(name, [task for task, _, _ in batch]))
+            ids = await self.send_request(SubmitTasks(name, [task for task, _, _ in batch]))
         except Exception as error:
             failure = error
         # bisect the batch, so that only the refused tasks fail
@@ -331,18 +307,6 @@ class TaskSender:
         finally:
             for future in itertools.chain.from_iterable(waiters.values()):
                 _settle(future, failure)
-
-
-def _omit(request: Request[Any], field: str) -> None:
-    """Keep a field of a request, or of its submissions, off the wire."""
-    inner = (getattr(request, it, None) for it in ("start", "schedule"))
-    for owner in (request, *getattr(request, "tasks", ()), *inner):
-        if hasattr(owner, field):
-            setattr(owner, field, _NEWER_FIELDS[field])
-
-
-def _submission(name: str, tasks: list[NewTask]) -> SubmitTasks:
-    return (EnqueueTasks if any(task.needs_upgrade for task in tasks) else SubmitTasks)(name, tasks)
 
 
 async def _within(ended: "asyncio.Future[TaskEnd]", timeout_s: float) -> TaskEnd | None:

@@ -102,7 +102,7 @@ class DeadlockDetector:
         while True:
             await asyncio.sleep(_CHECK_INTERVAL_S)
             waits = self._waits()
-            with contextlib.suppress(Error):  # no leader replies, or its version is 0.2.0
+            with contextlib.suppress(Error):  # no leader replies
                 # Also send an empty report, which clears the earlier waits at the leader.
                 if waits or is_reported:
                     is_reported = True

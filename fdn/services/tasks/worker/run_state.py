@@ -10,10 +10,6 @@ import subprocess
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
-from fdn.errors import (
-    Conflict,
-    Error,
-)
 from fdn.messages.message_metrics import WorkMeters
 from fdn.messages.observers import Observer
 from fdn.runner.function_runner import Runner
@@ -26,17 +22,11 @@ from fdn.services.tasks.requests import TaskProgress
 from fdn.services.tasks.settings import TaskSettings
 from fdn.warnings.log import WarningLog
 
-__all__ = ("HeldRun", "RunInterrupted", "RunnerHost", "upgrade_required")
+__all__ = ("HeldRun", "RunInterrupted", "RunnerHost")
 
 # The return codes of a process that a stop signal has ended: as `subprocess` reports them, and as a shell does.
 _STOPPED_CODES: Final = (-signal.SIGTERM, -signal.SIGINT, 128 + signal.SIGTERM, 128 + signal.SIGINT)
 _SIGNAL_LAG_S: Final = 0.5  # a subprocess may die of such a signal before the node has handled it
-
-
-def upgrade_required(feature: str) -> Error:
-    """Return the refusal of a feature that a node of version 0.2.0 would ignore."""
-    hint = "upgrade all nodes, and run `fdn upgrade confirm`"
-    return Conflict(f"{feature} needs the confirmed upgrade to version 0.3.0", hint=hint)
 
 
 def _loop_time() -> float:
@@ -53,9 +43,6 @@ class RunnerHost:
         supplied: The values that functions get by annotation.
         quarantine: Admits one task at a time that is suspected of crashes, so that a crash has only one possible cause.
         clock: Returns monotonic seconds that include a suspension of the machine.
-        is_upgraded: Returns whether the upgrade to version 0.3.0 is confirmed.
-        takes_retry_arguments: Returns whether every node reads the new arguments of a retry, as version 0.5.0 does.
-        takes_retry_files: Returns whether every node reads those arguments from a file, as version 0.6.0 does.
         worker: The client worker that has declared a runner's options, as the access rules name it; or empty.
         is_draining: Returns whether the node drains.
         begins_steps: Returns whether a step or an undo of a workflow may begin on this node.
@@ -74,11 +61,8 @@ class RunnerHost:
     quarantine: Slots = dataclasses.field(default_factory=lambda: Slots(1, lent_max=math.inf))
     runner: Runner = dataclasses.field(default_factory=Runner)
     clock: Callable[[], float] = _loop_time
-    is_upgraded: Callable[[], bool] = lambda: True
     warnings: WarningLog = dataclasses.field(default_factory=WarningLog)
     worker: str = ""
-    takes_retry_arguments: Callable[[], bool] = lambda: True
-    takes_retry_files: Callable[[], bool] = lambda: True
     is_draining: Callable[[], bool] = lambda: False
     begins_steps: Callable[[], bool] = lambda: True
 

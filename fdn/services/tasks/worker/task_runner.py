@@ -56,7 +56,7 @@ from fdn.scopes.process_exits import ends_task
 from fdn.services.tasks import messages
 from fdn.services.tasks.context import RetryAfter, TaskContext
 from fdn.services.tasks.face.definition import TaskDefinition
-from fdn.services.tasks.face.retries import next_arguments, retry_arguments_refusal, within_limit
+from fdn.services.tasks.face.retries import next_arguments
 from fdn.services.tasks.messages import ISOLATED_FROM_CRASHES, PULL_WAIT_S, PullReply, RunReport, TaskGrant
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, STEP_BYTES_MAX, StoredFile, TaskProgress
 from fdn.services.tasks.value_encoding import chunks_of, file_of, join_file_chunks, outline_of, pack_value, too_large
@@ -64,7 +64,7 @@ from fdn.services.tasks.worker.context_registry import register_context
 from fdn.services.tasks.worker.deadlocks import DeadlockDetector
 from fdn.services.tasks.worker.execution import function_of, limits_of, reporter, slots_of
 from fdn.services.tasks.worker.former_workflows import check_history
-from fdn.services.tasks.worker.run_state import HeldRun, RunInterrupted, RunnerHost, upgrade_required
+from fdn.services.tasks.worker.run_state import HeldRun, RunInterrupted, RunnerHost
 from fdn.system_requests.retry import with_retries
 from fdn.transports.offload import offload
 from fdn.values.backoff import Backoff
@@ -289,8 +289,6 @@ class TaskRunner:
                 self._recovering = self._recovering or self._background.spawn(self._await_workers(pool))
             pull, sent_at = self._next_pull(), self._host.clock()
             try:
-                if self._policy.needs_upgrade and not self._host.is_upgraded():
-                    raise upgrade_required(f"an option of task {self._name}")
                 reply = _decode_pull(await self._host.send_request(pull, PULL_WAIT_S + _REQUEST_TIMEOUT_S))
             except Error as error:
                 await asyncio.sleep(self._backoff_after(error, failures))
@@ -304,8 +302,6 @@ class TaskRunner:
                     # The leader held the pull for `waited_s`, so the grant was still valid at this time on the local
                     # clock.
                     self._begin(grant, min(sent_at + reply.waited_s, self._host.clock()))
-            if reply.grants and pull.room == 0:  # a leader of version 0.2.0 does not read `room`
-                await asyncio.sleep(_BACKOFF.max_s)
         with contextlib.suppress(Error):  # notify the leader that this node takes no more tasks
             await self._host.send_request(self._next_pull(), _REQUEST_TIMEOUT_S)
 
@@ -642,10 +638,6 @@ class TaskRunner:
         """
         try:
             arguments, parameters = self._next_arguments(error, packed, grant)
-            if arguments and not self._host.takes_retry_arguments():
-                raise retry_arguments_refusal()
-            if not self._host.takes_retry_files():
-                within_limit(arguments)
         except Error as refusal:
             return self._failure_report(grant, refusal, may_retry=False)
         report = self._failure_report(grant, error, may_retry=True)

@@ -12,11 +12,9 @@ import pytest
 
 import fdn
 from fdn.messages.kv_codec import kv_value_decoder
-from fdn.services.actors.actor_host import ActorHost
 from fdn.services.client_workers.client_task_runner import _positional_call
 from fdn.services.tasks.messages import PullTasks
 from fdn.services.tasks.part import TasksPart
-from fdn.services.tasks.requests import SubmitTasks
 from fdn.testing import Cluster, virtual
 from fdn.values.stored_arguments import rebind
 
@@ -95,21 +93,6 @@ async def test_a_submission_before_the_first_declaration_gets_its_names():
         await run.retry()
         await run.result(timeout=30)
     assert effects == [1, "ann"]
-
-
-@virtual
-async def test_a_node_that_refuses_the_names_gets_the_submission_without_them(monkeypatch):
-    def from_client(cls, payload):
-        effects.append("parameters" in payload["tasks"][0])
-        if effects[-1]:
-            raise fdn.BadRequest("fdn.task.submit has the unknown field `parameters`", reason="unknown_field")
-        return cls.from_payload(payload)
-
-    monkeypatch.setattr(SubmitTasks, "from_client", classmethod(from_client))
-    async with Cluster(1) as cluster, cluster.client() as client:
-        for _ in range(2):
-            await client.submit(releases()[1], 1, "ann")
-    assert effects == [True, False, False]
 
 
 class Renamed(pydantic.BaseModel):
@@ -455,26 +438,3 @@ async def test_a_name_can_be_paused_before_its_first_pull(monkeypatch):
         run = await cluster[0].submit(pay, "ann", 1)
         await asyncio.sleep(3)
         assert await run.status() == "waiting"
-
-
-@virtual
-async def test_an_actor_of_an_older_node_gets_a_call_without_the_names(monkeypatch):
-    app, call = fdn.App(), ActorHost.call
-
-    @app.actor("account")
-    class Account:
-        async def pay(self, cents: int) -> int:
-            return cents
-
-    async def refuse_names(host, method, given, context):
-        effects.append(given.parameters)
-        if given.parameters:
-            raise fdn.BadRequest("payload does not fit: Object contains unknown field `parameters`")
-        return await call(host, method, given, context)
-
-    monkeypatch.setattr(ActorHost, "call", refuse_names)
-    async with Cluster(1, app=app) as cluster:
-        for wait_s in (0, 61, 0):
-            assert await cluster[0].actor(Account, "ann").pay(9) == 9
-            await asyncio.sleep(wait_s)
-    assert effects == ["cents", "", "", "cents", ""]

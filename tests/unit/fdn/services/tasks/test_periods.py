@@ -4,7 +4,6 @@ import pytest
 
 import fdn
 from fdn.services.tasks.page import ACTIONS, FEEDS
-from fdn.services.tasks.part import TasksPart
 from fdn.testing import Cluster, virtual
 
 DAY = 86_400
@@ -16,7 +15,7 @@ async def order(flow: fdn.Flow) -> None:
     await flow.signal("paid")
 
 
-@pytest.mark.parametrize("is_upgraded", [True, False])
+@pytest.mark.parametrize("action", ["cancel", "retry"])
 @pytest.mark.parametrize(
     ("bounds", "listed", "taken"),
     [
@@ -30,10 +29,7 @@ async def order(flow: fdn.Flow) -> None:
     ids=str,
 )
 @virtual
-async def test_a_list_needs_either_time_and_an_order_needs_both(
-    bounds, listed, taken, is_upgraded, caplog, monkeypatch
-):
-    monkeypatch.setattr(TasksPart, "may_use", lambda self, version: is_upgraded or version == "0.3.0")
+async def test_a_list_needs_either_time_and_an_order_needs_both(bounds, listed, taken, action, caplog):
     async with Cluster(1, app=app) as cluster, cluster.client() as client:
         await client.submit("remind", id="tomorrow", after="1d")
         await client.submit("remind", id="next-year", after="365d")
@@ -46,10 +42,10 @@ async def test_a_list_needs_either_time_and_an_order_needs_both(
 
         for limit in (1, None):
             assert [it.id for it in await client.tasks.list(limit=limit, **times)] == listed.split()[:limit]
-        page_of_an_old_order = await client.call("fdn.task.ls", times | {"limit": 500}, channel="coordination")
-        assert [it["id"] for it in page_of_an_old_order["tasks"]] == taken.split()
+        full_page = await client.call("fdn.task.ls", times | {"limit": 500}, channel="coordination")
+        assert [it["id"] for it in full_page["tasks"]] == taken.split()
 
-        if is_upgraded:
+        if action == "cancel":
             await client.tasks.cancel_all(**times)
             assert {it.id for it in await client.tasks.list(state="cancelled")} == {*taken.split()}
         else:

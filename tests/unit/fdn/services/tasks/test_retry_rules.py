@@ -7,7 +7,6 @@ import uuid
 import pytest
 
 import fdn
-from fdn.runtime.membership.identity import NodeIdentity
 from fdn.testing import Cluster, eager_tasks, virtual
 
 PLACES = pytest.mark.parametrize("place", ["task", "client", "step", "eager"])
@@ -144,15 +143,10 @@ async def test_new_arguments_replace_all_variable_arguments(place):
         ({"args": "abc"}, "takes a tuple"),
         ({"args": [object()]}, "the arguments of RetryAfter"),
         ({"args": ["b" * 300_000]}, "submit a new task"),
-        ({"args": ["b"]}, "confirmed upgrade to version 0.5.0"),
     ],
 )
 @virtual
-async def test_arguments_that_cannot_be_stored_fail_the_work_and_repeat_nothing(place, given, reason, monkeypatch):
-    if "upgrade" in reason:
-        if place == "eager":
-            pytest.skip("eager tasks have no other node")
-        monkeypatch.setattr(NodeIdentity, "may_write", lambda _, version: version < "0.5.0")
+async def test_arguments_that_cannot_be_stored_fail_the_work_and_repeat_nothing(place, given, reason):
     runs = []
 
     async def send(to: str) -> None:

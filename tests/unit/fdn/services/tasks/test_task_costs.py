@@ -51,22 +51,22 @@ async def test_lone_work_runs_on_its_leader_and_commits_only_changes(commits):
         assert len(commits) == 6, "an old result needs the proof of leadership"
 
 
-@pytest.mark.parametrize("is_older", [False, True])
+@pytest.mark.parametrize("is_refused", [False, True])
 @virtual
-async def test_workflows_share_the_requests_for_their_steps_unless_the_leader_is_older(monkeypatch, is_older):
+async def test_workflows_share_the_requests_for_their_steps_unless_the_batch_fails(monkeypatch, is_refused):
     kinds, decode = [], task_leader._decode
 
     def read(request):
         kinds.append(type(message := decode(request)))
-        if is_older and isinstance(message, messages.RecordRuns):
-            raise ValueError("an unknown tag")
+        if is_refused and isinstance(message, messages.RecordRuns):
+            raise ValueError("a damaged request")
         return message
 
     monkeypatch.setattr(task_leader, "_decode", read)
     async with Cluster(1, app=app) as cluster:
         runs = await asyncio.gather(*(cluster[0].submit(three_steps) for _ in range(20)))
         assert [(await it.result(), len(await it.steps())) for it in runs] == [("n1", 3)] * 20
-    assert (kinds.count(messages.RecordRuns), kinds.count(messages.RecordSteps)) == ((1, 60) if is_older else (3, 0))
+    assert (kinds.count(messages.RecordRuns), kinds.count(messages.RecordSteps)) == (3, 60 * is_refused)
 
 
 @pytest.fixture

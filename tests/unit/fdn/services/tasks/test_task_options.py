@@ -12,12 +12,11 @@ import pytest
 
 import fdn
 from fdn.cli.root import run as run_command
-from fdn.runtime.membership.identity import NodeIdentity
 from fdn.services.partitions.tenant import partition_of
 from fdn.services.tasks.commands import parse_arguments
 from fdn.services.tasks.face.parameter_outline import fits_parameters, outline_parameters
 from fdn.services.tasks.face.task_sender import TaskSender
-from fdn.services.tasks.requests import CountTasks, ListGroup
+from fdn.services.tasks.requests import CountTasks
 from fdn.testing import Cluster, until, virtual
 
 
@@ -379,33 +378,6 @@ async def test_a_schedule_keeps_its_due_time_when_an_ended_run_stops_late():
         assert ids == ["a@2026-01-01T00:00:10Z", "a@2026-01-01T00:00:20Z"]
 
 
-@virtual
-async def test_the_new_options_wait_for_the_confirmed_upgrade(monkeypatch: pytest.MonkeyPatch):
-    app = fdn.App()
-    plain = app.task(name="plain")(lambda: 1)
-    app.task(name="fair", per="user", fair=True)(lambda user: user)
-    async with Cluster(1) as cluster:
-        node, tasks = cluster[0], cluster[0].tasks
-        run = await node.submit("fair", "ann")
-        with monkeypatch.context() as patch:
-            patch.setattr(NodeIdentity, "may_write", lambda _, version: version < "0.3.0")
-            await cluster.start("worker", app, data_dir="")
-            assert await (await node.submit(plain)).result() == 1
-            for refused in (
-                tasks.pause(plain),
-                tasks.schedule(plain, id="a", every=5),
-                node.submit(plain, unique=True),
-                node.submit(plain, debounce=0),
-                node.submit(plain, expires=5),
-            ):
-                with pytest.raises(fdn.Conflict, match="needs the confirmed upgrade"):
-                    await refused
-            await asyncio.sleep(10)
-            assert "task_node_refused:fair@worker" in [it.id for it in await node.problems.ls()]
-            assert {key.partition("/")[0] for key in rows_of(node)} == {*"inqr"}
-        assert await run.result(5) == "ann"
-
-
 @pytest.mark.parametrize(
     ("options", "text"),
     [
@@ -455,14 +427,6 @@ async def test_a_group_names_a_missing_member(
         assert caplog.text.count(text) == 2
         with pytest.raises(fdn.NotFound, match=text):
             await tasks.group(echo, "all").results()
-
-
-@virtual
-async def test_a_client_of_an_old_node_gets_an_upgrade_hint(monkeypatch: pytest.MonkeyPatch):
-    async with Cluster(1) as cluster:
-        monkeypatch.setattr(ListGroup, "NAME", "fdn.task.unknown")
-        with pytest.raises(fdn.Conflict, match="fdn upgrade confirm"):
-            await cluster.client().tasks.group("echo", "all").progress()
 
 
 @virtual

@@ -7,7 +7,6 @@ import re
 import pytest
 
 import fdn
-from fdn.services.tasks.requests import SubmitTasks
 from fdn.testing import Cluster, virtual
 
 FAR = 4e9
@@ -114,16 +113,11 @@ async def test_a_second_request_that_loses_something_warns_its_sender_or_is_refu
 
 
 @virtual
-async def test_a_client_omits_what_an_older_node_refuses_and_a_node_warns_for_such_a_client(warned, monkeypatch):
-    def from_client(payload):
-        for field in payload.keys() - {"name", "tasks"}:
-            raise fdn.BadRequest(f"fdn.task.submit has the unknown field `{field}`")
-        return SubmitTasks.from_payload(payload)
-
-    monkeypatch.setattr(SubmitTasks, "from_client", from_client)
+async def test_a_node_warns_for_a_client_that_omits_accepts(warned):
     async with Cluster(1) as cluster, cluster.client(strict=True) as client:
-        for after in ("1d", "2d"):
-            await client.submit("remind", id=1, after=after)
+        for after_s in (1000, 2000):
+            submission = {"name": "remind", "tasks": [{"id": "1", "after_s": after_s}]}
+            assert await client.call("fdn.task.submit", submission, channel="coordination") == ["1"]
     assert warned() == "task_id_reused"
 
 

@@ -13,7 +13,7 @@ import pydantic
 import pytest
 
 import fdn
-from fdn.runtime.membership.identity import NodeIdentity
+from fdn.services.tasks.decisions.task_store import TaskStore
 from fdn.services.workflows import pending_timers
 from fdn.testing import Cluster, replay, virtual
 
@@ -151,11 +151,16 @@ SAFE = {
 
 @pytest.mark.long(keep_one_in=8)
 @pytest.mark.parametrize(
-    ("edit", "is_confirmed"), [*((it, True) for it in SAFE), ("field", False), ("field taken back", False)]
+    ("edit", "has_bare_keys"), [*((it, True) for it in SAFE), ("field", False), ("field taken back", False)]
 )
 @virtual
-async def test_a_safe_edit_repeats_nothing_and_parks_nothing(edit, is_confirmed, monkeypatch):
-    monkeypatch.setattr(NodeIdentity, "may_write", lambda _, version: is_confirmed or version < "0.3.0")
+async def test_a_safe_edit_repeats_nothing_and_parks_nothing(edit, has_bare_keys, monkeypatch):
+    def index_with_full_keys(store, record, index=TaskStore.index):
+        record.has_bare_keys = False
+        index(store, record)
+
+    if not has_bare_keys:
+        monkeypatch.setattr(TaskStore, "index", index_with_full_keys)
     old, new, expected = SAFE[edit]
     async with rollout(old, new) as (_, run):
         replay(app_of(new), await run.export())
