@@ -4,10 +4,10 @@ The allocator returns large blocks to the kernel, and the page faults of a fresh
 copy.
 """
 
-import sys
 import threading
 from typing import Final
 
+from fdn.transports.leases import Leasable
 from fdn.transports.parcel import Buffer
 
 __all__ = ("CopyBuffer", "copy_of")
@@ -16,10 +16,8 @@ _POOLED_BYTES_MIN: Final = 256 * 1024  # the allocator reuses smaller blocks by 
 _POOL_BYTES_MAX: Final = 32 * 2**20  # for the whole process
 
 
-class CopyBuffer(bytearray):
+class CopyBuffer(Leasable, bytearray):
     """The memory of one copy, which is written again only when no view of it remains."""
-
-    __slots__ = ()
 
 
 _buffers: list[CopyBuffer] = []
@@ -33,7 +31,7 @@ def copy_of(part: Buffer) -> Buffer:
     if not _POOLED_BYTES_MIN <= size <= _POOL_BYTES_MAX or not _lock.acquire(blocking=False):
         return bytes(part)
     try:
-        view = memoryview(_free_buffer(size))[:size]
+        view = _free_buffer(size).view()[:size]
     finally:
         _lock.release()
     view[:] = part
@@ -41,18 +39,11 @@ def copy_of(part: Buffer) -> Buffer:
 
 
 def _free_buffer(size: int) -> CopyBuffer:
-    """Return an unreferenced pooled buffer that fits, or a new one, for which the oldest buffers are evicted."""
-    for index, length in enumerate(map(len, _buffers)):
-        if size <= length <= 2 * size and _references(_buffers, index) == _REFERENCES_FREE:
-            return _buffers[index]
+    """Return an unused pooled buffer that fits, or a new one, for which the oldest buffers are evicted."""
+    for buffer in _buffers:
+        if size <= len(buffer) <= 2 * size and not buffer.is_leased:
+            return buffer
     while sum(map(len, _buffers)) + size > _POOL_BYTES_MAX:
         del _buffers[0]
     _buffers.append(CopyBuffer(size))
     return _buffers[-1]
-
-
-def _references(buffers: list[CopyBuffer], index: int) -> int:
-    return sys.getrefcount(buffers[index])
-
-
-_REFERENCES_FREE: Final = _references([CopyBuffer()], 0)  # the reference count of a buffer that only its list refers to

@@ -16,7 +16,6 @@ Pure: the caller provides the clock. Wire format: `docs/spec/0001-wire.md`, sect
 """
 
 import mmap
-import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -25,6 +24,7 @@ import msgspec
 
 from fdn.transports.buffer_ownership import RECEIVED_MEMORY
 from fdn.transports.errors import RemoteProtocolError
+from fdn.transports.leases import Leasable
 from fdn.transports.limits import Limits
 from fdn.transports.parcel import Body, Buffer, Parcel, resolve_attachments
 from fdn.transports.wire.batch import WIRE_VERSION, decode_batch
@@ -58,7 +58,7 @@ class AssemblyStats:
     malformed: int  # chunks that violate the specification, or that belong to no transfer
 
 
-class _PartBuffer(mmap.mmap):
+class _PartBuffer(Leasable, mmap.mmap):
     """The memory of one part, which is written again only when no view of it remains."""
 
 
@@ -79,7 +79,7 @@ class BufferPool:
     def __init__(self, limits: Limits) -> None:
         self._bytes_max = limits.assembly_bytes_max
         self._pooled_max = limits.pooled_bytes_max
-        self._buffers: list[mmap.mmap] = []
+        self._buffers: list[_PartBuffer] = []
         self._used = False  # since the last `trim`
         self.held_bytes = 0
         self.free_capacity: Callable[[int], bool] = lambda excess: False
@@ -100,18 +100,18 @@ class BufferPool:
         self.held_bytes -= size
 
     def buffer(self, size: int) -> memoryview:
-        """Return memory for one part: an unreferenced pooled buffer, or a new one."""
+        """Return memory for one part: an unused pooled buffer, or a new one."""
         self._used = True
-        for at, length in enumerate(map(len, self._buffers)):
+        for pooled in self._buffers:
             # A buffer of more than twice the size would waste memory.
-            if size <= length <= 2 * size and _references(self._buffers, at) == _REFERENCES_FREE:
-                return memoryview(self._buffers[at])[:size]
+            if size <= len(pooled) <= 2 * size and not pooled.is_leased:
+                return pooled.view()[:size]
         rounded = -(-size // _ROUNDED_BYTES) * _ROUNDED_BYTES
-        # -1 makes the mapping anonymous
-        fresh = _PartBuffer(-1, rounded)
+        # The mapping is anonymous, and private: a forked child keeps its content when this process reuses it.
+        fresh = _PartBuffer(-1, rounded, flags=mmap.MAP_PRIVATE)
         if sum(map(len, self._buffers)) + rounded <= self._pooled_max:
             self._buffers.append(fresh)
-        return memoryview(fresh)[:size]
+        return fresh.view()[:size]
 
     def trim(self) -> None:
         """Free the pooled buffers if no buffer was requested since the previous call. Call it periodically."""
@@ -383,11 +383,3 @@ class Reassembly:
             return None
         self.granted = total
         return total
-
-
-def _references(buffers: Sequence[object], at: int) -> int:
-    return sys.getrefcount(buffers[at])
-
-
-# The reference count of a buffer that only its list refers to. It depends on the interpreter.
-_REFERENCES_FREE: Final = _references([object()], 0)

@@ -12,6 +12,7 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
+from fdn.transports.leases import address_of
 from fdn.transports.shm.segment import Segment, segment_of
 
 __all__ = (
@@ -45,12 +46,13 @@ class Lender(Protocol):
 
 
 class SegmentHandle:
-    """A queued outgoing attachment that lies in a segment."""
+    """A queued outgoing attachment that lies in a segment. Its lease keeps the segment from being reused."""
 
-    __slots__ = ("length", "offset", "segment")
+    __slots__ = ("lease", "length", "offset", "segment")
 
     def __init__(self, segment: Segment, offset: int, length: int) -> None:
         self.segment = segment
+        self.lease = segment.lease()
         self.offset = offset
         self.length = length
 
@@ -92,7 +94,8 @@ def as_handles(attachments: Sequence[Any]) -> tuple[list[Any], list[int]]:
     places: list[int] = []
     for place, part in enumerate(attachments):
         if (segment := lendable_segment(part)) is not None:
-            parts.append(SegmentHandle(segment, _offset(segment, part), len(part)))
+            offset = 0 if len(part) == segment.nbytes else address_of(part) - segment.address
+            parts.append(SegmentHandle(segment, offset, len(part)))
             places.append(place)
         else:
             parts.append(part)
@@ -132,19 +135,3 @@ def read_handle(frame: Any) -> ReceivedHandle:
     if not 0 <= token < 1 << 64 or not 0 <= offset < 1 << 63 or not 0 < length < 1 << 63:
         raise ValueError("a handle with impossible numbers")
     return ReceivedHandle(token, name, offset, length)
-
-
-def _offset(segment: Segment, part: Any) -> int:
-    if len(part) == segment.nbytes:
-        return 0
-    if not segment.address:
-        segment.address = _address(segment)
-    return _address(part) - segment.address
-
-
-def _address(buffer: Any) -> int:
-    # Python exposes no buffer address, but numpy does. A program that sends parts of a segment has numpy anyway.
-    import numpy
-
-    address: int = numpy.frombuffer(buffer, numpy.uint8).__array_interface__["data"][0]
-    return address

@@ -11,10 +11,7 @@ Each process that uses a segment holds a shared `flock` on its file. The last on
 
 import fcntl
 import os
-import sys
 import weakref
-from collections.abc import Sequence
-from typing import Final
 
 from fdn.transports.shm.file_locks import remove_unused
 from fdn.transports.shm.segment import Retire, Segment, map_segment, open_segment
@@ -47,7 +44,7 @@ class MappingCache:
         return len(self.used) + len(self._idle)
 
     def map(self, name: str, size: int) -> Segment:
-        """Map the segment of this name. Call `settle` afterwards.
+        """Map the segment of this name. Read it only through `Segment.view`, and call `settle` afterwards.
 
         Only a new mapping is checked against `size`, so the caller must check `nbytes`.
 
@@ -64,10 +61,9 @@ class MappingCache:
 
     def settle(self) -> None:
         """Make the new mappings idle that their handlers have released. Call it after the handlers have run."""
-        for at in reversed(range(len(self._new))):
-            if _references(self._new, at) <= _UNUSED:
-                self._make_idle(self._new[at])
-            del self._new[at]
+        while self._new:
+            if not (segment := self._new.pop()).is_leased:
+                self._make_idle(segment)
 
     def drop_idle(self, only_removed: bool = False) -> None:
         """Drop all idle mappings, or only those whose file was removed and so will never be refilled."""
@@ -94,10 +90,3 @@ class MappingCache:
         self._idle[os.fstat(segment.shared_fd).st_ino] = segment
         while sum(each.nbytes for each in self._idle.values()) > self._idle_bytes_max:
             del self._idle[next(iter(self._idle))]
-
-
-def _references(segments: Sequence[Segment], at: int) -> int:
-    return sys.getrefcount(segments[at])
-
-
-_UNUSED: Final = _references([Segment(-1, 4096)], 0)  # the reference count of a segment that only its list refers to

@@ -7,20 +7,20 @@ receiver crashes, leaves nothing behind.
 
 **Spares.** Fresh pages, and even the first touch of old pages through a new mapping, cost several times as much as
 writing to them. So segments of up to `spare_bytes_max` in total stay mapped. Such a *spare* is reused under a new name,
-once nothing here refers to it and no other process has a lock on it. All other segments end with their last reference.
+once its last lease has ended and no other process has a lock on it. All other segments end with their last reference.
 
 Any thread may allocate a segment, and a segment ends on the thread that drops its last reference. Everything else
 belongs to one thread.
 """
 
 import os
-import sys
 import threading
 import weakref
 from dataclasses import dataclass
 from typing import Final
 
 from fdn.transports.errors import SegmentUnavailable
+from fdn.transports.leases import Lease
 from fdn.transports.shm.file_locks import FOLDER, is_cooling_down, is_name, open_shared, sweep
 from fdn.transports.shm.mapping_cache import MappingCache
 from fdn.transports.shm.segment import Segment, make_segment, release_segment, rename_unused
@@ -93,16 +93,16 @@ class SegmentPool:
         # the living segments that this node has created, spares included
         self._own: weakref.WeakSet[Segment] = weakref.WeakSet()
         self._mappings = MappingCache(folder, spare_bytes_max, self._release)
-        self._kept: list[Segment] = []  # the segments kept for reuse, oldest first; the unreferenced ones are spares
+        self._kept: list[Segment] = []  # the segments kept for reuse, oldest first; those without a lease are spares
         # the segments in flight, by token
-        self._lent: dict[int, tuple[SegmentLender, Segment]] = {}
+        self._lent: dict[int, tuple[SegmentLender, Lease]] = {}
         self._next_token = 1
         self._passed = self._received = self._copied = self._refused = self._lost = self._swept = 0
 
     # -- allocation
 
-    def allocate(self, size: int) -> Segment:
-        """Return a writable segment of at least `size` bytes, with undefined content. Any thread may call it.
+    def allocate(self, size: int) -> memoryview:
+        """Return a writable view of a segment of at least `size` bytes, with undefined content. Any thread may call it.
 
         It takes about a third of a second a GiB, unless a spare is reused.
 
@@ -115,7 +115,7 @@ class SegmentPool:
             segment = self._reuse_spare(size)
             if segment is None:
                 segment = self._create(size)
-            return segment
+            return segment.view()
 
     # -- lending and receiving
 
@@ -123,7 +123,7 @@ class SegmentPool:
         """Keep a segment alive while a handle to it is in flight. Return the token with which the peer releases it."""
         token = self._next_token
         self._next_token += 1
-        self._lent[token] = (lender, segment)
+        self._lent[token] = (lender, segment.lease())
         self._passed += 1
         return token
 
@@ -218,17 +218,15 @@ class SegmentPool:
         release_segment(self._folder, fd, name)
 
     def _spares(self) -> list[Segment]:
-        # by index, because a loop variable would add a reference to the segment
-        return [self._kept[at] for at in range(len(self._kept)) if _references(self._kept, at) <= _UNUSED]
+        return [kept for kept in self._kept if not kept.is_leased]
 
     def _reuse_spare(self, size: int) -> Segment | None:
         """Return a spare of a fitting size, renamed for reuse, or None."""
         # The least recently used segment comes first, because it is the likeliest to be free. A reused one moves to the
         # end.
-        for at in range(len(self._kept)):
-            if not size <= self._kept[at].nbytes <= size * _WASTE or _references(self._kept, at) > _UNUSED:
+        for at, spare in enumerate(self._kept):
+            if not size <= spare.nbytes <= size * _WASTE or spare.is_leased:
                 continue
-            spare = self._kept[at]
             if rename_unused(self._folder, spare):
                 self._kept.append(self._kept.pop(at))
                 return spare
@@ -284,7 +282,7 @@ class SegmentPool:
         segment = mappings.map(name, offset + length)
         if offset + length > segment.nbytes:
             raise SegmentUnavailable(f"bytes {offset} to {offset + length} of segment {name} of {segment.nbytes}")
-        return memoryview(segment)[offset : offset + length].toreadonly()
+        return segment.view()[offset : offset + length]
 
     def _copy(self, name: str, offset: int, length: int) -> memoryview:
         try:
@@ -301,10 +299,3 @@ class SegmentPool:
             raise SegmentUnavailable(f"segment {name} cannot be read: {error}") from error
         self._copied += 1
         return memoryview(data).toreadonly()
-
-
-def _references(kept: list[Segment], at: int) -> int:
-    return sys.getrefcount(kept[at])
-
-
-_UNUSED: Final = _references([Segment(-1, _PAGE)], 0)  # the reference count of a segment that only its list refers to

@@ -19,6 +19,7 @@ from collections.abc import Callable
 from typing import Final
 
 from fdn.transports.errors import SegmentUnavailable
+from fdn.transports.leases import Leasable
 from fdn.transports.shm.file_locks import create, new_name, open_shared, remove_unused
 
 __all__ = (
@@ -32,13 +33,13 @@ __all__ = (
 )
 
 _BLOCK: Final = 512  # the unit of st_blocks
-_BASES_MAX: Final = 9  # an array's base may be the view of another array
+_BASES_MAX: Final = 10  # an array's base may be the view of another array
 
 # (descriptor, name, size); see `make_segment`
 Retire = Callable[[int, str, int], None]
 
 
-class Segment(mmap.mmap):
+class Segment(Leasable, mmap.mmap):
     """One mapping. Only `make_segment` and `map_segment` create it.
 
     Attributes:
@@ -46,14 +47,12 @@ class Segment(mmap.mmap):
         nbytes: The length of the mapping.
         shared_fd: The descriptor that holds the lock.
         own: Whether this process created the segment, and may write to it.
-        address: The start of the mapping in this process; 0 until a handle needs it.
     """
 
     names: list[str]
     nbytes: int
     shared_fd: int
     own: bool
-    address: int = 0
 
     __hash__ = object.__hash__
 

@@ -17,7 +17,7 @@ import os
 import re
 import threading
 from collections.abc import Iterator, Sequence
-from typing import Final
+from typing import ClassVar, Final
 
 import msgspec
 
@@ -213,16 +213,13 @@ def _gaps(taken: bytearray, start: int) -> Iterator[tuple[int, int]]:
     return (gap.span() for gap in re.compile(b"\0+").finditer(bytes(taken), start))
 
 
-class _StagedMessage(ctypes.Array):  # type: ignore[type-arg]
-    """The whole area as a buffer of its own, which lives as long as any view of one message."""
+class _BlockLease(msgspec.Struct, gc=False):
+    """Releases the blocks of one message when it ends. `fdn.transports.leases.Lease` explains `gc=False`."""
 
-    _type_ = ctypes.c_ubyte
-    _length_ = _AREA_BYTES
-    __hash__ = object.__hash__  # a view is hashable only if its owner is
-    forks = 0  # the number of forks of this process
-    forks_before: int
-    first: int
+    forks: ClassVar[int] = 0  # the number of forks of this process
     reader: "StagingReader"
+    first: int
+    forks_before: int
 
     def __del__(self) -> None:
         if self.forks_before == self.forks:  # otherwise a forked child may still read it
@@ -233,7 +230,16 @@ class _StagedMessage(ctypes.Array):  # type: ignore[type-arg]
         cls.forks += 1
 
 
-os.register_at_fork(before=_StagedMessage.count_fork)
+class _StagedMessage(ctypes.Array):  # type: ignore[type-arg]
+    """The whole area as a buffer of its own, which lives as long as any view of one message."""
+
+    _type_ = ctypes.c_ubyte
+    _length_ = _AREA_BYTES
+    __hash__ = object.__hash__  # a view is hashable only if its owner is
+    lease: _BlockLease
+
+
+os.register_at_fork(before=_BlockLease.count_fork)
 RECEIVED_MEMORY.add(_StagedMessage)
 
 
@@ -265,7 +271,7 @@ class StagingReader:
             raise ValueError("a staged message outside its area, or in the place of another")
         self._counts[first] = count
         message = _StagedMessage.from_buffer(self._memory)
-        message.reader, message.first, message.forks_before = self, first, message.forks
+        message.lease = _BlockLease(self, first, _BlockLease.forks)
         area = memoryview(message).cast("B").toreadonly()
         frames = []
         for size in sizes:

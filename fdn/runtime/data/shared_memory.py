@@ -102,7 +102,7 @@ class NodeSharedMemory:
         if self.probe and size:
             try:
                 # A segment may be larger than the requested size.
-                return memoryview(self._pool.allocate(size))[:size]
+                return self._pool.allocate(size)[:size]
             except SegmentUnavailable as full:
                 self._warn(full)
         return memoryview(PrivateSegment(size))

@@ -35,13 +35,13 @@ def raw(value: object) -> msgspec.Raw:
 
 def test_a_buffer_in_a_segment_becomes_a_handle_and_the_rest_stays(pool):
     segment = pool.allocate(100_000)
-    view = memoryview(segment)
+    view = segment
     array = np.frombuffer(view, np.uint8)
     buffers: list[Any] = [b"plain", view, view[7:100], array[5000:6000].data, memoryview(b"x")]
     parts, places = as_handles(buffers)
     assert places == [1, 2, 3]
     assert [(part.offset, part.length) for part in parts if isinstance(part, SegmentHandle)] == [
-        (0, segment.nbytes),
+        (0, len(segment)),
         (7, 93),
         (5000, 1000),
     ]
@@ -52,20 +52,20 @@ def test_a_buffer_in_a_segment_becomes_a_handle_and_the_rest_stays(pool):
 def test_a_segment_is_lent_when_the_handle_leaves(pool):
     loan = SegmentLender(pool, "n2")
     segment = pool.allocate(100)
-    parts, _ = as_handles([memoryview(segment)])
+    parts, _ = as_handles([segment])
     assert pool.stats().in_flight == 0
     [frame] = handle_frames(parts, loan)
     assert pool.stats().in_flight == 1
     came = read_handle(frame)
-    assert (came.name, came.offset, came.length) == (segment.name, 0, segment.nbytes)
-    assert len(came) == segment.nbytes
+    assert (came.name, came.offset, came.length) == (segment_of(segment).name, 0, len(segment))
+    assert len(came) == len(segment)
     assert pool.returned(came.token, "n2")
     assert handle_frames([b"x"], loan) == [b"x"]
 
 
 def test_both_sides_weigh_a_handle_alike(pool):
     segment = pool.allocate(MIB)
-    parts, _ = as_handles([b"frame", memoryview(segment), memoryview(segment)[1:4003]])
+    parts, _ = as_handles([b"frame", segment, segment[1:4003]])
     frames = handle_frames(parts, SegmentLender(pool, "n2"))
     came = [frames[0], *map(read_handle, frames[1:])]
     assert handle_weight(parts) == handle_weight(came) == MIB // 4 + 1000
@@ -75,7 +75,7 @@ def test_both_sides_weigh_a_handle_alike(pool):
 def test_a_part_of_a_received_segment_can_be_passed_on(pool, tmp_path):
     other = SegmentPool(0, 100, 0, str(tmp_path))
     segment = pool.allocate(100_000)
-    view = other.receive(segment.name, 10, 50_000)
+    view = other.receive(segment_of(segment).name, 10, 50_000)
     found = segment_of(view)
     assert found is not None
     [handle], _ = as_handles([view[5:]])
@@ -128,7 +128,7 @@ def test_a_message_with_handles_there_and_back(pool, tmp_path):
     segment = pool.allocate(MIB)
     segment[3:6] = b"abc"
     body = raw([Ext(EXT_BUFFER, b"\0\0"), Ext(EXT_BUFFER, b"\0\1")])
-    parts, places = as_handles([b"frame", memoryview(segment)])
+    parts, places = as_handles([b"frame", segment])
     envelope, attachments = lay_out(Envelope(Kind.CALL, "t.f", 1, 0, {1: "trace"}, Parcel(body, parts)), places)
     frames = [memoryview(frame) for frame in handle_frames(attachments, SegmentLender(pool, "n2"))]
     [[came], unsound] = resolve_attachments([envelope], frames)

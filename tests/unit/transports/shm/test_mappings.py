@@ -48,7 +48,7 @@ def test_one_in_use_has_its_lock_and_ends_with_its_last_reference(folder, mappin
     for _ in range(2):  # mapped, then woken
         mapped = mappings.map(segment.name, 1)
         assert not rename_unused(folder, segment)
-        view = memoryview(mapped)[5:]
+        view = mapped.view()[5:]
         del mapped
         mappings.settle()
         assert len(mappings.used) == 1
