@@ -5,8 +5,3 @@ This package imports nothing from `fdn`, `transports` or `topologies`, opens no 
 """
 
 __all__ = ()
-
-if __name__ == "consensus":  # imported by its top-level alias
-    from fdn._moved import forward_top_level
-
-    forward_top_level(__name__)

@@ -14,8 +14,6 @@ if sys.platform == "win32":
     raise ImportError("fdn needs Linux or macOS; on Windows, run it in WSL")
 
 if TYPE_CHECKING:
-    from importlib.machinery import ModuleSpec
-
     from fdn import sync as sync
     from fdn import testing as testing
     from fdn import types as types
@@ -404,20 +402,6 @@ _DEFINING_MODULES: Final = {
 _SUBPACKAGES: Final = ("sync", "testing", "types")
 _IMPORT_WAIT_S: Final = 10.0
 _import_locks: Final[dict[int, _thread.RLock]] = {}  # by process id, because a fork may copy a held lock
-
-
-class AliasFinder:
-    """Finds the module names of earlier releases. It loads `fdn._moved` only for a name that has no file."""
-
-    def find_spec(self, name: str, path: object = None, target: object = None) -> "ModuleSpec | None":
-        if not name.startswith(("fdn.", "consensus.", "topologies.", "transports.")) or name == "fdn._moved":
-            return None
-        from fdn._moved import AliasLoader
-
-        return AliasLoader().spec_of(name)
-
-
-sys.meta_path.append(AliasFinder())
 
 
 def __getattr__(name: str) -> object:

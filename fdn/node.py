@@ -332,10 +332,6 @@ class Node(
             self._stopping = start_task(self._stop(), self._loop)
         await self._remaining.wait_for_stop(self._stopping)
 
-    async def leave(self) -> None:
-        """Alias of `stop`. The members record a stopped node as `left`, not as `dead`."""
-        await self.stop()
-
     async def close(self) -> None:
         """Alias of `stop`."""
         await self.stop()

@@ -6,8 +6,3 @@ imports `fdn`, `transports` or `consensus`, opens a socket or reads a clock.
 """
 
 __all__ = ()
-
-if __name__ == "topologies":  # imported by its top-level alias
-    from fdn._moved import forward_top_level
-
-    forward_top_level(__name__)

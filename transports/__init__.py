@@ -4,8 +4,3 @@ This package imports nothing from `fdn`, `topologies` or `consensus`, and knows 
 """
 
 __all__ = ()
-
-if __name__ == "transports":  # imported by its top-level alias
-    from fdn._moved import forward_top_level
-
-    forward_top_level(__name__)

@@ -383,7 +383,7 @@ class Caller(PendingCalls):
                     node = route.of_key(options.key)
                 # Only an attempt with a retry left is registered. `OpenAttempts` may abandon it by cancelling this
                 # task.
-                attempt = self.attempts.begin(node, target, options) if retry and len(tried) < retry.attempts else None
+                attempt = self.attempts.begin(node, target, options) if retry and len(tried) < retry.retries else None
                 backlog = None
                 try:
                     if self._backlogs:

@@ -1,10 +1,9 @@
 """The retry rules of calls: when a failed call may be retried on another node, within the same deadline."""
 
-import functools
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from fdn.calls.retry_budget import RETRY_SHARE_MAX, RetryBudget
 from fdn.errors import ConfigError, Error, Overloaded
@@ -14,23 +13,6 @@ from fdn.values.durations import Duration, to_seconds
 __all__ = ("Retry", "RetryDecider", "was_not_begun")
 
 
-def _with_retries_alias(cls: Any) -> Any:
-    """Let the constructor take its first argument as `retries=`."""
-    init = cls.__init__
-
-    @functools.wraps(init)
-    def aliased(self: Any, *arguments: Any, retries: int | None = None, **options: Any) -> None:
-        if retries is not None:
-            if arguments or "attempts" in options:
-                raise ConfigError("Retry() got both retries and its alias attempts", hint="pass only retries=")
-            arguments = (retries,)
-        init(self, *arguments, **options)
-
-    cls.__init__ = aliased
-    return cls
-
-
-@_with_retries_alias
 @dataclass(frozen=True, slots=True)
 class Retry:
     """Retry settings for a call that fails with a transient error: `fdn.Retry(retries=3)`.
@@ -38,21 +20,19 @@ class Retry:
     A lost node may already have run the call, so retry only idempotent calls. The deadline covers all attempts.
 
     Attributes:
-        attempts: The number of retries after the first attempt. Pass it by position or as `retries=`.
+        retries: The number of retries after the first attempt.
         pause_s: The pause before the second retry. It doubles for each later retry, with full jitter. The first retry
             is immediate, and prefers another node.
         pause_max_s: The longest pause between retries.
     """
 
-    attempts: int
+    retries: int
     pause_s: float = 0.02
     pause_max_s: float = 1.0
 
     if TYPE_CHECKING:
 
-        def __init__(
-            self, attempts: int = ..., pause_s: Duration = ..., pause_max_s: Duration = ..., *, retries: int = ...
-        ) -> None: ...
+        def __init__(self, retries: int, pause_s: Duration = ..., pause_max_s: Duration = ...) -> None: ...
 
     def __post_init__(self) -> None:
         if (
@@ -62,20 +42,15 @@ class Retry:
         ):
             for name in ("pause_s", "pause_max_s"):
                 object.__setattr__(self, name, to_seconds(name, getattr(self, name), error=ConfigError, required=True))
-        if self.attempts < 0 or self.pause_s < 0 or self.pause_max_s < self.pause_s:
+        if self.retries < 0 or self.pause_s < 0 or self.pause_max_s < self.pause_s:
             raise ConfigError(
                 f"{self} is not possible",
-                hint="expected attempts >= 0 and 0 <= pause_s <= pause_max_s",
+                hint="expected retries >= 0 and 0 <= pause_s <= pause_max_s",
             )
-
-    @property
-    def retries(self) -> int:
-        """The number of retries after the first attempt."""
-        return self.attempts
 
     def pause_before(self, attempt: int, error: Error, rng: random.Random) -> float | None:
         """Return the seconds to wait before retry number `attempt` (from 1), or None to give up."""
-        return None if attempt > self.attempts or not error.transient else self.pause(attempt, rng)
+        return None if attempt > self.retries or not error.transient else self.pause(attempt, rng)
 
     def pause(self, attempt: int, rng: random.Random) -> float:
         """Return the seconds to wait before retry number `attempt` (from 1)."""

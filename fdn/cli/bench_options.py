@@ -51,16 +51,9 @@ def size(text: str) -> int:
         raise click.BadParameter(str(error)) from None
 
 
-class _RefusedOption(click.Option):
-    """A released option that the help omits. Unlike a hidden option, it stays in the lists of released flags."""
-
-    def get_help_record(self, ctx: click.Context) -> None:
-        return None
-
-
 def refused_target_options(command: _Command) -> _Command:
     """Parse `--join`, `--context` and `--timeout` as hidden options, so that `refuse_running_cluster` can explain."""
-    return target_options(command, _RefusedOption)
+    return target_options(command, is_hidden=True)
 
 
 def bench_options(command: Callable[..., int]) -> Callable[..., int]:

@@ -253,7 +253,7 @@ def split_addresses(typed: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(address for text in typed for address in text.replace(",", " ").split() or [text])
 
 
-def target_options(command: _Command, kind: type[click.Option] = click.Option) -> _Command:
+def target_options(command: _Command, *, is_hidden: bool = False) -> _Command:
     """Add `--join`, `--context` and `--timeout`; for every command that talks to a running node."""
     return stacked(
         command,
@@ -263,7 +263,7 @@ def target_options(command: _Command, kind: type[click.Option] = click.Option) -
             multiple=True,
             metavar="HOST:PORT",
             help="A node to talk to; may be repeated.",
-            cls=kind,
+            hidden=is_hidden,
             expose_value=False,
             callback=_store(lambda invocation, value: setattr(invocation, "join", split_addresses(value))),
         ),
@@ -271,7 +271,7 @@ def target_options(command: _Command, kind: type[click.Option] = click.Option) -
             "--context",
             metavar="NAME",
             help="The context that says which cluster to talk to.",
-            cls=kind,
+            hidden=is_hidden,
             expose_value=False,
             callback=_store(lambda invocation, value: setattr(invocation, "context", value)),
         ),
@@ -279,7 +279,7 @@ def target_options(command: _Command, kind: type[click.Option] = click.Option) -
             "--timeout",
             type=duration,
             help="How long to wait for the cluster (default 5s).",
-            cls=kind,
+            hidden=is_hidden,
             expose_value=False,
             callback=_store(_set_timeout),
         ),

@@ -24,7 +24,7 @@ _NAME_CHARACTERS_MAX: Final = 40
 _PORT_MIN: Final = 7500
 _PORT_GROUPS: Final = 400
 _PORTS_PER_APP: Final = 20
-_RESERVED_NAMES: Final = frozenset({"fdn", "transports", "topologies", "consensus", "tests"})
+_RESERVED_NAMES: Final = frozenset({"fdn", "tests"})
 # The modules of a new app, which no service may be named after. Keep them in step with `_APP`.
 _APP_MODULES: Final = frozenset({"app", "contracts", "greeter", "counter"})
 

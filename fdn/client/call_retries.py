@@ -20,7 +20,7 @@ class CallRetries:
 
     def __init__(self, retry: Any, rand: Callable[[], float]) -> None:
         # The whole budget of retries. It never decreases: `_made` counts the retries that are used.
-        self._left = plain_integer(getattr(retry, "attempts", retry) or 0)
+        self._left = plain_integer(getattr(retry, "retries", retry) or 0)
         self._retry = retry
         self._rand = rand
         self._made = 0

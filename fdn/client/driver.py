@@ -282,7 +282,7 @@ class Driver:
     ) -> Steps[Pending]:
         """Return the steps that send a call with a request stream."""
         # `retry` is an `fdn.Retry`, a number or None.
-        if getattr(retry, "attempts", retry):
+        if getattr(retry, "retries", retry):
             self._report_ignored(f"the call of {target}", "retry= has no effect, because items cannot be sent twice")
         if channel != "data":  # only a warning, also under `strict`: released programs make such calls
             from fdn.warnings.messages import MESSAGE_OPTION_IGNORED

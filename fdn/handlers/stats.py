@@ -20,10 +20,6 @@ class ServiceCounts:
     running: int = 0  # calls accepted and not replied to yet
     superseded: int = 0  # waiting casts that a newer cast with `latest=` has replaced
 
-    def __setstate__(self, state: tuple[None, dict[str, int]]) -> None:
-        for name in self.__dataclass_fields__:  # a pickle of an earlier release lacks the newer counters
-            setattr(self, name, state[1].get(name, 0))
-
 
 @dataclass(frozen=True, slots=True)
 class DispatchStats:

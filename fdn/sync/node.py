@@ -226,10 +226,6 @@ class Node(BlockingNodeVerbs):
         while self._node._state != "stopped" and not (self._is_ending or self._wait_obstacle() or self._is_stalled()):
             time.sleep(POLL_S)
 
-    def leave(self) -> None:
-        """Alias of `stop`. The members record a stopped node as `left`, not as `dead`."""
-        self.stop()
-
     def close(self) -> None:
         """Alias of `stop`, for `contextlib.closing`."""
         self.stop()

@@ -196,7 +196,7 @@ class NodeCallMethods(Assembly):
         if key is not None or priority is not None or when_full is not None or match is not None:
             options = send_options(key, priority, None, when_full, self.settings.data.when_full, match)
         if items is not None:
-            if policy is not None or (tries is not None and tries.attempts):
+            if policy is not None or (tries is not None and tries.retries):
                 detail = "retry= and policy= have no effect, because items cannot be sent twice"
                 self._warnings.warn_or_refuse(MESSAGE_OPTION_IGNORED, f"the call of {target}", detail)
             if headers:

@@ -1,16 +1,12 @@
-"""`import fdn` is light, works beside a user's modules of any name, and keeps released module names."""
+"""`import fdn` is light, and works beside a user's modules of any name."""
 
-import importlib
 import json
 import os
 import subprocess
 import sys
 from pathlib import Path
-from unittest import mock
 
 import pytest
-
-from fdn import _old_names
 
 ROOT = Path(__file__).parents[2]
 
@@ -27,10 +23,11 @@ def python(code: str, *path: Path, cwd: Path | None = None, isolated: bool = Fal
     )
 
 
-def test_users_modules_hide_the_aliases_and_fdn_works(tmp_path):
+def test_fdn_works_beside_modules_named_like_its_lower_packages(tmp_path):
     (tmp_path / "transports.py").write_text("mine = True")
     (tmp_path / "consensus.py").write_text("mine = True")
-    (tmp_path / "topologies").mkdir()  # no __init__.py, and one module is named like one of ours
+    (tmp_path / "topologies").mkdir()
+    (tmp_path / "topologies/__init__.py").touch()
     (tmp_path / "topologies/swim.py").write_text("mine = True")
     (tmp_path / "test_own.py").write_text(
         "import fdn.node, transports, consensus\nfrom topologies import swim\n"
@@ -43,36 +40,6 @@ def test_users_modules_hide_the_aliases_and_fdn_works(tmp_path):
 def test_folder_named_fdn_does_not_hide_the_package(tmp_path):
     (tmp_path / "fdn").mkdir()
     assert python("import fdn; fdn.App", cwd=tmp_path).stderr == ""
-
-
-def test_top_level_alias_works_before_fdn_is_imported(tmp_path):
-    code = "from transports.channel import Channel; import fdn.transports.channel as new; assert Channel is new.Channel"
-    assert python(code, cwd=tmp_path).stderr == ""
-
-
-def test_every_alias_gives_the_objects_of_its_target():
-    for old in {*_old_names.MODULES, *_old_names.CLASSES}:
-        alias = importlib.import_module(old)
-        target = importlib.import_module(alias.__alias_of__)
-        for name in alias.__all__:
-            assert getattr(alias, name) is getattr(target, _old_names.CLASSES.get(old, {}).get(name, name))
-
-
-def test_a_patch_of_an_alias_changes_its_target_until_it_is_undone():
-    alias, target = map(importlib.import_module, ("fdn.config_file", "fdn.settings.config_file"))
-    original = target.DEFAULT_FILES
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(alias, "DEFAULT_FILES", ())
-        assert target.DEFAULT_FILES == ()
-    with mock.patch("fdn.config_file.DEFAULT_FILES", ()):
-        assert target.DEFAULT_FILES == ()
-    assert alias.DEFAULT_FILES is target.DEFAULT_FILES is original
-
-
-@pytest.mark.parametrize("name", ["fdn.nothing", "fdn.messaging.nothing", "transports.nothing"])
-def test_unknown_module_is_not_found(name):
-    with pytest.raises(ModuleNotFoundError, match=name):
-        importlib.import_module(name)
 
 
 def test_import_brings_nothing_heavy():

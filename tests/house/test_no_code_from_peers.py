@@ -29,7 +29,6 @@ BY_NAME = {
     "consensus/machine/__init__.py": "a name of ours",
     "consensus/raft/__init__.py": "a name of ours",
     "consensus/storage/__init__.py": "a name of ours",
-    "fdn/_moved.py": "a module of ours, by its released name",
     "fdn/__init__.py": "a name of ours",
     "fdn/bench/worker.py": "a role of ours",
     "fdn/cli/root.py": "a command of ours",

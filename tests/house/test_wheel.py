@@ -1,4 +1,4 @@
-"""The built wheel holds one package, three aliases and the `fdn` command, and works where nothing else is installed.
+"""The built wheel holds one package and the `fdn` command, and works where nothing else is installed.
 
 `python3 -m tools release` names the wheel to test in WHEEL_UNDER_TEST; otherwise one is built here.
 Only that command runs the README's example, from the wheel and from the checkout's git URL.
@@ -103,10 +103,10 @@ def installed(bare: tuple[Environment, set[str], set[str]], wheel: Path) -> Envi
     return environment
 
 
-def test_wheel_adds_one_package_three_aliases_and_one_command(bare: tuple[Environment, set[str], set[str]]):
+def test_wheel_adds_one_package_and_one_command(bare: tuple[Environment, set[str], set[str]]):
     _, scripts, packages = bare
     assert scripts == {"fdn"}
-    assert {name for name in packages if not name.endswith(".dist-info")} == set(PACKAGES)
+    assert {name for name in packages if not name.endswith(".dist-info")} == {"fdn"}
 
 
 PROGRAMS = {"fdn/bench/erlang_peer.escript"}  # in other languages, to be measured beside
@@ -120,10 +120,7 @@ def test_wheel_holds_every_module_and_nothing_else(wheel: Path):
         str(path.relative_to(ROOT)) for package in packages for path in (*package.rglob("*.py"), package / "py.typed")
     }
     files |= {str(path.relative_to(ROOT)) for path in ROOT.glob("fdn/**/static/*")}
-    assert held == files | {f"{alias}/__init__.py" for alias in PACKAGES[1:]} | PROGRAMS | {
-        "fdn/face_types.pyi",
-        "fdn/types.pyi",
-    }
+    assert held == files | PROGRAMS | {"fdn/face_types.pyi", "fdn/types.pyi"}
 
 
 def test_wheel_carries_its_licence(wheel: Path):
@@ -138,11 +135,6 @@ def test_public_names_work_when_installed(installed: Environment):
     whole, file = done.stdout.split()
     assert whole == "True"
     assert Path(file).is_relative_to(installed.folder)
-
-
-def test_aliases_work_when_installed(installed: Environment):
-    done = installed.run("python", "-c", "from consensus.machine import Put; print(Put.__module__)")
-    assert done.stdout == "fdn.consensus.machine.commands\n", done.stderr
 
 
 def test_command_works_when_installed(installed: Environment):

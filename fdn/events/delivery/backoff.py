@@ -4,7 +4,7 @@ import random
 
 from fdn.values import backoff
 
-__all__ = ("Backoff", "RetransmitBackoff")
+__all__ = ("RetransmitBackoff",)
 
 
 class RetransmitBackoff:
@@ -34,6 +34,3 @@ class RetransmitBackoff:
             rto_s: The timeout derived from measured round trips. It replaces the base delay if it is longer.
         """
         return backoff.Backoff(max(self._min_s, rto_s), self._max_s, 0.5).delay_s(sends, self._random())
-
-
-Backoff = RetransmitBackoff  # the name in earlier releases

@@ -1,7 +1,7 @@
 """The "leash": runs a module in a child process that dies with its parent, even if the parent gets SIGKILL.
 
-`python -m fdn.processes.leash PARENT_PID MODULE [ARGUMENTS]` runs MODULE as `python -m` would. The parent passes a pipe
-as standard input, and keeps the write end open for as long as it lives.
+`python -m fdn.hosting.processes.leash PARENT_PID MODULE [ARGUMENTS]` runs MODULE as `python -m` would. The parent
+passes a pipe as standard input, and keeps the write end open for as long as it lives.
 
 On Linux, the child sets a parent-death signal (`PR_SET_PDEATHSIG`). The kernel's SIGKILL also ends a process that is
 stopped, or stuck in C code. Elsewhere, a thread waits for the end of the pipe, which closes when the parent dies. That
@@ -23,8 +23,8 @@ from typing import Final, NoReturn
 __all__ = ("SHARED_INPUT", "adopting_orphans", "command", "die_with", "die_with_pipe")
 
 SHARED_INPUT: Final = "_FDN_INPUT"  # the environment variable with the descriptor of the parent's shared input
-# The module name that every release knows. After a rollback, a running parent starts children of the older version.
-_PROGRAM: Final = "fdn.processes.leash"
+# Do not move this module. After an upgrade or a rollback, a running parent starts children of the other release.
+_PROGRAM: Final = "fdn.hosting.processes.leash"
 _PR_SET_PDEATHSIG: Final = 1  # prctl(2)
 _PR_SET_CHILD_SUBREAPER: Final = 36
 

@@ -278,7 +278,7 @@ class ResilientCaller:
             before = len(call.tried)
             try:
                 hedge_after_s = safeguard.hedge_after_s(self._now()) if call.guarded.idempotent else 0.0
-                has_retry = may_run_twice and failed_attempts < tries.attempts
+                has_retry = may_run_twice and failed_attempts < tries.retries
                 if hedge_after_s:
                     return await self._hedged(call, hedge_after_s, has_retry)
                 return await self._attempt(call, has_retry)
@@ -287,8 +287,8 @@ class ResilientCaller:
                 if not error.node and len(call.tried) > before and was_not_begun(error, "") and self._has_untried(call):
                     continue
                 failed_attempts += 1
-                # `tries.attempts` is the number of retries after the first attempt.
-                if failed_attempts > tries.attempts or not may_retry(
+                # `tries.retries` is the number of retries after the first attempt.
+                if failed_attempts > tries.retries or not may_retry(
                     error, call.tried[-1] if call.tried else "", may_run_twice
                 ):
                     raise

@@ -28,8 +28,6 @@ __all__ = ("LOADED", "LoadedCode", "ModuleSource", "is_library_name", "is_own_fi
 
 _FDN: Final = os.path.dirname(fdn.__file__) + os.sep
 _STANDARD_LIBRARY: Final = os.path.dirname(os.__file__) + os.sep
-# Top-level module names that count as fdn's own, never as the application's.
-_ALIASES: Final = ("fdn", "transports", "topologies", "consensus")
 _MODULES_MAX: Final = 2000  # modules that are read at a node's start; further modules are read at their first use
 
 
@@ -173,7 +171,7 @@ class LoadedCode:
 
     def _application(self, packages: Collection[str]) -> list[tuple[str, dict[str, Any]]]:
         modules = _modules(lambda name: str(name).partition(".")[0] != "fdn" or "fdn" in packages)
-        return [each for each in modules if each[0].partition(".")[0] in packages or _is_own(*each)]
+        return [(name, it) for name, it in modules if name.partition(".")[0] in packages or is_own_file(it["__file__"])]
 
     def _source(self, name: str, module: dict[str, Any], unchanged_since: float) -> ModuleSource | None:
         """Return a module's cached source, or read it. A file changed after `unchanged_since` is marked as inexact."""
@@ -222,17 +220,13 @@ def _modules(is_wanted: Callable[[str], bool] = bool) -> list[tuple[str, dict[st
 def is_library_name(name: str) -> bool:
     """Return whether a module belongs to Python or to fdn."""
     package = name.partition(".")[0]
-    return package in sys.stdlib_module_names or package in _ALIASES
+    return package in sys.stdlib_module_names or package == "fdn"
 
 
 def is_own_file(path: str) -> bool:
     """Return whether a path is a source file that is neither installed nor part of Python or fdn."""
     is_installed = "site-packages" in path or "dist-packages" in path or path.startswith((_FDN, _STANDARD_LIBRARY))
     return path.endswith(".py") and not is_installed
-
-
-def _is_own(name: str, module: dict[str, Any]) -> bool:
-    return is_own_file(module["__file__"]) and name not in _ALIASES
 
 
 LOADED: Final = LoadedCode()

@@ -28,9 +28,8 @@ def test_each_change_of_the_process_is_on_the_page(kind):
         command = [sys.executable, Path(__file__).with_name("programs") / "footprint.py", kind, node.endpoint]
         running, stopped = json.loads(subprocess.check_output(command, timeout=150))
     threads = {it for pattern in listed("Threads") for it in fnmatch.filter(running, f"thread {pattern}")}
-    assert stopped == ["AliasFinder"]
-    assert set(stopped) <= listed("Lasting changes")
-    assert set(running) - set(stopped) - threads == (listed("While a node runs") if kind == "node" else set())
+    assert stopped == []
+    assert set(running) - threads == (listed("While a node runs") if kind == "node" else set())
 
 
 def test_a_later_wrapper_of_another_library_outlasts_the_hook():

@@ -1,16 +1,14 @@
 """Errors and logs name the cause of a refusal or a timeout, and values keep their meaning."""
 
 import asyncio
-import dataclasses
 import datetime
-import pickle
 
 import numpy
 import pytest
 
 import fdn
 from fdn.client.partition_failover import _Side
-from fdn.settings import DataSettings, ReplicaSettings
+from fdn.settings import ReplicaSettings
 from fdn.testing import Cluster, until, virtual
 from fdn.values.arrays import listed
 
@@ -87,17 +85,6 @@ async def test_a_time_span_never_arrives_as_an_integer():
                 with pytest.raises(fdn.BadRequest, match="no timedelta equals"):
                     await caller.call("seconds", numpy.timedelta64(5, unit))
     assert listed(numpy.array([[1000, 5]], "m8[ns]")) == [[datetime.timedelta(microseconds=1), "5 nanoseconds"]]
-
-
-@pytest.mark.parametrize(("kind", "added"), [(DataSettings, "client_window_bytes"), (ReplicaSettings, "bytes_max")])
-def test_the_pickled_settings_of_0_4_0_keep_their_fields(kind, added):
-    loaded = kind.__new__(kind)
-    loaded.__setstate__([it.default for it in dataclasses.fields(kind) if it.name != added])
-    assert loaded == kind()
-
-
-def test_a_pickle_of_0_4_0_finds_a_renamed_class_of_the_stats():
-    assert pickle.loads(b"cfdn.events.delivery.courier\nCourierStats\n.").__name__ == "AckedDeliveryStats"  # noqa: S301
 
 
 @pytest.mark.parametrize(("voters", "lost"), [(2, 0), (1, 1)])

@@ -299,7 +299,7 @@ async def test_a_node_starts_once():
 async def test_stop_is_idempotent_and_may_be_called_by_several():
     async with World() as world:
         node = await world.start("n1")
-        await asyncio.gather(node.stop(), node.stop(), node.leave(), node.wait_stopped())
+        await asyncio.gather(node.stop(), node.stop(), node.close(), node.wait_stopped())
         await node.stop()
 
 

@@ -59,8 +59,6 @@ def test_was_not_begun_recognizes_calls_that_never_started():
     assert not was_not_begun(DeadlineExceeded("no answer"), "n2")
 
 
-def test_retries_is_an_alias_of_attempts():
-    assert Retry(retries=3) == Retry(3) == Retry(attempts=3)
+def test_the_number_of_retries_goes_by_position_or_by_name():
+    assert Retry(retries=3) == Retry(3)
     assert Retry(retries=0, pause_s="50ms").retries == 0
-    with pytest.raises(ConfigError, match="both"):
-        Retry(1, retries=2)

@@ -266,7 +266,7 @@ def test_the_lifecycle_of_a_blocking_node():
     stopped.start()
     subscription, stream = node.subscribe("a"), node.stream("x")
     assert node.drain()
-    node.leave()
+    node.stop()
     node.stop()
     stopped.join(20)
     assert not stopped.is_alive()

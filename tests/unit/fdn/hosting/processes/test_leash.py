@@ -1,5 +1,4 @@
 import concurrent.futures
-import importlib.util
 import os
 import signal
 import subprocess
@@ -70,7 +69,7 @@ def test_a_child_ends_with_the_last_writer_of_its_pipe():
 
 def test_a_parent_that_is_gone_already_is_noticed():
     ran = subprocess.run(
-        [sys.executable, "-m", "fdn.processes.leash", "1" if os.getpid() != 1 else "2", "this"],
+        [sys.executable, "-m", leash.__name__, "1" if os.getpid() != 1 else "2", "this"],
         stdin=subprocess.DEVNULL,
         env=ENVIRONMENT,
         timeout=20,
@@ -80,7 +79,7 @@ def test_a_parent_that_is_gone_already_is_noticed():
 
 
 def test_the_command_names_this_process_as_the_parent():
-    assert leash.command("fdn.cli", "version")[2:] == ["fdn.processes.leash", str(os.getpid()), "fdn.cli", "version"]
+    assert leash.command("fdn.cli", "version")[2:] == [leash.__name__, str(os.getpid()), "fdn.cli", "version"]
 
 
 def test_a_child_outlives_the_thread_that_started_it(tmp_path):
@@ -100,8 +99,9 @@ def test_a_child_outlives_the_thread_that_started_it(tmp_path):
         assert child.stdout.readline() == b"alive\n"
 
 
-def test_a_debugger_finds_the_file_of_the_program() -> None:
-    """debugpy and PyCharm rewrite a child's `-m NAME`, and refuse a module without a location."""
-    spec = importlib.util.find_spec(leash.command("fdn.cli")[2])
-    assert spec is not None
-    assert (spec.has_location, spec.origin) == (True, leash.__file__)
+@pytest.mark.parametrize("program", ["fdn.hosting.processes.leash", "fdn.processes.leash"])
+def test_a_parent_of_this_or_the_last_release_starts_its_child(program, tmp_path):
+    (tmp_path / "child.py").write_text("import sys\nprint(__name__, sys.argv[1:])\nraise SystemExit(3)\n")
+    command = [sys.executable, "-W", "error", "-m", program, str(os.getpid()), "child", "a", "--b"]
+    with subprocess.Popen(command, cwd=tmp_path, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as child:
+        assert (child.wait(20), child.stdout.read()) == (3, "__main__ ['a', '--b']\n")
