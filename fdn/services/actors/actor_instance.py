@@ -38,14 +38,7 @@ from fdn.services.actors.declaration import ActorClass
 from fdn.services.actors.messages import pack
 from fdn.services.actors.state_codec import LoadedState
 from fdn.services.actors.state_fence import StateFence, fences_var
-from fdn.services.actors.state_references import (
-    StateLinks,
-    has_computed_value,
-    has_new_date,
-    mutable_parts,
-    own_copy,
-    shared_part,
-)
+from fdn.services.actors.state_references import StateLinks, has_new_date, mutable_parts, own_copy, shared_part
 from fdn.services.actors.type_notes import describe
 from fdn.warnings.kinds import Warn
 
@@ -101,8 +94,8 @@ class ActorInstance:
         self._initial = b"", b""  # the encoded state of a fresh actor, and its notes
         self._loaded: tuple[bytes, bytes] | None = None  # the stored form that the object's `state` equals, if any
         self._state = LoadedState(None)
-        self._unrepeatable: tuple[bytes, bytes] | None = None  # a stored form whose next load would give another state
-        self._has_unsaved_value = False  # whether the loaded state has a computed value that is not stored
+        self._unrepeatable: tuple[bytes, bytes] | None = None  # a stored form whose next load may give another state
+        self._has_unsaved_value = False  # whether the loaded state may have a computed value that is not stored
         self._links: StateLinks | None = None
         self._original: LoadedState | None = None  # the constructor's own state, if an attribute still leads into it
         # Whether any call of this instance has produced a new state.
@@ -301,7 +294,8 @@ class ActorInstance:
                     declared.codec.save(self._actor, original := LoadedState(made.state))
                     self._original = original
         if declared.is_saved and not turn.state:
-            if made.state is not getattr(kind, "state", None) and has_computed_value(made):
+            # A constructor or a `default_factory` may have computed a value, such as an id or a time.
+            if made.state is not getattr(kind, "state", None):
                 self._unrepeatable = turn.state, turn.notes
             self._initial = declared.codec.save(self._actor, LoadedState(made.state)) or self._initial
         return made

@@ -21,7 +21,7 @@ import msgspec
 from fdn.messages.unset_fields import is_model_instance
 from fdn.values.unset_marks import SCALARS
 
-__all__ = ("StateLinks", "has_computed_value", "has_new_date", "mutable_parts", "own_copy", "shared_part")
+__all__ = ("StateLinks", "has_new_date", "mutable_parts", "own_copy", "shared_part")
 
 _SEQUENCES: Final = (list, tuple, collections.deque)
 _CONTAINERS: Final = (dict, list, set, bytearray, collections.deque)
@@ -118,13 +118,6 @@ def _references(actor: Any, parts: Collection[int], injected: Iterable[object]) 
     return references
 
 
-def _referenced_outside(objects: dict[int, Any], own: collections.Counter[int]) -> list[int]:
-    """Return the ids of the objects that have a reference besides that of `objects` and those counted in `own`."""
-    probe = {0: object()}
-    unreferenced = sys.getrefcount(probe[0])
-    return [key for key in objects if sys.getrefcount(objects[key]) - own[key] > unreferenced]
-
-
 def mutable_parts(state: Any) -> dict[int, tuple[_Path, Any]]:
     """Return the path and the value of each record and mutable container in a state, by its `id`."""
     return {
@@ -147,18 +140,6 @@ def shared_part(state: Any, limit: int = sys.maxsize) -> str:
             one, other = (".".join(f"{key!s:.40}" for key in ("state", *it)) for it in (first, path))
             return f"{one} and {other} are one object, and come back as two"
     return ""
-
-
-def has_computed_value(actor: Any) -> bool:
-    """Return whether a fresh actor's state holds a value that was computed for it, such as an id or a time.
-
-    A literal, a default, a constant and the actor's key all have a reference from outside the actor. A computed value
-    has none. A second construction would show more, but would repeat the constructor's side effects.
-    """
-    own = collections.Counter(map(id, _generated_values(actor.state)))
-    own.update(id(it) for name, it in _children(actor) if name != "state")
-    values = {id(it): it for it in _generated_values(actor.state) if it}
-    return len(_referenced_outside(values, own)) < len(values)
 
 
 def has_new_date(first: Any, second: Any, stored: bytes) -> bool:

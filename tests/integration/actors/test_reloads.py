@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import dataclasses
 import datetime
+import itertools
 import uuid
 from typing import Any
 
@@ -189,25 +190,23 @@ def new_id(*_: object) -> str:
 
 
 @pytest.mark.parametrize(
-    ("fields", "construct", "is_stored"),
+    ("fields", "construct"),
     [
-        (made_by(new_id), None, True),
-        (made_by(uuid.uuid4, uuid.UUID), None, True),
-        (made_by(datetime.date.today, datetime.date), None, True),
-        (made_by(str), new_id, True),
-        (made_by(lambda: ["free plan", 1000, 2.5]), None, False),
-        (made_by(str), lambda key: key, False),
-        (made_by(str), lambda key: {"credit": 1000}, False),
-        ([("value", datetime.date, datetime.date(2020, 1, 1))], None, False),
+        (made_by(new_id), None),
+        (made_by(uuid.uuid4, uuid.UUID), None),
+        (made_by(datetime.date.today, datetime.date), None),
+        (made_by(itertools.count(1).__next__), None),
+        (made_by(itertools.cycle(["red", "green", "blue"]).__next__), None),
+        (made_by(str), new_id),
     ],
 )
 @virtual
-async def test_a_read_stores_a_fresh_state_only_if_it_has_a_computed_value(fields, construct, is_stored):
+async def test_a_read_stores_a_constructed_state(fields, construct):
     async with Cluster(1, app=app_with(fields, construct)) as cluster:
         box = cluster[0].actor("box", "the key")
         first = await box.read()
         await cluster[0].actors.stop("box", "the key")
-        assert bool(await cluster[0].actors.ls("box")) == is_stored
+        assert await cluster[0].actors.ls("box")
         assert await box.read() == first
 
 
@@ -220,8 +219,7 @@ async def test_a_call_that_shows_no_computed_value_stores_no_absent_actor(method
 
     @app.actor("plan")
     class User:
-        # Only the default refers to its text, as to a literal of a module whose import has ended.
-        state: Plan = Plan("free plan".upper())
+        state: Plan = Plan("free plan")
 
         def plan(self) -> str:
             return self.state.name
