@@ -104,9 +104,7 @@ class PinnedRelease:
             if copy is not None and file in copy.index:
                 loader = _PinnedLoader(name, f"{self._root}/{file}", self, file)
                 return spec_from_file_location(name, loader.path, loader=loader)
-        if (
-            copy is None or PathFinder.find_spec(name, path) is not None
-        ):  # else neither release has the module
+        if copy is None or PathFinder.find_spec(name, path) is not None:  # else neither release has the module
             self._refuse_if_replaced(name)
         return None
 

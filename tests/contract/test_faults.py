@@ -78,8 +78,8 @@ VERBS = {
 
 
 def leader_seen_by(node):
-    leaders = [it for it in node.members() if it.standing and it.standing.role == "leader"]
-    return max(leaders, key=lambda it: it.standing.term).name if leaders else None
+    leaders = [it for it in node.members() if it.raft_status and it.raft_status.role == "leader"]
+    return max(leaders, key=lambda it: it.raft_status.term).name if leaders else None
 
 
 async def lose(cluster, links):

@@ -64,12 +64,14 @@ class Load:
 
     async def view(self):
         members = self._node.members()
-        leaders = [(it.standing.term, it.name) for it in members if it.standing and it.standing.role == "leader"]
+        leaders = [
+            (it.raft_status.term, it.name) for it in members if it.raft_status and it.raft_status.role == "leader"
+        ]
         view = {
             "status": {it.name: it.status for it in members},
             "relayed": [it.name for it in members if it.via],
             "leader": max(leaders, default=(0, ""))[1],
-            "voters": sum(bool(it.standing) and it.standing.role in ("leader", "voter") for it in members),
+            "voters": sum(bool(it.raft_status) and it.raft_status.role in ("leader", "voter") for it in members),
         }
         if view != self._view:
             self._view = view

@@ -49,19 +49,19 @@ def _discard(listener):
 
 
 async def find(node):
-    while not all(it.standing and it.reachable for it in node.members()):  # noqa: ASYNC110
+    while not all(it.raft_status and it.reachable for it in node.members()):  # noqa: ASYNC110
         await asyncio.sleep(0.1)
 
 
 async def voters(node):
-    return sum(bool(it.standing) and it.standing.role in ("leader", "voter") for it in node.members())
+    return sum(bool(it.raft_status) and it.raft_status.role in ("leader", "voter") for it in node.members())
 
 
 async def lead(node):
     """Ask for the leadership, and return whether this node has it."""
     with contextlib.suppress(fdn.Error):
         await node.ask(node.id, "fdn.raft.transfer", {"target": node.id})
-    return any(it.me and it.standing.role == "leader" for it in node.members())
+    return any(it.me and it.raft_status.role == "leader" for it in node.members())
 
 
 async def write(node):

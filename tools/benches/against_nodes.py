@@ -102,7 +102,7 @@ async def _wait_for_copies(node: fdn.Node) -> None:
     """Wait until a write costs what it costs in a settled cluster."""
     async with asyncio.timeout(_TIMEOUT_S), fdn.Client(node.endpoint) as client:
         while True:
-            voters = [it for it in node.members() if it.standing and it.standing.role in ("leader", "voter")]
+            voters = [it for it in node.members() if it.raft_status and it.raft_status.role in ("leader", "voter")]
             partitions = await client.call("fdn.partition.ls", {}, channel="coordination")
             if len(voters) == _VOTERS and all(len(it["holders"]) == _VOTERS for it in partitions):
                 return

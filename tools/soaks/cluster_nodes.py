@@ -95,7 +95,7 @@ async def _serve(plan: dict[str, Any]) -> None:
                 whole[index] = all(member.reachable and member.pid for member in view)
         report = {"endpoint": nodes[0].endpoint, "seen": seen, "whole": (is_whole := all(whole))}
         if plan["serves"]:
-            report["has_leader"] = any(it.standing and it.standing.role == "leader" for it in known[0])
+            report["has_leader"] = any(it.raft_status and it.raft_status.role == "leader" for it in known[0])
         if uses and all(task.done() for task in uses):
             report["uses"] = [task.result() for task in uses]
         if (text := json.dumps(report | changes.counts)) != former_text:

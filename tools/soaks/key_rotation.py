@@ -129,7 +129,7 @@ class KeyRotation:
         with self._client("keys/ops.key") as client:
 
             def count_voters() -> int:
-                roles = (it.standing.role for it in client.members() if it.status == "alive" and it.standing)
+                roles = (it.raft_status.role for it in client.members() if it.status == "alive" and it.raft_status)
                 return sum(role in ("leader", "voter") for role in roles)
 
             eventually("three vote", lambda: client.kv.put("settled", "") and count_voters() == len(_NODES), _WAIT_S)

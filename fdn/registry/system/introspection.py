@@ -79,7 +79,7 @@ def introspection_handlers(
 def _members(control: ControlPlane) -> list[Any]:
     gone_s = control.gone_s()
     return [
-        msgspec.structs.asdict(member) | {"gone_s": round(gone_s[node])} if node in gone_s else member
+        msgspec.to_builtins(member) | {"gone_s": round(gone_s[node])} if node in gone_s else member
         for node, member in control.view().members.items()
     ]
 

@@ -113,7 +113,7 @@ def make_view(
             neighbour=not is_me and is_live and (neighbours is None or node in neighbours),
             via=routes.get(node, ()),
             # the member's Raft status
-            standing=record.standing,
+            raft_status=record.standing,
             pid=record.pid,
             # Empty without a record. A record without a version counts as `FIRST_VERSION`.
             version=record.version or ("" if kept is None else FIRST_VERSION),

@@ -137,7 +137,7 @@ class Member(msgspec.Struct, frozen=True, gc=False):
         me: Whether this is the node that answers.
         neighbour: Whether this node has direct links to the member.
         via: The node ids of the relays on the route, in order; empty for a direct route.
-        standing: The member's role in consensus; None while unknown.
+        raft_status: The role in consensus that the member gossips; None while unknown. Its key in JSON is `standing`.
         pid: Process id of the member on its host; None until its record has come.
         version: The member's version of fdn; empty until its record has come.
     """
@@ -156,7 +156,7 @@ class Member(msgspec.Struct, frozen=True, gc=False):
     me: bool = False
     neighbour: bool = False
     via: tuple[str, ...] = ()
-    standing: Standing | None = None
+    raft_status: Standing | None = msgspec.field(default=None, name="standing")
     pid: int | None = None
     version: str = ""
 
@@ -169,11 +169,6 @@ class Member(msgspec.Struct, frozen=True, gc=False):
         return self.incarnation[0]
 
     @property
-    def raft_status(self) -> Standing | None:
-        """The role in consensus that the member gossips; None while unknown. Alias of `standing`."""
-        return self.standing
-
-    @property
     def is_outdated(self) -> bool:
         """Whether the member runs fdn 0.1.0."""
         return self.version == FIRST_VERSION
@@ -181,7 +176,7 @@ class Member(msgspec.Struct, frozen=True, gc=False):
     @property
     def is_stateless(self) -> bool:
         """Whether the member has the setting `stateless`."""
-        return self.standing is not None and self.standing.stateless
+        return self.raft_status is not None and self.raft_status.stateless
 
     @property
     def node_id(self) -> str:
@@ -223,12 +218,14 @@ class View(msgspec.Struct, frozen=True):
     @property
     def is_bootstrapped(self) -> bool:
         """Whether a live member, this node included, belongs to a cluster that has bootstrapped consensus."""
-        return any(it.standing.cluster_id and it.status in _LIVING for it in self.members.values() if it.standing)
+        return any(it.raft_status.cluster_id and it.status in _LIVING for it in self.members.values() if it.raft_status)
 
     @property
     def has_leader(self) -> bool:
         """Whether a living member leads consensus. Without one, this node may have missed any decision."""
-        return any(it.standing.role == "leader" and it.status in _LIVING for it in self.members.values() if it.standing)
+        return any(
+            it.raft_status.role == "leader" and it.status in _LIVING for it in self.members.values() if it.raft_status
+        )
 
     def changed_since(self, former: "View") -> Sequence[str]:
         """Return the ids of the members whose `Member` or offers are other objects than in `former`.
@@ -252,7 +249,7 @@ class View(msgspec.Struct, frozen=True):
 
     def raft_statuses(self) -> list[Standing]:
         """Return the Raft status of each member that is alive or suspect, and has published one."""
-        return [it.standing for it in self.members.values() if it.standing and it.status in _LIVING]
+        return [it.raft_status for it in self.members.values() if it.raft_status and it.status in _LIVING]
 
     def named(self, name: str) -> Member | None:
         """Return the member with this node id or else this name, or None. A live member wins over a dead one."""

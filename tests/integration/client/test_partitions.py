@@ -51,7 +51,7 @@ async def start(cluster: Cluster, *apps: list[fdn.App]) -> None:
         await cluster.start(f"n{number}", *each)
     await cluster.settle()
     await cluster[0].kv.put("first", "value")
-    while any(each.standing.role not in ("leader", "voter") for each in cluster[0].members()):
+    while any(each.raft_status.role not in ("leader", "voter") for each in cluster[0].members()):
         await cluster.advance(1)
 
 

@@ -37,7 +37,7 @@ def stores_of(node):
 
 
 def holders_of_log(node):
-    return {it.name for it in node.members() if it.standing and it.standing.role}
+    return {it.name for it in node.members() if it.raft_status and it.raft_status.role}
 
 
 @pytest.mark.long

@@ -36,7 +36,7 @@ WAYS = {
 
 
 def register(client):
-    return client.quorum("carts", [min(it.name for it in client.members() if it.standing and not it.is_stateless)])
+    return client.quorum("carts", [min(it.name for it in client.members() if it.raft_status and not it.is_stateless)])
 
 
 def finish_order(client, n):

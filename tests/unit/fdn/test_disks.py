@@ -54,7 +54,7 @@ STORED_WRITES = {
 
 
 def holders(node):
-    return sorted(it.name for it in node.members() if it.status == "alive" and it.standing and it.standing.role)
+    return sorted(it.name for it in node.members() if it.status == "alive" and it.raft_status and it.raft_status.role)
 
 
 async def start_in_default_folder(cluster, name, **settings):

@@ -13,7 +13,9 @@ from tests.unit.fdn.services.streams.test_disk_faults import part
 
 
 def leadership(node):
-    return max((it.standing.term, it.name) for it in node.members() if it.standing and it.standing.role == "leader")
+    return max(
+        (it.raft_status.term, it.name) for it in node.members() if it.raft_status and it.raft_status.role == "leader"
+    )
 
 
 @pytest.fixture

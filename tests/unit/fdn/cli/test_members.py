@@ -75,3 +75,4 @@ async def test_a_node_reports_how_long_a_member_has_been_gone():
         living, gone = first._control.requests.handlers["fdn.node.members"](None)
         assert living.me
         assert gone["gone_s"] == pytest.approx(100, abs=5)
+        assert "standing" in gone

@@ -15,7 +15,7 @@ async def three_voters(app: App | Sequence[App] = ()) -> AsyncIterator[Cluster]:
         await cluster[2].kv.put("first", "1")
 
         def voting() -> int:
-            roles = [member.standing.role for member in cluster[0].members() if member.standing is not None]
+            roles = [member.raft_status.role for member in cluster[0].members() if member.raft_status is not None]
             return len([role for role in roles if role in ("leader", "voter")])
 
         await until(lambda: voting() == 3, "three vote")
@@ -23,7 +23,7 @@ async def three_voters(app: App | Sequence[App] = ()) -> AsyncIterator[Cluster]:
 
 
 def in_role(cluster, role):
-    return [cluster[it.name] for it in cluster[0].members() if it.standing and it.standing.role == role]
+    return [cluster[it.name] for it in cluster[0].members() if it.raft_status and it.raft_status.role == role]
 
 
 async def leader_and(cluster, role):
@@ -33,4 +33,4 @@ async def leader_and(cluster, role):
 
 
 def problems(node):
-    return {it.name: it.standing.problems for it in node.members() if it.standing and it.standing.problems}
+    return {it.name: it.raft_status.problems for it in node.members() if it.raft_status and it.raft_status.problems}

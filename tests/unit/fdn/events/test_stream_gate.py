@@ -11,7 +11,7 @@ from fdn.testing import virtual
 
 
 def view(standing=None, **parts):
-    return View({"n": Member("n", "n", "alive", (1, 0), {}, {}, standing=standing)}, {}, parts={"n": parts})
+    return View({"n": Member("n", "n", "alive", (1, 0), {}, {}, raft_status=standing)}, {}, parts={"n": parts})
 
 
 @virtual

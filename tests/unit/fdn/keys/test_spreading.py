@@ -20,7 +20,7 @@ N1, N2, N3 = (AuthorizedKey("node", f"n{number}", bytes([number]) * 32) for numb
 
 def members(**standings: Standing) -> dict[str, Member]:
     fields: dict[str, Any] = {"status": "alive", "incarnation": (1, 0), "endpoints": {}, "tags": {}}
-    return {name: Member(node=name, name=name, standing=it, **fields) for name, it in standings.items()}
+    return {name: Member(node=name, name=name, raft_status=it, **fields) for name, it in standings.items()}
 
 
 class Store:

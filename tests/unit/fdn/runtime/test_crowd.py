@@ -221,4 +221,4 @@ async def test_a_huge_cluster_echoes_its_cluster_id_only_once_the_log_replicas_a
         assert {node._control._greeter.cluster_id for node in others} == {cluster_id}
         assert [first._control.record_version(node.id) for node in others] == versions
         cluster.kill(first)
-        await until(lambda: others[0]._control.last_view.members[others[1].id].standing.cluster_id == cluster_id)
+        await until(lambda: others[0]._control.last_view.members[others[1].id].raft_status.cluster_id == cluster_id)

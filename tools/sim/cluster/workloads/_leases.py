@@ -296,4 +296,4 @@ def _may_vote_alone(process: Process) -> bool:
     """Return whether a node may be the only voter, which renews its own leases without the network."""
     if process.kind != "state" or not isinstance(node := process.api, fdn.Node):
         return False
-    return any(it.node == node.id and (not it.standing or len(it.standing.voters) < 2) for it in node.members())
+    return any(it.node == node.id and (not it.raft_status or len(it.raft_status.voters) < 2) for it in node.members())

@@ -48,7 +48,7 @@ async def test_a_minority_of_the_listed_addresses_waits_and_names_the_others():
     [({"a": VACANT, "b": VACANT}, 2.0), ({"a": VACANT, "b": ""}, 30.0), ({"a": "", "b": ""}, 30.0), (None, 30.0)],
 )
 def test_the_wait_for_dead_discovered_addresses_is_bounded(seeds, wait_s):
-    members = {"me": Member("me", "me", "alive", (1, 0), {}, {}, reachable=True, standing=Standing(expect=1))}
+    members = {"me": Member("me", "me", "alive", (1, 0), {}, {}, reachable=True, raft_status=Standing(expect=1))}
     rule = BootstrapRule("me", fdn.Settings(expect=1), 0.0)
     voters = [rule.decide("", members, {}, 100 + it, "", seeds).voters for it in (0.0, wait_s - 0.1, wait_s)]
     assert voters == [(), (), ("me",)]

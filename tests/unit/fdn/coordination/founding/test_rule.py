@@ -39,7 +39,7 @@ def test_which_settings_allow_bootstrap(settings, is_own, may):
 )
 def test_when_a_seed_bootstraps(cluster_id, other, joiners, now, reason):
     members = {
-        node: Member(node, node, "alive", (1, 0), {}, {}, reachable=True, standing=standing)
+        node: Member(node, node, "alive", (1, 0), {}, {}, reachable=True, raft_status=standing)
         for node, standing in (("me", Standing(founds=True)), ("a", other))
     }
     rule = BootstrapRule("me", Settings(**SEED), 0.0)

@@ -10,7 +10,7 @@ SEED = {"join": ("memory://n1",), "data_dir": ""}
 
 
 def standing(node):
-    return next(member.standing for member in node.members() if member.me)
+    return next(member.raft_status for member in node.members() if member.me)
 
 
 @virtual

@@ -19,13 +19,17 @@ async def value(node: Node, key: str, **given: float) -> bytes | None:
 
 
 def without_log(cluster: Cluster) -> Node:
-    return next(it for it in cluster.nodes if all(m.standing and not m.standing.role for m in it.members() if m.me))
+    return next(
+        it for it in cluster.nodes if all(m.raft_status and not m.raft_status.role for m in it.members() if m.me)
+    )
 
 
 async def begin(cluster: Cluster) -> Node:
     """With three voters; returns a node that holds no log, and has a copy."""
     await cluster[0].kv.put("k", "1")
-    await until(lambda: [m.standing and m.standing.role for m in cluster[0].members()].count("voter") == 2, "all vote")
+    await until(
+        lambda: [m.raft_status and m.raft_status.role for m in cluster[0].members()].count("voter") == 2, "all vote"
+    )
     node = without_log(cluster)
     assert await value(node, "k") == b"1"
     await cluster.advance(2.0)
@@ -62,7 +66,7 @@ async def test_a_copy_ends_when_nobody_reads() -> None:
         node = await begin(cluster)
 
         def copies() -> bool:
-            return any(member.standing is not None and member.standing.copies for member in cluster[0].members())
+            return any(member.raft_status is not None and member.raft_status.copies for member in cluster[0].members())
 
         await until(copies, "all know that it wants news")
         await cluster.advance(90.0)
@@ -102,7 +106,9 @@ async def test_long_lists_are_copied_in_parts_while_they_change() -> None:
 async def test_a_node_that_may_not_read_everything_gets_no_replica() -> None:
     async with Cluster(4, consensus=SMALL) as cluster:
         await cluster[0].kv.put("k", "1")
-        await until(lambda: [m.standing and m.standing.role for m in cluster[0].members()].count("voter") == 2, "vote")
+        await until(
+            lambda: [m.raft_status and m.raft_status.role for m in cluster[0].members()].count("voter") == 2, "vote"
+        )
         node = without_log(cluster)
 
         def restrict(sender: str) -> Callable[[str, str], Error | None] | None:

@@ -17,7 +17,11 @@ from fdn.testing import Cluster, until, virtual
 
 def voters(node: Node) -> set[str]:
     """Who votes, as a node has heard."""
-    return {member.name for member in node.members() if member.standing and member.standing.role in ("leader", "voter")}
+    return {
+        member.name
+        for member in node.members()
+        if member.raft_status and member.raft_status.role in ("leader", "voter")
+    }
 
 
 @contextlib.asynccontextmanager

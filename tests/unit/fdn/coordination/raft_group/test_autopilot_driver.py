@@ -11,7 +11,7 @@ from fdn.testing import Cluster, virtual
 
 def member(node: str, status: str = "alive", standing: Standing | None = None, **given: Any) -> Member:
     fields = {"name": node, "tags": {}, **given}
-    return Member(node=node, status=status, incarnation=(1, 0), endpoints={}, standing=standing, **fields)
+    return Member(node=node, status=status, incarnation=(1, 0), endpoints={}, raft_status=standing, **fields)
 
 
 def known(*members: Member, foreign: str = "", holders: str = "") -> dict[str, Candidate]:

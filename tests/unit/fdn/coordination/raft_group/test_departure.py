@@ -6,7 +6,7 @@ from fdn.testing import Cluster, until, virtual
 
 
 def voters(node):
-    return max(len(it.standing.voters) for it in node.members() if it.status == "alive" and it.standing)
+    return max(len(it.raft_status.voters) for it in node.members() if it.status == "alive" and it.raft_status)
 
 
 @pytest.mark.long(keep_one_in=5)

@@ -18,7 +18,7 @@ async def test_nothing_begins_before_somebody_wants_it() -> None:
     async with Cluster(2) as cluster:
         await cluster.advance(5)
         assert all(node._consensus.started_member is None for node in cluster.nodes)
-        standings = {member.name: member.standing for member in cluster[0].members()}
+        standings = {member.name: member.raft_status for member in cluster[0].members()}
         assert standings["n1"] is not None
         assert standings["n2"] is not None
         assert (standings["n1"].founds, standings["n2"].founds) == (True, False)
@@ -63,7 +63,7 @@ async def test_two_that_have_begun_refuse_each_other_with_both_ids() -> None:
         one, two = await cluster.start("n1", join=()), await cluster.start("n2", join=())
         for node in (one, two):
             await node.kv.put("here", node.name)
-        ids = [node.members()[0].standing.cluster_id for node in (one, two)]  # type: ignore[union-attr]
+        ids = [node.members()[0].raft_status.cluster_id for node in (one, two)]  # type: ignore[union-attr]
         assert ids[0] != ids[1]
         with pytest.raises(ConfigError) as refused:
             await two.join(one.endpoint)

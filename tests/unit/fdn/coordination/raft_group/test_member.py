@@ -16,9 +16,9 @@ from fdn.testing import Cluster, until, virtual
 def roles(node: Node) -> dict[str, str]:
     """By name, of the living."""
     return {
-        member.name: member.standing.role
+        member.name: member.raft_status.role
         for member in node.members()
-        if member.standing is not None and member.status == "alive"
+        if member.raft_status is not None and member.status == "alive"
     }
 
 
@@ -62,7 +62,9 @@ async def test_a_voter_that_died_a_moment_ago_keeps_its_place() -> None:
         cluster.kill(others[0].name)
 
         def voters() -> tuple[str, ...]:
-            return next(it.standing.voters for it in survivor.members() if it.standing and it.standing.role == "leader")
+            return next(
+                it.raft_status.voters for it in survivor.members() if it.raft_status and it.raft_status.role == "leader"
+            )
 
         await until(
             lambda: next(it.status for it in survivor.members() if it.node == dead) == "dead", "it is held dead"

@@ -66,7 +66,7 @@ async def test_an_idle_leader_expires_the_lock_of_a_frozen_member():
 async def test_an_idle_leader_keeps_its_term_when_a_link_breaks():
     async with three_voters() as cluster:
         leader, *voters = await idle_leader_and_voters(cluster)
-        term = next(it.standing.term for it in leader.members() if it.me)
+        term = next(it.raft_status.term for it in leader.members() if it.me)
         for voter in voters:
             cluster.cut(leader, voter)
             await cluster.advance(4.0)
@@ -74,4 +74,4 @@ async def test_an_idle_leader_keeps_its_term_when_a_link_breaks():
             cluster.heal()
             await until(lambda: all(it.status == "alive" for it in leader.members()), "all are alive")
             await cluster.advance(5.0)
-        assert next(it.standing.term for it in leader.members() if it.me) == term
+        assert next(it.raft_status.term for it in leader.members() if it.me) == term

@@ -15,7 +15,7 @@ async def ask(node: Node, name: str, payload: Any = None) -> Any:
 
 
 def roles(node: Node) -> list[str]:
-    return sorted(member.standing.role for member in node.members() if member.standing is not None)
+    return sorted(member.raft_status.role for member in node.members() if member.raft_status is not None)
 
 
 @virtual

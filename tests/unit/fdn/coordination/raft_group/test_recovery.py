@@ -22,7 +22,7 @@ async def _one_of_three(path: Path) -> None:
             await cluster.start(name, data_dir=str(path / name))
         await cluster[0].kv.put("kept", "yes")
         await until(
-            lambda: sum(bool(it.standing and it.standing.role) for it in cluster[0].members()) == 3, "three vote"
+            lambda: sum(bool(it.raft_status and it.raft_status.role) for it in cluster[0].members()) == 3, "three vote"
         )
         await cluster[0].kv.put("kept", "still")
         with pytest.raises(Conflict), SurvivingLogs([path / "n3"]):

@@ -11,7 +11,7 @@ async def test_a_node_that_is_cut_off_names_every_other_voter_at_once(role):
     async with Cluster(6, preset="lan") as cluster:
 
         def names(*roles):
-            return sorted(it.name for it in cluster[0].members() if it.standing.role in roles)
+            return sorted(it.name for it in cluster[0].members() if it.raft_status.role in roles)
 
         await cluster[0].kv.put("k", "v")
         await until(lambda: len(names("voter")) == 4)

@@ -270,7 +270,7 @@ async def test_voters_are_pinned():
         assert found.value == b"1"
 
         def voters() -> set[str]:
-            said = [member.standing for member in nodes[0].members() if member.standing is not None]
+            said = [member.raft_status for member in nodes[0].members() if member.raft_status is not None]
             return {node for standing in said for node in standing.voters}
 
         await until(lambda: len(voters()) == 5, timeout_s=120.0)
@@ -319,7 +319,9 @@ async def test_where_there_is_consensus_a_change_takes_a_majority():
     async with World(seed=13) as world:
         nodes = await cluster(world, "full-mesh", 3)
         await nodes[0].kv.put("x", b"1")
-        await until(lambda: any(it.standing is not None and len(it.standing.voters) == 3 for it in nodes[0].members()))
+        await until(
+            lambda: any(it.raft_status is not None and len(it.raft_status.voters) == 3 for it in nodes[0].members())
+        )
         assert (await nodes[1].topology.set("hyparview"))["why_not"] == ""
         decided = await nodes[2].kv.get("fdn/topology")
         assert decided is not None

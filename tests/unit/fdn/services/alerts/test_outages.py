@@ -10,7 +10,10 @@ from tests.unit.fdn.services.alerts.watching import ask, states, watched
 def view_of(statuses, **leader):
     standings = [Standing("id", **leader)] + [Standing("id")] * len(statuses)
     return View(
-        {str(n): Member(str(n), f"n{n}", it, (1, 0), {}, {}, standing=standings[n]) for n, it in enumerate(statuses)},
+        {
+            str(n): Member(str(n), f"n{n}", it, (1, 0), {}, {}, raft_status=standings[n])
+            for n, it in enumerate(statuses)
+        },
         {},
     )
 
@@ -78,7 +81,7 @@ async def test_a_silenced_node_raises_no_notification_about_the_redundancy_that_
     [({}, True, ["bootstrap"]), ({}, False, []), ({"founds": True}, True, []), ({"expect": 3}, True, [])],
 )
 def test_wanted_consensus_that_no_node_may_bootstrap_is_a_problem(status, is_wanted, subjects):
-    view = View({"0": Member("0", "n0", "alive", (1, 0), {}, {}, standing=Standing("", **status))}, {})
+    view = View({"0": Member("0", "n0", "alive", (1, 0), {}, {}, raft_status=Standing("", **status))}, {})
     assert [each.subject for each in consensus_problems(view, "", 0, is_wanted=is_wanted)] == subjects
 
 

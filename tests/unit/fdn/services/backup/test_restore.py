@@ -357,7 +357,7 @@ async def test_a_backup_with_large_values_outlives_a_leader_and_an_old_node_stay
             await cluster.start(leader)
         await asyncio.sleep(5)
         assert [it.name for it in new.members()] == ["new"]
-        (advice,) = new.members()[0].standing.problems.values()
+        (advice,) = new.members()[0].raft_status.problems.values()
         assert f"restart {leader}:" in advice
         assert await events_of(new) == events
         assert (await new.kv.get("large")).value == large

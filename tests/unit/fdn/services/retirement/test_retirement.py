@@ -130,7 +130,7 @@ async def test_a_node_retires_beside_a_dead_one_and_the_last_node_refuses(caplog
         assert [move.what for move in seen[0]] == ["the copy of stream orders"]
         await last.publish("orders.new", 2)
         assert await events_of(last) == [1, 2]
-        assert not any(it.standing.retiring for it in last.reachable())
+        assert not any(it.raft_status.retiring for it in last.reachable())
         await last.stop()
         (warning,) = warnings_of(caplog)
         assert "the last copy of stream orders" in warning

@@ -17,7 +17,9 @@ async def test_replicas_follow_the_vote_unless_the_user_has_set_their_wait(strea
         await asyncio.sleep(15)
         cluster.kill("n1")
         spare = await cluster.start()
-        await until(lambda: any(it.standing and spare.id in it.standing.voters for it in node.members()), timeout_s=25)
+        await until(
+            lambda: any(it.raft_status and spare.id in it.raft_status.voters for it in node.members()), timeout_s=25
+        )
         await asyncio.sleep(3)
         holders = str((await node.streams.info("orders")).holders)
         assert ("n4" in holders) == ("repair_after_s" not in streaming)
