@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from fdn.coordination.eventual import Eventual, EventualCounter, EventualMap, EventualSet
     from fdn.coordination.job_queue.queue import Queue
     from fdn.coordination.key_value.counter import Counter, Sequence
-    from fdn.coordination.key_value.kv import Compacted, Kv
+    from fdn.coordination.key_value.kv import Kv
     from fdn.coordination.locks.barrier import Barrier
     from fdn.coordination.locks.claims import Hold
     from fdn.coordination.locks.election import Election, Leader
@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from fdn.errors import (
         BadRequest,
         Cancelled,
+        Compacted,
         ConfigError,
         Conflict,
         Corrupt,
@@ -54,6 +55,7 @@ if TYPE_CHECKING:
         NotLeader,
         Overloaded,
         RemoteError,
+        SoftTimeout,
         Unreachable,
         VersionMismatch,
         WorkerDied,
@@ -98,7 +100,7 @@ if TYPE_CHECKING:
     from fdn.services.supervision.api import Child, Children, ChildTree, Supervisor
     from fdn.services.supervision.declaration import ChildContext
     from fdn.services.supervision.requests import ChildDeath, ChildInfo
-    from fdn.services.tasks.context import RetryAfter, SoftTimeout, TaskContext
+    from fdn.services.tasks.context import RetryAfter, TaskContext
     from fdn.services.tasks.face.api import Tasks
     from fdn.services.tasks.face.celery_api import AsyncResult
     from fdn.services.tasks.face.decorator import shared_task
@@ -294,7 +296,6 @@ _DEFINING_MODULES: Final = {
     "ClientStream": "fdn.client.streams",
     "ClientSubscription": "fdn.client.streams",
     "ClusterAnswers": "fdn.runtime.control.ask_all",
-    "Compacted": "fdn.coordination.key_value.verbs",
     "Compare": "fdn.consensus.machine.commands",
     "Context": "fdn.scopes.context",
     "Counter": "fdn.coordination.key_value.counter",
@@ -334,7 +335,6 @@ _DEFINING_MODULES: Final = {
     "Config": "fdn.services.config.declaration",
     "RetryAfter": "fdn.services.tasks.context",
     "Secret": "fdn.services.config.declaration",
-    "SoftTimeout": "fdn.services.tasks.context",
     "TaskGroup": "fdn.services.tasks.face.groups",
     "TaskSchedule": "fdn.services.tasks.infos",
     "in_share": "fdn.services.config.declaration",

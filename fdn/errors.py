@@ -5,6 +5,7 @@
     ├── BadRequest                 2                bad_request
     ├── ConfigError                2                config
     ├── Cancelled                  1                cancelled
+    ├── Compacted                  1                error
     ├── Conflict                   8                conflict
     ├── Corrupt                    1                corrupt
     ├── DeadlineExceeded           5                deadline_exceeded    (also a TimeoutError)
@@ -15,6 +16,7 @@
     ├── NotLeader                  6    yes         not_leader
     ├── Overloaded                 1    yes         overloaded
     ├── RemoteError                1                remote
+    ├── SoftTimeout                1                error
     ├── Unreachable                3    yes         unreachable
     ├── VersionMismatch            3                version_mismatch
     └── WorkerDied                 1                worker_died
@@ -31,6 +33,7 @@ caller thus sees the tracebacks of all nodes. The message and the traceback of a
 
 An application's subclass of `Error` also travels with its name. The receiver raises that class if it has defined or
 imported it, and otherwise the nearest base class that it has. A name from a peer never causes an import.
+`Compacted` and `SoftTimeout` travel by name too, and every receiver has them.
 """
 
 import contextlib
@@ -46,6 +49,7 @@ __all__ = (
     "UNANSWERED",
     "BadRequest",
     "Cancelled",
+    "Compacted",
     "ConfigError",
     "Conflict",
     "Corrupt",
@@ -57,6 +61,7 @@ __all__ = (
     "NotLeader",
     "Overloaded",
     "RemoteError",
+    "SoftTimeout",
     "Unreachable",
     "VersionMismatch",
     "WorkerDied",
@@ -78,8 +83,22 @@ _FACTS_MAX: Final = 16
 _FACT_CHARACTERS_MAX: Final = 256
 _CLASSES_MAX: Final = 16
 _LIBRARIES: Final = ("fdn", "asyncio", "concurrent", "contextlib")  # packages whose frames are not application code
-# the subclasses outside this module, by their names from `_names_of`
+# the classes that have no wire code of their own, by their names from `_names_of`
 _subclasses: "weakref.WeakValueDictionary[str, type[Error]]" = weakref.WeakValueDictionary()
+
+
+def _names_of(kind: type) -> list[str]:
+    """Return the names of a class on the wire. A script's class also has the name under which others import it."""
+    if "_stored_name" in vars(kind):
+        return [vars(kind)["_stored_name"]]
+    if kind.__module__ == __name__:  # its wire code names it
+        return []
+    modules = [kind.__module__]
+    if kind.__module__ in ("__main__", "__mp_main__"):
+        main = sys.modules.get(kind.__module__)
+        stem = (getattr(main, "__file__", None) or "").rpartition("/")[2].removesuffix(".py")
+        modules = ["__main__", getattr(getattr(main, "__spec__", None), "name", stem)]
+    return [f"{module}:{kind.__qualname__}" for module in modules if module]
 
 
 class Error(Exception):
@@ -98,6 +117,9 @@ class Error(Exception):
     code: ClassVar[int] = 1
     wire_code: str = "error"
     retryable: bool = False
+    # Each of fdn's classes without a wire code of its own sets this name, under which it is sent and stored. The name
+    # is only a text: it stays when the class moves, and a subclass does not inherit it.
+    _stored_name: ClassVar[str]
     # the subclass's wire form as received, so that a relay without the class passes it on
     _subclass: dict[str, Any] | None = None
     _is_handlers_fault: bool | None = None  # the cached result of `fdn.metrics.error_share`
@@ -105,8 +127,7 @@ class Error(Exception):
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
-        if cls.__module__ != __name__:
-            _subclasses.update(dict.fromkeys(_names_of(cls), cls))
+        _subclasses.update(dict.fromkeys(_names_of(cls), cls))
 
     def __init__(self, message: str, *, hint: str = "", **facts: Any) -> None:
         super().__init__(message)
@@ -156,6 +177,16 @@ class Cancelled(Error):
     """The call was cancelled at the receiver: its handler was stopped before it returned."""
 
     wire_code = "cancelled"
+
+
+class Compacted(Error):
+    """A watch asked for changes that the store has discarded, or has outlived its store.
+
+    Call `kv.list`, and watch from the listing's `revision` plus 1.
+    `facts["oldest"]` is the oldest revision that a watch can start from, or 0 in another store.
+    """
+
+    _stored_name = "fdn.coordination.key_value.verbs:Compacted"
 
 
 class Conflict(Error):
@@ -252,6 +283,15 @@ class RemoteError(Error):
         return f"{self.remote_type}: {text}" if self.remote_type else text
 
 
+class SoftTimeout(Error):
+    """Raised inside a task's function after `soft_timeout`. The function may clean up until `timeout`."""
+
+    _stored_name = "fdn.services.tasks.context:SoftTimeout"
+
+    def __init__(self, message: str = "the task has passed its soft_timeout", **details: Any) -> None:
+        super().__init__(message, **details)
+
+
 class Unreachable(Error):
     """No node could be reached at the address, or no node that offers the requested service."""
 
@@ -290,7 +330,7 @@ UNANSWERED: Final = (Unreachable, DeadlineExceeded, NoQuorum)
 # At this point, only this module has defined subclasses. `RemoteError` is decoded separately, because it needs further
 # arguments.
 _OWN_CLASSES: Final[list[type[Error]]] = [Error, *Error.__subclasses__(), WorkerTimeout]
-_BY_WIRE_CODE: Final = {cls.wire_code: cls for cls in _OWN_CLASSES if cls is not RemoteError}
+_BY_WIRE_CODE: Final = {cls.wire_code: cls for cls in _OWN_CLASSES if cls is not RemoteError and not _names_of(cls)}
 
 
 def is_outage(error: BaseException | None) -> bool:
@@ -472,16 +512,6 @@ def from_wire(body: object) -> Error:
     return error
 
 
-def _names_of(kind: type) -> list[str]:
-    """Return the names of a class on the wire. A script's class also has the name under which others import it."""
-    modules = [kind.__module__]
-    if kind.__module__ in ("__main__", "__mp_main__"):
-        main = sys.modules.get(kind.__module__)
-        stem = (getattr(main, "__file__", None) or "").rpartition("/")[2].removesuffix(".py")
-        modules = ["__main__", getattr(getattr(main, "__spec__", None), "name", stem)]
-    return [f"{module}:{kind.__qualname__}" for module in modules if module]
-
-
 def _ensure_initialised(error: Error) -> None:
     """Initialise an error whose own constructor, such as a dataclass's, has not called that of `Error`."""
     if "facts" not in vars(error):
@@ -495,12 +525,9 @@ def _ensure_initialised(error: Error) -> None:
 
 
 def _subclass_of(error: Error) -> dict[str, Any] | None:
-    """Return the wire form of an error's subclass: its class names and attributes. None for this module's classes."""
-    if type(error).__module__ == __name__:
-        return None
-    kinds = (kind for kind in type(error).__mro__ if issubclass(kind, Error) and kind.__module__ != __name__)
-    names = [name for kind in kinds for name in _names_of(kind)]
-    return {"names": names[:_CLASSES_MAX], "attributes": _own_attributes(vars(error))}
+    """Return the wire form of an error's subclass: its class names and attributes. None if the wire code suffices."""
+    names = [name for kind in type(error).__mro__ if issubclass(kind, Error) for name in _names_of(kind)]
+    return {"names": names[:_CLASSES_MAX], "attributes": _own_attributes(vars(error))} if names else None
 
 
 def _own_attributes(found: Mapping[Any, Any]) -> dict[str, Any]:
@@ -512,11 +539,13 @@ def _own_attributes(found: Mapping[Any, Any]) -> dict[str, Any]:
 
 def _as_subclass(error: Error, subclass: Mapping[Any, Any]) -> Error:
     """Rebuild `error` as the first listed subclass that this process has, without running its constructor."""
+    from fdn.migrations.error_names import current_name
+
     listed, sent = subclass.get("names"), subclass.get("attributes")
     names = [str(name)[:_FACT_CHARACTERS_MAX] for name in listed[:_CLASSES_MAX]] if isinstance(listed, list) else []
     attributes = _own_attributes(sent) if isinstance(sent, Mapping) else {}
     error._subclass = {"names": names, "attributes": attributes}
-    for kind in filter(None, map(_subclasses.get, names)):
+    for kind in filter(None, map(_subclasses.get, map(current_name, names))):
         if kind.wire_code == error.wire_code:
             try:
                 rebuilt = kind.__new__(kind)

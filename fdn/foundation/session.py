@@ -45,6 +45,8 @@ _ERROR_TYPES: Final[Mapping[type, str]] = {
 class _ShutDown(errors.Error):
     """A service was used after `Foundation.shutdown`."""
 
+    _stored_name = "fdn.foundation.session:_ShutDown"
+
 
 class FoundationSession:
     """One run of the 1.x services.

@@ -12,5 +12,9 @@ def test_tags_fields_and_errors_match_the_recorded_list():
     assert not sorted({*listed} - {*recorded}), "record new names, as tools/testing/formats.py describes"
 
 
+def test_no_error_takes_its_stored_name_from_its_module():
+    assert not formats.derived_error_names(), "set `_stored_name` in each of these classes"
+
+
 def test_no_struct_takes_its_tag_from_its_class_name():
     assert not formats.derived_tags()

@@ -38,12 +38,24 @@ def listing() -> list[str]:
     for module, syntax in _modules():
         for _, kind in _classes(module, syntax):
             if issubclass(kind, fdn.Error):
-                lines.add(f"error {kind.__module__}:{kind.__qualname__}")
+                lines.add(f"error {vars(kind).get('_stored_name') or f'{kind.__module__}:{kind.__qualname__}'}")
             elif issubclass(kind, Request) and hasattr(kind, "NAME"):
                 lines.add(f"request {kind.NAME}: {' '.join(_field_names(kind))}".rstrip())
             if issubclass(kind, msgspec.Struct):
                 lines |= set(_formats(kind, seen))
     return sorted(lines)
+
+
+def derived_error_names() -> list[str]:
+    """Return the error classes that have neither a stored name nor, in `fdn.errors`, a wire code of their own."""
+    return [
+        f"{module}:{kind.__name__}"
+        for module, syntax in _modules()
+        for _, kind in _classes(module, syntax)
+        if issubclass(kind, fdn.Error)
+        and "_stored_name" not in vars(kind)
+        and not (module == "fdn.errors" and "wire_code" in vars(kind))
+    ]
 
 
 def derived_tags() -> list[str]:

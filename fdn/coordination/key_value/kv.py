@@ -22,7 +22,7 @@ from fdn.coordination.key_value.kv_requests import read_kind, transaction_of
 from fdn.coordination.key_value.kv_validation import guard_of, ttl_seconds
 from fdn.coordination.key_value.reserved_keys import covers_reserved_keys, spare_reserved_keys
 from fdn.coordination.key_value.results import RowTuple
-from fdn.coordination.key_value.verbs import Compacted, Consistency, Guarding, KvMethods
+from fdn.coordination.key_value.verbs import Consistency, Guarding, KvMethods
 from fdn.coordination.key_value.watch_cursor import is_cursor, next_cursor, revision_of
 from fdn.coordination.requests.loop_bridge import ConsensusBridge
 from fdn.coordination.requests.messages import OTHER_HISTORY, ConsensusRequestKind, KeyWatchReply, KeyWatchRequest
@@ -30,7 +30,7 @@ from fdn.coordination.requests.time_limit import before_deadline
 from fdn.system_requests.typed import Port
 from fdn.values.durations import Duration, to_seconds
 
-__all__ = ("Compacted", "Consistency", "Guarding", "Kv")
+__all__ = ("Consistency", "Guarding", "Kv")
 
 _encode = msgspec.msgpack.Encoder().encode
 

@@ -28,7 +28,7 @@ from fdn.coordination.key_value.kv_validation import (
 from fdn.coordination.key_value.paging import pages
 from fdn.coordination.key_value.results import Deletion, ValueDict
 from fdn.coordination.key_value.watch_cursor import is_cursor
-from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Denied, Error
+from fdn.errors import BadRequest, Compacted, Conflict, DeadlineExceeded, Denied, Error
 from fdn.system_requests.handle import Handle
 from fdn.system_requests.reason_codes import reason_of
 from fdn.values.durations import Duration, to_seconds
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from fdn.system_requests.typed import Port
     from fdn.warnings.kinds import Warn
 
-__all__ = ("Compacted", "Consistency", "Guarding", "KvMethods")
+__all__ = ("Consistency", "Guarding", "KvMethods")
 
 T = TypeVar("T")
 Row = TypeVar("Row")
@@ -53,14 +53,6 @@ Change = TypeVar("Change")
 Result = TypeVar("Result")
 Consistency = Literal["linearizable", "lease", "local"]
 _TICK_S: Final = 0.0001  # a timer may fire this early
-
-
-class Compacted(Error):
-    """A watch asked for changes that the store has discarded, or has outlived its store.
-
-    Call `kv.list`, and watch from the listing's `revision` plus 1.
-    `facts["oldest"]` is the oldest revision that a watch can start from, or 0 in another store.
-    """
 
 
 class Guarding(Protocol):

@@ -44,6 +44,7 @@ class AmbiguousSentence(ConfigError):
         fallback: The sentence in the reading that a running node keeps for a stored rule; empty if none is safe.
     """
 
+    _stored_name = "fdn.events.patterns.sentences:AmbiguousSentence"
     fallback = ""
 
 

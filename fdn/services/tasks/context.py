@@ -1,10 +1,10 @@
-"""`TaskContext`, which describes the current run to a task's function, and `RetryAfter` and `SoftTimeout`."""
+"""`TaskContext`, which describes the current run to a task's function, and `RetryAfter`."""
 
 import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from fdn.errors import BadRequest, Error
+from fdn.errors import BadRequest
 from fdn.values.durations import Duration, to_seconds
 
 if TYPE_CHECKING:
@@ -12,7 +12,6 @@ if TYPE_CHECKING:
 
 __all__ = (
     "RetryAfter",
-    "SoftTimeout",
     "TaskContext",
 )
 
@@ -73,13 +72,6 @@ class RetryAfter(Exception):
 
     def __str__(self) -> str:
         return f"the task asks for a retry in {self.pause_s:g} s, which needs one of its retries="
-
-
-class SoftTimeout(Error):
-    """Raised inside a task's function after `soft_timeout`. The function may clean up until `timeout`."""
-
-    def __init__(self, message: str = "the task has passed its soft_timeout", **details: Any) -> None:
-        super().__init__(message, **details)
 
 
 class TaskContext:

@@ -20,6 +20,8 @@ from fdn.errors import (
     from_wire,
     to_wire,
 )
+from fdn.events.patterns.sentences import AmbiguousSentence
+from fdn.foundation.session import _ShutDown
 
 TREE = [cls for cls in vars(errors).values() if isinstance(cls, type) and issubclass(cls, Error)]
 
@@ -50,6 +52,7 @@ def crossed(error: BaseException, node: str = "n1-00") -> Error:
         ("BadRequest", 2, False, "bad_request"),
         ("ConfigError", 2, False, "config"),
         ("Cancelled", 1, False, "cancelled"),
+        ("Compacted", 1, False, "error"),
         ("Conflict", 8, False, "conflict"),
         ("Corrupt", 1, False, "corrupt"),
         ("DeadlineExceeded", 5, False, "deadline_exceeded"),
@@ -59,6 +62,7 @@ def crossed(error: BaseException, node: str = "n1-00") -> Error:
         ("NotLeader", 6, True, "not_leader"),
         ("Overloaded", 1, True, "overloaded"),
         ("RemoteError", 1, False, "remote"),
+        ("SoftTimeout", 1, False, "error"),
         ("Unreachable", 3, True, "unreachable"),
         ("VersionMismatch", 3, False, "version_mismatch"),
         ("WorkerDied", 1, False, "worker_died"),
@@ -74,7 +78,7 @@ def test_the_tree_is_as_drawn(name: str, code: int, retryable: bool, wire_code: 
 
 
 def test_the_table_above_holds_the_whole_tree() -> None:
-    assert len(TREE) == 17
+    assert len(TREE) == 19
 
 
 def test_message_and_hint_are_shown_and_facts_are_kept() -> None:
@@ -99,6 +103,34 @@ def test_own_errors_cross_as_themselves(cls: type[Error]) -> None:
     assert back.facts == {"leader": "n2-00", "count": 7}
     assert (back.code, back.retryable) == (cls.code, cls.retryable)
     assert not hasattr(back, "__notes__")
+
+
+@pytest.mark.parametrize(
+    ("cls", "name"),
+    [
+        (errors.Compacted, "fdn.coordination.key_value.verbs:Compacted"),
+        (errors.SoftTimeout, "fdn.services.tasks.context:SoftTimeout"),
+        (AmbiguousSentence, "fdn.events.patterns.sentences:AmbiguousSentence"),
+        (_ShutDown, "fdn.foundation.session:_ShutDown"),
+    ],
+)
+def test_a_stored_name_does_not_follow_the_module(cls: type[Error], name: str, monkeypatch) -> None:
+    monkeypatch.setattr(cls, "__module__", "fdn.elsewhere")
+    assert to_wire(cls("x"))["subclass"]["names"] == [name]
+    assert type(crossed(cls("x"))) is cls
+
+
+@pytest.mark.parametrize("module", ["fdn.coordination.kv", "fdn.coordination.key_value.kv"], ids=["0.2.0", "0.3.0"])
+def test_compacted_of_an_earlier_release_comes_back_as_compacted(module: str) -> None:
+    subclass = {"names": ["absent:Own", f"{module}:Compacted"], "attributes": {}}
+    back = from_wire({"code": "error", "message": "gone", "details": {"oldest": 7}, "subclass": subclass})
+    assert (type(back), back.facts) == (errors.Compacted, {"oldest": 7})
+
+
+def test_a_subclass_does_not_inherit_a_stored_name() -> None:
+    own = type("Own", (errors.Compacted,), {"__module__": "shop"})
+    assert to_wire(own("x"))["subclass"]["names"] == ["shop:Own", "fdn.coordination.key_value.verbs:Compacted"]
+    assert [type(crossed(cls("x"))) for cls in (own, errors.Compacted)] == [own, errors.Compacted]
 
 
 def test_the_leader_hint_crosses() -> None:

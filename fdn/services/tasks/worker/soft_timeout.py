@@ -14,8 +14,8 @@ import types
 from collections.abc import Callable, Coroutine, Generator, Iterator
 from typing import Any
 
+from fdn.errors import SoftTimeout
 from fdn.messages.payloads import is_async_handler
-from fdn.services.tasks.context import SoftTimeout
 
 __all__ = ("with_soft_timeout",)
 

@@ -8,9 +8,9 @@ import pytest
 
 import fdn
 from fdn.consensus.machine import Compare, Get, KeyChange, Operator, Property, Put
-from fdn.coordination.key_value.kv import Compacted, Kv
+from fdn.coordination.key_value.kv import Kv
 from fdn.coordination.requests.messages import ConsensusReply, KeyWatchReply
-from fdn.errors import BadRequest, Conflict, NoQuorum, Overloaded
+from fdn.errors import BadRequest, Compacted, Conflict, NoQuorum, Overloaded
 from fdn.node import Node
 from fdn.testing import Cluster, until, virtual
 
