@@ -40,7 +40,7 @@ from fdn.warnings.values import CONSTRAINT_SKIPPED, VALIDATOR_RESULT_UNUSED
 
 __all__ = ("FILLED", "CompletingDecoder", "completing", "with_validators")
 
-# The fields whose defaults this process has filled in, by dataclass; see `fdn.messages.legacy_encodings`.
+# The fields whose defaults this process has filled in, by dataclass; see `fdn.migrations.dataclass_defaults`.
 FILLED: Final["weakref.WeakKeyDictionary[type, set[str]]"] = weakref.WeakKeyDictionary()
 
 _Completion: TypeAlias = Callable[[Any], Any]

@@ -26,6 +26,7 @@ from typing import Final
 import msgspec
 
 from fdn.errors import Conflict, from_wire, is_refusal, to_wire
+from fdn.migrations.actors import has_digest_with_marks
 from fdn.services.actors.messages import ActorCall, KeptReply, TaskKey, pack
 from fdn.services.actors.settings import ActorSettings
 from fdn.values.unset_marks import TEXT_MARK, without_marks
@@ -102,17 +103,17 @@ class KeptReplies:
     def digest_of(self, call: ActorCall, method: str, arguments: dict[str, bytes]) -> int:
         """Return the checksum of a call's method and arguments.
 
-        For a user's id, the checksum ignores the marks of unset fields and secrets, because callers of two releases may
+        For a user's id, the checksum ignores the marks of unset fields and secrets, because several callers may
         share that id.
         """
         digest = zlib.crc32(packed := pack((method, arguments)))
         # A non-zero `number` means a handle's own id, which only one caller uses.
         if call.number or not TEXT_MARK.search(packed):
             return digest
-        for call_id in (call.id, *(call.handle or ())[:1]):
-            kept = self._short_term.replies.get(call_id) or self._long_term.replies.get(call_id)
-            if kept is not None and kept.digest in (digest, ~digest):  # version 0.3.0 computed it with the marks
-                return digest
+        ids = (call.id, *(call.handle or ())[:1])
+        kept = (self._short_term.replies.get(it) or self._long_term.replies.get(it) for it in ids)
+        if has_digest_with_marks(kept, digest):
+            return digest
         return zlib.crc32(pack((method, {name: without_marks(it) for name, it in arguments.items()})))
 
     def find(self, call: ActorCall, digest: int, headers: Mapping[str, str], now: float) -> bytes | None:

@@ -1,7 +1,6 @@
 """Serialization and migration of an actor's state: its MessagePack, plus notes on what MessagePack cannot hold.
 
-`fdn.services.actors.type_notes` describes the notes. They are a row of their own, which version 0.2.0 ignores. They
-carry the checksum of their state, so notes that such a node has left stale are ignored too.
+`fdn.services.actors.type_notes` describes the notes. They are a row of their own, with their state's checksum.
 
 Invariant: each saved state has first been decoded once, so a call cannot store a state that the next load would reject.
 
@@ -34,6 +33,7 @@ from fdn.messages.payloads import DECODE_ERRORS, PLAIN, decoder_for
 from fdn.messages.post_decode import completing
 from fdn.messages.pydantic_models import adapter_of, decodable, is_model, load_stored, schemas_in
 from fdn.messages.renamed_fields import defaulted_fields
+from fdn.migrations.actors import are_notes_outdated
 from fdn.services.actors.messages import pack
 from fdn.services.actors.state_references import shared_part
 from fdn.services.actors.type_notes import SCALARS, TypeNote, decode_writable, describe, drop_outdated, restore
@@ -207,9 +207,9 @@ class StateCodec:
 
 
 def read_notes(packed: bytes, state: bytes) -> StateNotes:
-    """Decode the notes of a state. Return empty notes if version 0.2.0 has changed the state since."""
+    """Decode the notes of a state. Return empty notes if there are none, or if they describe another state."""
     notes = _decode_notes(zlib.decompress(packed)) if packed else StateNotes()
-    return notes if packed and notes.checksum == zlib.crc32(state) else StateNotes()
+    return StateNotes() if packed and are_notes_outdated(notes.checksum, state) else notes
 
 
 def _hides_fields(kind: Any) -> bool:

@@ -17,7 +17,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 
 from fdn.errors import BadRequest
-from fdn.messages.legacy_encodings import legacy_variants
+from fdn.migrations.dataclass_defaults import legacy_variants
 from fdn.services.tasks.canonical_values import COMPARED_BYTES_MAX, canonical, plain_value, read_shape
 from fdn.services.tasks.records import HEADER, QueuePolicy, TaskRecord
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, NewSchedule, NewTask, StoredFile

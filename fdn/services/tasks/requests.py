@@ -7,7 +7,6 @@ from typing import Annotated, Any, Final, Literal, TypeAlias
 
 import msgspec
 
-from fdn.messages.legacy_encodings import FilledDefault
 from fdn.parts import Permission
 from fdn.services.tasks.infos import (
     ENDED,
@@ -35,6 +34,7 @@ __all__ = (
     "CountTasks",
     "DeleteSchedule",
     "EnqueueTasks",
+    "FilledDefault",
     "ForgetTaskName",
     "GetTask",
     "GroupPage",
@@ -100,6 +100,20 @@ class StoredFile(msgspec.Struct, frozen=True):
         """The number of chunks."""
         # Division that rounds up.
         return -(-self.size // CHUNK_BYTES)
+
+
+class FilledDefault(msgspec.Struct, frozen=True, array_like=True):
+    """A field of a dataclass that the arguments of an equal stored task may lack.
+
+    Attributes:
+        fields: The checksum of the dataclass's field names. It identifies that class's maps among plain values.
+        name: The field's name.
+        packed: The MessagePack of the field's default.
+    """
+
+    fields: int
+    name: str
+    packed: bytes
 
 
 class NewTask(msgspec.Struct, omit_defaults=True):

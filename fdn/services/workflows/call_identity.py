@@ -19,8 +19,7 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.messages.legacy_encodings import filled_defaults, legacy_variants
-from fdn.messages.post_decode import FILLED
+from fdn.migrations.workflows import legacy_arguments
 from fdn.runtime.diagnostics.loaded_code import LOADED
 from fdn.services.tasks.records import StepRow
 from fdn.services.tasks.value_encoding import pack_value
@@ -80,7 +79,7 @@ class Call:
 def digests_of(name: str, arguments: Any) -> tuple[str, str]:
     """Return the full digest of the arguments, and the bare digest, which omits fields that have their default.
 
-    Version 0.2.0 knows only the full digest. Only the bare digest is equal in all processes for every value.
+    Only the bare digest is equal in all processes for every value.
     """
     full = _digest(name, arguments)
     bare = _normalized(name, arguments, lambda field: True)
@@ -101,7 +100,7 @@ def former_digests(name: str, arguments: Any) -> Iterator[str]:
     choices = (it for count in range(len(found)) for it in itertools.combinations(newest_first, count + 1))
     for added in itertools.islice(choices, _FORMER_DIGESTS_MAX):
         yield _digest(name, _normalized(name, arguments, added.__contains__))
-    for former in legacy_variants(arguments, filled_defaults([*FILLED], msgspec.to_builtins), _FORMER_DIGESTS_MAX):
+    for former in legacy_arguments(arguments, _FORMER_DIGESTS_MAX):
         yield from digests_of(name, former)
 
 

@@ -24,6 +24,7 @@ from fdn.messages.lossy_values import may_differ
 from fdn.messages.payloads import DECODE_ERRORS, PLAIN, decoder_of
 from fdn.messages.renamed_fields import has_defaults, report_renamed_field
 from fdn.messages.validators import report_refusal
+from fdn.migrations.workflows import key_and_alias
 from fdn.runner.argument_copies import own_copies
 from fdn.services.tasks.context import TaskContext
 from fdn.services.tasks.face.definition import TaskDefinition, definition_of, is_limited_task, valid_task_name
@@ -405,11 +406,7 @@ class Flow:
     ) -> Call:
         """Create and register a call, whose key consists of the kind, name, arguments and occurrence."""
         self._replay.check_loaded()
-        digest, alias = digests_of(name, arguments)
-        # The bare digest omits the fields that have their default. The key uses one digest, and `alias` keeps the
-        # other.
-        if self._history.head.has_bare_keys:
-            digest, alias = alias, digest
+        digest, alias = key_and_alias(self._history.head, *digests_of(name, arguments))
         row = StepRow("", kind, name, alias="" if alias == digest else alias, is_named=is_named)
         if function is not None and not is_named:
             row.function = tag_of(function)

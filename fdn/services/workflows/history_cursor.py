@@ -363,7 +363,7 @@ class FlowCursor:
 
 
 def _may_share_function(stored: StepRow, new: StepRow) -> bool:
-    """Whether two entries may have the same function. Entries of version 0.2.0, or with `name=`, store none."""
+    """Whether two entries may have the same function. An entry may store none, as one with `name=` does."""
     return not stored.function or not new.function or stored.function == new.function
 
 

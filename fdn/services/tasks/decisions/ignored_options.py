@@ -10,6 +10,7 @@ submitted by name equals one submitted through the function, even after a rollou
 from collections.abc import Collection, Iterator
 from typing import Any, Final
 
+from fdn.migrations.tasks import reconstructed_options
 from fdn.services.tasks.decisions.task_store import TaskStore
 from fdn.services.tasks.decisions.unique_keys import DIGEST_CHARACTERS, UniqueKeys
 from fdn.services.tasks.records import HEADER, NEVER, QueuePolicy, TaskRecord, stamp_of
@@ -49,7 +50,7 @@ def ignored_for_known_id(known: TaskRecord | NewTask, task: NewTask, policy: Que
     elif known.state == "cancelled" and not 0 < known.expires_at <= known.finished_at:
         return "a submission has the id of a cancelled task, so nothing runs"
     else:
-        first = _legacy_options(known, given) if known.options is None else known.options
+        first = reconstructed_options(known, _due_at(known), given) if known.options is None else known.options
         submitted_at = known.submitted_at
     declared = {
         "priority": policy.priority,
@@ -95,18 +96,6 @@ def ignored_for_new_ids(
             yield MERGE_IGNORES_OPTION, "a submission merges under unique= into a task that starts later"
         elif own[1] > max(priority, policy.priority) and not policy.is_ordered:
             yield MERGE_IGNORES_OPTION, "a submission merges into a task with a lower priority="
-
-
-def _legacy_options(record: TaskRecord, given: dict[str, Any]) -> dict[str, Any]:
-    """Reconstruct the options of a task that version 0.3.0 has stored.
-
-    Where the record does not show an option, assume that it equals the option in `given`.
-    """
-    priority = record.priority if record.own_priority is None else record.own_priority
-    options = given | {"at": record.start_at, "priority": priority}
-    if record.state == "scheduled" and not (record.started_at or record.start_at or record.debounced_at):
-        options["after"] = _due_at(record) - record.submitted_at
-    return options
 
 
 def _start_of(task: NewTask, now: float) -> float:

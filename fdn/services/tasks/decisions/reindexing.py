@@ -1,16 +1,14 @@
-"""Incremental reindexing of one name's stored tasks, after its per-key limits or the leader's version change. Pure.
+"""Incremental reindexing of one name's stored tasks, after its per-key limits change. Pure.
 
-A pass recomputes each unfinished task's `per` key and queue position, repairs the `entered/` index, and clamps the
-keys' cooldowns. It works in small batches, so that the leader stays responsive.
-
-Two flags in the name's `QueueRow` record that a pass is complete. A leader of an earlier version drops both flags when
-it rewrites the row, so the next leader of this version starts a new pass.
+A pass recomputes each unfinished task's `per` key and queue position, and clamps the keys' cooldowns. It works in small
+batches, so that the leader stays responsive. A name's first pass also runs the migration of its `entered/` index.
 """
 
 import itertools
 from collections.abc import Iterator
 from typing import Final
 
+from fdn.migrations.tasks import rebuild_entered_index
 from fdn.services.tasks.decisions.key_limits import KeyLimits
 from fdn.services.tasks.decisions.task_store import TaskStore
 from fdn.services.tasks.records import TaskRecord, position_of
@@ -54,13 +52,9 @@ class Reindexer:
         store = self._store
         for record in list(store.held.values()):
             self._keys.apply_policy(record)
-        position = ""
-        while not store.row.is_listed and (positions := store.entered(_BATCH_MAX, position)):
-            for position in positions:
-                store.drop_stale_entered_row(position)
-                yield
+        if not store.row.is_listed:
+            yield from rebuild_entered_index(store, self._each("scheduled"))
         for record in self._each("scheduled"):
-            store.add_entered_row(record)
             self._keys.apply_policy(record)
             yield
         for record in self._each("waiting", position_of(store.row.stamp + 1)):

@@ -235,23 +235,15 @@ class TaskStore:
             return self.positions(state, limit, start, end)
         return self._rows.positions(self._entered, limit, start, end, reverse=True)
 
-    def add_entered_row(self, record: TaskRecord) -> None:
-        """Add a scheduled task's `entered/` row if it is missing, as it is for a task of an earlier version."""
-        position = record.entered_position
-        if not self._rows.positions(self._entered, 1, position, position + "\0"):
-            self._rows.mark(self._entered, position, True)
-
     def entered(self, limit: int, after: str) -> list[str]:
         """Return the first positions of the `entered/` rows that follow `after`."""
         # Appending "\0" gives the first key after `after`.
         return self._rows.positions(self._entered, limit, after and after + "\0")
 
-    def drop_stale_entered_row(self, position: str) -> None:
-        """Delete an `entered/` row that is stale, because a leader of an earlier version has changed its task."""
-        record = self.at(position)
-        is_stale = record is None or record.state != "scheduled" or record.entered_position != position
-        if is_stale and self._rows.positions(self._entered, 1, position, position + "\0"):
-            self._rows.mark(self._entered, position, False)
+    def set_entered(self, position: str, is_set: bool) -> None:
+        """Add or delete an `entered/` row, whether or not it exists."""
+        if bool(self._rows.positions(self._entered, 1, position, position + "\0")) != is_set:
+            self._rows.mark(self._entered, position, is_set)
 
     def oldest(self, state: TaskState, limit: int) -> list[TaskRecord]:
         """Return the tasks of a state's index with the lowest stamps."""

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from fdn.errors import BadRequest
+from fdn.migrations.tasks import unnamed_retry_values
 from fdn.scopes.scope_blocks import warn_in_process
 from fdn.services.tasks.arguments import split_arguments
 from fdn.services.tasks.context import RetryAfter
@@ -87,22 +88,23 @@ def pack_values(signature: "TaskSignature", values: dict[str, Any]) -> bytes:
 
 
 def stored_values(signature: "TaskSignature", packed: bytes) -> dict[str, Any]:
-    """Decode a result of `pack_values`. A value of version 0.5.0 whose parameter is gone is skipped.
+    """Decode a result of `pack_values`.
 
     Raises:
         BadRequest: A value has lost its parameter.
     """
     kinds = {key: _VARIADIC.get(it.kind) for key, it in signature.stored.parameters.items()}
     values = _decode_values(packed)
-    if (names := values.pop(_PARAMETERS, None)) is not None:
+    if (names := values.pop(_PARAMETERS, None)) is None:
+        values = unnamed_retry_values(values, kinds)
+    else:
         lists = msgspec.msgpack.decode(names), signature.parameter_list
         for former in [it for it in values if it not in kinds]:
             values[name := current_name(former, *lists)] = values.pop(former)
             warn_in_process(NAME_CHANGED, f"a retry of {signature.title}", renaming_text(former, name))
         if moved := values.keys() - kinds.keys():
             raise BadRequest(f"a stored argument of a retry has moved into {min(moved)}", hint="restore its parameter")
-    known = ((key, raw) for key, raw in values.items() if key in kinds)
-    return {key: msgspec.msgpack.decode(raw, type=kinds[key]) if kinds[key] else raw for key, raw in known}
+    return {key: msgspec.msgpack.decode(raw, type=kinds[key]) if kinds[key] else raw for key, raw in values.items()}
 
 
 def next_arguments(definition: "TaskDefinition", error: BaseException, packed: bytes) -> bytes:

@@ -7,9 +7,9 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
 from fdn.errors import BadRequest
-from fdn.messages.legacy_encodings import classes_in, filled_defaults
 from fdn.messages.lossy_values import has_timestamp, may_differ, report_changes
 from fdn.messages.post_decode import FILLED
+from fdn.migrations.dataclass_defaults import classes_in, filled_defaults
 from fdn.scopes.context import scope_var
 from fdn.scopes.scope_blocks import warn_in_process
 from fdn.services.tasks.arguments import apply_declared_times, unique_key

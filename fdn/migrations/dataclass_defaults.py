@@ -1,4 +1,4 @@
-"""Compatibility with the encodings that release 7d94a01a gave to a received dataclass.
+"""The encodings that release 7d94a01a gave to a received dataclass, in the rows of tasks and workflows.
 
 That release encoded such an instance without the fields that its sender had left to their defaults. Stored ids, unique
 keys and histories hold those legacy encodings, so a comparison also tries the value without these fields. Only the
@@ -16,22 +16,9 @@ import msgspec
 
 from fdn.messages.encoding import encode_inline
 from fdn.messages.post_decode import FILLED
+from fdn.services.tasks.requests import FilledDefault
 
-__all__ = ("FilledDefault", "classes_in", "filled_defaults", "legacy_variants")
-
-
-class FilledDefault(msgspec.Struct, frozen=True, array_like=True):
-    """A field that a legacy encoding may lack.
-
-    Attributes:
-        fields: The checksum of the dataclass's field names. It identifies that class's maps among plain values.
-        name: The field's name.
-        packed: The MessagePack of the field's default.
-    """
-
-    fields: int
-    name: str
-    packed: bytes
+__all__ = ("classes_in", "filled_defaults", "legacy_variants")
 
 
 def classes_in(value: Any) -> Iterator[type]:
