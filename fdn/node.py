@@ -39,7 +39,7 @@ from fdn.assembly.planes import TransportFactory
 from fdn.assembly.remaining_work import RemainingWork
 from fdn.coordination.founding.joiners import joiners_of, shows_joiners
 from fdn.declarations import AppContents, DeclaredSubscription, import_declarations, streams_of, with_streams
-from fdn.errors import ConfigError, Error
+from fdn.errors import ConfigError, Error, VersionMismatch
 from fdn.handlers.draining import DrainReport
 from fdn.handlers.injection import NodeInjectables
 from fdn.messages.failure_log import flush_failure_logs
@@ -53,7 +53,8 @@ from fdn.runtime.links.binding import advertised, bind_all
 from fdn.runtime.loops.fork import detach_loop, drop_inherited
 from fdn.runtime.loops.loop_end import stop_with_loop, unregister
 from fdn.runtime.membership.disks import memory_holders
-from fdn.runtime.membership.identity import establish_identity
+from fdn.runtime.membership.identity import NodeIdentity, establish_identity, stored_name
+from fdn.runtime.membership.version_gate import OLDEST_VERSION, is_older, older_member
 from fdn.scopes.background import TaskSet, cancel, done_within, start_task, stop_task
 from fdn.scopes.context import scope_var
 from fdn.scopes.scope_blocks import warning_logs
@@ -203,7 +204,7 @@ class Node(
             Conflict: A port, the data directory or the name is taken.
             Unreachable: No seed answered, or a stateless node has met no state node.
             ConfigError: A seed belongs to another cluster, or an address is unusable.
-            VersionMismatch: The two sides share no protocol version.
+            VersionMismatch: A member runs too old a version, or the cluster or the data needs a later one.
         """
         self._guard.check()
         if self._state != "new":
@@ -225,9 +226,13 @@ class Node(
                 self._temporary_folder = tempfile.mkdtemp(prefix="fdn-data-")
                 self.settings = dataclasses.replace(self.settings, data_dir=self._temporary_folder)
             install_hooks(self._process_hooks, self.settings, self._loop, pins_release=self._stops_with_loop)
-            self._identity = establish_identity(self._load_credentials(), self.settings.data_dir, written.cluster)
+            stored_name(self.settings.data_dir)  # refuses the data of a later version, before the keys write anything
+            name = self._load_credentials()
+            self._identity = establish_identity(name, self.settings.data_dir, written.cluster, stores_restart=False)
             self._identity.is_temporary = is_temporary
             await self._assemble(self._identity, self._stop_soon)
+            if self._identity.is_restart:
+                await self._begin_restart(self._identity)
             self._consensus.note_purpose(has_app=bool(self._apps), has_default_folder=self._has_default_folder)
             self._closers += [self._close_pools, self._lifespans.leave]
             # Without lifespans, the declarations need not wait, and are added before the join.
@@ -244,10 +249,7 @@ class Node(
                 self._dispatcher.is_restarting = True
             self._enable_calls()
             self._enable_publish()
-            bound = await bind_all(self.settings, self._host, self._control, self._data)
-            self._bound = tuple(bound.values())
-            self._endpoints = advertised(bound, self.settings)
-            self._closers.append(AddressWatch((*bound.values(), *self._endpoints.values()), self._loop).close)
+            await self._bind()
             try:
                 await self._start_and_join()
                 self._has_joined.set()
@@ -358,7 +360,7 @@ class Node(
         Raises:
             Unreachable: No seed answered.
             ConfigError: A seed belongs to another cluster, or an address is unusable.
-            VersionMismatch: The two sides share no protocol version.
+            VersionMismatch: A seed runs too old a version, or its cluster needs a later one.
         """
         self._check_running()
         # `Settings` validates and normalises the addresses.
@@ -376,6 +378,24 @@ class Node(
     def _waits_for_cluster(self) -> bool:
         """Whether this node serves nothing until it has met its cluster."""
         return self.settings.stateless and self.settings.joins
+
+    async def _begin_restart(self, identity: NodeIdentity) -> None:
+        """Check that this version may be a member of the data directory's cluster, and only then store the boot."""
+        if identity.may_have_older_members:
+            await self._bind()
+            await self._host.run(self._control.check_versions(is_thorough=True))
+            identity.confirmed = OLDEST_VERSION
+        elif self.settings.join:
+            await self._host.run(self._control.check_versions(is_thorough=False))
+        identity.store_boot()
+
+    async def _bind(self) -> None:
+        """Bind the ports. Idempotent."""
+        if not self._bound:
+            bound = await bind_all(self.settings, self._host, self._control, self._data)
+            self._bound = tuple(bound.values())
+            self._endpoints = advertised(bound, self.settings)
+            self._closers.append(AddressWatch((*bound.values(), *self._endpoints.values()), self._loop).close)
 
     async def _start_and_join(self) -> None:
         """Start both planes and their parts, check for a duplicate of this node, and join the cluster."""
@@ -425,6 +445,9 @@ class Node(
             await self._host.run(self._control.wait_settled(_SETTLE_TIMEOUT_S))
         await self._host.run(self._clock.settle())
         await self._refresh_view()
+        if is_older(node_identity.confirmed, OLDEST_VERSION) and (reason := older_member(self._view.members.values())):
+            await self._host.call(lambda: self._control.leave("did not start"))
+            raise VersionMismatch(f"this node cannot join: {reason}")
         self._events.gate.is_seed = lambda: self._control.joiner.is_seed
         self._events.gate.joined(
             self._view, was_member=bool(node_identity.cluster_id), is_dialled=self._may_be_dialled()

@@ -15,14 +15,13 @@ from fdn.runtime.data.shared_memory import SHM, NodeSharedMemory
 from fdn.runtime.diagnostics.facts import Fact
 from fdn.runtime.links.greeter import Greeter, fingerprint
 from fdn.runtime.links.plane_limits import control_limits, data_limits
-from fdn.runtime.links.sessions import HANDOVER
 from fdn.runtime.loops.plane_thread import InlinePlane, PlaneHost
 from fdn.runtime.membership.machine_load import is_busy, is_overloaded
 from fdn.settings import Settings
 from fdn.transports.keys import Keys
 from fdn.transports.limits import Limits
 from fdn.transports.transport import ATTACHMENTS, CHUNKS, Transport
-from fdn.transports.wire.handshake import Identity
+from fdn.transports.wire.handshake import HANDOVER, Identity
 from fdn.transports.wire.runs import CAST_RUNS, EVENT_RUNS, HEADER_RUNS
 
 if TYPE_CHECKING:

@@ -3,7 +3,6 @@
 import contextlib
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -13,7 +12,6 @@ from fdn.hosting.processes.launcher import launch
 
 pytestmark = pytest.mark.slow
 
-ROOT = Path(__file__).parents[2]
 OLD_NODE = """
 import signal, fdn.sync
 assert fdn.__version__ == "0.6.0"
@@ -30,13 +28,9 @@ WRITES = {
 }
 
 
-@pytest.fixture(scope="module")
-def release(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("release")
-    packages = ("fdn", "consensus", "topologies", "transports")
-    archive = subprocess.run(["git", "archive", "97aa6bf83", *packages], cwd=ROOT, capture_output=True, check=True)
-    subprocess.run(["tar", "x"], cwd=folder, input=archive.stdout, check=True)
-    return folder
+@pytest.fixture
+def release(checkout):
+    return checkout("0.6.0")
 
 
 @contextlib.contextmanager

@@ -10,6 +10,7 @@ from typing import Annotated
 import msgspec
 
 __all__ = (
+    "HANDOVER",
     "LANES_MAX",
     "PROTOCOL_VERSIONS",
     "Bye",
@@ -24,6 +25,7 @@ __all__ = (
 
 PROTOCOL_VERSIONS = (1, 1)  # lowest and highest that this code speaks
 LANES_MAX = 64  # parallel connections of one dialler on one channel
+HANDOVER = "handover"  # the feature with which a client leaves a draining node without a gap
 _ID_BYTES_MAX = 256
 
 
@@ -96,6 +98,7 @@ class Hello(msgspec.Struct, frozen=True, omit_defaults=True):
         restored_at: When another cluster's backup was restored into the dialler's cluster; 0 if never.
         former: The node id and the epoch of a client's lost connection on this channel, or None.
         store: The first store id that a client has learnt; empty if none.
+        release: The version of fdn that a dialling node runs.
     """
 
     versions: tuple[int, int]
@@ -113,6 +116,7 @@ class Hello(msgspec.Struct, frozen=True, omit_defaults=True):
     restored_at: int = 0
     former: tuple[str, int] | None = None
     store: str = ""
+    release: str = ""
 
 
 class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -134,6 +138,8 @@ class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
         frame_bytes_max: The largest body that the listener accepts in one frame; 0 if unspecified.
         body_bytes_max: The largest body that the listener accepts from a client in chunks; 0 if it accepts none.
         store: For a client: the cluster's id, if a lasting disk holds the cluster's state.
+        release: The version of fdn that the listener runs.
+        confirmed: On a control channel: the cluster's confirmed version of fdn; empty while unknown.
     """
 
     version: int
@@ -150,6 +156,8 @@ class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
     frame_bytes_max: int = 0
     body_bytes_max: int = 0
     store: str = ""
+    release: str = ""
+    confirmed: str = ""
 
 
 class Refused(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -18,7 +18,6 @@ from fdn.coordination.requests.messages import (
     ConsensusRequestBatch,
     encode,
 )
-from fdn.runtime.parts.upgrade_confirmation import bootstrap_version
 from fdn.scopes.background import cancel
 from fdn.values.entropy import wall_ms
 
@@ -82,5 +81,5 @@ class GroupBootstrap:
         cluster_id = new_cluster_id(wall_ms() / 1000)
         await self._local.open(first_voters(self._consensus, backers), cluster_id)
         if self._identity.cluster_id == cluster_id:  # otherwise another node has bootstrapped while the log opened
-            self._consensus.confirm(self._identity.confirmed or bootstrap_version(self._consensus.members.values()))
+            self._consensus.confirm(self._identity.confirmed or self._identity.oldest_running)
             _log.info("consensus of cluster %s begins here", cluster_id)

@@ -25,8 +25,8 @@ from fdn.errors import Conflict, Error
 from fdn.runtime.control.control_plane import ControlPlane
 from fdn.runtime.control.control_requests import SystemRequestHandler
 from fdn.runtime.membership.identity import NodeIdentity
-from fdn.runtime.membership.view import FIRST_VERSION, Member, Standing, View
-from fdn.runtime.parts.upgrade_confirmation import adopted_version, obstacle_to_confirming
+from fdn.runtime.membership.version_gate import adopted_version, obstacle_to_confirming, oldest_running
+from fdn.runtime.membership.view import Member, Standing, View
 from fdn.scopes.background import TaskSet, cancel, start_task
 from fdn.settings import Settings
 from fdn.topologies.cluster_sizes import HUGE_MEMBERS
@@ -268,7 +268,7 @@ class LazyConsensus:
         reporting = [
             it
             for it in view.members.values()
-            if it.raft_status and (it.raft_status.cluster_id or it.raft_status.confirmed or it.version == FIRST_VERSION)
+            if it.raft_status and (it.raft_status.cluster_id or it.raft_status.confirmed)
         ]
         for member in reporting:
             cluster_id = "" if member.raft_status is None else member.raft_status.cluster_id
@@ -288,17 +288,19 @@ class LazyConsensus:
             self.first_voters = ()
             self.set_raft_status(*self._last_status)
         if not self.identity.is_confirmed:
-            self.confirm(adopted_version(self.identity.confirmed, filter(self._may_confirm, reporting)))
+            members = view.members.values()
+            self.confirm(adopted_version(self.identity.confirmed, map(self._reported_version, reporting), members))
+            if not self.identity.confirmed:
+                self.identity.oldest_running = oldest_running(members)
 
-    def _may_confirm(self, member: Member) -> bool:
-        """Return whether a member's gossip counts for the confirmation of an upgrade."""
+    def _reported_version(self, member: Member) -> str:
+        """Return the confirmed version that a member gossips, or "" if that member's gossip does not count."""
         if member.raft_status is None or member.node in self.foreign or member.status not in ("alive", "suspect"):
-            return False
-        if not member.raft_status.confirmed:
-            return member.is_outdated
+            return ""
         check_permission = self.restrict(member.node) if self.restrict else None
         # A check returns an error, or None if the action is allowed.
-        return check_permission is None or check_permission("admin", "upgrade.confirm") is None
+        is_trusted = check_permission is None or check_permission("admin", "upgrade.confirm") is None
+        return member.raft_status.confirmed if is_trusted else ""
 
     def decide(self, key: str, value: str, timeout_s: float, done: Callable[[int, str], None]) -> None:
         """Have a majority agree on a value; see `fdn.runtime.control.control_interface.TopologyDecider`."""

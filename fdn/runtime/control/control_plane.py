@@ -34,7 +34,7 @@ from fdn.runtime.diagnostics.stall_watch import LoopStall
 from fdn.runtime.links.dial_back import DIAL_BACK, DialBack
 from fdn.runtime.links.greeter import Greeter
 from fdn.runtime.links.link import REPLY_ROUND_TRIPS, ROUND_TRIP_S_MAX, Link
-from fdn.runtime.links.sessions import HANDOVER, Session
+from fdn.runtime.links.sessions import Session
 from fdn.runtime.loops.core_pump import CorePump
 from fdn.runtime.membership.advisor_driver import AdvisorDriver
 from fdn.runtime.membership.batch_admission import RECORDS, SWIM, BatchAdmission
@@ -62,7 +62,7 @@ from fdn.topologies.swim.messages import PushPull
 from fdn.transports.channel import Channel
 from fdn.transports.transport import ConnectionEvent, EventKind, Transport
 from fdn.transports.wire.envelope import Envelope, Kind
-from fdn.transports.wire.handshake import Hello, Identity, Refused, RefusedCode, Role
+from fdn.transports.wire.handshake import HANDOVER, Hello, Identity, Refused, RefusedCode, Role
 
 if TYPE_CHECKING:
     from fdn.runtime.control.store_guard import StoreGuard
@@ -160,8 +160,8 @@ class ControlPlane:
             is_cluster_slow=self._load.is_cluster_slow,
             has_joiners=lambda: self._swim is not None and bool(self._swim.waiting),
         )
-        make_link = functools.partial(Link, transport=transport, settings=settings.links, loop=loop, rng=rng)
-        self.duplicates = DuplicateWatch(greeter, loop, make_link)
+        self._make_link = functools.partial(Link, transport=transport, settings=settings.links, loop=loop, rng=rng)
+        self.duplicates = DuplicateWatch(greeter, loop, self._make_link)
         self.dial_back = DialBack(
             identity.node,
             self.links,
@@ -229,6 +229,12 @@ class ControlPlane:
 
     # -- life cycle
 
+    async def check_versions(self, *, is_thorough: bool) -> None:
+        """Ask the seeds, before `start`, whether this version may be a member. See `VersionProbe.check`."""
+        from fdn.runtime.membership.version_probe import VersionProbe  # imported late: only a restart needs it
+
+        await VersionProbe(self._greeter, self._make_link).check(self._settings, is_thorough=is_thorough)
+
     def start(self, identity: Identity, offers: bytes) -> None:
         """Create and start the cores. Call it once all endpoints are bound.
 
@@ -287,6 +293,7 @@ class ControlPlane:
         """Publish this node's role in consensus in its handshakes, and, if `gossips`, in its record."""
         self._greeter.cluster_id = raft_status.cluster_id
         self._greeter.restored_at = raft_status.restored_at
+        self._greeter.confirmed = raft_status.confirmed
         if gossips:
             self._own.set_raft_status(raft_status)
 

@@ -9,6 +9,8 @@ from collections.abc import Callable, Mapping
 import blake3
 import msgspec
 
+from fdn import __version__
+from fdn.runtime.membership.version_gate import announced_version, version_refusal
 from fdn.transports.channel import Channel
 from fdn.transports.transport import SHARED_MEMORY
 from fdn.transports.wire.handshake import (
@@ -57,6 +59,8 @@ class Greeter:
 
     Attributes:
         cluster_id: See `Hello`. A peer with another id is refused.
+        confirmed: The cluster's confirmed version. A node of an older version is refused.
+        on_older_node: Called with the reason whenever a node is refused for its version.
         on_rival: Called with the name, cluster id and `restored_at` of a node that belongs to another consensus group.
     """
 
@@ -80,6 +84,9 @@ class Greeter:
         # See `Hello`. The control plane sets it together with `cluster_id`, from this node's Raft status.
         self.restored_at = 0
         self.store = ""  # see `Welcome`
+        self.confirmed = ""
+        self.on_older_node: Callable[[str], None] = lambda reason: None
+        self._role = Role.NODE
         self._frame_bytes_max = frame_bytes_max
         self._body_bytes_max = body_bytes_max
         self.on_rival: Callable[[str, str, int], None] = lambda name, cluster_id, restored_at: None
@@ -96,6 +103,20 @@ class Greeter:
     def set_identity(self, identity: Identity) -> None:
         """Use this identity in later handshakes. It has a new incarnation, or the endpoints after binding."""
         self.identity = identity
+
+    def as_client(self, identity: Identity) -> "Greeter":
+        """Return a greeter that dials in the role of a client, so that the listener does not add a member."""
+        greeter = Greeter(self.cluster, identity, self.fingerprint, check_key=self.check_key)
+        greeter._role = Role.CLIENT
+        return greeter
+
+    def version_refusal(self, greeting: Hello | Welcome) -> Refused | None:
+        """Return the refusal for a node whose version is too old for the cluster, or None."""
+        version = announced_version(greeting.release, greeting.features)
+        if not (reason := version_refusal(greeting.identity.name, version, self.confirmed)):
+            return None
+        self.on_older_node(reason)
+        return Refused(RefusedCode.NO_COMMON_VERSION, reason)
 
     def has_feature(self, feature: str) -> bool:
         """Whether this node announces the feature in its handshakes."""
@@ -114,13 +135,14 @@ class Greeter:
             identity=self.identity,
             channel=channel.value,
             epoch=epoch,
-            role=Role.NODE,
+            role=self._role,
             cluster_id=self.cluster_id,
             fingerprint=self.fingerprint,
             features=self._features,
             lane=lane,
             restored_at=self.restored_at,
             probe=self._probe(),
+            release=__version__,
         )
 
     def reply_to(self, hello: Hello, channel: Channel, key: bytes | None = None) -> Welcome | Refused:
@@ -168,6 +190,8 @@ class Greeter:
             why := self.check_key(key, hello.identity.node, hello.role, hello.identity.name)
         ):
             return Refused(RefusedCode.DENIED, f"node {self.identity.name!r} denies it: {why}")
+        if hello.role is Role.NODE and (refusal := self.version_refusal(hello)):
+            return refusal
         if self._check_hello is not None:
             refusal = self._check_hello(hello)
             if refusal is not None:
@@ -188,4 +212,6 @@ class Greeter:
             frame_bytes_max=self._frame_bytes_max if is_client else 0,
             body_bytes_max=self._body_bytes_max if is_client else 0,
             store=self.store if is_client else "",
+            release=__version__,
+            confirmed=self.confirmed,
         )

@@ -434,6 +434,8 @@ class Link:
         check_key, them = self._greeter.check_key, welcome.identity
         if check_key is not None and (why := check_key(key, them.node, Role.NODE, them.name)):
             return self._refused(Refused(RefusedCode.DENIED, why))
+        if refusal := self._greeter.version_refusal(welcome):
+            return self._refused(refusal)
         self._cancel_timer()
         connection, self._key = self._dialled, key
         assert connection is not None

@@ -31,12 +31,11 @@ from fdn.transports.channel import Channel
 from fdn.transports.credit import GrantWindow
 from fdn.transports.transport import PACED_REPLIES, Batch, Listener
 from fdn.transports.wire.envelope import Envelope, Kind
-from fdn.transports.wire.handshake import Bye, Hello, Identity, Refused, RefusedCode, Role, Welcome
+from fdn.transports.wire.handshake import HANDOVER, Bye, Hello, Identity, Refused, RefusedCode, Role, Welcome
 from fdn.values.transit_time import CLOCK, TransitTime, clock_ms
 
-__all__ = ("HANDOVER", "Session", "Sessions", "SessionsStats")
+__all__ = ("Session", "Sessions", "SessionsStats")
 
-HANDOVER = "handover"  # the feature with which a client leaves a draining node without a gap
 _log = logging.getLogger(__name__)
 _hello_decoder = msgspec.msgpack.Decoder(Hello)
 _encode = msgspec.msgpack.Encoder().encode

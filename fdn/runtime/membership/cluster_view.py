@@ -7,7 +7,7 @@ from typing import TypeVar
 import msgspec
 
 from fdn.runtime.membership.disks import is_nonvoting_visitor
-from fdn.runtime.membership.view import EMPTY_VIEW, FIRST_VERSION, Member, NodeRecord, NodeState, View
+from fdn.runtime.membership.view import EMPTY_VIEW, Member, NodeRecord, NodeState, View
 from fdn.topologies import swim
 from fdn.topologies.identity import NodeId
 from fdn.topologies.records import Record
@@ -115,8 +115,7 @@ def make_view(
             # the member's Raft status
             raft_status=record.standing,
             pid=record.pid,
-            # Empty without a record. A record without a version counts as `FIRST_VERSION`.
-            version=record.version or ("" if kept is None else FIRST_VERSION),
+            version=record.version,
         )
         before = former.members.get(node)
         members[node] = before if before is not None and before == member else member

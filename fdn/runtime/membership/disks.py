@@ -8,7 +8,8 @@ from collections.abc import Mapping
 from typing import Final
 
 from fdn.errors import ConfigError
-from fdn.runtime.membership.view import Member, Standing, version_key
+from fdn.runtime.membership.version_gate import has_format
+from fdn.runtime.membership.view import Member, Standing
 
 __all__ = (
     "has_disk",
@@ -61,7 +62,7 @@ def memory_holders(members: Mapping[str, Member]) -> list[Member]:
     if any(has_disk(it) and not it.me for it in members.values()):
         return []
     volatile = (it for it in members.values() if it.status in _LIVING and is_volatile(it.raft_status))
-    return [it for it in volatile if not it.is_stateless and version_key(it.version) < version_key("0.7.0")]
+    return [it for it in volatile if not (it.is_stateless or has_format(it.version, "data_on_disks"))]
 
 
 def no_disk_error(what: str) -> ConfigError:

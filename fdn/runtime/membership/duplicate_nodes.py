@@ -20,8 +20,6 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Final
 
-import msgspec
-
 from fdn.errors import Conflict
 from fdn.runtime.links.greeter import Greeter
 from fdn.runtime.links.link import Link
@@ -44,13 +42,6 @@ def lives_elsewhere(identity: Identity, claim: MemberClaim | None) -> str:
     if claim is None or claim.status is not Status.ALIVE or not identity.endpoints:
         return ""
     return _address(claim.endpoints) if _address(claim.endpoints) != _address(identity.endpoints) else ""
-
-
-class _CheckGreeter(Greeter):
-    """Sends its HELLO as a client, so that an unrelated node at the checked address does not add a member."""
-
-    def hello(self, channel: Channel, epoch: int, lane: int = 0) -> Hello:
-        return msgspec.structs.replace(super().hello(channel, epoch, lane), role=Role.CLIENT)
 
 
 class DuplicateWatch:
@@ -113,14 +104,13 @@ class DuplicateWatch:
             return
         self.close()
         self._checked.clear()
-        own = self._greeter
-        greeter = _CheckGreeter(own.cluster, own.identity, own.fingerprint, check_key=own.check_key)
+        identity = self._greeter.identity
         self._link = self._make_link(
             channel=Channel.COORDINATION,
             endpoint=address,
-            peer=own.identity.node,
+            peer=identity.node,
             kept=False,
-            greeter=greeter,
+            greeter=self._greeter.as_client(identity),
             owner=self,
         )
         self._link.open()

@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import Any
 
 from fdn import __version__
-from fdn.errors import ConfigError, Conflict
+from fdn.errors import ConfigError, Conflict, VersionMismatch
 from fdn.parts import PARTS
-from fdn.runtime.membership.view import FIRST_VERSION, version_key
+from fdn.runtime.membership.version_gate import OLDEST_VERSION, Format, has_format, is_older
 from fdn.values.entropy import random_bytes
 
 __all__ = (
@@ -62,8 +62,10 @@ class NodeIdentity:
         aside: Whether the node was told to hold no Raft log.
         folder: The data directory, or None.
         is_temporary: Whether the data directory is removed when the node stops.
+        is_restart: Whether the data directory held an identity before this boot.
         endpoint: The coordination endpoint of the last start; empty if unknown.
         confirmed: The oldest version of fdn that must be able to read the stores; empty while that is unknown.
+        oldest_running: The oldest version among the living members. It stands in for an unknown `confirmed`.
         restored_at: When another cluster's backup was restored into this cluster, in seconds since 1970; 0 if never.
         backs: The bootstrap candidacy that this node votes for; see `fdn.coordination.founding.candidacy`.
     """
@@ -81,16 +83,23 @@ class NodeIdentity:
     confirmed: str = ""
     restored_at: int = 0
     is_temporary: bool = False
+    is_restart: bool = False
     cluster: str = ""
+    oldest_running: str = __version__
 
     @property
     def is_confirmed(self) -> bool:
         """Whether the upgrade to the running version is confirmed."""
         return self.confirmed == __version__
 
-    def may_write(self, version: str) -> bool:
-        """Return whether this node may write formats that `version` has added. It never becomes false again."""
-        return version_key(self.confirmed) >= version_key(version)
+    @property
+    def may_have_older_members(self) -> bool:
+        """Whether the cluster's confirmed version admits members that this version refuses."""
+        return bool(self.confirmed) and is_older(self.confirmed, OLDEST_VERSION)
+
+    def may_write(self, name: Format) -> bool:
+        """Return whether this node may store or send a format, because every member that may run reads it."""
+        return has_format(self.confirmed or self.oldest_running, name)
 
     @property
     def has_copies(self) -> bool:
@@ -160,8 +169,22 @@ class NodeIdentity:
             from fdn.consensus.storage.files import replace_file, with_checksum
 
             stored = ("node", "name", "generation", "cluster_id", "has_log", "aside", "endpoint", "backs", "confirmed")
-            content = json.dumps({key: getattr(self, key) for key in (*stored, "restored_at", "cluster")}).encode()
-            replace_file(self.folder / IDENTITY_FILE, with_checksum(content))
+            fields = {key: getattr(self, key) for key in (*stored, "restored_at", "cluster")}
+            if is_older(OLDEST_VERSION, self.confirmed):
+                # The last release ignores `confirmed`. It stops at this text, and shows it, before it writes anything.
+                fields |= {"restored": self.restored_at, "restored_at": f"this data_dir needs fdn {self.confirmed}"}
+            replace_file(self.folder / IDENTITY_FILE, with_checksum(json.dumps(fields).encode()))
+
+    def store_boot(self) -> None:
+        """Store this boot's generation. Call it before any member learns of the node.
+
+        Raises:
+            ConfigError: The file cannot be written.
+        """
+        try:
+            self.save()
+        except OSError as error:
+            raise _unusable_identity(str(self.folder), error) from error
 
     def release(self) -> None:
         """Unlock the data directory for another process. Idempotent."""
@@ -192,17 +215,19 @@ def store_files(folder: Path) -> list[Path]:
     return [file for part in PARTS for pattern in part.stores for file in Path(folder).glob(pattern)]
 
 
-def establish_identity(name: str, data_dir: str, cluster: str = "") -> NodeIdentity:
+def establish_identity(name: str, data_dir: str, cluster: str = "", *, stores_restart: bool = True) -> NodeIdentity:
     """Lock `data_dir`, load or create its identity, and count this boot.
 
     Args:
         name: The configured name. If it is empty, the stored name or a default name is used.
         data_dir: The data directory, which is created if missing. If it is empty, nothing is stored.
         cluster: The cluster's name.
+        stores_restart: False leaves a used directory unchanged until `NodeIdentity.store_boot`.
 
     Raises:
         ConfigError: The directory or its file cannot be used, or belongs to another node or cluster.
         Conflict: Another process uses the directory.
+        VersionMismatch: A later version has confirmed the directory's data.
     """
     if not data_dir:
         name = name or default_name()
@@ -217,15 +242,22 @@ def establish_identity(name: str, data_dir: str, cluster: str = "") -> NodeIdent
             hint=_full_disk_hint(error) or "name a directory that this user may write to",
         ) from error
     try:
-        return _renew(directory, name, cluster, lock_fd)
+        identity = _renew(directory, name, cluster, lock_fd)
+        if stores_restart or not identity.is_restart:
+            identity.save()
+        return identity
     except BaseException as error:
         _unlock(lock_fd)
         if isinstance(error, OSError):
-            raise ConfigError(
-                f"the identity in data_dir {data_dir!r} cannot be kept: {error.strerror or error}",
-                hint=_full_disk_hint(error) or "make the directory and its files readable and writable for this user",
-            ) from error
+            raise _unusable_identity(data_dir, error) from error
         raise
+
+
+def _unusable_identity(data_dir: str, error: OSError) -> ConfigError:
+    return ConfigError(
+        f"the identity in data_dir {data_dir!r} cannot be kept: {error.strerror or error}",
+        hint=_full_disk_hint(error) or "make the directory and its files readable and writable for this user",
+    )
 
 
 def _full_disk_hint(error: OSError) -> str:
@@ -272,6 +304,7 @@ def open_identity(data_dir: str) -> NodeIdentity:
     Raises:
         ConfigError: The directory has no identity, or it cannot be read.
         Conflict: Another process uses the directory.
+        VersionMismatch: A later version has confirmed the directory's data.
     """
     directory = Path(data_dir)
     stored = _read(directory / IDENTITY_FILE)
@@ -283,7 +316,7 @@ def open_identity(data_dir: str) -> NodeIdentity:
 
 
 def _renew(directory: Path, name: str, cluster: str, lock_fd: int) -> NodeIdentity:
-    """Load the identity and raise its generation, or create a new identity. Then store it."""
+    """Load the identity and raise its generation, or create a new identity."""
     stored = _read(directory / IDENTITY_FILE)
     if stored is None:
         name = name or default_name()
@@ -297,13 +330,13 @@ def _renew(directory: Path, name: str, cluster: str, lock_fd: int) -> NodeIdenti
                     hint="keep that name; to start afresh, move the directory aside, or name another data_dir",
                 )
         identity.generation += 1
+        identity.is_restart = True
         if identity.has_log and not (directory / LOG_FOLDER).exists():
             # The node has lost its Raft log, and with it the record of its votes. It may vote again only under a new
             # id.
             identity.node, identity.generation = f"{identity.name}-{random_bytes(8).hex()}", 1
             identity.has_log = False
     identity.cluster = cluster or identity.cluster
-    identity.save()
     return identity
 
 
@@ -313,26 +346,36 @@ def _identity(directory: Path, stored: dict[str, Any], lock_fd: int) -> NodeIden
         stored["name"],
         stored["generation"],
         lock_fd,
-        cluster=str(stored.get("cluster", "")),
-        cluster_id=str(stored.get("cluster_id", "")),
-        has_log=bool(stored.get("has_log", False)),
-        aside=bool(stored.get("aside", False)),
+        cluster=str(stored["cluster"]),
+        cluster_id=str(stored["cluster_id"]),
+        has_log=bool(stored["has_log"]),
+        aside=bool(stored["aside"]),
         folder=directory,
-        endpoint=str(stored.get("endpoint", "")),
-        backs=str(stored.get("backs", "")),
-        restored_at=int(stored.get("restored_at", 0)),
-        # A booted directory without this field was written by `FIRST_VERSION`. With generation 0, no version has run on
-        # it yet.
-        confirmed=str(stored.get("confirmed", FIRST_VERSION if stored["generation"] else "")),
+        endpoint=str(stored["endpoint"]),
+        backs=str(stored["backs"]),
+        restored_at=int(stored.get("restored", stored["restored_at"])),
+        confirmed=str(stored["confirmed"]),
     )
 
 
 def _read(file: Path) -> dict[str, Any] | None:
-    """Return the stored fields, or None if the file does not exist. Raise `ConfigError` if it is damaged."""
+    """Return the stored fields, or None if the file does not exist.
+
+    Raises:
+        ConfigError: The file is damaged.
+        VersionMismatch: A later version has confirmed the directory's data.
+    """
     from fdn.consensus.storage.files import verified
 
     try:
-        stored = json.loads(verified(file.read_bytes()))
+        stored = dict(json.loads(verified(file.read_bytes())))
+        if is_older(__version__, confirmed := str(stored.get("confirmed", ""))):
+            raise VersionMismatch(
+                f"data_dir {str(file.parent)!r} holds data of fdn {confirmed}, whose upgrade is confirmed, "
+                f"and this is fdn {__version__}",
+                hint=f"install fdn {confirmed} or later; to go back, restore a backup of fdn {__version__} "
+                "into new directories",
+            )
         if (
             not isinstance(stored["node"], str)
             or not isinstance(stored["name"], str)
@@ -347,4 +390,6 @@ def _read(file: Path) -> dict[str, Any] | None:
             hint="move the directory aside to start as a new node, and keep it until `fdn problems` shows none; "
             "restore a backup only if no other voter is left",
         ) from error
-    return dict(stored)
+    from fdn.migrations.identity import completed_identity
+
+    return completed_identity(stored)

@@ -8,7 +8,6 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from fdn.errors import NotFound, Overloaded
-from fdn.runtime.membership.view import version_key
 from fdn.runtime.parts.hand_over import PendingMove, StopSafety
 
 if TYPE_CHECKING:
@@ -132,15 +131,8 @@ class Part:
         return await AskAll(kernel.control, kernel.host, kernel.settings.calls, request, payload, **options).run()
 
     def may_use(self, version: str) -> bool:
-        """Whether a feature of `version` may be used, because no leader can run an older version.
-
-        A new cluster or node has no confirmed version yet. Then the versions of the known members decide.
-        """
-        if self.kernel.identity.confirmed:
-            return self.kernel.identity.may_write(version)
-        members = self.kernel.view().members.values()
-        # A member whose record has not arrived has an empty version, and is ignored.
-        return all(it.me or version_key(it.version) >= version_key(version) for it in members if it.version)
+        """Whether a feature of `version` may be used, because no leader can run an older version."""
+        return self.kernel.identity.may_write(version)  # type: ignore[arg-type]
 
     def requester_name(self, claimed: str, *, is_forwarded: bool = False) -> str:
         """In a request handler, return the requester's name for attribution, as `KEY NAME (CLAIMED NAME)`.
