@@ -9,6 +9,7 @@ a release after each direction. The last upgrade is confirmed, and followed by o
 Then all processes are killed and started, and each acknowledged write must be there.
 A second cluster, with keys, then rotates each of them under traffic.
 
+With `--unconfirmed`, a still earlier release founds the cluster, and nobody confirms its upgrade to the former version.
 With `--diskless`, the commands of two or all three voters have no `data_dir`, so the former version keeps their data
 in memory. That cluster has no stream, and does not go back: the former version would not open the default folders.
 """
@@ -25,6 +26,7 @@ from typing import Any, Final
 
 import fdn
 from fdn.hosting.processes.ports import free_port
+from fdn.runtime.membership.identity import IDENTITY_FILE
 from fdn.sync import Client
 from fdn.testing import NodeProcess, ProcessCluster, eventually
 from fdn.testing.node_process import LaunchPlan
@@ -65,13 +67,20 @@ def run(arguments: Sequence[str]) -> int:
     parser.option("--against", "97aa6bf83", "the commit of the former version")
     parser.option("--seconds", 2.0, "that health is watched after each restart")
     parser.option("--diskless", "none", "the voters without a data_dir", choices=_DISKLESS)
+    parser.add_argument("--unconfirmed", nargs="?", const="44a80b53", metavar="COMMIT", help="the founding release")
     parser.add_argument("--ignore", action="append", default=[], metavar="ID", help="passed to `fdn upgrade run`")
     parser.new_folder()
     options = parser.parse_args(arguments)
-    with unpacked(_ROOT, options.against) as old, ProcessCluster(options.folder) as cluster:
+    if options.unconfirmed and options.diskless != "none":
+        parser.error("--unconfirmed needs a disk on each voter")
+    with (
+        unpacked(_ROOT, options.against) as old,
+        unpacked(_ROOT, options.unconfirmed) if options.unconfirmed else contextlib.nullcontext() as founder,
+        ProcessCluster(options.folder) as cluster,
+    ):
         diskless = _DISKLESS[options.diskless]
         with _nodes(cluster, diskless):
-            result = _Rollout(cluster, old, options.seconds, options.ignore, has_disks=not diskless).run()
+            result = _Rollout(cluster, old, options.seconds, options.ignore, has_disks=not diskless).run(founder)
     with ProcessCluster(options.folder and Path(options.folder) / "rotation") as cluster:
         rotation = KeyRotation(cluster).run()
     result["rotation_rounds"] = rotation["rounds"]
@@ -119,7 +128,7 @@ class _Rollout:
         self._upgraded: set[str] = set()
         self._half_way: list[str] = []
 
-    def run(self) -> dict[str, Any]:
+    def run(self, founder: Path | None) -> dict[str, Any]:
         cluster = self._cluster
         shutil.copy(Path(__file__).with_name("upgrade_app.py"), cluster.folder)
         (pause := cluster.folder / "pause").touch()
@@ -129,7 +138,10 @@ class _Rollout:
         else:
             (cluster.folder / "no-stream").touch()
         (cluster.folder / "shared.toml").write_text(settings, encoding="utf-8")
-        cluster.environment |= {"PYTHONPATH": self._trees["old"], "FDN_CLUSTER": cluster.name}
+        cluster.environment["FDN_CLUSTER"] = cluster.name
+        if founder:
+            self._found(founder)
+        cluster.environment["PYTHONPATH"] = self._trees["old"]
         self._start_all()
         cluster.environment["PYTHONPATH"] = self._trees["new"]
         self._settle()
@@ -149,6 +161,8 @@ class _Rollout:
                 self._roll("new", "--node", cluster[0].name)
         states.append(self._state())
         upgraded = [f"{former} confirmed", f"{fdn.__version__} unconfirmed"] * (2 if self._has_disks else 1)
+        if founder:
+            upgraded[0] = f"{former} unconfirmed"
         assert states == [*upgraded, f"{fdn.__version__} confirmed"], f"the versions changed otherwise: {states}"
         pause.touch()
         self._finish_work()
@@ -161,6 +175,16 @@ class _Rollout:
         self._command("raft", "verify")
         calls = {"failed_calls": len(self._failures), "client_calls": self._answered, "failures": self._failures[:5]}
         return result | calls | {"restarts": self._restarts, "states": states, "half_way": self._half_way}
+
+    def _found(self, tree: Path) -> None:
+        """Let the release in `tree` found the cluster, and stop it. Today's clients refuse that release's nodes."""
+        self._cluster.environment["PYTHONPATH"] = str(tree)
+        for node in self._cluster.nodes:
+            node.start()
+        files = [self._cluster.folder / name / IDENTITY_FILE for name in NODES]
+        eventually("all are confirmed", lambda: all(it.exists() and json.loads(it.read_bytes())["confirmed"] for it in files), _WAIT_S)
+        for node in self._cluster.nodes:
+            node.stop()
 
     def _start_all(self) -> None:
         for node in self._cluster.nodes:
