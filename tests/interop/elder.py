@@ -174,7 +174,7 @@ def _with_news(frame: bytes) -> bytes:
     """The same, as a later version may say it."""
     [[kind, to, id_, deadline_ms, _, body]] = msgpack.unpackb(frame[1:], strict_map_key=False)
     if kind in (_HELLO, _WELCOME, _BYE):
-        body |= {"mood": "curious", "features": [*body.get("features", ()), "telepathy"]}
+        body |= {"release": "99.0.0", "mood": "curious", "features": [*body.get("features", ()), "telepathy"]}
     if kind == _HELLO:
         body["versions"] = [1, 9]
     news = [4711, "fdn.thoughts", 0, 0, None, {"of": "a later version"}]

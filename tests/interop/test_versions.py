@@ -4,12 +4,15 @@ import msgspec
 import pytest
 
 import fdn
-from fdn.testing import NodeProcess, eventually
+from fdn.runtime.membership.identity import establish_identity
+from fdn.runtime.membership.version_gate import OLDEST_VERSION
+from fdn.testing import NodeProcess, ProcessCluster, eventually
 from fdn.topologies import records
 from fdn.topologies.swim import messages as swim
 from fdn.transports.wire.batch import decode_batch
 from fdn.transports.wire.envelope import Kind
 from fdn.transports.wire.handshake import Bye, Hello, Welcome
+from tests.interop.conftest import APP, PATIENT
 from tests.interop.elder import FRAMES, Elder
 from tests.interop.peers import PATIENCE_S
 
@@ -18,6 +21,17 @@ READERS = {
     Kind.WELCOME: lambda body: msgspec.msgpack.decode(body, type=Welcome),
     Kind.BYE: lambda body: msgspec.msgpack.decode(body, type=Bye),
 }
+
+
+@pytest.fixture(scope="module")
+def unconfirmed():
+    """Two nodes in the middle of an upgrade."""
+    with ProcessCluster(environment=PATIENT) as cluster:
+        for name in ("n1", "n2"):
+            identity = establish_identity(name, str(cluster.folder / f"{name}.data"))
+            identity.confirm(OLDEST_VERSION)
+            identity.release()
+        yield cluster(2, app=APP)
 
 
 @pytest.mark.parametrize("name", FRAMES)
@@ -32,8 +46,8 @@ def test_messages_of_the_last_release_are_readable(name: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("comes_later", [False, True], ids=["the last release", "one to come"])
-def test_two_versions_are_one_cluster(town: list[NodeProcess], comes_later: bool) -> None:
-    first, second = town
+def test_two_versions_are_one_cluster(unconfirmed: list[NodeProcess], comes_later: bool) -> None:
+    first, second = unconfirmed
     with Elder(first.endpoint, comes_later=comes_later) as elder, second.client(PATIENCE_S) as script:
 
         def status() -> dict[str, str]:

@@ -86,7 +86,7 @@ def test_a_node_finds_an_older_member_behind_a_seed_of_the_last_release(run, tmp
     with pytest.raises(fdn.VersionMismatch, match=f"'n1' {REMEDY}"):
         sync.Node(join=[second], join_timeout_s=60).start()
     with sync.Client(second, timeout=60) as client:
-        standings = [it["standing"] or {} for it in client.call("fdn.node.members")]
+        standings = [it["standing"] or {} for it in client.call("fdn.node.members", channel="coordination")]
     assert max(it.get("confirmed", "") for it in standings) == "0.5.0"
 
 

@@ -25,6 +25,7 @@ import msgpack
 import msgspec
 import zmq
 
+from fdn import __version__
 from fdn.consensus.raft import messages as raft
 from fdn.coordination.requests import messages as questions
 from fdn.runtime.bulk import messages as bulk
@@ -281,6 +282,7 @@ class Inputs:
             "channel": channel,
             "epoch": self._rng.randrange(1, 2**32),
             "role": role,
+            "release": __version__,
             "features": ["attachments", "chunks", "zlib", "sent", "runs", "bulk", "overlay", "relay"],
         }
         return [batch([Kind.HELLO, "", 0, 0, None, hello])]
@@ -292,6 +294,7 @@ class Inputs:
         welcome = self._grammar.of(Welcome)
         if self._rng.random() < 0.8 and isinstance(welcome, dict):
             welcome |= {"version": 1, "cluster": self._cluster, "credit": [0, 0], "lanes": 1, "bulk": 0, "epoch": epoch}
+            welcome["release"] = __version__
             welcome["identity"] = {"node": node, "name": node.partition("-")[0], "endpoints": self._endpoints}
         return [batch([Kind.WELCOME, "", 0, 0, None, welcome])]
 

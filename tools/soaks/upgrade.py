@@ -181,8 +181,12 @@ class _Rollout:
         self._cluster.environment["PYTHONPATH"] = str(tree)
         for node in self._cluster.nodes:
             node.start()
-        files = [self._cluster.folder / name / IDENTITY_FILE for name in NODES]
-        eventually("all are confirmed", lambda: all(it.exists() and json.loads(it.read_bytes())["confirmed"] for it in files), _WAIT_S)
+        files = [self._cluster.folder / f"{name}.data" / IDENTITY_FILE for name in NODES]
+        eventually(
+            "all are confirmed",
+            lambda: all(it.exists() and json.loads(it.read_bytes())["confirmed"] for it in files),
+            _WAIT_S,
+        )
         for node in self._cluster.nodes:
             node.stop()
 

@@ -112,5 +112,6 @@ def hello(node: str, role: str, name: str = "") -> bytes:
         "channel": "coordination",
         "epoch": 1,
         "role": role,
+        "release": fdn.__version__,
     }
     return bytes((1, *msgpack.packb([[Kind.HELLO, "", 0, 0, None, body]])))

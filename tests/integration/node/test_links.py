@@ -40,6 +40,7 @@ class Peer:
             "identity": {"node": node, "name": node, "incarnation": [1, 0], "endpoints": endpoints or {}},
             "channel": channel,
             "epoch": 7,
+            "release": fdn.__version__,
         }
         await self.say([Kind.HELLO, "", 0, 0, None, body | changes])
         return await self.hear()

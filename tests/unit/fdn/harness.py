@@ -94,7 +94,7 @@ class Mallory:
             if first.kind == Kind.HELLO:
                 said = msgspec.msgpack.decode(first.body, type=Hello)
                 me = Identity(self.node, self.name, (1, 0), self.endpoints)
-                welcome = Welcome(1, said.cluster, me, said.epoch)
+                welcome = Welcome(1, said.cluster, me, said.epoch, release=fdn.__version__)
                 self._listeners[channel.value].send(batch.source, Envelope(Kind.WELCOME, body=body(welcome)))
             self.heard[channel.value](batch)
 
@@ -114,7 +114,17 @@ def hello(
     features: tuple[str, ...] = (),
 ) -> Envelope:
     """A HELLO; `says` is the channel that it names, when that is another one."""
-    said = Hello(versions, cluster, identity, says or channel.value, epoch, role, lane=lane, features=features)
+    said = Hello(
+        versions,
+        cluster,
+        identity,
+        says or channel.value,
+        epoch,
+        role,
+        lane=lane,
+        features=features,
+        release=fdn.__version__,
+    )
     return Envelope(Kind.HELLO, body=body(said))
 
 

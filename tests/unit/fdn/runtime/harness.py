@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+import fdn
 from fdn.runtime.links.greeter import Greeter
 from fdn.transports.channel import Channel
 from fdn.transports.memory import MemoryConnection, MemoryListener, MemoryNetwork, MemoryTransport
@@ -44,7 +45,7 @@ def greeter(name: str = "me", **options: Any) -> Greeter:
 def welcome(hello: Hello, who: Identity, **changes: Any) -> Envelope:
     """A good answer to `hello`, but for `changes`."""
     fields: dict[str, Any] = {"version": 1, "cluster": hello.cluster, "identity": who, "epoch": hello.epoch}
-    return Envelope(Kind.WELCOME, body=body(Welcome(**fields | changes)))
+    return Envelope(Kind.WELCOME, body=body(Welcome(**fields | changes, release=fdn.__version__)))
 
 
 def refused(reason: str = "no", code: RefusedCode = RefusedCode.LEAVING, retry: bool = False) -> Envelope:

@@ -3,6 +3,7 @@ import asyncio
 import msgspec
 import pytest
 
+import fdn
 from fdn.errors import Unreachable
 from fdn.runtime.data.data_links import DATA_CHANNELS
 from fdn.runtime.diagnostics.facts import HandshakeRefused, LinkDown, LinkUp
@@ -141,7 +142,7 @@ async def test_a_link_that_waits_for_credit_is_not_idle():
     network = MemoryNetwork()
     rig, peer = Rig(network, idle_close_s=10.0), Peer(network)
     peer.answer = lambda hello: Envelope(
-        Kind.WELCOME, body=body(Welcome(1, "fdn", peer.who, hello.epoch, credit=(1, 1000)))
+        Kind.WELCOME, body=body(Welcome(1, "fdn", peer.who, hello.epoch, credit=(1, 1000), release=fdn.__version__))
     )
     rig.show(member(peer.who))
     connection = await rig.plane.links.link(peer.node, DATA).wait_open()

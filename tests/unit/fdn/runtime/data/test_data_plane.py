@@ -5,6 +5,7 @@ from typing import Any, TypeVar
 
 import pytest
 
+import fdn
 from fdn.runtime.data.data_links import DATA_CHANNELS
 from fdn.runtime.data.data_plane import DataPlane, NoTicket, Origin, Ticket
 from fdn.runtime.diagnostics.facts import Fact
@@ -334,7 +335,7 @@ async def test_credit_opens_the_link_that_it_means():
     network = MemoryNetwork()
     rig, peer = Rig(network), Peer(network)
     peer.answer = lambda hello: Envelope(
-        Kind.WELCOME, body=body(Welcome(1, "fdn", peer.who, hello.epoch, credit=(1, 1 << 20)))
+        Kind.WELCOME, body=body(Welcome(1, "fdn", peer.who, hello.epoch, credit=(1, 1 << 20), release=fdn.__version__))
     )
     rig.show(member(peer.who))
     link = rig.plane.links.link(peer.node, DATA)

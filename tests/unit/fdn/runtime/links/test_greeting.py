@@ -1,6 +1,7 @@
 import msgspec
 import pytest
 
+import fdn
 from fdn.runtime.links.greeter import Greeter, fingerprint
 from fdn.transports.channel import Channel
 from fdn.transports.wire.handshake import LANES_MAX, Hello, Identity, Refused, RefusedCode, Role, Welcome
@@ -13,18 +14,18 @@ def greeter(**settings: object) -> Greeter:
 
 
 def hello(**changes: object) -> Hello:
-    said = Hello((1, 1), "fdn", Identity("n2-1", "n2"), "data", 7)
+    said = Hello((1, 1), "fdn", Identity("n2-1", "n2"), "data", 7, release=fdn.__version__)
     return msgspec.structs.replace(said, **changes)
 
 
 def test_the_hello_carries_identity_channel_and_lane():
     said = greeter().hello(Channel.GOSSIP, 9)
-    assert said == Hello((1, 1), "fdn", ME, "gossip", 9, Role.NODE, fingerprint="abc")
+    assert said == Hello((1, 1), "fdn", ME, "gossip", 9, Role.NODE, fingerprint="abc", release=fdn.__version__)
     assert greeter().hello(Channel.DATA, 9, 3).lane == 3
 
 
 def test_a_good_hello_is_welcome():
-    welcome = Welcome(1, "fdn", ME, 7, (100, 2000), fingerprint="abc", lanes=LANES_MAX)
+    welcome = Welcome(1, "fdn", ME, 7, (100, 2000), fingerprint="abc", lanes=LANES_MAX, release=fdn.__version__)
     assert greeter().reply_to(hello(), Channel.DATA) == welcome
     gossip = greeter().reply_to(hello(channel="gossip"), Channel.GOSSIP)
     assert isinstance(gossip, Welcome)
@@ -77,3 +78,19 @@ def test_fingerprints():
     assert fingerprint({"a": 1, "b": "x"}) == fingerprint({"b": "x", "a": 1})
     assert fingerprint({"a": 1}) != fingerprint({"a": 2})
     assert len(fingerprint({})) == 16
+
+
+@pytest.mark.parametrize(
+    ("changes", "confirmed", "is_welcome"),
+    [
+        ({"release": ""}, "", False),
+        ({"release": "", "features": ("handover",)}, "0.6.0", True),
+        ({"release": "", "features": ("handover",)}, "0.7.0", False),
+        ({"release": "0.10.0"}, "0.7.0", True),
+        ({"release": "", "role": Role.CLIENT}, "0.7.0", True),
+    ],
+)
+def test_a_node_needs_the_last_release_and_the_confirmed_version(changes, confirmed, is_welcome):
+    listener = greeter()
+    listener.confirmed = confirmed
+    assert isinstance(listener.reply_to(hello(**changes), Channel.DATA), Welcome) == is_welcome

@@ -6,6 +6,7 @@ from typing import Any
 import msgspec
 import pytest
 
+import fdn
 from fdn.errors import Unreachable
 from fdn.runtime.links.greeter import Greeter
 from fdn.runtime.links.link import Link, LinkState
@@ -64,7 +65,7 @@ class Bench:
         self.listener_socket = MemoryTransport(self.network, loop)
         self.owner = Owner()
         self.inbox = Inbox()
-        self.answer: Any = Welcome(1, "fdn", Identity("peer-1"), 0)
+        self.answer: Any = Welcome(1, "fdn", Identity("peer-1"), 0, release=fdn.__version__)
         self.sources: list[bytes] = []
         self.listener: MemoryListener | None = None
         self.link = Link(
@@ -300,6 +301,7 @@ WRONG_WELCOMES = {
     "another node": (Welcome(1, "fdn", Identity("peer-2"), 0), "node peer-2 answers there now"),
     "another epoch": (Welcome(1, "fdn", Identity("peer-1"), 12345), "was not asked for"),
     "another version": (Welcome(9, "fdn", Identity("peer-1"), 0), "was not asked for"),
+    "an older node": (Welcome(1, "fdn", Identity("peer-1"), 0), "runs an fdn older than"),
     "another cluster": (Welcome(1, "west", Identity("peer-1"), 0), "belongs to cluster 'west'"),
     "no welcome at all": (body({"version": 1}), "WELCOME cannot be read"),
     "text that is none": (msgspec.Raw(b"\xa1\xff"), "WELCOME cannot be read"),
