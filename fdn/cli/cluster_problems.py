@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from fdn.cli.connection import send_request
-from fdn.errors import NotFound
 from fdn.warnings.problems import Problem, ProblemList
 
 if TYPE_CHECKING:
@@ -21,13 +20,9 @@ def cluster_problems(client: "Client", wait_s: float = _WAIT_MAX_S) -> ProblemLi
     """Fetch the cluster's problems from the connected node.
 
     Raises:
-        Error: The node's release is too old to list problems, or the key lacks `admin alerts.problems`.
+        Denied: The key lacks `admin alerts.problems`.
     """
-    try:
-        reply = send_request(client, "fdn.alerts.problems", {"wait_s": min(wait_s, 0.8 * client.timeout)})
-    except NotFound as error:
-        error.hint = "the node runs fdn 0.1.0, which lists no problems; use `fdn members` and `fdn doctor`"
-        raise
+    reply = send_request(client, "fdn.alerts.problems", {"wait_s": min(wait_s, 0.8 * client.timeout)})
     return msgspec.convert(reply, ProblemList)
 
 
@@ -35,7 +30,7 @@ def problems_of(member: Mapping[str, Any], found: Iterable[Problem] = ()) -> lis
     """Return the problems of one member, given as a row of `fdn.node.members`. A member that left has none.
 
     Consensus problems come from the member's gossiped Raft status, not from `found`. They therefore also show when the
-    list is unavailable, because the node is too old or the key lacks the permission.
+    list is unavailable, because the key lacks the permission.
     """
     if member["status"] == "left":
         return []

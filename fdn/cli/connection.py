@@ -6,15 +6,12 @@ that answers".
 
 import contextlib
 import difflib
-import functools
 import time
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final, overload
 
-from fdn.cli.member_versions import warn_of_old_members
 from fdn.cli.options import Invocation, default_target
 from fdn.errors import ConfigError, DeadlineExceeded, Denied, Error, NotFound, Unreachable, VersionMismatch
-from fdn.runtime.membership.view import FIRST_VERSION
 
 if TYPE_CHECKING:
     from fdn.sync import Client
@@ -28,10 +25,8 @@ __all__ = (
     "node_client",
     "request_each_member",
     "send_request",
-    "versioned_members",
 )
 
-_VERSION_QUERIES_MAX: Final = 16  # members to query for versions when the connected node lists none
 _DIAGNOSIS_TIMEOUT_S: Final = 2.0
 # The kinds of problem that can explain a missed deadline.
 _BLOCKING_PROBLEMS: Final = ("restore_unfinished", "store_full", "store_hanging", "partition_majority", "consensus")
@@ -81,7 +76,6 @@ def connected(invocation: Invocation, *, reconnect: bool = False) -> Iterator["C
         # The share applied only to connecting. Requests get the whole timeout.
         client.timeout = invocation.timeout_s
         with client:
-            warn_of_old_members(functools.partial(versioned_members, client))
             try:
                 yield client
             except DeadlineExceeded as error:
@@ -135,24 +129,6 @@ def members_of(client: "Client") -> list[dict[str, Any]]:
     """Return the members in the connected node's view, sorted by name."""
     rows: list[dict[str, Any]] = send_request(client, "fdn.node.members")
     return sorted(rows, key=lambda row: (row["name"], row["node"]))
-
-
-def versioned_members(client: "Client") -> list[dict[str, Any]]:
-    """Return the rows of `fdn.node.members`, each with a `version` that is empty if it is unknown."""
-    rows = members_of(client)
-    if "version" in rows[0]:
-        return rows
-    versions: dict[str, dict[str, Any]] = {}  # the connected node is too old to list versions
-    for row in [it for it in rows if it["status"] == "alive"][:_VERSION_QUERIES_MAX]:
-        with contextlib.suppress(Error), member_client(client, row) as other:
-            other_rows = members_of(other)
-            if "version" in other_rows[0]:
-                versions = {it["node"]: {key: it[key] for key in ("version", "pid", "standing")} for it in other_rows}
-                break
-            # This member lists no versions either, so it runs the first release. One newer member knows the versions of
-            # all.
-            versions[row["node"]] = {"version": FIRST_VERSION}
-    return [it | versions.get(it["node"], {"version": ""}) for it in rows]
 
 
 def find_member(members: Sequence[dict[str, Any]], name: str) -> dict[str, Any]:

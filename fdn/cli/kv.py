@@ -128,7 +128,7 @@ def delete(invocation: Invocation, /, key: str, prefix: bool, yes: bool) -> None
             raise
         # The deletion has happened, but its reply exceeded one message. The error carries `count` and `revision`.
         result = dict(error.facts)
-    deleted = result["count"] if "count" in result else len(result["rows"][0])  # older nodes send no count
+    deleted = result["count"]
     if not deleted and not prefix:
         raise NotFound(f'there is no key "{key}"', hint="`fdn kv ls` lists the keys", key=key)
     invocation.emit({"key": key, "deleted": deleted, "revision": result["revision"]})
@@ -238,7 +238,7 @@ def txn(invocation: Invocation, /, transaction: str) -> None:
         )
     result = _txn(invocation, given)
     invocation.emit(result | {"rows": [[_format_entry(row) for row in rows] for rows in result["rows"]]})
-    if (shown := sum(map(len, result["rows"]))) < result.get("count", 0):
+    if (shown := sum(map(len, result["rows"]))) < result["count"]:
         note(f"note: {shown} of {result['count']} rows are shown; `fdn kv ls` lists all keys")
 
 

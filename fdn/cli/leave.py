@@ -61,7 +61,7 @@ def command(invocation: Invocation, /, yes: bool, dry_run: bool, node: str | Non
 
 
 def _risks(client: "Client", leaver: dict[str, Any]) -> list[str]:
-    """Return descriptions of what the cluster loses with this node. An old or blocked node reports none."""
+    """Return descriptions of what the cluster loses with this node. A blocked node reports none."""
     with contextlib.suppress(Error), member_client(client, leaver) as leaver_client:
         risks: list[str] = leaver_client.call(
             "fdn.node.retire", {"action": "risks"}, channel="coordination", timeout=_RISKS_TIMEOUT_S

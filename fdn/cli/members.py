@@ -9,10 +9,10 @@ import click
 from fdn.cli.cluster_problems import cluster_problems, problems_of
 from fdn.cli.command_aliases import advice_for
 from fdn.cli.completers import complete_members
-from fdn.cli.connection import connected, find_member, members_of, versioned_members
+from fdn.cli.connection import connected, find_member, members_of
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options
-from fdn.cli.output import Column, Output, note
+from fdn.cli.output import Column, note
 from fdn.cli.watch_loop import watch_option, watch_rows
 from fdn.errors import Error, NotFound
 from fdn.warnings.problems import Problem
@@ -63,7 +63,7 @@ def command(invocation: Invocation, /, status: str | None, show_all: bool, watch
 
     def fetch(client: Any) -> Sequence[dict[str, Any]]:
         nonlocal hidden
-        chosen = rows = versioned_members(client) if invocation.output is not Output.TABLE else members_of(client)
+        chosen = rows = members_of(client)
         if name is not None and (name not in ("ls", "list") or any(row["name"] == name for row in rows)):
             try:
                 chosen = [find_member(rows, name)]

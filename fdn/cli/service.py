@@ -29,7 +29,7 @@ _OFFERS: Final = (
     Column("service"),
     Column("node"),
     Column("state"),
-    Column("ready", show=lambda ready: "no" if ready is False else "yes"),  # older nodes omit it
+    Column("ready", show=lambda ready: "yes" if ready else "no"),
     Column("health", show=lambda health: health or "-"),
     Column("version", show=lambda version: version or "-"),
     Column("methods"),
@@ -173,7 +173,7 @@ def stats(invocation: Invocation, /, name: str | None, by: str | None, last: flo
         rates = None
         try:
             rates = None if invocation.is_json else read_rates(client, name, "method", None)
-        except Error as error:  # an older node, or a key without the permission
+        except Error as error:  # the key may lack the permission
             note(printable(f"note: no merged figures: {error.message}"))
         services = {
             node: sorted(o["service"] for o in offers if o["node"] == node) for node in {o["node"] for o in offers}
@@ -208,10 +208,8 @@ def _stats_of(client: Any, member: dict[str, Any], services: Sequence[str], name
         return {**row, **no_counters, "error": "its event loop is blocked"}
     counts = work["dispatch"]
     # `counts` holds the node's totals, and under `services` the counters of each service.
-    if name and "services" in counts:
+    if name:
         counts = counts["services"].get(name, no_counters)  # an external service has no counters
-    elif name:
-        note(printable(f"note: {member['name']} runs an older version, and counts all its services together"))
     return {**row, **{key: counts[key] for key in _COUNTERS}, "error": ""}
 
 

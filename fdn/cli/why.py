@@ -90,8 +90,6 @@ def _box_of_last_death(client: "Client", name: str) -> list[dict[str, Any]]:
     """Return a list with at most one black box: that of the last death of the node `name`."""
     try:
         boxes = request_cluster(client, "fdn.blackbox.get", name=name)["boxes"]
-    except NotFound:  # the node runs an older version
-        return []
     except (Denied, DeadlineExceeded) as error:
         note(f"note: the black box is not shown: {error.message}")
         return []

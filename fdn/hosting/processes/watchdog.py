@@ -62,7 +62,6 @@ class WorkerWatchdog:
 
         async def report_periodically() -> None:
             while self._beat.get("seeds"):
-                # with an empty process, an earlier release finds no match
                 await self._report(process="", is_starting=True)
                 await asyncio.sleep(_REPORT_EVERY_S)
 

@@ -27,7 +27,7 @@ import msgspec
 from msgspec.structs import replace
 
 from fdn.errors import NotFound, Overloaded
-from fdn.services.alerts.settings import BUILTIN, AlertSettings
+from fdn.services.alerts.settings import AlertSettings
 from fdn.warnings.problems import Problem
 
 __all__ = (
@@ -111,8 +111,8 @@ class Alert(msgspec.Struct, frozen=True):
 
     @property
     def is_rule(self) -> bool:
-        """Whether a rule or a pattern raised this alert. The name counts too: older releases omit `builtin`."""
-        return not (self.builtin or self.name in (*BUILTIN, "overflow"))
+        """Whether a rule or a pattern raised this alert."""
+        return not (self.builtin or self.name == "overflow")
 
     def matches(self, pattern: str) -> bool:
         """Return whether a pattern with `*` matches this alert's id, name, subject, node or service."""

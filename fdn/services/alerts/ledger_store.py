@@ -15,6 +15,7 @@ import msgspec
 from fdn.coordination.key_value.metadata_store import MetadataStore, StoredEntry
 from fdn.coordination.locks.fenced_lease import FencedLease
 from fdn.errors import Conflict, Corrupt, Error
+from fdn.migrations.alerts import with_builtin
 from fdn.services.alerts.alert_ledger import AlertEvent, AlertLedger
 
 __all__ = ("LedgerStore",)
@@ -31,18 +32,13 @@ class LedgerStore:
 
     Args:
         send_request: Sends a system request to this node, with a timeout in seconds.
-        may_archive: Returns whether every member's release can read archived events. By default, nothing is archived.
 
     Attributes:
         ledger: The replica, which callers change in place.
         written_revision: The revision of this node's last write.
     """
 
-    def __init__(
-        self, me: str, send_request: Callable[[str, Any, float], Awaitable[Any]], may_archive: Callable[[], bool] = bool
-    ) -> None:
-        # the default, `bool`, returns False
-        self._may_archive = may_archive
+    def __init__(self, me: str, send_request: Callable[[str, Any, float], Awaitable[Any]]) -> None:
         self._archive: dict[str, AlertEvent | None] = {}  # archived events by id; None for an unreadable entry
         self._metadata = MetadataStore(
             lambda request, payload: send_request(request, payload, _TIMEOUT_S), timeout_s=_TIMEOUT_S
@@ -116,8 +112,6 @@ class LedgerStore:
 
     def _archive_changes(self, ledger: AlertLedger) -> dict[str, AlertEvent | None]:
         """Return the archive entries to write, by event id. None means that the entry is to be deleted."""
-        if not self._may_archive():
-            return {}
         history = ledger.history
         added = [key for key, it in history.items() if not it.due and self._archive.get(key) != it]
         dropped = [key for key in self._archive if key not in history]
@@ -139,6 +133,7 @@ class LedgerStore:
         except (ValueError, RecursionError) as error:
             hint = f"upgrade this node, or delete the key {_LEDGER}"
             raise Corrupt(f"the stored alerts cannot be read: {error}", hint=hint) from None
+        stored.alerts = with_builtin(stored.alerts)
         if self._archive:
             events = {key: it for key, it in self._archive.items() if it} | stored.history
             stored.history = dict(sorted(events.items(), key=lambda it: it[1].at))

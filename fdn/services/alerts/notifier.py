@@ -68,11 +68,7 @@ class Notifier:
         self.settings = settings
         self._me = kernel.identity.node
         self._run_id = f"{self._me}/{kernel.identity.generation}"
-        self.store = LedgerStore(
-            self._me,
-            functools.partial(kernel.control.send_request, self._me),
-            lambda: kernel.identity.may_write("0.3.0"),
-        )
+        self.store = LedgerStore(self._me, functools.partial(kernel.control.send_request, self._me))
         self.evaluator = AlertEvaluator(part, settings)
         self.delivery = AlertDelivery(self.store, settings, kernel.settings.cluster, kernel.wall)
         self._now = kernel.host.loop.time

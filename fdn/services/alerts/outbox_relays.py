@@ -33,7 +33,7 @@ class _RelayRun(msgspec.Struct):
     generation: int
     name: str
     outboxes: list[str]
-    addresses: list[tuple[str, str]] = []  # pairs of outbox and database; an older node drops them when it writes
+    addresses: list[tuple[str, str]] = []  # pairs of outbox and database
     identities: dict[str, str] = {}  # by address, what the database has said about itself; empty if unknown
 
 

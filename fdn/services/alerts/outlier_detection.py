@@ -109,14 +109,14 @@ def _has_recovered(batch: CallBatch, vitals: Vitals) -> bool:
         # seconds since the last error (`quiet[0]`), times the errors per second that led up to it
         it.quiet[0] * it.quiet[2][0] / QUIET_SPANS_S[0][0] >= _MISSED_ERRORS_MIN
         for it in _handler_reports(batch.service, vitals)
-        if it.quiet and it.quiet[2] and it.present and it.present[1]
+        if it.quiet and it.quiet[2] and it.present[1]
     )
 
 
 def _recent_batch(batch: CallBatch, vitals: Vitals) -> CallBatch:
     """Return the batch with the counts of the last few seconds, or unchanged if those had no calls."""
     for report in _handler_reports(batch.service, vitals):
-        if report.present and report.present[1] >= 1:
+        if report.present[1] >= 1:
             span_s, calls, errors = report.present
             return replace(batch, calls=round(calls), errors=errors, age_s=0.0, span_s=span_s)
     return batch
@@ -216,7 +216,7 @@ def _sustained_median_s(sibling: CallBatch, began_s: float, ended_s: float) -> f
 
     The span lies between `began_s` and `ended_s` seconds ago. The result is infinite if too little of it is known.
     """
-    if not sibling.spells:  # an older release sends no segments
+    if not sibling.spells:  # a batch from the history of metrics has no segments
         return sibling.median_s
     if 0 < (unknown_s := sibling.spells[-1][1] - ended_s) <= _SAMPLE_S and unknown_s < began_s - ended_s:
         ended_s += unknown_s  # the sibling's last call came just before a sample, and the suspect's just after it

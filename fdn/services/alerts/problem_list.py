@@ -26,7 +26,7 @@ class AlertListReply(msgspec.Struct):
 
     Attributes:
         closed: The ids of the alerts that an operator has closed.
-        services: The last hosts of each service. None from an older release.
+        services: The last hosts of each service. None if no node evaluates alerts.
     """
 
     alerts: list[Alert] = []

@@ -98,13 +98,13 @@ class _Failures:
             for index, span_s in enumerate(BURN_WINDOWS_S)
         }
         self.burn = next((long_s for long_s, short_s, rate in _BURNS if self._burns(long_s, short_s, rate)), 0)
-        counts = [(it.direction, *(it.present or (BURN_WINDOWS_S[0], *it.windows[0]))) for _, it in reports]
+        counts = [(it.direction, *it.present) for _, it in reports]
         shortest = _Window.of(counts)._replace(span_s=max(count[1] for count in counts))
         # the windows of 30 s and 5 min, and that of 30 min only while a burn rate is exceeded
         longer = [self.windows[span_s] for span_s in BURN_WINDOWS_S[: 3 if self.burn else 2]]
         spans_s = [shortest.span_s, *BURN_WINDOWS_S]
         failed = [it for _, it in reports if it.windows[2][1]]
-        if not shortest.errors and all(it.quiet for it in failed):
+        if not shortest.errors:
             # Only `_have_errors_ended` may conclude anything from a few quiet seconds, because only its result is
             # stable.
             shortest, spans_s[0] = shortest._replace(calls=0), 0.0
@@ -128,7 +128,7 @@ def _have_errors_ended(reports: list[ServiceErrors]) -> bool:
     """
     # each is (direction, lower bound of the quiet seconds, upper bound, expected errors by span)
     known = [(it.direction, *it.quiet) for it in reports if it.quiet is not None]
-    if not known or len(known) < len(reports):
+    if not known:
         return False
     quiet_s, expected = min(it[1] for it in known), collections.defaultdict[tuple[str, int], float](float)
     for direction, own_s, _, counts in known:
@@ -238,7 +238,7 @@ def _failing_services(
     beginning = {  # services that have errors right now, but too few for a problem
         f"error_budget:{name}"
         for name, reports in services.items()
-        if name not in failing and any(it.present and it.present[2] for _, it in reports)
+        if name not in failing and any(it.present[2] for _, it in reports)
     }
     for service, (failures, present) in failing.items():
         short, long = failures.windows[30], failures.windows[failures.burn or 300]
@@ -372,7 +372,7 @@ def _stopped_traffic(services: Mapping[str, _Reports], vitals: Mapping[str, Vita
     """Yield `traffic_stopped` for each service whose steady traffic has stopped."""
     for service, reports in services.items():
         steady = [it for _, it in reports if it.stopped[1]]
-        if not steady or any((it.present[1] if it.present else it.windows[0][0]) for _, it in reports):
+        if not steady or any(it.present[1] for _, it in reports):
             continue
         silent_s = min(it.stopped[0] for it in steady)
         # From 30 s of silence on, the 30 s window must be free of calls too.

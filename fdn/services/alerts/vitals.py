@@ -24,21 +24,21 @@ class ServiceErrors(msgspec.Struct, omit_defaults=True):
     Attributes:
         direction: `in` at the handlers, `out` at the callers, or `event` for a subject.
         windows: Calls and errors in each of `BURN_WINDOWS_S`.
-        present: Length, calls and errors of the last few seconds. None from an older release.
+        present: Length, calls and errors of the last few seconds.
         covered_s: The age of the member's oldest sample, which may be less than a window.
         failing_s: How long the current errors have lasted.
         retries: Length, attempts and retries of the callers' last 10 s or more.
         stopped: Seconds since steady traffic stopped, and its calls per second.
         error: The name of the most frequent error in the latest sample that had errors.
-        quiet: The result of `ErrorWindows.quiet`. None without an error, and from an older release.
-        failed_s: Seconds since the last sample with a new error. 0 without an error, and from an older release.
+        quiet: The result of `ErrorWindows.quiet`. None without an error.
+        failed_s: Seconds since the last sample with a new error. 0 without an error.
         retried_s: Seconds since the last sample with a new retry; 0 without `retries`.
     """
 
     service: str
     direction: str
     windows: Annotated[list[tuple[_Amount, _Amount]], msgspec.Meta(min_length=len(BURN_WINDOWS_S))]
-    present: tuple[_Amount, _Amount, _Amount] | None = None
+    present: tuple[_Amount, _Amount, _Amount]
     covered_s: _Amount = BURN_WINDOWS_S[-1]
     failing_s: _Amount = 0.0
     retries: tuple[_Amount, _Amount, _Amount] = (0.0, 0.0, 0.0)
@@ -98,7 +98,7 @@ class Vitals(msgspec.Struct, omit_defaults=True):
         callees: For each service of the member, the services that it has called.
         wanted: Services for which a call found no instance within the last minute.
         unknown: Targets that no known service has, and to which a call failed within the last minute.
-        subjects: Subjects with recent events. An older release leaves out those without an error.
+        subjects: Subjects with recent events.
         problems: The problems that the member's parts report, and that its own records show.
         is_cold: Whether the member has just begun to sample, and so cannot date its errors yet.
         is_late: Whether the sample did not finish in time. Only `problems` is then valid.

@@ -86,9 +86,7 @@ class VitalsReporter:
         if last is None or (last.done() and (is_old or not services <= self._services)):
             self._services = services  # one sample at a time, so a hanging disk blocks one thread at most
             last = self._sampling = start_task(self._sample(services, is_first=last is None))
-        # An older release names no witnesses, and would mistake a late reply without figures for a healthy one. It
-        # therefore gets no timeout.
-        late = asyncio.wait([last], timeout=_SAMPLE_TIMEOUT_S if witnesses else None)
+        late = asyncio.wait([last], timeout=_SAMPLE_TIMEOUT_S)
         is_witness = kernel.identity.node in witnesses
         # `asyncio.wait` does not cancel at its timeout, so a late sample keeps running for the next request
         _, found = await asyncio.gather(late, self._read_problems(as_witness=is_witness))

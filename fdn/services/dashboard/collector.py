@@ -225,9 +225,7 @@ class OverviewCollector:
         recent.cursors = {each.node: previous.cursors.get(each.node, 0) for each in members.values()}
         query = SampleQuery(_RECENT_S, cursors=recent.cursors, changes_max=_CHANGES_MAX)
         if len(members) > _SMALL_CLUSTER:
-            # this node first: an older member's entries lack `event`
-            ordered = sorted(members.values(), key=lambda it: not it.me)
-            witnesses = [each.node for each in ordered if each.reachable][:_WITNESSES]
+            witnesses = [each.node for each in members.values() if each.reachable][:_WITNESSES]
             query = msgspec.structs.replace(query, witnesses=witnesses)
 
         def on_sample(member: Member, sample: NodeSample) -> None:

@@ -69,17 +69,12 @@ class DoctorPart(Part):
         await self.ask_all("fdn.node.info", merge=read_clock, timeout_s=request.timeout_s / 3)
         gathered = await self.ask_all(ExamineNode(request.with_history), timeout_s=request.timeout_s * 2 / 3)
         nodes, missing = {}, {name: str(why.reason) for name, why in gathered.missing.items() if why.reason != "left"}
-        missing |= {name: "outdated" for name, why in missing.items() if why == "failed" and self._is_older(name)}
         for name, reply in gathered.answers.items():
             try:
                 nodes[name] = ExamineNode().read_reply(reply)
             except Error:
                 missing[name] = "failed"
         return ClusterCheckup(nodes, clocks, missing)
-
-    def _is_older(self, name: str) -> bool:
-        member = self.kernel.control.view().named(name)
-        return member is not None and member.version != __version__
 
     def _keys(self) -> KeyCheckup | None:
         if self.kernel.access is None:

@@ -52,7 +52,7 @@ class ClusterCheckup(msgspec.Struct, frozen=True):
 
     Attributes:
         clocks: The lower and upper bound, in seconds, of how far each member's clock is ahead of the replying node's.
-        missing: The reason for each member without findings; `outdated` for an earlier release.
+        missing: The reason for each member without findings.
     """
 
     nodes: dict[str, NodeCheckup]

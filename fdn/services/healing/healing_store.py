@@ -12,6 +12,7 @@ import msgspec
 from fdn.coordination.key_value.metadata_store import MetadataStore, StoredEntry
 from fdn.coordination.locks.fenced_lease import FencedLease
 from fdn.errors import Conflict, Corrupt
+from fdn.migrations.healing import without_stable_rollback
 from fdn.services.healing.requests import HealingAction, HealingPolicy
 from fdn.services.healing.settings import HealingSettings
 
@@ -48,9 +49,7 @@ class HealingStore:
     async def read(self, consistency: str = "linearizable") -> HealingRecords:
         """Return the policy and the ledger."""
         policy, ledger = [await self._metadata.read(key, None, consistency) for key in (_POLICY, _LEDGER)]
-        return HealingRecords(
-            _decode(policy, HealingPolicy), _decode(ledger, list[HealingAction]) or (), (policy, ledger)
-        )
+        return HealingRecords(_decode(policy, HealingPolicy), _actions(ledger), (policy, ledger))
 
     async def write(self, read: HealingRecords, actions: Sequence[HealingAction]) -> bool:
         """Take the lease and replace the ledger, unless the policy or the ledger has changed since `read`."""
@@ -63,7 +62,7 @@ class HealingStore:
         """Return the action that may be carried out or undone now, and the id of the node that holds the lease."""
         policy, ledger, lease = await self._metadata.read_each([_POLICY, _LEDGER, _LEASE])
         enabled = (_decode(policy, HealingPolicy) or HealingPolicy()).enabled
-        open_actions = (it for it in _decode(ledger, list[HealingAction]) or () if it.enabled and not it.ended_at)
+        open_actions = (it for it in _actions(ledger) if it.enabled and not it.ended_at)
         return next((it for it in open_actions if it.remedy in enabled), None), (lease.value or b"").decode()
 
     async def change_policy(self, change: Callable[[HealingPolicy | None], HealingPolicy]) -> HealingPolicy:
@@ -87,6 +86,10 @@ def kept_actions(actions: Sequence[HealingAction], settings: HealingSettings) ->
     counted = {it.number for it in real if real[-1].at - it.at < settings.window_s}
     kept = (it for it in actions if it.number in newest or it.number in counted or not it.ended_at)
     return sorted(kept, key=lambda it: it.number)
+
+
+def _actions(ledger: StoredEntry) -> list[HealingAction]:
+    return [without_stable_rollback(it) for it in _decode(ledger, list[HealingAction]) or ()]
 
 
 def _readable_policy(entry: StoredEntry) -> HealingPolicy | None:

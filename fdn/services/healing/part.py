@@ -29,7 +29,7 @@ from fdn.services.healing.healing_store import HealingRecords, HealingStore
 from fdn.services.healing.node_remedies import RepairRemedy, ReplaceRemedy, RestartRemedy, record_restart
 from fdn.services.healing.planning import process_of, summary_of
 from fdn.services.healing.requests import HealingHistory, HealingPlan, HealingPolicy
-from fdn.services.healing.sensors import FrozenReports, PathReaders, callers_of, calls_of, handled_calls, marked_paths
+from fdn.services.healing.sensors import FrozenReports, PathReaders, callers_of, calls_of, handled_calls
 from fdn.services.healing.service_remedies import DriftRemedy, EjectRemedy, RollbackRemedy
 from fdn.services.healing.settings import REMEDY_KINDS, HealingSettings, remedy_kinds
 from fdn.system_requests.retry import any_error, with_retries
@@ -189,7 +189,6 @@ class HealingPart(Part):
             work=redacted(work),
             may_be_long=may_be_long,
             reads=await self._readers.find(request.paths),
-            marked=marked_paths(self.kernel, request.paths),
             callers={it: callers_of(self.kernel, it) for it in request.services},
             calls=calls_of(self.kernel, request.services),
             process=process_of(self.kernel.control.last_view.members.get(self.kernel.identity.node)),
@@ -281,7 +280,7 @@ class HealingPart(Part):
         while True:
             await self._is_watching.wait()
             members = kernel.control.last_view.members
-            others = [it for it in members.values() if it.reachable and not it.me and not it.is_outdated]
+            others = [it for it in members.values() if it.reachable and not it.me]
             seeds = [
                 it.endpoints["coordination"] for it in sorted(others, key=lambda it: not _is_leader(it))[:_SEEDS_MAX]
             ]

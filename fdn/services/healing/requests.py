@@ -209,7 +209,6 @@ class NodeFindings(msgspec.Struct, frozen=True):
         work: The user code that blocks the event loop of a wedged node.
         may_be_long: Whether no caller waits for that work.
         reads: For each service, the requested configuration paths that it has read.
-        marked: The requested paths whose field has `never_take_back`. Only a healer of 0.3.0 reads them.
         callers: For each requested service, the member's services that have called it.
         calls: The requested services' call counters since `process` started, by `in SERVICE` and `out SERVICE`.
         process: The id of the member's current process.
@@ -220,7 +219,6 @@ class NodeFindings(msgspec.Struct, frozen=True):
     work: str = ""
     may_be_long: bool = False
     reads: dict[str, list[str]] = {}
-    marked: list[str] = []
     callers: dict[str, list[str]] = {}
     calls: Samples = {}
     process: str = ""

@@ -28,7 +28,6 @@ __all__ = (
     "calls_of",
     "config_tree",
     "handled_calls",
-    "marked_paths",
 )
 
 _DRIFT_EVERY_S: Final = 10.0
@@ -43,12 +42,6 @@ _STATS_S: Final = 1.0
 def config_tree(kernel: "Kernel") -> Any:
     """Return this node's `ConfigTree`, or None if it uses no live configuration."""
     return None if kernel.started("config") is None else kernel.node._config_holder().tree
-
-
-def marked_paths(kernel: "Kernel", paths: Sequence[str]) -> list[str]:
-    """Return the paths whose field has `never_take_back`."""
-    rows = tree.describe("") if paths and (tree := config_tree(kernel)) else ()
-    return [it["path"] for it in rows if it.get("never_take_back") and it["path"] in paths]
 
 
 def callers_of(kernel: "Kernel", service: str) -> list[str]:

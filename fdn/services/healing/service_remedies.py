@@ -352,8 +352,7 @@ class RollbackRemedy(ExperimentRemedy, _ConfigRemedy):
         """Do nothing: the request only confirms that the action is current. The experiment makes the changes."""
 
     async def undo(self, action: HealingAction) -> None:
-        # An action without suspects is from an older version of fdn, which made a stable release instead of a trial.
-        await (self.end_trial(action.result) if action.releases else super().undo(action))
+        await self.end_trial(action.result)
 
     async def end_trial(self, reason: str) -> None:
         """Revert the healer's trial, if there is one."""

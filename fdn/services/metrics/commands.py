@@ -137,10 +137,7 @@ def query_cluster(client: Any, **fields: Any) -> "MetricsResult":
     for name in ("last", "step"):
         if fields.get(f"{name}_s") is not None and fields[f"{name}_s"] < 0.001:
             raise click.BadParameter("expected a duration above 0, such as 5m", param_hint=f"--{name}")
-    try:
-        return msgspec.convert(send_request(client, QUERY, fields | {"timeout_s": client.timeout / 2}), MetricsResult)
-    except NotFound as error:
-        raise NotFound("this node's version has no metrics", hint="name a newer node with --join") from error
+    return msgspec.convert(send_request(client, QUERY, fields | {"timeout_s": client.timeout / 2}), MetricsResult)
 
 
 def emit_merged(

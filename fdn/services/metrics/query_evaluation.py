@@ -193,10 +193,7 @@ def _spread(merged: MetricSeries, first: _FirstInterval, step_s: float) -> None:
 
 
 def _rescale_rate(point: MetricPoint, seconds: float) -> None:
-    """Rescale a point's rate to a longer duration.
-
-    A point from an older version has no `seconds`, and is not rescaled.
-    """
+    """Rescale a point's rate to a longer duration."""
     if point.rate and 0 < point.seconds < seconds:
         point.rate *= point.seconds / seconds
     point.seconds = max(point.seconds, seconds)

@@ -11,7 +11,7 @@ from click.core import ParameterSource
 
 from fdn.cli.completers import complete_members
 from fdn.cli.confirmation import confirm
-from fdn.cli.connection import connected, find_member, member_client, send_request, versioned_members
+from fdn.cli.connection import connected, find_member, member_client, members_of, send_request
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import note
@@ -45,7 +45,7 @@ def command(invocation: Invocation, /, yes: bool, cancel: bool, node: str) -> No
     has_timeout = click.get_current_context().get_parameter_source("timeout") is not ParameterSource.DEFAULT
     limit_s = invocation.timeout_s if has_timeout or invocation.timeout_s != Invocation().timeout_s else math.inf
     with connected(invocation) as client:
-        member = find_member(versioned_members(client), node)
+        member = find_member(members_of(client), node)
         _check_can_retire(member)
         name, began_at = member["name"], time.monotonic()
         if cancel:

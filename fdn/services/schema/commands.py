@@ -1,6 +1,5 @@
 """`fdn schema`: exports the signatures of apps or of a running cluster."""
 
-import contextlib
 import json
 from pathlib import Path
 from typing import Any
@@ -8,13 +7,11 @@ from typing import Any
 import click
 
 from fdn.cli.cluster_queries import request_cluster_typed
-from fdn.cli.connection import connected, member_client, members_of
+from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import note, printable
-from fdn.errors import Error
-from fdn.runtime.membership.view import version_key
 from fdn.services.schema.requests import DescribeCluster
 
 __all__ = ("command",)
@@ -77,14 +74,6 @@ def _of_cluster(invocation: Invocation) -> tuple[dict[str, Any], list[str]]:
     """Return the cluster's document, and a warning for each missing member and each conflicting signature."""
     with connected(invocation) as client:
         found = request_cluster_typed(client, DescribeCluster())
-        # A node of 0.3.0 mistakes another version's description for different code, so ask the newest node again.
-        if found.mixed:
-            with contextlib.suppress(Error):
-                living = [it for it in members_of(client) if it["status"] == "alive" or it["me"]]
-                newest = max(living, key=lambda it: (version_key(it["version"]), it["me"]))
-                if not newest["me"]:
-                    with member_client(client, newest) as own:
-                        found = request_cluster_typed(own, DescribeCluster())
     warnings = [f"no answer from {name} ({why}), so its signatures are missing" for name, why in found.missing.items()]
     warnings += [f"the members differ in {name}; this is the youngest member's signature" for name in found.mixed]
     return found.document, warnings

@@ -70,7 +70,6 @@ def test_only_what_is_new_counts_as_worse():
     assert not gone.regressions(without("c").baseline())
     assert [*worse.regressions(WELL.baseline())] == ["node:c", "service:shop@w", "error_budget:echo"]
     assert not worse.regressions(WELL.baseline(), ["node:*", "service:shop", "error_budget"])
-    assert not WELL.regressions(replace(WELL, problems=None).baseline())  # an old release lists no problems
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,6 @@ import click
 from fdn.cli.connection import connected, send_request
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.member_versions import warned_members
 from fdn.cli.options import Invocation, cluster_options, long_duration
 from fdn.cli.output import Column, Output, Printer, note, printable
 from fdn.cli.watch_loop import retry_read
@@ -85,8 +84,7 @@ def note_incomplete(reply: Mapping[str, Any], consequence: str = "") -> None:
     """Print notes about an incomplete reply: members that did not reply, or a node that has not met its cluster."""
     if reply.get("cut_off"):
         note("note: the node has not met its cluster, so it shows the defaults instead of the cluster's release")
-    # leave out the members that this command has already warned of
-    if silent := [name for name in reply["silent"] if name not in warned_members()]:
+    if silent := reply["silent"]:
         note(printable(f"note: no answer from {', '.join(silent)}{consequence}"))
 
 

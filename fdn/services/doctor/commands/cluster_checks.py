@@ -4,7 +4,7 @@ import contextlib
 from typing import Final
 
 from fdn.cli.cluster_problems import cluster_problems, problems_of
-from fdn.cli.connection import connected, members_of, versioned_members
+from fdn.cli.connection import connected, members_of
 from fdn.cli.member_versions import listed_versions, upgrade_status
 from fdn.cli.options import Invocation
 from fdn.errors import Error
@@ -22,7 +22,7 @@ def examine_versions(invocation: Invocation) -> list[CheckResult]:
     """Return a warning for an upgrade that has not ended."""
     try:
         with connected(invocation) as client:
-            found = upgrade_status(versioned_members(client))
+            found = upgrade_status(members_of(client))
     except Error:
         return []  # other checks report an unreachable cluster
     if found["state"] == "confirmed":

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.cli.connection import members_of, send_request
-from fdn.errors import Error, NotFound, VersionMismatch
+from fdn.errors import Error
 from fdn.keys.authorized import utc
 from fdn.services.doctor.commands.machine_checks import FDS_FAIL, FDS_WARN, SHM_WARN, CheckResult, Verdict
 from fdn.values.text import first_names
@@ -46,19 +46,11 @@ _PER_NODE_SETTINGS: Final = (
 
 
 def fetch_checkup(client: "Client", *, with_history: bool = False) -> "ClusterCheckup":
-    """Fetch the findings of all members through the connected node.
-
-    Raises:
-        VersionMismatch: The node's release is too old for this request.
-    """
+    """Fetch the findings of all members through the connected node."""
     from fdn.services.doctor.requests import ExamineCluster
 
-    try:
-        # the node's timeout is below the client's, so that a partial result still arrives
-        return send_request(client, ExamineCluster(with_history, min(0.8 * client.timeout, 3600.0)))
-    except NotFound:
-        hint = "upgrade it, or name an upgraded node with --join"
-        raise VersionMismatch(f"node {client.node['name']} is too old to examine the members", hint=hint) from None
+    # the node's timeout is below the client's, so that a partial result still arrives
+    return send_request(client, ExamineCluster(with_history, min(0.8 * client.timeout, 3600.0)))
 
 
 def evaluate_checkup(found: "ClusterCheckup", now: float) -> list[CheckResult]:
@@ -108,12 +100,10 @@ _Fault = tuple[Verdict, str, str]
 
 
 def _unexamined(missing: Mapping[str, str]) -> Iterator[_Fault]:
-    hints = {
-        "outdated": "upgrade them, or run `fdn doctor` on their machines",
-        "denied": "allow the answering node `admin doctor.read`, or name another node with --join",
-    }
     for reason, names in _grouped(missing).items():
-        hint = hints.get(reason, f"see `fdn why {names[0]}`")
+        hint = f"see `fdn why {names[0]}`"
+        if reason == "denied":
+            hint = "allow the answering node `admin doctor.read`, or name another node with --join"
         yield Verdict.WARN, f"{_format_names(names)} could not be examined: {reason}", hint
 
 

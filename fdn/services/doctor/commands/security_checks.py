@@ -216,9 +216,8 @@ def _check_cluster(invocation: Invocation, settings: Settings) -> Iterator[Check
     try:
         with connected(invocation) as client:
             sent_at = time.time()
-            theirs = send_request(client, "fdn.node.info").get("time")
-            if isinstance(theirs, float):
-                yield _clocks(theirs, sent_at, time.time())
+            theirs = send_request(client, "fdn.node.info")["time"]
+            yield _clocks(theirs, sent_at, time.time())
             if settings.key_file:
                 yield _revision(settings, send_request(client, "fdn.keys.get"))
     except Denied as error:

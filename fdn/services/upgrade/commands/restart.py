@@ -14,7 +14,7 @@ from fdn.cli.connection import connected, find_member, member_client, members_of
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options, operator_name
 from fdn.cli.output import note
-from fdn.errors import Conflict, DeadlineExceeded, Error, NotFound, VersionMismatch
+from fdn.errors import Conflict, DeadlineExceeded, Error
 from fdn.services.upgrade.requests import CheckRestart, RestartNode
 
 __all__ = ("command",)
@@ -45,12 +45,7 @@ def command(invocation: Invocation, /, why: str, force: bool, dry_run: bool, yes
         if member["status"] in ("dead", "left"):
             raise Conflict(f"node {name} is not running: its status is {member['status']}", hint="start it")
         with member_client(client, member) as own:
-            try:
-                outlook = send_request(own, CheckRestart())
-            except NotFound:
-                raise VersionMismatch(
-                    f"node {name} is too old to restart on request", hint="restart it by hand"
-                ) from None
+            outlook = send_request(own, CheckRestart())
             if not dry_run:
                 confirm(f"Node {name} will drain, stop and start again.", yes or not sys.stdin.isatty())
                 outlook = send_request(own, RestartNode(why, operator_name(), force))

@@ -11,7 +11,7 @@ import click
 import msgspec
 
 from fdn.cli.confirmation import confirm
-from fdn.cli.connection import connected, send_request, versioned_members
+from fdn.cli.connection import connected, members_of, send_request
 from fdn.cli.context_store import user_folder
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
@@ -19,7 +19,7 @@ from fdn.cli.member_versions import confirmed_version, listed_versions, upgrade_
 from fdn.cli.options import Invocation, cluster_options, duration, stacked
 from fdn.cli.output import Column, note, printable
 from fdn.errors import Conflict, Error, NotFound
-from fdn.runtime.membership.view import FIRST_VERSION, version_key
+from fdn.runtime.membership.view import version_key
 from fdn.services.upgrade.commands.rolling.cluster_health import ClusterHealth
 from fdn.services.upgrade.commands.rolling.cluster_observer import ClusterObserver
 from fdn.services.upgrade.commands.rolling.restart_command import RestartCommand
@@ -44,8 +44,8 @@ _PLAN = (
 def _version(text: str) -> str:
     numbers = text.strip().lstrip("vV").split(".")
     if text and not all(map(str.isdecimal, numbers)):
-        raise click.BadParameter("expected a version of fdn, such as 0.2.0")
-    # Pad to three numbers, so that `0.3` becomes `0.3.0`. An empty text means that no version is given.
+        raise click.BadParameter("expected a version of fdn, such as 0.7.0")
+    # Pad to three numbers, so that `0.7` becomes `0.7.0`. An empty text means that no version is given.
     return text and ".".join(numbers + ["0"] * (3 - len(numbers)))
 
 
@@ -143,7 +143,7 @@ def status(invocation: Invocation, /) -> None:
     `run` is the progress of the last `fdn upgrade run`.
     """
     with connected(invocation) as client:
-        found = upgrade_status(versioned_members(client))
+        found = upgrade_status(members_of(client))
     # the versions are shown even without a majority
     with contextlib.suppress(Error), ClusterObserver(invocation) as observer:
         if (record := _store(invocation, observer).read()) is not None:
@@ -162,10 +162,8 @@ def status(invocation: Invocation, /) -> None:
 def confirm_upgrade(invocation: Invocation, /, yes: bool, force: bool) -> None:
     """Let the nodes write formats that the former version cannot read. You cannot go back afterwards."""
     with connected(invocation) as client:
-        found = upgrade_status(versioned_members(client))
-        # `FIRST_VERSION` is fdn's first release. A cluster with such a member cannot be confirmed, even if all versions
-        # agree.
-        if found["state"] == "mixed" or FIRST_VERSION in found["versions"]:
+        found = upgrade_status(members_of(client))
+        if found["state"] == "mixed":
             raise Conflict(
                 f"the upgrade cannot be confirmed: {listed_versions(found)}", hint="upgrade every member first"
             )
@@ -232,7 +230,7 @@ def _select_nodes(
     first: str = "",
 ) -> list[str]:
     """Return the selected nodes in restart order. A node that is down counts if it is `first`, or named in full."""
-    if to and version_key(to) < version_key(confirmed := confirmed_version(observer.with_client(versioned_members))):
+    if to and version_key(to) < version_key(confirmed := confirmed_version(observer.with_client(members_of))):
         raise Conflict(f"fdn {to} cannot read stores that are confirmed for {confirmed}", hint="restore a backup")
     patterns = [it.strip() for pattern in patterns for it in pattern.split(",") if it.strip()]
     members = [it for it in health.members.values() if it.is_running or it.name in (first, *patterns)]
@@ -271,14 +269,10 @@ def _preflight_check(
                 f"{name} holds the only copy of consensus, and has no data_dir",
                 hint="start another member first, or pass --force to lose its keys, queues and tasks",
             )
-        try:
-            # "way" is the method by which the node would be started again; it is empty without one.
-            can_restart = has_command or observer.request_member(name, "fdn.restart.check", {})["way"]
-        except NotFound:
-            can_restart = False
-        if not can_restart:
+        # "way" is the method by which the node would be started again; it is empty without one.
+        if not (has_command or observer.request_member(name, "fdn.restart.check", {})["way"]):
             raise Conflict(
-                f"{name} cannot restart itself: its fdn is too old, or it does not run under `fdn run`",
+                f"{name} cannot restart itself: it does not run under `fdn run`",
                 hint="pass your own command: fdn upgrade run -- ssh {host} systemctl restart UNIT",
             )
 

@@ -85,8 +85,18 @@ def test_a_damaged_file_is_named(store: ContextStore, text: str) -> None:
 def test_a_damaged_current_file_is_no_context(store: ContextStore) -> None:
     store.write("up", MINE)
     store.use("up")
-    (store.path("up").parents[1] / "current").write_bytes(b"\xff../..")
+    (store.path("up").parents[1] / "current").write_bytes(b"../..")
     assert store.current() == ""
+
+
+def test_the_current_file_is_read_as_any_text_file(store: ContextStore) -> None:
+    store.write("up", MINE)
+    current = store.path("up").parents[1] / "current"
+    current.write_text("up\r\n", encoding="utf-8-sig")
+    assert store.current() == "up"
+    current.write_text("up\r\n", encoding="utf-16")
+    with pytest.raises(ConfigError, match="current:1: not UTF-8"):
+        store.current()
 
 
 def test_a_cluster_that_ended_is_known_by_its_process(ended_pid: int) -> None:

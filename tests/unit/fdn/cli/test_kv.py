@@ -43,7 +43,7 @@ def test_a_key_is_set_only_if_it_is_what_was_read(store: FakeCluster, capsys: py
 
 
 def test_nothing_to_remove(store: FakeCluster) -> None:
-    store.answers["fdn.kv.txn"] = lambda me, asked: {"succeeded": True, "rows": [[]], "revision": 7}
+    store.answers["fdn.kv.txn"] = lambda me, asked: {"succeeded": True, "rows": [[]], "count": 0, "revision": 7}
     assert run(["kv", "del", "color"]) == 4
     assert run(["kv", "del", "color", "--prefix"]) == 0
 

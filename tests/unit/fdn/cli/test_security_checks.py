@@ -159,11 +159,10 @@ def test_a_network_without_keys(doctor: Doctor):
 @pytest.mark.parametrize(
     ("answers", "wanted"),
     [
-        ([{}], []),
         ([{"time": 104.0}], ["OK"]),
         ([{"time": 106.0}], ["WARN"]),
-        ([{}, mock.Mock(lines=["a"], revision=1)], ["OK"]),
-        ([{}, mock.Mock(lines=["b"], revision=2)], ["WARN"]),
+        ([{"time": 100.0}, mock.Mock(lines=["a"], revision=1)], ["OK", "OK"]),
+        ([{"time": 100.0}, mock.Mock(lines=["b"], revision=2)], ["OK", "WARN"]),
         ([Denied("no")], ["FAIL"]),
         ([Denied("no", act="admin")], []),
         ([Unreachable("no", hint="check the key")], ["FAIL"]),

@@ -6,6 +6,8 @@ import pytest
 import fdn.sync
 from fdn.cli.root import run
 from fdn.errors import DeadlineExceeded, RemoteError, Unreachable
+from fdn.registry.instance import Instance
+from fdn.registry.registry_handlers import describe
 from tests.unit.fdn.cli.fakes import FakeCluster
 
 
@@ -13,7 +15,7 @@ from tests.unit.fdn.cli.fakes import FakeCluster
 def serving(world: FakeCluster) -> FakeCluster:
     world.add("n1", 7400)
     rows = [
-        {"node": node, "service": name, "methods": methods, "version": "", "capabilities": [], "state": "serving"}
+        describe(Instance(service=name, node=node, node_name=node, methods=tuple(methods)), "serving")
         for node in ("n2", "n1")
         for name, methods in (("math", ["add", "sub"]), ("echo", [""]))
     ]
@@ -118,7 +120,7 @@ def test_stats(serving: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None
     serving.add("n2", 7410)
     counters = ("calls", "casts", "failed", "expired", "cancelled", "overloaded", "queued", "running")
     serving.answers["fdn.node.work"] = lambda me, payload: (
-        {"dispatch": dict.fromkeys(counters, 7)} if me["name"] == "n1" else None
+        {"dispatch": {"services": {"math": dict.fromkeys(counters, 7)}}} if me["name"] == "n1" else None
     )
     assert run(["service", "stats", "math", "--json"]) == 9
     rows = json.loads(capsys.readouterr().out)

@@ -3,6 +3,8 @@ import json
 import pytest
 
 from fdn.cli.root import run
+from fdn.registry.instance import Instance
+from fdn.registry.registry_handlers import describe
 from tests.unit.fdn.cli.fakes import FakeCluster
 
 ACCUSED = {
@@ -30,6 +32,7 @@ def three(world: FakeCluster) -> FakeCluster:
     world.add("n3", 7420)
     world.answers["fdn.node.why"] = lambda me, payload: ROWS
     world.answers["fdn.node.services"] = lambda me, payload: []
+    world.answers["fdn.blackbox.get"] = lambda me, payload: {"boxes": []}
     return world
 
 
@@ -71,7 +74,7 @@ def test_an_unknown_member_name_is_an_error(capsys: pytest.CaptureFixture[str]) 
 
 def test_which_instances_of_a_service_get_calls(three: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:
     def row(node: str, **facts: object) -> dict[str, object]:
-        return {"service": "orders", "node": node, "capabilities": [], "methods": ["place"], **facts}
+        return describe(Instance(service="orders", node=node, node_name=node, methods=("place",)), "serving") | facts
 
     rows = [row("n3"), row("n1", health="critical", note="call:ping: no answer within 1 s"), row("n2", ready=False)]
     three.answers["fdn.node.services"] = lambda me, payload: rows

@@ -55,13 +55,13 @@ class HealthBaseline(msgspec.Struct, frozen=True):
     Attributes:
         serving: The names of the members that serve.
         services: The names of the nodes with a working instance, by service.
-        problems: The ids of the problems; None if no node could list them.
+        problems: The ids of the problems.
         client_services: The part of `services` that clients serve.
     """
 
     serving: list[str]
     services: dict[str, list[str]]
-    problems: list[str] | None
+    problems: list[str]
     client_services: dict[str, list[str]] = {}
 
 
@@ -71,13 +71,13 @@ class ClusterHealth(msgspec.Struct, frozen=True):
     Attributes:
         members: The members by name.
         services: The names of the nodes with a working instance, by service.
-        problems: The level and sentence of each problem by id; None if the queried node cannot list problems.
+        problems: The level and sentence of each problem by id.
     """
 
     members: Mapping[str, MemberHealth]
     logs: Sequence[ReplicatedLog] = ()
     services: Mapping[str, Collection[str]] = {}
-    problems: Mapping[str, tuple[str, str]] | None = None
+    problems: Mapping[str, tuple[str, str]] = {}
 
     def restart_order(self, names: Collection[str]) -> list[str]:
         """Return the restart order: nodes that are down first, then by role from stateless nodes to the leader."""
@@ -86,10 +86,9 @@ class ClusterHealth(msgspec.Struct, frozen=True):
 
     def baseline(self) -> HealthBaseline:
         """Return the baseline with which `regressions` compares later snapshots."""
-        # None stays None: it means that the problems are unknown, and not that there are none.
-        problems = self.problems and {key for key, (level, _) in self.problems.items() if level != "notice"}
+        problems = [key for key, (level, _) in self.problems.items() if level != "notice"]
         services = {service: sorted(nodes) for service, nodes in self.services.items()}
-        return HealthBaseline(sorted(self._serving()), services, None if problems is None else sorted(problems))
+        return HealthBaseline(sorted(self._serving()), services, sorted(problems))
 
     def obstacles(self, name: str) -> list[str]:
         """Return why a node must not stop yet. A node that is down has no obstacle."""
@@ -141,13 +140,11 @@ class ClusterHealth(msgspec.Struct, frozen=True):
         for service in before.services:
             for name in sorted(serving & self._lost_instances(service, before)):
                 yield f"service:{service}@{name}", f"{name} has no working instance of {service}"
-        # If the baseline has no list of problems, a warning may be older than the run.
-        levels = ("critical",) if before.problems is None else ("critical", "warning")
-        for key, (level, sentence) in (self.problems or {}).items():
+        for key, (level, sentence) in self.problems.items():
             kind, _, subject = key.partition(":")
             # That node was gone before the run, and a restart can undo the acknowledgement of its problem.
             was_gone = kind == "node_gone" and subject not in before.serving
-            if level in levels and key not in (before.problems or ()) and not was_gone:
+            if level in ("critical", "warning") and key not in before.problems and not was_gone:
                 yield key, sentence
 
     def _lost_instances(self, service: str, before: HealthBaseline) -> set[str]:

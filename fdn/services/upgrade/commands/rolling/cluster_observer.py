@@ -5,11 +5,11 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from fdn.cli.cluster_problems import cluster_problems
-from fdn.cli.connection import connected, find_member, member_client, members_of, send_request, versioned_members
+from fdn.cli.connection import connected, find_member, member_client, members_of, send_request
 from fdn.cli.options import Invocation
 from fdn.cli.output import note, printable
-from fdn.errors import DeadlineExceeded, Error, NoQuorum, NotFound, NotLeader, Unreachable
-from fdn.runtime.membership.view import FIRST_VERSION, version_key
+from fdn.errors import DeadlineExceeded, Error, NoQuorum, NotLeader, Unreachable
+from fdn.runtime.membership.view import version_key
 from fdn.services.upgrade.commands.rolling.cluster_health import ClusterHealth, MemberHealth, ReplicatedLog
 from fdn.transports.endpoint import Endpoint
 
@@ -49,7 +49,7 @@ class ClusterObserver:
 
     def __enter__(self) -> Self:
         with connected(self._invocation) as client:
-            self._rows, self._key_file = versioned_members(client), client.key_file
+            self._rows, self._key_file = members_of(client), client.key_file
             self.cluster = send_request(client, "fdn.node.info")["cluster"]
         self.has_consensus = any(_raft_status(it).get("cluster_id") for it in self._rows)
         return self
@@ -83,12 +83,7 @@ class ClusterObserver:
 
     def members(self) -> dict[str, MemberHealth]:
         """Return the members by name. Of a living and a dead member with one name, the living one counts."""
-        known = {it["node"]: it.get("version") for it in self._rows}
-        rows = self.with_client(members_of)
-        if any(_boot(it) not in map(_boot, self._rows) for it in rows if "version" not in it):
-            # A node of an old release lists no versions, and a restarted member may have a new one.
-            rows = self.with_client(versioned_members)
-        self._rows = [{"version": known.get(it["node"])} | it for it in rows]
+        self._rows = self.with_client(members_of)
         return {it["name"]: _member(it) for it in sorted(self._rows, key=lambda it: it["status"] in _LIVING)}
 
     def health(self) -> ClusterHealth:
@@ -116,7 +111,7 @@ class ClusterObserver:
         rows = [it for it in self._rows if it["status"] == "alive" and it["endpoints"].get("coordination")]
         # The best member sorts last: first by not being avoided, then by the newest version, then by not being
         # stateless.
-        rows.sort(key=lambda it: (it["name"] != self._avoided, version_key(it["version"] or ""), not _is_stateless(it)))
+        rows.sort(key=lambda it: (it["name"] != self._avoided, version_key(it["version"]), not _is_stateless(it)))
         for row in reversed(rows[-_DIALS_MAX:]):
             endpoint = row["endpoints"]["coordination"]
             client = Client(endpoint, cluster=self.cluster, timeout=_DIAL_S, reconnect=False, key_file=self._key_file)
@@ -157,7 +152,7 @@ def _member(row: dict[str, Any]) -> MemberHealth:
     )
     return MemberHealth(
         row["name"],
-        row["version"] or (FIRST_VERSION if raft_status else ""),
+        row["version"],
         "stateless" if _is_stateless(row) else raft_status.get("role") or "member",
         _boot(row),
         Endpoint.parse(endpoint).host if endpoint else "",
@@ -179,18 +174,14 @@ def _consensus(client: "Client") -> Iterator[ReplicatedLog]:
 
 def _streams(client: "Client") -> Iterator[ReplicatedLog]:
     after = ""
-    with contextlib.suppress(NotFound):  # the first release has no streams
-        if send_request(client, "fdn.stream.subjects", {}):
-            while page := send_request(client, "fdn.stream.ls", {"after": after, "limit": _PAGE}):
-                yield from (_replicated_log(f"stream {it['name']}", it) for it in page if it["holders"])
-                after = page[-1]["name"]
+    if send_request(client, "fdn.stream.subjects", {}):
+        while page := send_request(client, "fdn.stream.ls", {"after": after, "limit": _PAGE}):
+            yield from (_replicated_log(f"stream {it['name']}", it) for it in page if it["holders"])
+            after = page[-1]["name"]
 
 
 def _partitions(client: "Client") -> Iterator[ReplicatedLog]:
-    with contextlib.suppress(NotFound):  # an earlier release has none
-        yield from (
-            _replicated_log(f"partition {it['number']}", it) for it in send_request(client, "fdn.partition.ls", {})
-        )
+    return (_replicated_log(f"partition {it['number']}", it) for it in send_request(client, "fdn.partition.ls", {}))
 
 
 def _replicated_log(name: str, info: dict[str, Any]) -> ReplicatedLog:
@@ -218,7 +209,7 @@ def _services(client: "Client") -> dict[str, set[str]]:
 def _client_services(client: "Client") -> dict[str, list[str]]:
     """Return the nodes that offer each function service on behalf of a client.
 
-    An offer does not show who serves it. But since 0.2.0, each node lists its own handlers, so the others are clients'.
+    An offer does not show who serves it. But each node lists its own handlers, so the others are clients'.
     """
     rows = send_request(client, "fdn.node.services")
     functions = [it for it in rows if not (it["methods"] or it.get("external") or it.get("clusters"))]
@@ -232,11 +223,8 @@ def _client_services(client: "Client") -> dict[str, list[str]]:
 
 
 def _is_working(instance: dict[str, Any]) -> bool:
-    return instance.get("health") != "critical" and instance.get("ready", True)
+    return bool(instance["health"] != "critical" and instance["ready"])
 
 
-def _problems(client: "Client") -> dict[str, tuple[str, str]] | None:
-    try:
-        return {it.id: (it.level, it.sentence) for it in cluster_problems(client) if not it.silenced}
-    except NotFound:
-        return None
+def _problems(client: "Client") -> dict[str, tuple[str, str]]:
+    return {it.id: (it.level, it.sentence) for it in cluster_problems(client) if not it.silenced}

@@ -15,6 +15,7 @@ import msgspec
 
 from fdn.consensus.storage.files import replace_file
 from fdn.errors import Conflict, NoQuorum
+from fdn.migrations.upgrade import with_problems
 from fdn.services.upgrade.commands.rolling.cluster_health import HealthBaseline
 
 if TYPE_CHECKING:
@@ -100,7 +101,7 @@ class RestartRecordStore:
         elif (entry := client.kv.get(KEY)) is not None:
             data, revision = entry.value, entry.modified
         try:
-            return msgspec.json.decode(data, type=RestartRecord), revision
+            return msgspec.json.decode(with_problems(data), type=RestartRecord), revision
         except msgspec.DecodeError:
             return None, revision
 

@@ -1,3 +1,5 @@
+import json
+
 import pytest
 
 import fdn
@@ -27,9 +29,18 @@ async def test_a_replaced_writer_is_fenced_and_its_changes_are_merged():
                 await old.read(with_ledger=True)
 
 
-@pytest.mark.parametrize("is_confirmed", [True, False])
 @virtual
-async def test_a_change_writes_no_past_event_once_the_upgrade_is_confirmed(is_confirmed):
+async def test_a_stored_alert_without_the_mark_of_a_built_in_kind_is_no_rule():
+    async with Cluster(1) as cluster:
+        alerts = {name: {"id": name, "name": name} for name in ("node_gone", "mine")}
+        await cluster[0].kv.put("fdn.alerts/ledger", json.dumps({"alerts": alerts}))
+        store = LedgerStore("a", lambda name, payload, _: cluster[0].ask("n1", name, payload))
+        await store.read(with_ledger=True)
+        assert [it.id for it in store.ledger.alerts.values() if it.is_rule] == ["mine"]
+
+
+@virtual
+async def test_a_change_writes_no_past_event():
     async with Cluster(1) as cluster:
         sizes = []
 
@@ -37,12 +48,12 @@ async def test_a_change_writes_no_past_event_once_the_upgrade_is_confirmed(is_co
             sizes.append(len(repr(payload)))
             return await cluster[0].ask("n1", name, payload)
 
-        store, other = (LedgerStore(me, ask, lambda: is_confirmed) for me in "ab")
+        store, other = (LedgerStore(me, ask) for me in "ab")
         for number in range(124):
             store.ledger.history[f"e{number}"] = AlertEvent(f"e{number}", number, "firing", Alert("x"))
             if number >= 120:
                 store.ledger.trim(120)
                 await store.write(lease=True)
-        assert (sizes[-1] < 3000) == is_confirmed
+        assert sizes[-1] < 3000
         await other.read(with_ledger=True)
         assert list(other.ledger.history.items()) == list(store.ledger.history.items())

@@ -30,14 +30,20 @@ def judge(vitals):
     ],
 )
 def test_the_budget_burns_over_two_windows(calls, errors, burns):
-    both = [ServiceErrors("shop", side, [(calls, each) for each in errors]) for side in ("in", "out")]
+    both = [
+        ServiceErrors("shop", side, [(calls, each) for each in errors], (30, calls, errors[0]))
+        for side in ("in", "out")
+    ]
     assert any(each.level == "critical" and each.hold_s <= 5 for each in judge([Vitals(both)])) == burns
 
 
 @pytest.mark.parametrize(("errors", "since"), [((50, 50, 50), -6), ((50, 0, 0), -16)])
 def test_a_problem_is_dated_by_most_of_its_errors(errors, since):
     reports = zip(errors, (16, 6, 5), strict=True)
-    vitals = [Vitals([ServiceErrors("shop", "in", [(50, count)] * 5, failing_s=age_s)]) for count, age_s in reports]
+    vitals = [
+        Vitals([ServiceErrors("shop", "in", [(50, count)] * 5, (30, 50, count), failing_s=age_s)])
+        for count, age_s in reports
+    ]
     assert [it.since for it in judge(vitals)] == [since]
 
 
@@ -165,7 +171,9 @@ def test_a_short_burst_is_listed_once(total):
 
 
 def test_a_new_error_is_not_named_after_old_errors():
-    old = ServiceErrors("cart", "in", [(30, 0), *[(570, 15)] * 4], covered_s=172, error="Overloaded")
-    new = ServiceErrors("cart", "out", [(30, 1), *[(570, 16)] * 4], covered_s=172, error="DeadlineExceeded")
+    old = ServiceErrors("cart", "in", [(30, 0), *[(570, 15)] * 4], (30, 30, 0), covered_s=172, error="Overloaded")
+    new = ServiceErrors(
+        "cart", "out", [(30, 1), *[(570, 16)] * 4], (30, 30, 1), covered_s=172, error="DeadlineExceeded"
+    )
     [problem] = symptoms({"n1": Vitals([old, new])}, AlertSettings(), just_lost=["n3"])
     assert "node_unwell:n3" in problem.causes

@@ -2,6 +2,8 @@
 
 import contextlib
 
+from msgspec.structs import replace
+
 from fdn.services.alerts.alert_ledger import AlertLedger, finding
 from fdn.services.alerts.settings import BUILTIN, AlertSettings
 from fdn.settings import ConsensusSettings
@@ -31,7 +33,8 @@ async def states(node):
 
 
 def found(subject, name="node_gone", **fields):
-    return finding(name, subject, f"{subject} is broken", "because", "fdn doctor", **fields)
+    made = finding(name, subject, f"{subject} is broken", "because", "fdn doctor", **fields)
+    return made._replace(alert=replace(made.alert, builtin=name in BUILTIN))
 
 
 def update(ledger, now, *findings, unknown=False, **settings):
