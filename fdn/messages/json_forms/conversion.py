@@ -11,7 +11,7 @@ The gateway converts a value whose signature it knows. The typed receiver conver
 - `contentEncoding`: base64 text becomes bytes.
 - `x-array`: nested lists become a numpy array.
 - `x-decimal`: a number becomes its text. `WrittenNumber` is a float that remembers its digits.
-- `x-key`, `x-keys`: a map's keys get their type, so `{"1": "a"}` becomes `{1: "a"}`.
+- `x-key`: a map's keys get their type, so `{"1": "a"}` becomes `{1: "a"}`.
 - The type `integer`: a whole float, such as `2.0`, becomes an int.
 
 MessagePack has no integer beyond 64 bits. Such an integer becomes a float if the type is `number`, and is dropped from
@@ -59,7 +59,7 @@ _BOUNDS: Final = {
     "maximum": operator.le,
     "exclusiveMaximum": operator.lt,
 }
-_CONVERTED: Final = ("contentEncoding", "x-array", "x-key", "x-keys")  # schema keywords that mark a conversion
+_CONVERTED: Final = ("contentEncoding", "x-array", "x-key")  # schema keywords that mark a conversion
 _HINT: Final = "send bytes as base64, an array as nested lists of numbers, and a key that is no text as its JSON"
 _decode: Final = msgspec.json.Decoder(float_hook=read_number).decode
 
@@ -224,8 +224,7 @@ class _RequestConverter(SchemaWalker):
         if "properties" in schema and "additionalProperties" not in schema:  # the receiver ignores other fields
             value = {name: it for name, it in value.items() if name in schema["properties"] or _is_sendable(it)}
         found = super()._map(value, schema, path)
-        # `key` is the schema of the map's keys, or False if the keys stay text. "x-keys" alone means integer keys.
-        if (key := schema.get("x-key", "x-keys" in schema and {"type": "integer"})) is False:
+        if (key := schema.get("x-key")) is None:  # the keys stay text
             return found
         keyed = {self._key(name, key, f"{path}.{name}"): it for name, it in found.items()}
         if len(keyed) < len(found):
@@ -275,8 +274,7 @@ class _RequestConverter(SchemaWalker):
 
 def _admits(schema: Schema, value: Any) -> bool:
     """Return whether `schema` allows the JSON type of `value`."""
-    takes_both = schema.get("format") == "decimal"  # an earlier release lists only "string" for a decimal
-    listed = ("string", "number") if takes_both else schema.get("type")
+    listed = schema.get("type")
     return listed is None or any(it in listed for it in _TYPE_NAMES.get(type(value), ("string",)))
 
 

@@ -5,7 +5,7 @@ MessagePack carries some types natively that JSON lacks. These keywords mark the
 - `contentEncoding`: bytes.
 - `x-decimal`: a number that keeps its digits.
 - `x-array`: a numpy array.
-- `x-key`: the schema of a map's keys before they become text. `x-keys` tells earlier releases that they are integers.
+- `x-key`: the schema of a map's keys before they become text. `x-keys` marks integer keys.
 - `x-encoded`: base64 that travels as text or as bytes.
 """
 

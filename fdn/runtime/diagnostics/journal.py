@@ -1,7 +1,7 @@
 """One node's journal of changes, for operators. The part `journal` stores it, and merges those of all members.
 
 An entry's `text` is for people. Code reads only `event`, `paths` and `versions`. So the wording can change, and a value
-that it quotes cannot mislead a parser. A member of an earlier release sends its entries without an event.
+that it quotes cannot mislead a parser. A stored entry may have no event.
 
     kind        event            meaning
     config      set              An operator's values at `paths` take effect: a release, a trial or an override.

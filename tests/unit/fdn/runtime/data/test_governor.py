@@ -312,7 +312,7 @@ async def test_a_window_of_few_large_messages_is_no_backlog():
 async def test_a_busy_link_does_not_make_the_governor_visit_many_quiet_ones(monkeypatch):
     monkeypatch.setattr("fdn.runtime.data.congestion_controller._FEW_LINKS", 2)
     async with World() as world:
-        await world.start("n1", app(Work()))
+        await world.start("n1", app(Work()), data=LOWERED)
         quiet = [await world.start(f"q{number}", fdn.App()) for number in range(3)]
         sender = await world.start("n2")
         await world.settle()
