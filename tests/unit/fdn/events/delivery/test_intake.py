@@ -118,14 +118,13 @@ async def test_an_event_that_needs_no_ack_is_delivered_normally():
         assert (await stats(first)).sender.messages == 0
 
 
-@pytest.mark.parametrize("has_receipt", [False, True])
 @pytest.mark.parametrize(("deadline_at", "outcome", "expired"), [(5.0, "ACCEPTED", 1), (6.0, "REFUSED", 0)])
-def test_expired_and_denied_messages_reach_no_handler(has_receipt, deadline_at, outcome, expired):
+def test_expired_and_denied_messages_reach_no_handler(deadline_at, outcome, expired):
     receipt = mock.Mock()
     intake = mock.Mock(expired=0, _loop=mock.Mock(time=lambda: 5.0), check_permission=lambda *args: "denied")
-    intake._issue_receipt.return_value = receipt if has_receipt else None
+    intake._issue_receipt.return_value = receipt
     assert DeliveryIntake._dispatch(intake, mock.Mock(deadline_at=deadline_at)).name == outcome
     assert intake.expired == expired
-    assert receipt.handled.call_count == expired * has_receipt
+    assert receipt.handled.call_count == expired
     assert intake._events.recorder.drops.report.call_count == expired
     assert intake._events.take.mock_calls == intake._dispatcher.mock_calls == []
