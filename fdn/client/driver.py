@@ -35,6 +35,7 @@ from fdn.parts import TASK_WORKER, resolve
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.entropy import random_bits, random_bytes
 from fdn.values.imported_modules import is_interactive_session
+from fdn.values.monotonic_clock import monotonic
 
 if TYPE_CHECKING:
     from fdn.client.client_keys import ClientKeys
@@ -102,7 +103,7 @@ class Driver:
         self._is_strict = strict_of(strict, os.environ)
         self._warnings_off = warnings_off_of(warnings_off, os.environ)
         self._in_memory = seeds[0].startswith("memory://")
-        self._clock: Callable[[], float] = time.monotonic
+        self._clock: Callable[[], float] = monotonic
         rand: Callable[[], float] = _rand
         if self._in_memory and not self._BLOCKS:
             from fdn.client.memory_socket import loop_clock, seeded_rand

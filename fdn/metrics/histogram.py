@@ -15,6 +15,7 @@ from typing import Any, Final, SupportsFloat
 
 from fdn.metrics.distribution import MAGNITUDE_MAX, STEPS, Distribution, bound, index_of, shared_index
 from fdn.transports.offload import EXECUTOR
+from fdn.values.monotonic_clock import monotonic
 
 __all__ = ("HistogramMetric",)
 
@@ -71,7 +72,7 @@ class HistogramMetric:
                 self._take_pending()
             finally:
                 self._lock.release()
-            then, self._folded_at = self._folded_at, time.monotonic()
+            then, self._folded_at = self._folded_at, monotonic()
             batch = 2 * self._batch if self._folded_at - then < _BUSY_S else self._batch // 2
             self._batch = max(_BATCH_MIN, min(batch, _BATCH_MAX))
 

@@ -23,6 +23,7 @@ from typing import Any, Final
 
 from fdn.metrics.histogram import HistogramMetric
 from fdn.metrics.thread_frames import current_frames, frame_attribute
+from fdn.values.monotonic_clock import monotonic
 from fdn.values.process_hooks import ProcessHooks
 
 __all__ = ("GC", "GIL", "GcWatch", "GilWatch", "WatchingSelector", "thread_times")
@@ -103,7 +104,7 @@ class GilWatch:
 
     def on_run(self, name: str, began: float) -> None:
         """Record the end of a long call on a thread. The GIL's holder may return before the watch can inspect it."""
-        if (now := time.monotonic()) - began >= _FREEZE_S:
+        if (now := monotonic()) - began >= _FREEZE_S:
             self._long_runs.append((now, now - began, name))
 
     def frozen_by(self, since: float) -> dict[str, float]:
@@ -123,7 +124,7 @@ class GilWatch:
 
     def report(self, frames: dict[int, FrameType], seconds: float, process_s: float) -> None:
         """Attribute a hold to the thread that used the most processor time since `mark`."""
-        is_reported = time.monotonic() - self.freezes[-1][0] < _WARN_S if self.freezes else False
+        is_reported = monotonic() - self.freezes[-1][0] < _WARN_S if self.freezes else False
         # A freeze is a duplicate if one has just been recorded; a shorter hold, if the process has hardly run since.
         if is_reported if seconds >= _FREEZE_S else abs(process_s - self._reported_at) < _LATE_S:
             return  # another node of this process has reported it
@@ -151,9 +152,7 @@ class GilWatch:
         holder = max(locations, key=suspicion, default=None)
         location = "?" if holder is None else locations[holder]
         if holder is not None and seconds >= _FREEZE_S:
-            self.freezes.append(
-                (time.monotonic(), seconds, _handler_name(frames[holder]) or location, suspicion(holder)[0])
-            )
+            self.freezes.append((monotonic(), seconds, _handler_name(frames[holder]) or location, suspicion(holder)[0]))
         key = location if location in self.holds or len(self.holds) < _LOCATIONS_MAX else "(other)"
         self.holds.setdefault(key, HistogramMetric("fdn_gil_hold_seconds")).observe(seconds)
         level = logging.WARNING if seconds >= _WARN_S else logging.DEBUG
@@ -166,17 +165,17 @@ class WatchingSelector(selectors.DefaultSelector):
     def __init__(self) -> None:
         super().__init__()
         self._process_s = -math.inf  # the process's processor time at the last baseline
-        self._woke_at = time.monotonic()
+        self._woke_at = monotonic()
         # This thread's voluntary context switches at the last check.
         self._wakes = 0
         self._check(self._woke_at, 0.0, 0.0)
 
     def select(self, timeout: float | None = None) -> Any:
-        began = time.monotonic()
+        began = monotonic()
         if began > self._check_at:
             self._check(began, began - self._woke_at, _CALLBACKS_S)
         ready = super().select(timeout)
-        now = self._woke_at = time.monotonic()
+        now = self._woke_at = monotonic()
         if now > self._check_at:
             self._check(now, now - began, now - began if timeout is None else timeout)
         return ready

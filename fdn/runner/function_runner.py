@@ -3,7 +3,6 @@
 import contextlib
 import functools
 import inspect
-import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
@@ -12,6 +11,7 @@ from fdn.messages.payloads import is_async_handler
 from fdn.metrics.interpreter_pauses import GIL
 from fdn.runner.run_hooks import bad_hook, call_with_hooks, enter_hooks, wraps_async
 from fdn.scopes.background import TaskSet
+from fdn.values.monotonic_clock import monotonic
 
 if TYPE_CHECKING:
     from fdn.runner.current_node import CurrentNode
@@ -47,7 +47,7 @@ class Runner:
         self.node: CurrentNode | None = None
         self.submissions = TaskSet("fdn-delay")
         self.stop_waiters: set[object] = set()
-        self._made_at = time.monotonic()
+        self._made_at = monotonic()
 
     def wrap_for_loop(
         self, kind: RunKind, name: str, function: Callable[..., Any], *, has_node: bool
@@ -89,7 +89,7 @@ class Runner:
 
     def problems(self, node: str) -> "Iterator[Problem]":
         """Report each function that has held the GIL, and each name with blocked threads, with its oldest stack."""
-        since = max(self._made_at, time.monotonic() - _FREEZE_SHOWN_S)
+        since = max(self._made_at, monotonic() - _FREEZE_SHOWN_S)
         for function, seconds in GIL.frozen_by(since).items():
             from fdn.warnings.problems import Problem
 

@@ -4,12 +4,13 @@ Otherwise waiting parents could occupy all slots that their children need, and d
 """
 
 import contextvars
-import time
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
 
 if TYPE_CHECKING:
     from fdn.runner.slots import HeldSlots
+
+from fdn.values.monotonic_clock import monotonic
 
 __all__ = ("AwaitedTask", "holding_var", "is_waiting_var", "wait_in_slices", "with_lent_slot")
 
@@ -45,5 +46,5 @@ def wait_in_slices(wait: Callable[[float], object], ends_at: float) -> None:
 
     A timeout or a cancellation reaches a task's thread only between two blocking calls.
     """
-    while (left_s := ends_at - time.monotonic()) > 0 and not wait(min(left_s, _SLICE_S)):
+    while (left_s := ends_at - monotonic()) > 0 and not wait(min(left_s, _SLICE_S)):
         pass

@@ -4,12 +4,12 @@ import asyncio
 import contextlib
 import contextvars
 import threading
-import time
 from collections.abc import Callable, Collection, Iterator
 from typing import Any, Final
 
 from fdn.metrics.interpreter_pauses import GIL
 from fdn.metrics.thread_frames import current_frames, frame_attribute
+from fdn.values.monotonic_clock import monotonic
 from fdn.values.text import indented
 from fdn.values.units import format_duration
 from fdn.warnings.problems import Problem
@@ -67,7 +67,7 @@ class ThreadRun:
         self._error: BaseException | None = None
 
     def __call__(self) -> None:
-        began = time.monotonic()
+        began = monotonic()
         try:
             try:
                 with self._lock:

@@ -8,12 +8,12 @@ import functools
 import inspect
 import math
 import threading
-import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any, Final
 
 from fdn.errors import ConfigError, WorkerTimeout
 from fdn.values.durations import Duration, to_seconds
+from fdn.values.monotonic_clock import monotonic
 from fdn.values.units import format_duration
 
 __all__ = (
@@ -125,17 +125,17 @@ def with_thread_time_limit(
                 threads.release()
 
         threading.Thread(target=run, name="fdn-limited", daemon=True).start()
-        if not concurrent.futures.wait([outcome], max(0.0, ends_at - time.monotonic())).done:
+        if not concurrent.futures.wait([outcome], max(0.0, ends_at - monotonic())).done:
             raise handler_timeout_error(what, seconds)
         return outcome.result()
 
     def called(*args: Any, **kwargs: Any) -> Any:
         threads.acquire()
         step = functools.partial(handler, *args, **kwargs)
-        return run_on_new_thread(contextvars.copy_context(), time.monotonic() + seconds, step)
+        return run_on_new_thread(contextvars.copy_context(), monotonic() + seconds, step)
 
     def streamed(*args: Any, **kwargs: Any) -> Iterator[Any]:
-        context, ends_at = contextvars.copy_context(), time.monotonic() + seconds
+        context, ends_at = contextvars.copy_context(), monotonic() + seconds
         step = functools.partial(next, handler(*args, **kwargs), _END)
         # `acquire` blocks and always returns True. Each item takes one permit, which its thread releases.
         while threads.acquire() and (item := run_on_new_thread(context, ends_at, step)) is not _END:

@@ -25,7 +25,6 @@ import math
 import os
 import random
 import struct
-import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
@@ -35,6 +34,7 @@ from fdn.errors import BadRequest
 from fdn.scopes.scope_blocks import ScopeBlock
 from fdn.transports.wire.envelope import MetaKey
 from fdn.values.durations import NO_LIMIT_S, Duration, to_seconds
+from fdn.values.monotonic_clock import monotonic
 
 __all__ = (
     "DEADLINE_S_MAX",
@@ -144,7 +144,7 @@ scope_var: contextvars.ContextVar[Scope | None] = contextvars.ContextVar("fdn_sc
 # Set in the context of every service and worker: see `fdn.handlers.callees`.
 callees_var: contextvars.ContextVar[set[str] | None] = contextvars.ContextVar("fdn_callees", default=None)
 # The event loop's clock, for threads. Only a loop in virtual time sets it.
-clock_var: contextvars.ContextVar[Callable[[], float]] = contextvars.ContextVar("fdn_clock", default=time.monotonic)
+clock_var: contextvars.ContextVar[Callable[[], float]] = contextvars.ContextVar("fdn_clock", default=monotonic)
 # Bound once for hot paths: CPython 3.11 creates a bound method at each call of a method on an imported name.
 get_scope: Final = scope_var.get
 set_scope: Final = scope_var.set

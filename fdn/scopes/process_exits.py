@@ -9,7 +9,7 @@ import itertools
 import opcode
 import signal
 import types
-from collections.abc import Awaitable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, TypeVar
 
 from fdn.scopes.background import start_task
@@ -63,13 +63,13 @@ async def contain_exits(work: Awaitable[T]) -> T:
         raise RuntimeError(f"the function raised {error!r}") from error
 
 
-def run_loop(main: Coroutine[Any, Any, T]) -> T:
+def run_loop(main: Coroutine[Any, Any, T], loop_factory: Callable[[], asyncio.AbstractEventLoop] | None = None) -> T:
     """Run `main` like `asyncio.run`, but keep running when a task that a handler started calls `sys.exit()`.
 
     asyncio stores the exception in that task and then leaves the loop. When the loop resumes, the handler that awaits
     the task receives the exception.
     """
-    with asyncio.Runner() as runner:
+    with asyncio.Runner(loop_factory=loop_factory) as runner:
         loop = runner.get_loop()
         task = start_task(main, loop)
         while True:

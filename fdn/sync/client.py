@@ -9,7 +9,6 @@ from __future__ import annotations  # evaluating annotations would slow the star
 import contextvars
 import functools
 import threading
-import time
 from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
@@ -30,6 +29,7 @@ from fdn.sync.client_driver import BlockingDriver
 from fdn.sync.client_streams import ClientService, ClientStream, ClientSubscription
 from fdn.sync.deferred_sends import POLL_S
 from fdn.values.durations import Duration
+from fdn.values.monotonic_clock import monotonic
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -278,12 +278,12 @@ class Client(BlockingDriver, BlockingClientVerbs):
                 return False
             if (io_thread := self._io_thread) is None or not queue(*arguments):
                 return False
-            now = time.monotonic()
+            now = monotonic()
             self._burst_length = self._burst_length + 1 if now - self._posted_at < _BURST_GAP_S else 0
             self._posted_at = now
             if self._burst_length < _BURST_MESSAGES or not self._burst_length % _BURST_BATCH:
                 self._push()
-                self._posted_at = time.monotonic()
+                self._posted_at = monotonic()
             elif not io_thread.sends_at:
                 io_thread.sends_at = now + _BATCH_LINGER_S
                 io_thread.wake()

@@ -39,6 +39,7 @@ from fdn.sync.blocking import run_at_once
 from fdn.sync.deferred_sends import LOGGING_DEADLOCK, POLL_S, DeferredSends
 from fdn.sync.io_thread import ClientIoThread, WatchedDescriptors
 from fdn.sync.log_queue import LogQueue
+from fdn.values.monotonic_clock import monotonic
 
 if TYPE_CHECKING:
     from fdn.client.direct import DirectCalls
@@ -85,7 +86,7 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
         self._workers: WorkerThreads | None = None
         self._sockets = ClientSockets(
             self._core,
-            time.monotonic,
+            monotonic,
             watch=self._watched.add,
             unwatch=self._watched.discard,
             start_job=functools.partial(self._reference.call, type(self)._start_job),
@@ -202,7 +203,7 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
             elif wait.until == FOREVER:
                 gate.acquire()
             else:
-                gate.acquire(timeout=max(0.0, wait.until - time.monotonic()))
+                gate.acquire(timeout=max(0.0, wait.until - monotonic()))
         finally:
             self._waiting.pop(gate, None)
             if not self._lock._is_owned():

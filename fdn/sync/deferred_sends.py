@@ -16,7 +16,6 @@ import functools
 import queue
 import sys
 import threading
-import time
 from collections.abc import Callable
 from typing import Any, Final, Protocol
 
@@ -24,6 +23,7 @@ from fdn.errors import DeadlineExceeded, Overloaded, Unreachable
 from fdn.messages.drop_log import DropLog
 from fdn.scopes.interruptions import cannot_wait, holds_logging_lock
 from fdn.sync.log_queue import LogQueue, SerialWorker
+from fdn.values.monotonic_clock import monotonic
 
 __all__ = ("LOGGING_DEADLOCK", "POLL_S", "DeferredSends")
 
@@ -59,7 +59,7 @@ class _Message:
         self.size = size
         self.is_awaited = is_awaited
         self.is_log_line = holds_logging_lock()
-        self.queued_at = time.monotonic()
+        self.queued_at = monotonic()
         self.result: Any = None
         self.error: Exception | None = None
         self.ended: queue.SimpleQueue[None] = queue.SimpleQueue()
@@ -184,7 +184,7 @@ class DeferredSends:
         # By target, the start and the error of the last attempt that has used up its time.
         outages: dict[str, tuple[float, Exception | None]] = {}
         while self.queued:
-            message, began_at = self.queued[0], time.monotonic()
+            message, began_at = self.queued[0], monotonic()
             failed_at, failure = outages.get(message.target, (0.0, None))
             try:
                 if message.queued_at < failed_at:  # it has waited for as long as that attempt

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from fdn.client.client_operations import FOREVER
 from fdn.client.client_reference import ClientReference
+from fdn.values.monotonic_clock import monotonic
 
 if TYPE_CHECKING:
     from fdn.sync.client_driver import BlockingDriver
@@ -128,7 +129,7 @@ class ClientIoThread:
                 client._sockets.close()
             self._watch(poll, frozenset(client._watched.descriptors))
             client._watched.has_changed = False
-            if self.sends_at <= time.monotonic():
+            if self.sends_at <= monotonic():
                 self.sends_at = 0.0
             self.until = min(client._core.next_deadline() or FOREVER, self.sends_at or FOREVER)
             self._is_polling = True
@@ -146,7 +147,7 @@ class ClientIoThread:
 
     def _sleep(self, poll: "select.poll", until: float) -> dict[int, int]:
         """Wait, and return the events of the readable descriptors."""
-        left_ms = None if until == FOREVER else max(0.0, (until - time.monotonic()) * 1000 + 1)
+        left_ms = None if until == FOREVER else max(0.0, (until - monotonic()) * 1000 + 1)
         readable = dict(poll.poll(left_ms and min(left_ms, 2**31 - 1)))  # poll() takes a C int
         self._is_polling = False
         if self._reads in readable:

@@ -33,7 +33,7 @@ from fdn.registry.check import CheckSpec
 from fdn.runner.slot_lending import holding_var, wait_in_slices
 from fdn.runtime.diagnostics.call_site import call_site
 from fdn.runtime.loops.loop_end import AT_ONCE_S
-from fdn.runtime.loops.plane_thread import PlaneLoop
+from fdn.runtime.loops.plane_thread import PlaneLoop, RealTimeLoop
 from fdn.scopes.interrupted_reads import InterruptibleGenerator
 from fdn.scopes.interruptions import (
     cannot_wait,
@@ -118,10 +118,7 @@ class Node(BlockingNodeVerbs):
 
     def __init__(self, *apps: App, **settings: "Unpack[NodeOptions]") -> None:
         if (freezegun := imported("freezegun.api")) is not None and freezegun.freeze_factories:
-            # With a frozen clock no timer would fire. The program keeps its frozen date, and the end of the freeze
-            # restores this same clock.
-            time.monotonic = freezegun.real_monotonic
-            settings.setdefault("wall", freezegun.real_time)
+            settings.setdefault("wall", freezegun.real_time)  # the default is frozen if the freeze preceded its import
         self._attach(async_node.Node(*apps, **settings))
         self._node._stops_with_loop = True
 
@@ -579,7 +576,7 @@ class Node(BlockingNodeVerbs):
             await self._ended.wait()
 
         try:
-            run_loop(until_ended())
+            run_loop(until_ended(), RealTimeLoop if imported("freezegun.api") else None)
         finally:
             for call in self._calls.copy():
                 call.end()

@@ -12,6 +12,7 @@ from fdn.errors import Error
 from fdn.node import HANDLES
 from fdn.sync.node import Node
 from fdn.sync.port import BlockingPort
+from fdn.values.monotonic_clock import monotonic
 from fdn.workers.child import NodeProxy
 
 __all__ = ("WorkerNode",)
@@ -46,7 +47,7 @@ class WorkerNode(Node):
         self._proxy = proxy
         port: Any = _RemoteAttribute(proxy, "_port")  # its requests already block, so `operator.call` can run them
         # these need no round trip to the parent
-        vars(port).update(wall=time.time, steady=time.monotonic, timeout_s=timeout_s)
+        vars(port).update(wall=time.time, steady=monotonic, timeout_s=timeout_s)
         vars(self).update(config=proxy.config, _port=BlockingPort(operator.call, port))
 
     def __repr__(self) -> str:

@@ -18,7 +18,6 @@ asyncio nor logging. It is not public API.
 import abc
 import functools
 import math
-import time
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar
 
@@ -26,6 +25,7 @@ from fdn.errors import Error, Unreachable, is_outage
 from fdn.system_requests.retry import RetryClock, with_retries
 from fdn.values.backoff import Backoff
 from fdn.values.durations import Duration, to_seconds
+from fdn.values.monotonic_clock import monotonic
 
 if TYPE_CHECKING:
     from fdn.system_requests.typed import Request
@@ -209,7 +209,7 @@ class Port(RetryClock):
 
     def steady(self) -> float:
         """Return monotonic seconds. Measure each wait with them, because the wall clock may step."""
-        return time.monotonic()
+        return monotonic()
 
     async def cluster_time(self) -> float:
         """Return the cluster's time in seconds since 1970. A client fetches it from its node."""

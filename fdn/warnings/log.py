@@ -12,11 +12,11 @@ warning. These rules hold for the warnings that exist:
 
 import logging
 import threading
-import time
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from fdn.errors import BadRequest, Error
+from fdn.values.monotonic_clock import monotonic
 from fdn.values.text import indented
 from fdn.warnings.kinds import WarningKind
 
@@ -57,7 +57,7 @@ class WarningLog:
         *,
         is_strict: bool = False,
         off: Collection[str] = (),
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = monotonic,
         write: Callable[[str], object] | None = None,
     ) -> None:
         self._is_strict = is_strict

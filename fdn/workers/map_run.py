@@ -16,7 +16,6 @@ import collections
 import contextlib
 import itertools
 import sys
-import time
 from collections.abc import (
     AsyncGenerator,
     AsyncIterable,
@@ -32,6 +31,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import BadRequest
 from fdn.scopes.background import start_task
+from fdn.values.monotonic_clock import monotonic
 from fdn.values.units import format_duration
 from fdn.workers.chunk_scheduler import ChunkScheduler, ItemFailure, registered
 from fdn.workers.snapshots import snapshot
@@ -122,11 +122,11 @@ class MapRun:
         """Read up to `count` items from a synchronous input, for about `_READ_S` at most."""
         items: list[Any] = []
         if count and isinstance(self._items, Iterator):
-            ends_at = time.monotonic() + _READ_S
+            ends_at = monotonic() + _READ_S
             try:
                 for item in self._items:
                     items.append(snapshot(item))
-                    if len(items) == count or time.monotonic() > ends_at:
+                    if len(items) == count or monotonic() > ends_at:
                         return items
             except Exception as error:
                 self._input_error = error
@@ -234,13 +234,13 @@ class _ProgressBar:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._began = self._drawn_at = time.monotonic()
+        self._began = self._drawn_at = monotonic()
         self._is_live = sys.stderr.isatty() or "ipykernel" in sys.modules
         self._state: tuple[int, int | None] | None = None
 
     def __call__(self, done: int, total: int | None) -> None:
         self._state = done, total
-        if time.monotonic() - self._drawn_at >= (0.1 if self._is_live else 10.0):
+        if monotonic() - self._drawn_at >= (0.1 if self._is_live else 10.0):
             self._draw(is_last=False)
 
     def end(self) -> None:
@@ -249,7 +249,7 @@ class _ProgressBar:
     def _draw(self, *, is_last: bool) -> None:
         if self._state is None:
             return
-        (done, total), self._drawn_at = self._state, time.monotonic()
+        (done, total), self._drawn_at = self._state, monotonic()
         elapsed_s = max(self._drawn_at - self._began, 1e-6)
         amount, times = str(done), f"in {format_duration(elapsed_s)}"
         if total:

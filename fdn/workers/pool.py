@@ -35,6 +35,7 @@ from fdn.values.backoff import Backoff
 from fdn.values.durations import Duration
 from fdn.values.exception_reports import message_of
 from fdn.values.imported_modules import imported
+from fdn.values.monotonic_clock import monotonic
 from fdn.values.units import format_duration, format_size
 from fdn.warnings.work import GLOBAL_OUTDATED
 from fdn.workers.child import WorkerCall
@@ -258,7 +259,7 @@ class WorkerPool:
             if not self._idle:
                 self._pack(call, ProxiedObjects())  # only to collect the modules to preload
             worker = await self._take_worker(holding)
-            call = call._replace(clock_offset_s=loop.time() - time.monotonic())
+            call = call._replace(clock_offset_s=loop.time() - monotonic())
             buffers = self._pack(call, proxied, CopiedGlobals())
             self._proxied.update(proxied)
             if timeout_s is not None:

@@ -18,6 +18,7 @@ from fdn.metrics.interpreter_pauses import GC
 from fdn.metrics.thread_frames import current_frames, frame_attribute
 from fdn.runtime.diagnostics.facts import Fact
 from fdn.runtime.membership.view import View
+from fdn.values.monotonic_clock import monotonic
 
 __all__ = ("LoopSide",)
 
@@ -67,7 +68,7 @@ class LoopSide:
         self._cpu_clock = time.pthread_getcpuclockid(thread_id) if has_clock else None
         # The CPU time of the user's thread at the last `_is_asleep`; `_checked_ns` is the monotonic time of that call.
         self._cpu_ns = 0
-        self._checked_ns = time.monotonic_ns()
+        self._checked_ns = int(monotonic() * 1e9)
         self._periodic_work_at = 0.0
         # the calls that wait for the user's loop; `_is_woken` is true while `_run_posted` is scheduled for them
         self._posted: collections.deque[tuple[Callable[..., None], tuple[Any, ...]]] = collections.deque()
@@ -95,7 +96,7 @@ class LoopSide:
             if has_chores := self._has_periodic_work():
                 self._on_beat()
             return not has_chores
-        now = time.monotonic()
+        now = monotonic()
         if not self._is_asleep():
             self._periodic_work_at = now + _PERIODIC_WORK_S
             self._post(self._deliver_beat, now)
@@ -141,7 +142,7 @@ class LoopSide:
         """Return whether the loop is waiting in `select`. Only the standard loop on Linux reveals that."""
         if self._cpu_clock is None or not self._loop.is_running():
             return False
-        before_ns, checked_ns, self._checked_ns = self._cpu_ns, self._checked_ns, time.monotonic_ns()
+        before_ns, checked_ns, self._checked_ns = self._cpu_ns, self._checked_ns, int(monotonic() * 1e9)
         quiet_ns = max(_QUIET_NS, _QUIET_SHARE * (self._checked_ns - checked_ns))
         try:
             self._cpu_ns = time.clock_gettime_ns(self._cpu_clock)
@@ -158,7 +159,7 @@ class LoopSide:
         return self._was_asleep
 
     def _deliver_beat(self, sent_at: float) -> None:
-        self.lag.observe(time.monotonic() - sent_at)
+        self.lag.observe(monotonic() - sent_at)
         GC.drain()
         self._on_beat()
 

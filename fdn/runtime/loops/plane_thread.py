@@ -8,14 +8,14 @@ import asyncio
 import contextlib
 import contextvars
 import threading
-import time
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol, TypeVar
 
 from fdn.metrics.interpreter_pauses import WatchingSelector
 from fdn.scopes.background import cancel_all, done_within
+from fdn.values.monotonic_clock import monotonic
 
-__all__ = ("InlinePlane", "PlaneHost", "PlaneLoop", "PlaneThread")
+__all__ = ("InlinePlane", "PlaneHost", "PlaneLoop", "PlaneThread", "RealTimeLoop")
 
 T = TypeVar("T")
 _EMPTY = contextvars.Context()
@@ -60,14 +60,14 @@ class InlinePlane:
         return True
 
 
-class PlaneLoop(asyncio.SelectorEventLoop):
-    """The loop of a `PlaneThread`. It runs in real time, and runs no user code."""
+class RealTimeLoop(asyncio.SelectorEventLoop):
+    """A loop whose timers also fire while a test has frozen `time.monotonic`."""
 
-    def __init__(self, selector: WatchingSelector) -> None:
-        # This saves several Python calls per message. It is bound here, because a test may have replaced the clock at
-        # import time.
-        vars(self)["time"] = time.monotonic
-        super().__init__(selector)
+    time = staticmethod(monotonic)
+
+
+class PlaneLoop(RealTimeLoop):
+    """The loop of a `PlaneThread`. It runs no user code."""
 
 
 class PlaneThread:

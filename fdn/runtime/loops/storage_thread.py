@@ -22,12 +22,12 @@ The *worker* is one run of `_drain_queue` on the storage thread. At most one exi
 import asyncio
 import queue
 import threading
-import time
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from fdn.consensus.storage import StorageError
 from fdn.transports.offload import DiskThread
+from fdn.values.monotonic_clock import monotonic
 
 __all__ = ("Disk", "StorageThread")
 
@@ -202,9 +202,9 @@ class StorageThread(Generic[_Write, _Opened]):
                 if not self._queue.empty():
                     continue
             if writes:
-                began = time.monotonic()
+                began = monotonic()
                 self._storage.write(writes)
-                self._write_s = time.monotonic() - began
+                self._write_s = monotonic() - began
                 if not self._unblock():
                     self._loop.call_soon_threadsafe(self._report, len(done), done)
                 writes, done = [], []

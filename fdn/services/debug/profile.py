@@ -6,7 +6,6 @@ A profile maps each stack, written as frames joined by semicolons, to its number
 import collections
 import html
 import threading
-import time
 import zlib
 from collections.abc import Mapping
 from typing import Final
@@ -14,6 +13,7 @@ from typing import Final
 from fdn.metrics.thread_frames import current_frames
 from fdn.runtime.diagnostics.folded_stacks import StackLocations, is_idle, locations_of
 from fdn.runtime.diagnostics.log_ring import clipped
+from fdn.values.monotonic_clock import monotonic
 
 __all__ = ("flame_graph", "sample")
 
@@ -25,11 +25,11 @@ _WIDTH, _ROW, _CHARACTER = 1400, 18, 6.7  # pixels
 def sample(seconds: float, rate: int, with_idle: bool, stop: threading.Event) -> dict[str, int]:
     """Sample all other threads `rate` times a second, until `seconds` have passed or `stop` is set."""
     counts: collections.Counter[StackLocations] = collections.Counter()
-    began, taken, total, me = time.monotonic(), 0, max(1, round(seconds * rate)), threading.get_ident()
-    while taken < total and not stop.wait(began + (taken + 1) / rate - time.monotonic()):
+    began, taken, total, me = monotonic(), 0, max(1, round(seconds * rate)), threading.get_ident()
+    while taken < total and not stop.wait(began + (taken + 1) / rate - monotonic()):
         # C code that holds the GIL delays this thread. The missed samples are credited to the stacks seen next, which
         # include the caller of that code.
-        due = min(total, max(taken + 1, int((time.monotonic() - began) * rate)))
+        due = min(total, max(taken + 1, int((monotonic() - began) * rate)))
         for places in [locations_of(frame) for ident, frame in current_frames().items() if ident != me]:
             if with_idle or not is_idle(places):
                 counts[places if places in counts or len(counts) < _STACKS_MAX else _OTHER] += due - taken

@@ -13,7 +13,6 @@ import logging
 import queue
 import sqlite3
 import threading
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final, NoReturn, TypeVar, TypeVarTuple
@@ -27,6 +26,7 @@ from fdn.services.log.settings import StreamingSettings
 from fdn.services.log.store import StoreWrite, StreamStore
 from fdn.services.log.write_latency import StoreWriteLatency
 from fdn.transports.offload import DiskExecutor
+from fdn.values.monotonic_clock import monotonic
 from fdn.values.units import format_size
 
 __all__ = ("StoreFault", "StreamDisk", "damage_for_caller")
@@ -236,9 +236,9 @@ class StreamDisk:
             self._thread.post(job)
 
     def _write_and_notify(self, taken: list[tuple[StoreWrite, Callable[[], None] | None]]) -> None:
-        began = time.monotonic()
+        began = monotonic()
         self._write([write for write, _ in taken])
-        self._write_s = time.monotonic() - began
+        self._write_s = monotonic() - began
         with contextlib.suppress(RuntimeError):  # the program has closed the loop
             self._loop.call_soon_threadsafe(self._on_written, taken)
 

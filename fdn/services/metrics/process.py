@@ -11,6 +11,7 @@ from typing import Final
 
 from fdn.metrics.cgroup import container_values, number_after, read_words
 from fdn.metrics.readings import MetricValues, Readings
+from fdn.values.monotonic_clock import monotonic
 
 __all__ = ("PROCESS_METRICS", "container_values", "process_readings")
 
@@ -42,10 +43,10 @@ class _Pss:
     _bytes, _expires_at = 0, 0.0
 
     def read(self) -> int:
-        if time.monotonic() >= self._expires_at:
+        if monotonic() >= self._expires_at:
             began = time.thread_time()
             self._bytes = 1024 * number_after("Pss:", read_words("/proc/self/smaps_rollup"))
-            self._expires_at = time.monotonic() + 1000 * (time.thread_time() - began)
+            self._expires_at = monotonic() + 1000 * (time.thread_time() - began)
         return self._bytes
 
 

@@ -55,20 +55,41 @@ def test_a_scripts_worker_process_delays_through_its_node_and_notifies_its_hook(
     ]
 
 
-def test_a_blocking_node_works_under_freezegun_and_its_tasks_see_the_frozen_time():
+@pytest.mark.parametrize("date", ["1970-01-01", "2020-01-01"], ids=["behind the real clock", "ahead of it"])
+def test_a_blocking_node_works_under_freezegun_and_its_functions_see_the_frozen_time(date):
     pytest.importorskip("freezegun")
-    assert output_of("""
-        import time, freezegun, fdn.sync
-        app = fdn.App()
+    assert (
+        output_of(f"""
+        import contextlib, threading, time, freezegun, fdn.sync
+        app, ticked, released = fdn.App(), threading.Event(), threading.Event()
 
         @app.task(retries=1, backoff=0.01)
         def now(task: fdn.TaskContext):
             assert task.attempt == 2
             return time.time()
 
-        with freezegun.freeze_time("2020-01-01"), fdn.sync.Node(app, data_dir=":temp:"):
-            print(now.delay().get(60))
-    """) == ["1577836800.0"]
+        @app.every(0.01)
+        async def tick():
+            ticked.set()
+
+        @app.service("left", threads=1)
+        def left(context: fdn.Context):
+            return context.remaining_s()
+
+        with freezegun.freeze_time("{date}"), fdn.sync.Node(app, data_dir=":temp:") as node:
+            print(now.delay().get(60) == time.time() == time.monotonic(), ticked.wait(60))
+            node.serve("stuck", lambda: released.wait(60))
+            with fdn.sync.Client(node.endpoint, timeout=60) as client:
+                for face in (node, client):
+                    print(0 < face.call("left", timeout=60) < 60)
+                    with contextlib.suppress(TimeoutError):
+                        print(face.call("stuck", timeout=0.05))
+                    with contextlib.suppress(TimeoutError):
+                        print(face.kv.wait("missing", lambda row: False, timeout=0.05))
+            released.set()
+    """)
+        == ["True True", "True", "True"]
+    )
 
 
 def test_an_unclosed_client_of_a_multiprocessing_child_sends_its_last_events():
