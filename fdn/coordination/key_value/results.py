@@ -8,7 +8,7 @@ import enum
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
-from fdn.values.plain_yaml import PlainYaml
+from fdn.values.plain_yaml import represent_as_plain
 from fdn.values.tables import TableList, TableTuple
 from fdn.warnings.state import DELETION_ALWAYS_TRUE
 
@@ -39,7 +39,7 @@ class Deletion(_Integer):
     @classmethod
     def _of(cls, number: int, count: int, revision: int, warnings: "Callable[[], WarningLog]") -> Self:
         """Make an instance that is no member of the enumeration, as `enum.IntFlag` does."""
-        _YAML.register()
+        represent_as_plain(cls, int)
         made = int.__new__(cls, number)
         vars(made).update(_value_=number, _name_=str(number), count=count, revision=revision, _warnings=warnings)
         return made
@@ -70,7 +70,7 @@ class _Listing:
     _PLAIN: type
 
     def __new__(cls, /, *arguments: Any, **keywords: Any) -> Self:
-        _YAML.register()
+        represent_as_plain(cls, PLAIN_TYPES[cls])
         return super().__new__(cls, *arguments, **keywords)
 
     def __reduce_ex__(self, protocol: object) -> tuple[Any, ...]:
@@ -96,4 +96,3 @@ class ValueDict(_Listing, dict[str, T]):
 
 
 PLAIN_TYPES: Final[dict[type, type]] = {Deletion: int, RowTuple: tuple, RowList: list, ValueDict: dict}
-_YAML: Final = PlainYaml(PLAIN_TYPES)

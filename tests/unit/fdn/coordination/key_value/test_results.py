@@ -4,14 +4,13 @@ import copy
 import json
 import pickle
 import re
-import subprocess
-import sys
 from typing import Any
 
 import msgspec
 import pytest
 
 import fdn
+from fdn.coordination.key_value.results import Deletion, RowList, RowTuple, ValueDict
 from fdn.testing import Cluster, virtual
 
 faces = pytest.mark.parametrize("is_client", [False, True], ids=["node", "client"])
@@ -98,17 +97,11 @@ async def test_a_watch_misses_no_change_after_an_empty_or_paged_listing(is_clien
         assert (await anext(kv.watch("p/", since=paged.revision + 1))).now.value == b"new"
 
 
-@pytest.mark.parametrize("first", ["import yaml", ""], ids=["yaml first", "fdn first"])
-def test_yaml_writes_results_as_their_plain_values(first):
-    pytest.importorskip("yaml")
-    code = f"""{first}
-from fdn.coordination.key_value.results import *
-results = [Deletion._of(3, 3, 9, None), ValueDict(a=1), RowList([1]), RowTuple([2])]
-import yaml
-for dump in (yaml.safe_dump, yaml.dump):
-    assert dump(results) == dump([3, {{"a": 1}}, [1], (2,)]), dump(results)
-"""
-    subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
+def test_yaml_writes_results_as_their_plain_values():
+    yaml = pytest.importorskip("yaml")
+    results = [Deletion._of(3, 3, 9, None), ValueDict(a=1), RowList([1]), RowTuple([2])]
+    for dump in (yaml.safe_dump, yaml.dump):
+        assert dump(results) == dump([3, {"a": 1}, [1], (2,)])
 
 
 @virtual
