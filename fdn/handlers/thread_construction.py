@@ -1,20 +1,15 @@
 """Builds the instance of a class with `threads=1` on that thread, for drivers such as SQLite that are bound to it.
 
 The event loop waits meanwhile, as it does for every other constructor. So a constructor never runs beside a handler,
-and can borrow the loop. It may start tasks and set signal handlers, as on the loop's own thread.
+and can borrow the loop. It may start tasks, as on the loop's own thread.
 """
 
 import asyncio
-import concurrent.futures
 import contextlib
 import contextvars
-import functools
 import inspect
 import logging
-import queue
 import re
-import signal
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any, Final
@@ -25,12 +20,8 @@ from fdn.runner.thread_pool import WorkerThreads
 __all__ = ("blocks_loop", "build_on_thread", "has_only_plain_methods")
 
 _log = logging.getLogger(__name__)
-# Python has no exception class for "only works in main thread".
-_REFUSES_THREAD: Final = re.compile(r"thread", re.IGNORECASE)
 # the errors of `asyncio.run`, `run_until_complete`, Django's ORM and Playwright's blocking API
 _REFUSES_LOOP: Final = re.compile(r"from a running event loop|loop is (already )?running|async context|asyncio loop")
-# the calls that the waiting thread makes for a constructor; None follows the last one
-_Calls = queue.SimpleQueue[Callable[[], None] | None]
 _building = threading.local()
 
 
@@ -47,31 +38,27 @@ def blocks_loop(thread: int) -> bool:
 
 
 def build_on_thread(name: str, threads: WorkerThreads, build: Callable[[], Any]) -> Any:
-    """Call `build` on the service's thread. Call it again only if it refuses a running loop, or that thread."""
+    """Call `build` on the service's thread. Call it again only if it refuses a running loop."""
     try:
-        return _call_on_thread(threads, build, lends_loop=True)
+        return _call_on_thread(name, threads, build, lends_loop=True)
     except Exception as error:
-        causes = _causes(error)
-        refuses_loop = any(_REFUSES_LOOP.search(str(it)) for it in causes)
-        if not refuses_loop and not any(
-            isinstance(it, AssertionError) or _REFUSES_THREAD.search(str(it)) for it in causes
-        ):
+        if not any(_REFUSES_LOOP.search(str(it)) for it in _causes(error)):
             raise
-        place = "without the event loop" if refuses_loop else "on the event loop's thread"
-        _log.warning("the constructor of service %s has failed, and runs again %s: %s", name, place, repr(error))
-        del causes  # frees what the failed constructor has opened
-    return _call_on_thread(threads, build, lends_loop=False) if refuses_loop else build()
+        _log.warning(
+            "the constructor of service %s has failed, and runs again without the event loop: %s", name, repr(error)
+        )
+    return _call_on_thread(name, threads, build, lends_loop=False)
 
 
-def _call_on_thread(threads: WorkerThreads, build: Callable[[], Any], *, lends_loop: bool) -> Any:
+def _call_on_thread(name: str, threads: WorkerThreads, build: Callable[[], Any], *, lends_loop: bool) -> Any:
     loop, context = asyncio.get_running_loop(), contextvars.copy_context()
     waiter = threading.get_ident()
     results: list[Any] = []
     errors: list[BaseException] = []
-    calls: _Calls = queue.SimpleQueue()
+    ended = threading.Event()
 
     def run() -> None:
-        _building.waiter, _building.calls = waiter, calls
+        _building.waiter = waiter
         asyncio._set_running_loop(loop if lends_loop else None)
         try:
             results.append(context.run(build))
@@ -79,13 +66,18 @@ def _call_on_thread(threads: WorkerThreads, build: Callable[[], Any], *, lends_l
             errors.append(error)
         finally:
             asyncio._set_running_loop(None)
-            _building.waiter = _building.calls = None
+            _building.waiter = None
 
-    with _without_thread_checks(loop), _signal_calls_forwarded(loop):
-        threads.submit(run, lambda: calls.put(None))
-        for call in iter(calls.get, None):
-            call()
+    with _without_thread_checks(loop):
+        threads.submit(run, ended.set)
+        ended.wait()
     if errors:
+        # Python has no exception class for "only works in main thread", so each failure gets the note.
+        with contextlib.suppress(AttributeError):  # the exception is frozen
+            errors[0].add_note(
+                f"service {name!r} has threads=1, so its constructor runs on that thread; if the constructor needs the "
+                "main thread, for example to set a signal handler, serve an instance instead of the class"
+            )
         raise errors.pop()
     for variable, value in context.items():  # as if the constructor had run here
         variable.set(value)
@@ -107,37 +99,3 @@ def _without_thread_checks(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
             loop.set_debug(False)
             stack.callback(loop.set_debug, True)
         yield
-
-
-@contextlib.contextmanager
-def _signal_calls_forwarded(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
-    """Let the waiting main thread set a constructor's signal handlers, which Python allows no other thread."""
-    with contextlib.ExitStack() as stack:
-        if threading.current_thread() is threading.main_thread():
-            # `signal.signal` calls `_signal.signal`, also where a module has imported it by name.
-            for module, name in ((sys.modules["_signal"], "signal"), (signal, "set_wakeup_fd")):
-                function = getattr(module, name)
-                setattr(module, name, functools.partial(_call_on_waiting_thread, function))
-                stack.callback(setattr, module, name, function)
-            # uvloop checks the thread itself.
-            for name in ("add_signal_handler", "remove_signal_handler"):
-                if name not in getattr(loop, "__dict__", (name,)):
-                    setattr(loop, name, functools.partial(_call_on_waiting_thread, getattr(loop, name)))
-                    stack.callback(delattr, loop, name)
-        yield
-
-
-def _call_on_waiting_thread(function: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
-    calls: _Calls | None = getattr(_building, "calls", None)
-    if calls is None:
-        return function(*arguments, **options)
-    result: concurrent.futures.Future[Any] = concurrent.futures.Future()
-
-    def call() -> None:
-        try:
-            result.set_result(function(*arguments, **options))
-        except Exception as error:
-            result.set_exception(error)
-
-    calls.put(call)
-    return result.result()

@@ -52,25 +52,17 @@ def test_a_method_uses_the_thread_bound_driver_of_its_constructor(kind):
     assert read(kind) == 7
 
 
-def handle_signal(node):
-    loop = asyncio.get_running_loop()
-    loop.add_signal_handler(signal.SIGUSR2, print)
-    loop.remove_signal_handler(signal.SIGUSR2)
-
-
 @pytest.mark.parametrize("debug", ["", "1"])
 @pytest.mark.parametrize(
     "need",
     [
         lambda node: asyncio.get_event_loop().call_later(60, print),
         lambda node: asyncio.create_task(asyncio.sleep(0)),
-        lambda node: signal.signal(signal.SIGUSR2, signal.getsignal(signal.SIGUSR2)),
         lambda node: node.serve("other", lambda: 1),
         lambda node: asyncio.ensure_future(node.publish("built", 1)),
-        handle_signal,
     ],
 )
-def test_a_constructor_that_needs_the_loop_or_the_main_thread_runs_once(need, debug, monkeypatch):
+def test_a_constructor_that_needs_the_loop_runs_once(need, debug, monkeypatch):
     monkeypatch.setenv("PYTHONASYNCIODEBUG", debug)
     runs = []
 
@@ -87,33 +79,38 @@ def test_a_constructor_that_needs_the_loop_or_the_main_thread_runs_once(need, de
     assert (read(Needy), len(runs)) == (7, 1)
 
 
-def test_a_constructor_that_adds_a_signal_handler_runs_once_on_a_loop_that_checks_the_thread(monkeypatch):
+def insist_on_main_thread():
+    assert threading.current_thread() is threading.main_thread()
+
+
+@pytest.mark.parametrize(
+    "need",
+    [
+        lambda: signal.signal(signal.SIGUSR2, signal.getsignal(signal.SIGUSR2)),
+        lambda: asyncio.get_running_loop().add_signal_handler(signal.SIGUSR2, print),
+        insist_on_main_thread,
+    ],
+)
+def test_a_constructor_that_needs_the_main_thread_fails_once_and_its_remedy_works(need):
     runs = []
 
-    def add_signal_handler(loop, number, callback):  # as in uvloop
-        if threading.current_thread() is not threading.main_thread():
-            raise ValueError("add_signal_handler() can only be called from the main thread")
-
-    class Needy(Device):
-        def __init__(self) -> None:
-            runs.append(None)
-            handle_signal(None)
-            super().__init__()
-
-    monkeypatch.setattr(asyncio.SelectorEventLoop, "add_signal_handler", add_signal_handler)
-    assert (read(Needy), len(runs)) == (7, 1)
-
-
-def test_a_constructor_that_insists_on_the_main_thread_runs_there_with_a_warning(caplog):
     class Strict:
         def __init__(self) -> None:
-            assert threading.current_thread() is threading.main_thread()
+            runs.append(None)
+            need()
 
         def read(self) -> int:
             return 7
 
-    assert read(Strict) == 7
-    assert [it.levelname for it in caplog.records if "runs again" in it.message] == ["WARNING"]
+    async def main():
+        async with fdn.Node() as node:
+            with pytest.raises((ValueError, RuntimeError, AssertionError), match="serve an instance"):
+                node.serve("device", Strict, threads=1)
+            assert len(runs) == 1
+            node.serve("device", Strict(), threads=1)
+            assert await node.call("device.read", timeout=30) == 7
+
+    asyncio.run(main())
 
 
 def test_a_constructor_that_refuses_a_running_loop_runs_on_its_thread_without_it():
