@@ -178,7 +178,6 @@ def serve(invocation: Invocation, options: NodeOptions, apps: Sequence[str], loa
     launched_at = time.monotonic()
     # The slow imports come after the settings have been validated.
     with collector_paused():
-        from fdn.cli import log_setup
         from fdn.cli.app_import import importing_apps
         from fdn.hosting.app_loader import load_app
         from fdn.hosting.data_folders import DEFAULT_FOLDER, DEFAULT_ROOT
@@ -192,7 +191,6 @@ def serve(invocation: Invocation, options: NodeOptions, apps: Sequence[str], loa
 
     leave_pid_1()
     restarter = ProcessRestarter(may_exec=True)
-    log_setup.configure(loaded.settings.log)
     for name in loaded.ignored:
         note(f"note: {name} is not a setting; ignored")
     root = Path(DEFAULT_ROOT).absolute()  # an app's import may change the working directory

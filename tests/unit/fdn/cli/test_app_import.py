@@ -1,7 +1,11 @@
 """`fdn run` applies or names the setup that an app's import makes."""
 
 import logging
+import logging.config
 import os
+import re
+import sys
+from pathlib import Path
 
 import pytest
 
@@ -14,19 +18,72 @@ from fdn.settings import config_file
 def importing(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(config_file, "DEFAULT_FILES", ())
-    monkeypatch.setattr(logging.root, "handlers", [logging.NullHandler()])
-    level = logging.root.level
-    logging.root.setLevel(logging.WARNING)
+    monkeypatch.setattr(logging.root, "handlers", [])
+    levels = {it: it.level for it in map(logging.getLogger, ("", "fdn"))}
     yield lambda **variables: importing_apps(["imported_shop.app:app"], config_file.load(env=variables))
-    logging.root.setLevel(level)
+    for handler in logging.root.handlers:
+        if isinstance(handler, logging.FileHandler) and handler.baseFilename.startswith(str(tmp_path)):
+            handler.close()
+    logging.captureWarnings(False)
+    for logger, level in levels.items():
+        logger.setLevel(level)
 
 
-def test_an_ignored_basic_config_is_named(importing, capsys):
+class Console(logging.Handler):
+    def emit(self, record):
+        print("console", record.getMessage().split()[0], file=sys.stderr)
+
+
+def configure_by_dict():
+    handlers = {"only": {"()": Console}}
+    root = {"handlers": ["only"]}
+    logging.config.dictConfig({"version": 1, "disable_existing_loggers": False, "handlers": handlers, "root": root})
+
+
+OF_FDN = r"\S+Z \[info +\] {} \S+ +\[imported_shop\]"
+AS_JSON = r'\{{"event": "{} .*\}}'
+
+
+@pytest.mark.parametrize(
+    ("set_up", "variables", "line"),
+    [
+        (lambda: None, {}, OF_FDN),
+        (lambda: None, {"FDN_LOG_FORMAT": "json"}, AS_JSON),
+        (lambda: logging.debug("this calls basicConfig"), {}, OF_FDN),  # noqa: LOG015
+        (lambda: logging.basicConfig(level="INFO"), {}, OF_FDN),
+        (lambda: logging.basicConfig(format="own %(message)s"), {}, r"own {} \S+"),
+        (lambda: logging.basicConfig(format="own %(message)s", force=True), {}, r"own {} \S+"),
+        (lambda: logging.basicConfig(format="own %(message)s"), {"FDN_LOG_FORMAT": "json"}, AS_JSON),
+        (lambda: logging.basicConfig(filename="app.log"), {}, OF_FDN),
+        (lambda: logging.basicConfig(handlers=[Console()]), {}, "console {}"),
+        (lambda: logging.root.addHandler(logging.NullHandler()), {}, OF_FDN),
+        (configure_by_dict, {}, "console {}"),
+    ],
+)
+def test_each_line_comes_once_and_redacted_during_and_after_the_import(importing, capsys, set_up, variables, line):
+    log, before = logging.getLogger("imported_shop"), logging.Logger.callHandlers
+    with importing(**variables):
+        set_up()
+        log.info("during postgres://ann:hunter2@db")
+    log.info("after postgres://ann:hunter2@db")
+    text = capsys.readouterr().err
+    assert re.fullmatch(f"{line.format('during')}\n{line.format('after')}\n", text)
+    assert "hunter2" not in text
+    assert logging.Logger.callHandlers is before
+
+
+def test_a_file_of_basic_config_gets_the_later_lines_and_the_earlier_ones_are_not_lost(importing, capsys, monkeypatch):
+    library, private = logging.getLogger("imported_library"), logging.getLogger("imported_library.private")
+    monkeypatch.setattr(library, "handlers", [logging.NullHandler()])
+    monkeypatch.setattr(private, "handlers", [logging.NullHandler()])
+    monkeypatch.setattr(private, "propagate", False)
     with importing():
-        logging.basicConfig()
-        assert not capsys.readouterr().err
-        logging.basicConfig(filename="app.log")
-    assert "basicConfig(filename=...) has no effect" in capsys.readouterr().err
+        library.warning("earlier")
+        private.warning("private")
+        logging.basicConfig(filename="app.log", format="%(message)s")
+    library.warning("later")
+    assert re.findall("earlier|private|later", capsys.readouterr().err) == ["earlier", "later"]
+    assert Path("app.log").read_text() == "later\n"
 
 
 @pytest.mark.parametrize(
