@@ -37,7 +37,7 @@ def start_task(
     if loop is None:
         loop = asyncio.get_running_loop()
     factory = loop.get_task_factory()
-    if factory is None or getattr(factory, "__self__", None) is loop:  # the virtual loop's own factory is lazy
+    if factory is None or getattr(factory, "__self__", None) is loop:  # fdn's own factories are lazy
         task = loop.create_task(work, name=name, context=context)
     else:
         task = _start_lazily(work, loop, name, context)

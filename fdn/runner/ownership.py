@@ -24,6 +24,7 @@ class Owner(abc.ABC):
     Attributes:
         main: The task that runs the child's function.
         tasks: The unfinished tasks that the run has created, directly or through such a task.
+        starting: The number of tasks that the run is creating. An eager task runs before it is in `tasks`.
         threads: The calls of `asyncio.to_thread` that still run although their await was cancelled.
         services: By name, the workers of each service that this run or an earlier run has begun.
     """
@@ -31,6 +32,7 @@ class Owner(abc.ABC):
     def __init__(self, services: "weakref.WeakValueDictionary[str, Any]") -> None:
         self.main: asyncio.Task[Any] | None = None
         self.tasks: dict[asyncio.Task[Any], None] = {}  # a dict as an ordered set
+        self.starting = 0
         self.threads: set[ThreadRun] = set()
         self.services = services
         self.served: set[str] = set()  # the names that this run has served
@@ -48,4 +50,5 @@ def current_owner() -> Owner | None:
     if (owner := owner_var.get()) is None or asyncio._get_running_loop() is None:
         return None
     task = asyncio.current_task()
-    return owner if task is owner.main or (task in owner.tasks and not is_guarded(task)) else None
+    is_own = task is owner.main or owner.starting or (task in owner.tasks and not is_guarded(task))
+    return owner if is_own else None

@@ -1,14 +1,16 @@
-"""Installs and removes fdn's hooks in the host process: import finders, wrapped methods and a collector callback.
+"""Installs and removes fdn's hooks in the host process: finders, wrapped methods, task factories, a collector callback.
 
 Several holders, such as the nodes of one process, share each hook. The last holder's `release` removes it.
 docs/reference/host-process.md lists every hook.
 """
 
+import asyncio
 import contextlib
 import gc
 import os
 import sys
 import threading
+import types
 import weakref
 from collections.abc import Callable, Hashable
 from importlib.machinery import PathFinder
@@ -25,6 +27,27 @@ class _Hook:
     def __init__(self) -> None:
         self.holders = 0
         self.undo = contextlib.ExitStack()
+
+
+class _TaskFactory:
+    """A task factory that calls `around` with the loop's former factory."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, around: _Method) -> None:
+        self.around = around
+        self.former = loop.get_task_factory()
+        # `start_task` takes its quick path under a factory that is a method of the loop.
+        self._make: _Method = self.former or types.MethodType(_default_task, loop)
+
+    def __call__(self, *arguments: Any, **keywords: Any) -> Any:
+        return self.around(self._make, *arguments, **keywords)
+
+    def __getattr__(self, name: str) -> Any:
+        """Show the former factory's attributes, by which anyio recognises an eager factory."""
+        return getattr(self._make, name)
+
+
+def _default_task(loop: asyncio.AbstractEventLoop, _: object, work: Any, **options: Any) -> "asyncio.Task[Any]":
+    return asyncio.Task(work, loop=loop, **options)
 
 
 # The table is weak, so that it does not keep the loop of an abandoned node alive.
@@ -100,6 +123,24 @@ class ProcessHooks:
             hook.undo.callback(restore)
 
         self._hold((id(target), name, around), install)
+
+    def wrap_task_factory(self, loop: asyncio.AbstractEventLoop, around: _Method) -> None:
+        """Make a loop create each task with `around(factory, loop, coroutine, **options)`.
+
+        A factory that the program sets later outlasts `release`. If it calls fdn's factory, `around` stays in use.
+        """
+        found = loop.get_task_factory()
+        factory = found if isinstance(found, _TaskFactory) and found.around is around else _TaskFactory(loop, around)
+
+        def restore() -> None:
+            if loop.get_task_factory() is factory:
+                loop.set_task_factory(factory.former)
+
+        def install(hook: _Hook) -> None:
+            loop.set_task_factory(factory)
+            hook.undo.callback(restore)
+
+        self._hold(id(factory), install)
 
     def release(self) -> None:
         """Remove each hook that has no other holder. Idempotent."""

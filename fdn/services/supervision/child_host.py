@@ -187,7 +187,8 @@ class ChildHost:
 
     def _begin(self, number: int, wanted: ChildRun) -> None:
         if not self._is_draining:
-            self._hooks.wrap_method(asyncio.get_running_loop(), "create_task", track_task)
+            self._hooks.release()  # the program may have set another factory since the last run
+            self._hooks.wrap_task_factory(asyncio.get_running_loop(), track_task)
             earlier = self._leftovers.pop(wanted.path, None)
             declared = self.functions.get(wanted.function)
             leftovers = Leftovers(declared and declared.function, earlier, self._closers)

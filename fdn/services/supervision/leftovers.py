@@ -67,8 +67,9 @@ class Leftovers(Owner):
 
     def add_task(self, task: "asyncio.Task[Any]") -> None:
         """Add a task that the running task has created."""
-        self.tasks[task] = None
-        task.add_done_callback(self.tasks.pop)
+        if task not in self.tasks:  # a chain of task factories may hold two of fdn's
+            self.tasks[task] = None
+            task.add_done_callback(self.tasks.pop)
 
     def repeated_task(self) -> str:
         """Return the name of a coroutine that runs both for this run and for an earlier run, or an empty string."""
@@ -126,9 +127,14 @@ def _running(tasks: "Iterable[asyncio.Task[Any]]") -> set[str]:
     return {getattr(it.get_coro(), "__qualname__", it.get_name()) for it in unfinished}
 
 
-def track_task(create_task: "Callable[..., asyncio.Task[Any]]", *arguments: Any, **options: Any) -> "asyncio.Task[Any]":
-    """Wrap a loop's `create_task`, and add each new task to the run that has created it."""
-    task = create_task(*arguments, **options)
-    if isinstance(owner := current_owner(), Leftovers):
-        owner.add_task(task)
+def track_task(factory: "Callable[..., asyncio.Task[Any]]", *arguments: Any, **options: Any) -> "asyncio.Task[Any]":
+    """Create a task with a loop's task factory, and add it to the run whose code has asked for it."""
+    if not isinstance(owner := current_owner(), Leftovers):
+        return factory(*arguments, **options)
+    owner.starting += 1
+    try:
+        task = factory(*arguments, **options)
+    finally:
+        owner.starting -= 1
+    owner.add_task(task)
     return task

@@ -37,8 +37,8 @@ _CALLBACKS_MAX: Final = 2_000_000
 # The modules that set the timers of `sleep`, `wait`, `wait_for`, `as_completed` and `timeout`. Other timers are not
 # replayed, because they may serve several callers.
 _TIMER_MODULES: Final = frozenset({"asyncio.futures", "asyncio.tasks", "asyncio.timeouts"})
-# These start tasks on behalf of their caller. The last two wrap `loop.create_task` on a node with children.
-_STARTING_MODULES: Final = ("asyncio.", "anyio.", __package__, "fdn.values.process_hooks", "fdn.services.supervision.")
+# These start tasks on behalf of their caller.
+_STARTING_MODULES: Final = ("asyncio.", "anyio.", __package__)
 
 # The scheduler of the running workflow code. It is None inside a step's function.
 owner_var: "contextvars.ContextVar[Scheduler | None]" = contextvars.ContextVar("fdn_flow_owner", default=None)
