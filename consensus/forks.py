@@ -59,7 +59,7 @@ class LogSummary(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         halves: The voters that the log names: one list, or two during a change.
         is_rolled_back: Whether the member knows that its log is older than it was.
         term: The member's current term.
-        lineage: Empty for an empty log, and for a member of an older release.
+        lineage: Empty for an empty log.
         committed: The last index that the member knows to be committed.
         acknowledged: For each holder of the log, the last committed entry that it is known to have acknowledged.
         leader: The member's leader, once that leader has committed an entry of its own term.

@@ -23,8 +23,7 @@ __all__ = (
 )
 
 # The value of a claim that waits for a job queue item, until its worker confirms the item with `SetClaimValue`. If the
-# claim ends first, the delivery does not count as an attempt. Members of 0.1.0 do count it, so use the value only in a
-# cluster whose upgrade is confirmed.
+# claim ends first, the delivery does not count as an attempt.
 UNSEEN: Final = b"fdn.unseen"
 
 
@@ -95,8 +94,7 @@ class RemoveClaim(msgspec.Struct, frozen=True, array_like=True, tag="Leave/1"):
     Attributes:
         claim: The number of the claim.
         done: For a job queue: the item is finished, and is deleted. If false, the next waiter gets the item.
-        unseen: For a job queue: no worker has seen the item, so the delivery does not count as an attempt. Members of
-            0.1.0 ignore this flag, so set it only in a cluster whose upgrade is confirmed.
+        unseen: For a job queue: no worker has seen the item, so the delivery does not count as an attempt.
     """
 
     kind: ClaimKind

@@ -55,8 +55,6 @@ class ClaimTable:
             removed.
 
     Attributes:
-        has_seen_absence: Whether the last snapshot or a later command has an absent waiter. A member before 0.6.0
-            would derive another state from such a log.
         has_reserve: Whether claims may exceed `bytes_max` by an eighth. Items never may, so a full queue can drain.
     """
 
@@ -74,7 +72,6 @@ class ClaimTable:
         self._queues: dict[tuple[ClaimKind, str], ClaimQueue] = {}
         self._owned: dict[int, dict[int, ClaimQueue]] = {}  # by session, then by claim number
         self._bytes = 0
-        self.has_seen_absence = False
         self.has_reserve = False
 
     @property
@@ -86,11 +83,6 @@ class ClaimTable:
     def needs_reserve(self) -> bool:
         """Whether the table is half full, and has no reserve for claims yet."""
         return not self.has_reserve and 2 * self._bytes > self._bytes_max
-
-    @property
-    def excludes_old_members(self) -> bool:
-        """Whether a member before 0.6.0 would derive another state from the log."""
-        return self.has_seen_absence or self.has_reserve
 
     def __len__(self) -> int:
         return len(self._queues)
@@ -154,7 +146,6 @@ class ClaimTable:
     def set_absent(self, kind: ClaimKind, name: str, numbers: Collection[int], index: int) -> None:
         """Replace the absent waiters of a wait queue, and then admit waiters. Holders are never absent."""
         if (queue := self._queues.get((kind, name))) is not None:
-            self.has_seen_absence = True
             queue.absent = sorted({claim.number for claim in queue.waiting}.intersection(numbers))
             self._admit(queue, index)
 
@@ -163,7 +154,6 @@ class ClaimTable:
     def load(self, queues: Iterable[ClaimQueue]) -> None:
         """Replace the whole content with these wait queues."""
         self._queues = {(queue.kind, queue.name): queue for queue in queues}
-        self.has_seen_absence = any(queue.absent for queue in self._queues.values())
         self._owned = {}
         self._bytes = 0
         for queue in self._queues.values():

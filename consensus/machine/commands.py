@@ -259,8 +259,6 @@ class ExpireSessions(msgspec.Struct, frozen=True, array_like=True, tag="ExpireSe
 class SetAbsentWaiters(msgspec.Struct, frozen=True, array_like=True, tag="Absent/1"):
     """Name the waiters of one wait queue whose owners are disconnected or dead. All other waiters are present.
 
-    Members before 0.6.0 do not know this command, so the leader proposes it only if none of them holds the log.
-
     Attributes:
         claims: The numbers of the absent waiters' claims.
     """
@@ -271,10 +269,7 @@ class SetAbsentWaiters(msgspec.Struct, frozen=True, array_like=True, tag="Absent
 
 
 class OpenReserve(msgspec.Struct, frozen=True, array_like=True, tag="Reserve/1"):
-    """Let claims exceed the size limit of the wait queues, so that a full job queue stops no consumer and no lock.
-
-    Members before 0.6.0 do not know this command, so the leader proposes it only if none of them holds the log.
-    """
+    """Let claims exceed the size limit of the wait queues, so that a full job queue stops no consumer and no lock."""
 
 
 class SessionCommand(msgspec.Struct, frozen=True, array_like=True, tag="Do/1"):

@@ -68,7 +68,7 @@ class _Head(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _RestoredHead(_Head, frozen=True):
-    skipped: int = 0  # written only after a restore, so that all versions make equal snapshots before one
+    skipped: int = 0  # written only after a restore
 
 
 class _ReserveHead(_RestoredHead, frozen=True):
@@ -311,7 +311,7 @@ class Machine:
 
 
 def _encode_wait_queue(queue: ClaimQueue) -> bytes:
-    """Leave out an empty `absent`, the last field, so that the state's digest equals that of a member before 0.6.0."""
+    """Encode a wait queue. An empty `absent`, the last field, is no part of a snapshot or of the state's digest."""
     return _encode(queue if queue.absent else msgspec.structs.astuple(queue)[:-1])
 
 

@@ -2,9 +2,9 @@
 
 A term and an index identify an entry only while no disk loses writes. After a restore from disk snapshots, both repeat.
 So a leader puts a *stamp*, a random nonce and the time, into its first entry. Every restart ends a leadership, so two
-histories always differ in at least one tenure. Members of older releases store and forward that entry unchanged.
+histories always differ in at least one tenure.
 
-A snapshot carries the lineage of the entries that it replaces. If an older member has dropped that field, the lineage
+A snapshot carries the lineage of the entries that it replaces. If a stored snapshot lacks that field, the lineage
 begins with an `UNKNOWN` tenure, which gives only the term at the snapshot's index.
 """
 

@@ -93,7 +93,7 @@ def _versioned_tag(name: str) -> str:
 class _RaftMessage(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The field that follows each message's own fields. To come after it, a new field must be keyword-only too."""
 
-    history: int = 0  # `Log.identity` of the sender, which the driver sets and checks; 0 from an older release
+    history: int = 0  # `Log.identity` of the sender, which the driver sets and checks
 
 
 class RequestVote(_RaftMessage, frozen=True, tag="RequestVote/1"):
@@ -171,7 +171,7 @@ class Heartbeat(_HeartbeatTail, frozen=True, tag="Heartbeat/1"):
 class _HeartbeatReplyTail(_RaftMessage, frozen=True, kw_only=True):
     """The fields of `HeartbeatReply` that follow `history`."""
 
-    can_quiesce: bool = False  # the follower agrees to quiescence; an older release never does
+    can_quiesce: bool = False  # the follower agrees to quiescence
 
 
 class HeartbeatReply(_HeartbeatReplyTail, frozen=True, tag="HeartbeatReply/1"):

@@ -19,7 +19,6 @@ A restore calls these hooks of `PartBackup`:
 """
 
 import asyncio
-import contextlib
 import itertools
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Iterator
@@ -35,7 +34,7 @@ from fdn.coordination.key_value.kv_validation import EXPIRY_PREFIX, is_shown
 from fdn.coordination.key_value.metadata_store import MetadataStore
 from fdn.coordination.key_value.paging import pages
 from fdn.coordination.requests.awaiting import execute_operation
-from fdn.errors import BadRequest, Conflict, NoQuorum, NotFound
+from fdn.errors import BadRequest, Conflict, NoQuorum
 from fdn.keys.authorized import Authorized, differences
 from fdn.keys.request_permissions import owners_of
 from fdn.runtime.parts.backup_hooks import KEYS, BackupRecord, BackupRow, BackupRun, PartBackup, lost_in_restore, paged
@@ -297,8 +296,7 @@ class ConsensusBackup(_StoreWriter):
             return
         after = self.run.keeps_after
         if self.run.is_repeated:
-            with contextlib.suppress(NotFound):  # the leader runs a version before 0.5.0
-                self._recent = dict.fromkeys(await self.send_request(await self._leader(), "deleted", after + 1))
+            self._recent = dict.fromkeys(await self.send_request(await self._leader(), "deleted", after + 1))
         async for entries in self._existing_entries():
             self._outdated.update(it["key"] for it in entries)
             self._spared.update(it["key"] for it in entries if it["created"] > after)
@@ -345,14 +343,9 @@ class ConsensusBackup(_StoreWriter):
         if math.isinf(after := max(self.run.keeps_after, self.run.backup_revision)):
             return rows
         await store_of(self.run).read(_TIMER_KEYS)  # any read waits for a leader
-        try:
-            while page := await self.send_request(await self._leader(), "items", (name, after)):
-                rows += [("", item) for item in page]
-                after = _decode_item(page[-1]).number
-        except NotFound:
-            note = "queue items that were put since the interruption are lost, because the leader runs an older version"
-            if self.run.is_repeated and note not in self.run.notes:
-                self.run.notes.append(note)
+        while page := await self.send_request(await self._leader(), "items", (name, after)):
+            rows += [("", item) for item in page]
+            after = _decode_item(page[-1]).number
         return rows
 
     async def _replace(self, entries: list[BackupRow], expires_at: float) -> None:
@@ -392,11 +385,7 @@ class ConsensusBackup(_StoreWriter):
         expired_at = self.kernel.wall() + _CLOCK_SKEW_S
         if not (missing := sorted(key for key, at in self._unverified.items() if at > expired_at)):
             return
-        try:
-            deleted = set(await self.send_request(await self._leader(), "deleted", self.run.floor))
-        except NotFound:
-            self.run.note_unread("some keys")
-            return
+        deleted = set(await self.send_request(await self._leader(), "deleted", self.run.floor))
         if lost := [key for key in missing if key not in deleted]:
             raise lost_in_restore(f"keys {first_names(lost, _NAMES_SHOWN)}")
         self.run.notes.append(f"a program has deleted the restored keys {first_names(missing, _NAMES_SHOWN)}")

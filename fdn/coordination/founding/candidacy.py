@@ -93,8 +93,7 @@ class BootstrapElectorate:
             return f"it may have begun on {name}, which cannot be reached; {remedy}"
         if shortfall := self._shortfall(self._electors):
             return shortfall
-        # Members of the first version back no candidacy, and leave the bootstrap to the lowest id.
-        backers = {node for node, it in self._electors.items() if it.backs == backs or self._live[node].is_outdated}
+        backers = {node for node, it in self._electors.items() if it.backs == backs}
         if candidate != self._me.node or self._shortfall(backers | {candidate}):
             return f"it begins when {self._names(self._electors)} have chosen their founder"
         return ""

@@ -1,4 +1,4 @@
-"""Keys with a TTL, built from ordinary transactions, so that voters of every version apply the same log alike.
+"""Keys with a TTL, built from ordinary transactions, so that the state machine needs no clock.
 
 A write with a `ttl` also writes the expiry record `fdn.ttl/KEY`, in the same transaction. When the key is due, the
 leader deletes it, on condition that it still has the revision of that record. So any later write replaces the expiry.
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 __all__ = ("ExpirySweeper", "added_entries", "has_dropped_expiry", "with_expiry", "without_expiry")
 
 _BATCH_KEYS: Final = 64  # each takes two of a transaction's 128 operations
-_FOLLOWER_DELAY_S: Final = 1.0  # a follower acts only if the leader does not, such as a leader of version 0.1.0
+_FOLLOWER_DELAY_S: Final = 1.0  # a follower acts only if the leader is late, as after its restart with a wrong clock
 # The delay before a failed deletion is tried again.
 _RETRY_S: Final = 0.5
 _TIMEOUT_S: Final = 5.0

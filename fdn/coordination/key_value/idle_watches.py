@@ -100,15 +100,14 @@ class IdleWatchPoller:
             wanted = WatchSet(tuple(self._index.exact), tuple(self._index.prefixes), self._wait_s)
             with contextlib.suppress(Error):
                 found = await self._send_request(
-                    # `wanted` takes the place of the request's own key. A node that ignores it replies without
-                    # `is_of_set`.
+                    # `wanted` takes the place of the request's own key.
                     KeyWatchRequest((*wanted.keys, *wanted.prefixes)[0], False, since, 0.0, wanted)
                 )
             # The store was restored, so the revisions of the watches belong to a discarded history.
             if found == OTHER_HISTORY:
                 for watch in self._index.every():
                     settle(watch.woken, 0)
-            elif found is None or not found.is_of_set:
+            elif found is None or not found.is_of_set:  # no reply, or the history is compacted
                 wake(self._index.every())
             else:
                 wake([watch for change in found.changes for watch in self._index.matching(change.key)])

@@ -181,7 +181,7 @@ def _checked(step: Mapping[str, Any], warnings: "Callable[[], WarningLog] | None
 
 
 def _condition(compare: Any) -> dict[str, Any]:
-    """Convert an `fdn.Compare` to a map. Defaults are left out, because older nodes lack some fields."""
+    """Convert an `fdn.Compare` to a map. Defaults are left out."""
     if not hasattr(compare, "operator"):
         raise BadRequest(f"{compare!r:.80} is not a condition", hint="expected fdn.Compare, or a map")
     if compare.property not in range(len(_PROPERTIES)) or compare.operator not in range(len(_OPERATORS)):

@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from fdn.coordination.key_value.ephemeral import report_permanence
 from fdn.coordination.key_value.kv_validation import EXPIRY_PREFIX, cas_condition, ttl_seconds
 from fdn.coordination.key_value.unknown_fields import with_unknown_fields
-from fdn.errors import BadRequest, DeadlineExceeded, Denied
+from fdn.errors import BadRequest, DeadlineExceeded
 from fdn.messages.kv_codec import encode_kv_value, kv_value_decoder
 from fdn.scopes.background import done_within
 from fdn.values.durations import Duration
@@ -77,7 +77,6 @@ class KvUpdater:
     def __init__(self, kv: "KvMethods[Any, Any, Any, Any]") -> None:
         self._kv = kv
         self._warnings = kv._port.warnings
-        self._may_read_expiries = True
         self._clock = clock = kv._port.steady
         self._blocks = blocks = kv._port.blocks
         # seeded from the clock, so that runs in virtual time are reproducible
@@ -170,19 +169,9 @@ class KvUpdater:
         when = [cas_condition(key, revision, None)]
         transact = functools.partial(self._kv.txn, when, otherwise=[{"op": "get", "key": key}], **options)
         has_ttl = options["ttl"] is not None
-        if (
-            has_ttl
-            or not revision
-            or not self._may_read_expiries
-            or len((EXPIRY_PREFIX + key).encode()) > _KEY_BYTES_MAX
-        ):
+        if has_ttl or not revision or len((EXPIRY_PREFIX + key).encode()) > _KEY_BYTES_MAX:
             return await transact(then=[put])
-        try:
-            return await transact(then=[put, {"op": "get", "key": EXPIRY_PREFIX + key}])
-        except Denied:  # an older node requires a separate permission for the expiry record
-            result = await transact(then=[put])
-            self._may_read_expiries = False
-            return result
+        return await transact(then=[put, {"op": "get", "key": EXPIRY_PREFIX + key}])
 
     async def _after_gap(self, key: str) -> _LastWrite:
         """Leave a gap for other processes if one is due, and return this handle's recent write of the key."""

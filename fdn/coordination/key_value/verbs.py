@@ -216,7 +216,6 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
         Raises:
             Conflict: `guard` was lost.
             BadRequest: The key or value has a wrong type, or is too large.
-            VersionMismatch: All voters are too old for `ttl`.
         """
         if ephemeral:
             self._ephemeral_keys.note(valid_text("the key", key))
@@ -310,7 +309,7 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
         except BadRequest as error:
             result = _oversized_result(error)
         self._ephemeral_keys.pop(key, None)
-        count = result["count"] if "count" in result else len(result["rows"][0])  # version 0.1.0 does not count
+        count = result["count"]
         return Deletion._of(result[self._DELETION_NUMBER], count, result["revision"], lambda: self._port.warnings)
 
     async def cas(
@@ -521,10 +520,7 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
         except BadRequest as error:
             if reason_of(error) != "too_large":
                 raise
-            try:
-                return await self._read_pages(key, prefix, since)
-            except BadRequest:  # a node of an earlier release has no pages
-                raise error from None
+        return await self._read_pages(key, prefix, since)
 
     async def _read_pages(self, key: str, prefix: bool, since: int) -> Any:
         changes: list[Any] = []

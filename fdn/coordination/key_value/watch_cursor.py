@@ -4,7 +4,7 @@ Revisions are reused after such a restore, but the nonce of the leader that wrot
 poll has two `nonces`: that of the revision before the poll's `since`, and that of the revision before the reply's
 `next`. Within one history, the first nonce of a reply equals the second nonce of the previous reply.
 
-The watcher compares them, so requests need no field that an earlier release would refuse.
+The watcher compares them, so requests carry no nonce.
 """
 
 from collections.abc import Mapping, Sequence
@@ -45,5 +45,5 @@ def next_cursor(since: int, next_revision: int, nonces: Sequence[int]) -> int | 
 
 def with_cursor(since: int, reply: Mapping[str, Any]) -> dict[str, Any]:
     """Return a reply of `fdn.kv.watch` with a cursor as its `next`. A different history counts as `compacted`."""
-    cursor = next_cursor(since, reply["next"], reply.get("nonces", (0, 0)))
+    cursor = next_cursor(since, reply["next"], reply["nonces"])
     return {"changes": [], "next": 0, "compacted": 1} if cursor is None else {**reply, "next": cursor}

@@ -82,9 +82,7 @@ class FirstSync:
             reply = await self._send_request(node, "fdn.eventual.root", {"count": True}, _REPLY_S)
         except Error:
             return 0
-        if isinstance(reply, int):
-            return reply - self._eventual.entry_count()
-        return int(reply != self._eventual.root())  # a member before 0.6.0 replies with its root
+        return reply - self._eventual.entry_count() if isinstance(reply, int) else 0
 
 
 def _likely_complete(member: Member) -> tuple[bool, bool, bool]:

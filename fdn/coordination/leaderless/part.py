@@ -178,15 +178,8 @@ class LeaderlessPart(Part):
         if self._hand_over_task is None:
             if self.eventual.is_empty() and not self.registers.export(self._identity.name):
                 return ()
-            eligible = [it for it in eligible_successors(self._members) if not it.is_outdated]
-            if not eligible:
-                outdated = ", ".join(it.name for it in eligible_successors(self._members))
-                return [
-                    PendingMove(
-                        _HAND_OVER_SUBJECT,
-                        f"upgrade {outdated} first" if outdated else no_successor_reason(self._members),
-                    )
-                ]
+            if not (eligible := eligible_successors(self._members)):
+                return [PendingMove(_HAND_OVER_SUBJECT, no_successor_reason(self._members))]
             peers = self.registers.peer_replicas()
             # False sorts first: prefer the members that replicate this node's registers already.
             eligible.sort(key=lambda it: it.name not in peers)

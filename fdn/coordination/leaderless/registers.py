@@ -187,10 +187,7 @@ class Registers:
     async def first_id(self, name: str, replica: str, of: str) -> str:
         """Return the first node id that `replica` knows for the replica `of`; empty if it knows none."""
         fields = {"name": name, "key": "", "first_id_of": of}
-        try:
-            return str(await self._cluster.send_request(replica, "fdn.quorum.load", fields, _ATTEMPT_S))
-        except BadRequest:  # a member before 0.6.0
-            return ""
+        return str(await self._cluster.send_request(replica, "fdn.quorum.load", fields, _ATTEMPT_S))
 
     async def start_refill(self, replica: str, name: str, replicas: Collection[str]) -> None:
         """Read from a replica, which makes an empty one fetch the registers of the name."""

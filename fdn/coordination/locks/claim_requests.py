@@ -11,7 +11,6 @@ the number to ask whether a round has counted it.
 """
 
 import asyncio
-from collections.abc import Callable
 from typing import Any, Final
 
 import msgspec
@@ -104,23 +103,12 @@ class _ResizePayload(_ClaimPayload, forbid_unknown_fields=True, kw_only=True):
 
 
 class ClaimRequests:
-    """Serves the `fdn.line.*` requests of clients. It belongs to the control plane's loop.
+    """Serves the `fdn.line.*` requests of clients. It belongs to the control plane's loop."""
 
-    Args:
-        is_confirmed: Whether the cluster's upgrade is confirmed, so that `UNSEEN` and `RemoveClaim.unseen` may be used.
-    """
-
-    def __init__(
-        self,
-        requester: Requester,
-        loop: asyncio.AbstractEventLoop,
-        retries: ItemRetries,
-        is_confirmed: Callable[[], bool],
-    ) -> None:
+    def __init__(self, requester: Requester, loop: asyncio.AbstractEventLoop, retries: ItemRetries) -> None:
         self._requester = requester
         self._loop = loop
         self._retries = retries
-        self._is_confirmed = is_confirmed
         self._newest_claims: dict[int, asyncio.Future[int]] = {}  # by session, the number of its newest claim
         self._waiters = ClientWaiters(self._poll, loop)
 
@@ -189,8 +177,7 @@ class ClaimRequests:
             return _claim_map(await self._execute(operation, request))
         # The client confirms its item later. Until then, the value `UNSEEN` keeps the delivery from counting as a try.
         if request.kind is ClaimKind.QUEUE and request.party == CONFIRMS_ITEMS:
-            value = UNSEEN if self._is_confirmed() and not operation.value else operation.value
-            operation = msgspec.structs.replace(operation, party="", value=value)
+            operation = msgspec.structs.replace(operation, party="", value=operation.value or UNSEEN)
         if len(self._newest_claims) >= _NEWEST_CLAIMS_MAX:
             # Forget the session that was added first.
             del self._newest_claims[next(iter(self._newest_claims))]
@@ -212,8 +199,8 @@ class ClaimRequests:
         newest = self._newest_claims.pop(request.session, None)
         # Without a number in the request, wait for that of the session's newest claim. 0 means that no claim was made.
         if number := request.claim or (newest is not None and await asyncio.shield(newest)):
-            # The last two fields are `done` and `unseen`: the item returns to its queue, and if possible loses no try.
-            await self._execute(RemoveClaim(request.kind, request.name, number, False, self._is_confirmed()), request)
+            # The item returns to its queue, and loses no try.
+            await self._execute(RemoveClaim(request.kind, request.name, number, done=False, unseen=True), request)
         return int(number) if request.kind is ClaimKind.BARRIER else None
 
     async def _wait(self, request: _WaitClaimPayload) -> dict[str, Any] | None:

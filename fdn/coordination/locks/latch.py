@@ -101,7 +101,7 @@ class Latch(Handle):
 
     def _surplus(self, entry: Any, counts: Sequence[Any]) -> int:
         """Return by how much this caller's count exceeds that of the first countdown, or 0 if that is unknown."""
-        # A reset by an earlier release leaves the stored count behind, so it counts only if it is as old as the latch.
+        # The stored count outlives a deletion of the latch's key alone, so it counts only if it is as old as the key.
         return next((max(0, self._count - int(it.value)) for it in counts if it.modified == entry.created), 0)
 
     def _is_new(self) -> Compare:

@@ -268,8 +268,8 @@ class _NodeTicket(ClaimTicket):
         if self.number and not self.is_over:
             self.is_over = True
             self._note_leftover()
-            # The last two fields are `done` and `unseen`: an item returns to its queue, and if possible loses no try.
-            self._execute(RemoveClaim(*self._queue_key, self.number, False, self._service.bridge.is_confirmed))
+            # An item returns to its queue, and loses no try.
+            self._execute(RemoveClaim(*self._queue_key, self.number, done=False, unseen=True))
 
     def _note_leftover(self) -> None:
         """Block the node's new claims on this wait queue until `_on_removed`."""
@@ -338,8 +338,8 @@ class _ItemTicket(_NodeTicket):
         # items.
         limit_s = 0.0 if self.spec.waits else max(0.0, ends_at - service.port.steady()) / 4
         await service.check_retries(self.spec.name, limit_s)
-        if self.spec.waits and service.bridge.is_confirmed:
-            # Until the worker confirms its item, the delivery does not count as a try. That needs a confirmed upgrade.
+        if self.spec.waits:
+            # Until the worker confirms its item, the delivery does not count as a try.
             self.spec = self.spec._replace(value=UNSEEN)
         if not await super().enqueue(ends_at) or service.is_ending():
             return False

@@ -20,20 +20,14 @@ from fdn.consensus.machine import SetAbsentWaiters, encode_command
 from fdn.coordination.raft_group.raft_driver import RaftDriver
 from fdn.coordination.requests.messages import WaitQueueRequest
 from fdn.errors import Error
-from fdn.runtime.membership.view import Member, version_key
+from fdn.runtime.membership.view import Member
 from fdn.scopes.background import cancel
 
-__all__ = ("WaiterPresence", "predates_presence")
+__all__ = ("WaiterPresence",)
 
-_SINCE: Final = (0, 6)  # the first version that applies `SetAbsentWaiters`
 _INHERITED_GRACE_S: Final = 3.0  # the time for the polls to reach a new leader
 _REFUSED_BACKOFF_S: Final = 0.1
 _QueueKey: TypeAlias = tuple[ClaimKind, str]
-
-
-def predates_presence(member: Member) -> bool:
-    """Return whether a member is known to run a version that cannot apply `SetAbsentWaiters`."""
-    return bool(member.version) and version_key(member.version) < _SINCE
 
 
 class WaiterPresence:
@@ -44,8 +38,6 @@ class WaiterPresence:
         self._table = group.machine.wait_queues
         self._loop = loop
         self._members: Mapping[str, Member] = {}
-        self._upgraded: set[str] = set()  # the members that apply the command; a dead member's version is remembered
-        self._is_confirmed = False
         # By claim number: the nodes through which the waiter polls, with their boot generations.
         self._pollers: dict[int, dict[str, int]] = {}
         self._term = 0  # the term in which this node leads; 0 otherwise
@@ -57,13 +49,10 @@ class WaiterPresence:
         self._session_of: dict[int, int] = {}  # by the number of a claim in `_absent_by_session`
         self._is_closed = False
 
-    def on_cluster(self, members: Mapping[str, Member], confirmed: str) -> None:
-        """Review all waiters after a change of the members, of the leader, or of the confirmed version."""
+    def on_cluster(self, members: Mapping[str, Member]) -> None:
+        """Review all waiters after a change of the members or of the leader."""
         group = self._group
         self._members = members
-        self._is_confirmed = version_key(confirmed) >= _SINCE
-        known = (it for it in members.values() if it.version or it.node in self._upgraded)
-        self._upgraded = {it.node for it in known if not predates_presence(it)}
         if not group.is_leader:
             self._term = 0
             if group.known_leader is not None:  # the polls move to that leader
@@ -112,33 +101,20 @@ class WaiterPresence:
         due, self._due = self._due, {}
         if self._is_closed or self._group.is_stopped or not self._group.is_leader:
             return
-        may_skip = self.is_log_upgraded()
         for key in due:
             if (queue := self._table.get(*key)) is None:
                 continue
-            absent = self._judge(queue) if may_skip else []
+            absent = self._judge(queue)
             if absent != self._proposed.get(key, queue.absent):
                 self._proposed[key] = absent
                 command = encode_command(SetAbsentWaiters(*key, tuple(absent)))
                 self._group.submit(command, functools.partial(self._on_outcome, key, absent))
         self._group.flush()
 
-    def excludes(self, node: str) -> bool:
-        """Return whether the log holds a command that a member cannot apply."""
-        return self._table.excludes_old_members and node in self._members and predates_presence(self._members[node])
-
     def close(self) -> None:
         """Stop proposing."""
         self._is_closed = True
         cancel(self._grace)
-
-    def is_log_upgraded(self) -> bool:
-        """Return whether each member that holds the log, or may get it, applies the commands of 0.6.0."""
-        if not self._is_confirmed or not self._upgraded.issuperset(self._group.configuration.members):
-            return False
-        # After the first such command, the autopilot gives the log to no older member.
-        older = filter(predates_presence, self._members.values())
-        return self._table.excludes_old_members or all(it.is_stateless for it in older)
 
     def _judge(self, queue: ClaimQueue) -> list[int]:
         """Return the sorted numbers of a queue's absent waiters, and remember their sessions."""

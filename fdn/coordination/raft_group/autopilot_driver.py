@@ -14,7 +14,6 @@ from typing import Final
 from fdn.consensus.autopilot import Autopilot, AutopilotSettings, Candidate, MembershipPlan, choose_extra_voters
 from fdn.consensus.identity import NodeId
 from fdn.consensus.raft import Configuration
-from fdn.coordination.locks.waiter_presence import predates_presence
 from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
 from fdn.coordination.raft_group.log_problems import STORAGE, problem_of
 from fdn.coordination.raft_group.raft_driver import RaftDriver
@@ -106,8 +105,6 @@ class AutopilotDriver:
                 if node in self._volatile or self._known[node].is_volatile
             )
             self._known |= {node: dataclasses.replace(self._known[node], is_volatile=True) for node in self._volatile}
-            if self._group.machine.wait_queues.excludes_old_members:  # an older member would misread this log
-                self._known = {node: it for node, it in self._known.items() if not predates_presence(members[node])}
         return self._known
 
     async def _change(self, plan: MembershipPlan) -> None:

@@ -55,7 +55,7 @@ from fdn.coordination.requests.messages import (
 from fdn.coordination.requests.requester import Requester
 from fdn.coordination.requests.stored_writes import holds_stored_data
 from fdn.coordination.requests.voter_probes import VoterProbes
-from fdn.errors import BadRequest, Error, VersionMismatch
+from fdn.errors import BadRequest, Error
 from fdn.messages.failure_log import FailureLog
 from fdn.runtime.control.control_links import UNDELIVERED
 from fdn.runtime.diagnostics.facts import LeaderChanged
@@ -165,7 +165,7 @@ class ConsensusMember:
         self.leases = LeaseKeeper(consensus.identity.name, self.requester, loop, boottime, self._control.is_responsive)
         self._kv_requests = KvRequests(self.requester, loop, own.client_sessions_max, self.expiring, self.drops_expiry)
         self.retries = ItemRetries(self.requester, loop, wall)
-        self._claim_requests = ClaimRequests(self.requester, loop, self.retries, self.takes_new_commands)
+        self._claim_requests = ClaimRequests(self.requester, loop, self.retries)
         self._raft_requests = RaftRequests(self, loop)
 
     # -- life cycle
@@ -270,15 +270,7 @@ class ConsensusMember:
         return await requests.handle_request(name, payload)
 
     def expiring(self, txn: Txn, ttl_s: float) -> Txn:
-        """Return `txn` with an expiry for each key that it writes.
-
-        Raises:
-            VersionMismatch: No voter would delete the keys.
-        """
-        voters = [it for node in self.known_voters() if (it := self._consensus.members.get(node)) is not None]
-        if voters and not self._local.holds_data() and all(voter.is_outdated for voter in voters):
-            names = ", ".join(voter.name for voter in voters)
-            raise VersionMismatch(f"the voters {names} are too old for ttl=", hint="upgrade one of them")
+        """Return `txn` with an expiry for each key that it writes."""
         return with_expiry(txn, ttl_s, self._wall())
 
     def drops_expiry(self, written: list[KeyValue]) -> bool:
@@ -309,15 +301,6 @@ class ConsensusMember:
     def cluster_id(self) -> str:
         """The id of the Raft group; empty before the bootstrap."""
         return self._identity.cluster_id
-
-    def takes_new_commands(self) -> bool:
-        """Return whether the log may hold commands that 0.1.0 does not know. Thread-safe."""
-        members = tuple(self._consensus.members.values())
-        return self._identity.may_write("0.2.0") and not any(it.is_outdated for it in members if it.status != "left")
-
-    def would_misread_log(self, node: str) -> bool:
-        """Return whether a member is too old for a command in this node's log."""
-        return self._local.responder is not None and self._local.responder.presence.excludes(node)
 
     def name_of(self, node: str) -> str:
         """Return a node's display name, or its id if the node is unknown."""
@@ -415,7 +398,7 @@ class ConsensusMember:
 
     def _review_waiters(self) -> None:
         if self._local.responder is not None:
-            self._local.responder.presence.on_cluster(self._consensus.members, self._identity.confirmed)
+            self._local.responder.presence.on_cluster(self._consensus.members)
 
     def _leave_former_leaders(self) -> None:
         """Move this node's watches to the new leader, because the former one may be frozen or cut off.

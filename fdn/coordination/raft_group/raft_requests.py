@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 import blake3
 
 from fdn.consensus.identity import NodeId
-from fdn.errors import BadRequest, Conflict, NoQuorum, NotFound, VersionMismatch
+from fdn.errors import BadRequest, Conflict, NoQuorum, NotFound
 from fdn.transports.offload import offload
 
 if TYPE_CHECKING:
@@ -131,8 +131,6 @@ class RaftRequests:
     async def _change(self, group: "RaftDriver", add: str, remove: str) -> dict[str, Any]:
         configuration = group.status().configuration
         voters, learners = set(configuration.voters), set(configuration.learners)
-        if add and self._member.would_misread_log(add):
-            raise VersionMismatch(f"node {self._member.name_of(add)} is too old for this log", hint="upgrade it first")
         if add:
             voters.add(NodeId(add))
         elif remove in configuration.members:

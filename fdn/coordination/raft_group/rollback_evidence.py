@@ -27,16 +27,16 @@ class LogProgress(msgspec.Struct, frozen=True, array_like=True):
 
     starts: Count = 0
     entry: tuple[Count, Count] = NO_ENTRY  # the term and index of the last committed entry that it acknowledged
-    led_alone_at: Count = 0  # only forwarded, for members of 0.3.0
+    led_alone_at: Count = 0  # unused; its position stays reserved
 
 
 class LogReplicaFacts(msgspec.Struct, frozen=True):
     """The content of `acknowledged.json`.
 
     Attributes:
-        starts: The number of starts from this directory; None while unknown, as after an upgrade.
+        starts: The number of starts from this directory; None while unknown, as after the loss of this file.
         reached: The known progress of each log replica, by node id.
-        has_forked: Whether the log is stopped for good, because it has forked from voters that report no lineage.
+        has_forked: Whether the log is stopped for good, because its member has led alone on an old copy.
         gave_way: Set from the discarding of a forked log until the member has caught up: the index of the fork, and a
             committed tenure of the winning history.
     """

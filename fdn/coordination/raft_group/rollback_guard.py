@@ -17,8 +17,7 @@ are:
 - *Rolled back*, whenever the facts give `evidence`. `electable` holds the members with the winning history, or else the
   `last_resort_candidates`. `_catch_up` ends this state.
 - *Trusted*, after `_allow_voting`. `electable` is None, and the start is counted.
-- *Stopped* (`_has_forked`), for good. An only voter with an old log has led alone, and has then met an older release
-  whose log names other voters.
+- *Stopped* (`_has_forked`), for good. The stored facts say that the log has forked.
 
 A log that loses a fork is discarded. A new guard then starts on the empty log. Unless the member is a witness, that
 guard has `_gave_way`, and begins as rolled back.
@@ -76,8 +75,8 @@ class _LogFactsMessage(msgspec.Struct, frozen=True, array_like=True):
     wants_answer: bool
     last_entry: tuple[Count, Count]  # the term and index of the last entry in the sender's log
     is_rolled_back: bool
-    halves: tuple[tuple[str, ...], ...] = ()  # the voters that the sender's log names
-    summary: LogSummary | None = None  # older releases send and read only the fields above
+    halves: tuple[tuple[str, ...], ...]  # the voters that the sender's log names
+    summary: LogSummary
 
 
 class RollbackGuard:
@@ -183,9 +182,7 @@ class RollbackGuard:
             ValueError: The message is malformed.
         """
         message = msgspec.msgpack.decode(body, type=_LogFactsMessage)
-        theirs = message.summary or LogSummary(
-            node=sender, last_entry=message.last_entry, halves=message.halves, is_rolled_back=message.is_rolled_back
-        )
+        theirs = message.summary
         if theirs.node != sender:
             raise ValueError("the summary is of another member's log")
         # A `lineage` lists the leaderships in a log.
@@ -204,10 +201,6 @@ class RollbackGuard:
         else:
             self.rivals.discard(sender)
             self._merge(message.reached)
-        leads_alone = self._group.is_only_voter and self._group.known_leader == self._me
-        if message.summary is None and leads_alone and self.evidence and theirs.voters - {self._me}:
-            self._has_forked = True  # an older release reports no lineage, and would mistake this log for its own
-            self._group.stop_as_forked()
         # an fsync would delay the first commit, and the next tick saves anyway
         if self.evidence or not is_after_election:
             self._save_soon()
@@ -296,8 +289,6 @@ class RollbackGuard:
 
     def _accepts(self, sender: str, message: Message) -> bool:
         """Return whether Raft may see a message. Raft resends a dropped one, and a new summary arrives meanwhile."""
-        if not message.history:
-            return True  # from an older release
         theirs, mine = self._summaries.get(sender), self.summary()
         if theirs is None or identity_of(theirs.lineage) != message.history or fork_index(mine, theirs):
             self._request(sender)
@@ -422,9 +413,7 @@ class RollbackGuard:
                 self._check_own_log(known)
                 self._check_own_log(theirs)
             entry = max(filter(self._is_possible, (known.entry, theirs.entry)), default=NO_ENTRY)
-            merged[node] = LogProgress(
-                max(known.starts, theirs.starts), entry, max(known.led_alone_at, theirs.led_alone_at)
-            )
+            merged[node] = LogProgress(max(known.starts, theirs.starts), entry)
         self._progress = merged
 
     def _is_possible(self, entry: tuple[int, int]) -> bool:

@@ -49,7 +49,7 @@ def error_of(result: "RequestResult") -> Error:
             return Overloaded(f"consensus has too many requests under way{detail}", hint="ask again in a moment")
         case Refusal.NO_ANSWER | Refusal.TIMED_OUT | Refusal.NOT_CAUGHT_UP:
             return NoQuorum(f"consensus: {result.refusal.value}{detail}", hint="are the voters running, and reachable?")
-        case Refusal.TRANSFERRING:  # every release retries a request after this error
+        case Refusal.TRANSFERRING:  # the requester retries after this error
             return NotLeader(f"consensus: {result.refusal.value}{detail}", hint="ask the next leader", leader="")
         case Refusal.CHANGE_UNDER_WAY | Refusal.SUPERSEDED:
             return Conflict(f"consensus: {result.refusal.value}{detail}", hint="ask again when that is done")

@@ -105,11 +105,6 @@ class ConsensusBridge:
         member = self._consensus.started_member
         return member is not None and await self._host.call(lambda: member.drops_expiry(written))
 
-    @property
-    def is_confirmed(self) -> bool:
-        """Whether the upgrade is confirmed, so that the log may hold commands that members of 0.1.0 do not know."""
-        return self._consensus.started_member is not None and self._consensus.started_member.takes_new_commands()
-
     async def postpone(self, name: str, value: bytes, timeout_s: float) -> None:
         """Dead-letter a job queue item and schedule its retry, with `ItemRetries.postpone`."""
         member = await self._host.run(self._consensus.member())

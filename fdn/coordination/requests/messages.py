@@ -68,7 +68,7 @@ class KeyWatchRequest(msgspec.Struct, frozen=True, array_like=True):
         prefix: Whether `key` is a prefix.
         since: The first revision of interest; 0 means from now on.
         wait_s: How long to wait for a change, if there is none yet.
-        instead: Replaces `key`, `prefix` and `wait_s`. A node of an earlier release ignores it.
+        instead: Replaces `key`, `prefix` and `wait_s`.
         skip: Requests a page of one revision that exceeds a message. It is the number of that revision's changes that
             have arrived.
     """

@@ -382,8 +382,6 @@ class Requester:
                 pending.done(reply)
                 continue
             error = from_wire(reply.error)
-            if isinstance(error, Conflict) and reason_of(error) == "transferring":  # from an older leader
-                error = NotLeader(error.message, leader="")
             if isinstance(error, NotLeader):
                 # A hint that names the refusing node itself is useless.
                 self._hint = error.leader if error.leader != pending.sent_to else ""

@@ -146,7 +146,7 @@ class Responder:
 
     def _open_reserve(self) -> None:
         """Propose the reserve for claims, ahead of a batch. Each batch repeats that until the command is applied."""
-        if self._group.is_leader and self.presence.is_log_upgraded():
+        if self._group.is_leader:
             with contextlib.suppress(Error):  # this node stops, which the batch's own replies report
                 self._group.submit(encode_command(OpenReserve()), lambda outcome: None)
 

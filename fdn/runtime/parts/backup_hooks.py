@@ -142,11 +142,6 @@ class BackupRun:
         """Return the hooks of all parts, in the order of `fdn.parts`."""
         return [self.hook(name) for name, each in self.kernel.parts.declared.items() if each.backup]
 
-    def note_unread(self, what: str) -> None:
-        """Tell the operator, once, that a member is too old to read data back."""
-        if (note := f"{what} were not read back, because their leader runs a version before 0.5.0") not in self.notes:
-            self.notes.append(note)
-
     def wants(self, name: str) -> bool:
         """Return whether a restore writes the item or key with this name."""
         return not self.only or any(is_named(name, pattern) for pattern in self.only)

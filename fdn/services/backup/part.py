@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from fdn.consensus.storage.files import replace_file
 from fdn.coordination.backup import store_of
 from fdn.coordination.key_value.metadata_store import MetadataRecord
-from fdn.errors import BadRequest, Conflict, Denied, Error, NotFound, Overloaded, VersionMismatch
+from fdn.errors import BadRequest, Conflict, Denied, Error, NotFound, Overloaded
 from fdn.parts import PartOf
 from fdn.runtime.control.control_requests import requester_var
 from fdn.runtime.control.request_dispatch import responds_to
@@ -203,19 +203,13 @@ class BackupPart(Part):
             await restore.stop(request.error)
 
     async def _check_members(self, id: str) -> None:
-        """Raise unless every live member can take part in a restore.
-
-        A member that does not know a restore's commands would apply the Raft log differently.
-        """
+        """Raise unless every live member takes part in a restore."""
         gathered = await self.ask_all(requests.BackupMemberRequest(id), timeout_s=_TIMEOUT_S)
         for name, why in gathered.missing.items():
-            if why.reason in ("failed", "denied"):
-                raise VersionMismatch(f"node {name} cannot take part in a restore: {why.detail}", hint="upgrade it")
             if why.reason not in ("dead", "left"):
-                raise Conflict(f"node {name} does not answer", hint="see `fdn members`, and run the restore again")
-        await self._restore_record.read(_TIMEOUT_S)  # starts consensus, which confirms a new cluster's version
-        if self.kernel.identity.confirmed and not self.kernel.identity.may_write("0.2.0"):
-            raise VersionMismatch("the cluster's upgrade is not confirmed", hint="run `fdn upgrade confirm` first")
+                fault = f"cannot take part in a restore: {why.detail}"
+                text = f"node {name} {fault if why.reason in ('failed', 'denied') else 'does not answer'}"
+                raise Conflict(text, hint="see `fdn members`, and run the restore again")
 
     async def _fence_restores(self, id: str) -> None:
         """Stop this node's restores that the run `id` has taken over, and wait until they have stopped writing."""

@@ -173,11 +173,11 @@ class ScheduleInfo(msgspec.Struct, frozen=True):
 
 
 class BackupStatus(msgspec.Struct):
-    """The cluster's last backup, unfinished restore, and schedule. `schedules` is None from a node of 0.2.0."""
+    """The cluster's last backup, unfinished restore, and schedule."""
 
     last: LastBackup
     restore: UnfinishedRestore | None = None
-    schedules: list[ScheduleInfo] | None = None
+    schedules: list[ScheduleInfo] = []
 
 
 # The third argument of `request` is the retry safety: "never" forbids automatic retries, and "read" allows them.

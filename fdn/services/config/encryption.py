@@ -6,8 +6,8 @@ members exchange over CURVE, hold unencrypted seals. `docs/reference/formats.md`
 
 Any known key decrypts. Which key encrypts depends on the destination:
 
-- The store: the newest key of the node's key file, or else the newest learned key. Without either, or before
-  `may_encrypt`, secrets stay unencrypted until `EncryptedStore.reencrypt` finds them.
+- The store: the newest key of the node's key file, or else the newest learned key. Without either, secrets stay
+  unencrypted until `EncryptedStore.reencrypt` finds them.
 - `config.json`: the newest key of the key file, or else the private key. A learned key is never used, because a restart
   forgets it. The file is encrypted once the store is, or if it was already.
 """
@@ -41,14 +41,9 @@ class SecretCipher:
 
     A node has its own keys from its key file, keys that it has learned from members, and a private key that is derived
     from its CURVE secret. The private key encrypts only `config.json`, and only on a node without keys of its own.
-
-    Attributes:
-        may_encrypt: Returns whether every version of fdn that may read the stores can decrypt.
     """
 
     def __init__(self, key_file: KeyFile | None) -> None:
-        # `bool()` is False, so nothing is encrypted for the store until the part sets this
-        self.may_encrypt: Callable[[], bool] = bool
         self._own = key_file.storage_keys if key_file else ()
         self._learned: tuple[StorageKey, ...] = ()
         # A node without a storage key has to open its `config.json` before it reaches a member.
@@ -65,7 +60,7 @@ class SecretCipher:
     def store_key(self) -> StorageKey | None:
         """The key for new entries of the store, or None while they stay unencrypted."""
         # keys sort by their number, so `max` is the newest
-        return max(self._own or self._learned, default=None) if self.may_encrypt() else None
+        return max(self._own or self._learned, default=None)
 
     @property
     def file_key(self) -> StorageKey | None:
@@ -143,7 +138,7 @@ class EncryptedStore:
         # `then` holds the steps of a transaction
         if "then" in payload:
             has_secret = any(_PLAIN.search(it.get("value", b"")) for it in payload["then"])
-            if has_secret and cipher.may_encrypt() and not cipher.shared:
+            if has_secret and not cipher.shared:
                 with contextlib.suppress(Unreachable):  # a member with a key encrypts the entry later
                     cipher.learn(await self._fetch_keys())
             steps = [it | {"value": cipher.for_store(it["value"])} if "value" in it else it for it in payload["then"]]

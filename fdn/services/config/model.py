@@ -43,8 +43,7 @@ __all__ = (
 )
 
 HEALER: Final = "healer"  # the author of the healer's releases
-# Rollbacks are marked by these text prefixes, which are part of the stored format. Every version of fdn writes them,
-# whereas an older version would drop a new field that it does not know.
+# Rollbacks are marked by these text prefixes, which are part of the stored format.
 ROLLBACK_TO: Final = "rollback to release "  # prefix of a rollback's `why`
 ROLLED_BACK_BY: Final = "rolled back by "  # prefix of the `evidence` of a trial that a rollback has ended
 DRIFT_REPAIR: Final = "; until the local values agree"  # suffix of the `why` of a release against drift
@@ -184,8 +183,7 @@ class Experiment(msgspec.Struct, frozen=True):
     evidence: str = ""
 
 
-# The `experiment` that marks a trial as the healer's. Earlier versions of fdn treat it as an ordinary experiment, so
-# they too let an operator's release displace the trial.
+# The `experiment` that marks a trial as the healer's. An operator's release displaces it, like any experiment.
 HEALER_EXPERIMENT: Final = Experiment(HEALER, 0, 0, 0)
 
 

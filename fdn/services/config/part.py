@@ -69,8 +69,6 @@ class ConfigPart(Part):
         self.rng = random.Random(kernel.rng.getrandbits(64))
         self._local: LocalConfig = kernel.node._config_holder()
         self._local.tree.saved.node = kernel.identity.name
-        # encrypt only once the cluster may write the formats of version 0.2.0
-        self._local.cipher.may_encrypt = lambda: kernel.identity.may_write("0.2.0")
         self._store = EncryptedStore(kernel.consensus.request_store, self._local.cipher, self._fetch_keys)
         self._replica = replica = ConfigReplica(self, self._local.tree, kernel.settings.section("config"))
         releaser = Releaser(replica)
@@ -235,8 +233,7 @@ class ConfigPart(Part):
     async def _keep_encrypted(self) -> None:
         """Keep the stored secrets encrypted with the newest key. Never returns.
 
-        A secret is outdated if it was stored before the upgrade's confirmation, came from a restore, or has an older
-        key.
+        A secret is outdated if it is unencrypted, as after a restore, or has an older key.
         """
         # `used` is the store key at the last pass
         cipher, used = self._local.cipher, None

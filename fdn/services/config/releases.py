@@ -598,7 +598,7 @@ class Releaser:
         silent = sorted(validation.silent | {name for name, reason in missing.items() if reason != "left"})
         applied = {*(nodes or replies)}
         for name, reply in validation.replies.items():
-            if name in applied and (ignored := [it for it in reply.get("ignored", ()) if it in map(path_of, keys)]):
+            if name in applied and (ignored := [it for it in reply["ignored"] if it in map(path_of, keys)]):
                 notes += [f"{name} ignores {path}, because its class has no such field" for path in ignored]
                 if validation.known and not reply["known"]:  # a rollback may restore a field that all nodes lack
                     applied.remove(name)

@@ -175,13 +175,13 @@ class ConfigReports:
         undeclared = {
             name: f"{source} sets it on {node}, but no node that answered declares this section"
             for node, reply in replies.items()
-            for name, source in reply.get("undeclared", {}).items()
+            for name, source in reply["undeclared"].items()
             if name not in declared
         }
         undeclared |= {
             path: f"on {node}, {reason}"
             for node, reply in replies.items()
-            for path, reason in reply.get("unread_local", {}).items()
+            for path, reason in reply["unread_local"].items()
             if path not in by_path  # old and new code share one file during a deployment
         }
         unread += [{"path": name, "unread_s": None, "reason": why} for name, why in sorted(undeclared.items())]

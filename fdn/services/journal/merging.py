@@ -29,8 +29,6 @@ def merge_journals(journals: Mapping[str, Iterable[JournalEntry]]) -> list[dict[
             merged.append(change)
         change["seen_by"].add(node)
         change["cause"] = change["cause"] or entry.cause
-        if not change["event"]:  # the first node that recorded it may run an older release
-            change.update(event=entry.event, paths=entry.paths, versions=entry.versions)
         if entry.actor and (not change["actor"] or (change["actor"] in journals and entry.actor not in journals)):
             change["actor"] = entry.actor  # a node that forwards a request knows its real caller
     return [change | {"seen_by": sorted(change["seen_by"])} for change in merged]

@@ -140,7 +140,7 @@ class LogCatalog:
             # A wrong record costs no data on a node without a replica, and such a node may have no right to read
             # consensus.
             is_harmless = record.name not in self.replica_names and (is_later or not record.history.written_ms)
-            # A higher version is adopted at once only if it is credible. A record of an earlier release has no
+            # A higher version is adopted at once only if it is credible. A record without a history has no
             # `written_ms`.
             is_credible = is_stored or is_later or is_harmless or not former.history.written_ms
             # `descends` returns None if the records prove nothing, hence `is False`.

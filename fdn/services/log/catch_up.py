@@ -1,8 +1,8 @@
 """Brings a node's catalog up to date from other members, which works without a consensus majority.
 
 Members also pass on their *planned* streams, which their settings declare and which do not exist yet. Events of those
-streams wait. A member gossips its plan, so that no publisher depends on a reply of that member. Only a very large plan,
-or that of an earlier release, must be fetched.
+streams wait. A member gossips its plan, so that no publisher depends on a reply of that member. Only a very large plan
+must be fetched.
 """
 
 import asyncio

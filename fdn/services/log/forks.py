@@ -10,8 +10,8 @@ lists the latest leaderships under its name.
   restore.
 - Until then, a node writes its later record back to consensus, and the newest data survives.
 
-An earlier release drops the list when it changes a record, and the list has a limit. Two records may thus prove nothing
-about each other. Versions and times then order them, and `LogReplica` compares the batches themselves.
+A stored record may lack the list, and the list has a limit. Two records may thus prove nothing about each other.
+Versions and times then order them, and `LogReplica` compares the batches themselves.
 """
 
 from typing import Final
@@ -52,7 +52,7 @@ def with_history(
 
 
 def last_leadership(metadata: LogMetadata) -> LogLeadership | None:
-    """Return a record's last leadership, which identifies its history; None if an earlier release has dropped it."""
+    """Return a record's last leadership, which identifies its history; None if the record lists none."""
     return next(reversed(_leaderships(metadata)), None)
 
 

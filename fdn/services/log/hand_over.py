@@ -75,9 +75,6 @@ def _obstacle(part: "LogsPart[Any]", metadata: LogMetadata) -> str:
         return "no other member with a data_dir and free disk space can take it"
     if not is_majority(health.up - health.full, metadata.copies):
         return part.timeout_reason(metadata.name)
-    leader = part.kernel.view().members.get(node_of(metadata.leader))
-    if leader is not None and leader.is_outdated:
-        return f"its leader {leader.name} runs fdn {leader.version}; upgrade that node first"
     return ""
 
 

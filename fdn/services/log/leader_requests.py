@@ -4,8 +4,7 @@ A request goes to the leader of a stream or a partition, and is retried until so
 once.
 
 A message with `stands` is a long poll. Once its leader has confirmed it, it has no retries and no deadline: one
-periodic *renewal* per leader keeps all long polls open. A leader of an earlier release refuses the renewal, and replies
-to the poll soon. `fdn.services.log.long_polls` is the leader's side.
+periodic *renewal* per leader keeps all long polls open. `fdn.services.log.long_polls` is the leader's side.
 
 An open request is in `_open` and in its log's window, in one of three states:
 

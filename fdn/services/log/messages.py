@@ -40,8 +40,7 @@ class SealLog(_ReplicaMessageHeader, tag=1, frozen=True):
     """Asks a replica to store `row`, after which the replica takes no batch from an earlier leader."""
 
     row: LogMetadata
-    # whether the sender checks `SealedLog.trust`; an earlier version would count a rolled-back replica
-    weighs_trust: bool = False
+    weighs_trust: bool = True  # an untrusted replica of 0.6.0 replies only if this is set
 
 
 class SealedLog(_ReplicaMessageHeader, tag=2, frozen=True):
@@ -64,7 +63,7 @@ class Replicate(_ReplicaMessageHeader, tag=3, frozen=True):
     batches: list[EventBatch]
     base: LogBase | None = None  # for a replica that needs removed batches or folded changes
     row: LogMetadata | None = None  # the log's metadata, until the replica has confirmed this version
-    boot: int = 0  # of the leader; an earlier release sends none
+    boot: int = 0  # of the leader
 
 
 class Replicated(_ReplicaMessageHeader, tag=4, frozen=True):

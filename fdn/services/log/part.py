@@ -336,7 +336,6 @@ class LogsPart(Part, Generic[LeaderT]):
         driver.on_leading = self._on_leading
         driver.is_time_confirmed = lambda: self.kernel.clock.is_confirmed
         driver.on_trust_changed, driver.on_unanswered = self._gossip, self.watchdog.check_replicas
-        driver.is_upgraded = lambda: self.kernel.identity.may_write("0.2.0")
         self.catalog.replica_names = driver.replicas
         driver.stretched = self.kernel.control.stretched
         for metadata in (with_current_names(metadata, [driver.me]) for metadata in records):

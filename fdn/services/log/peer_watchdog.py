@@ -1,7 +1,7 @@
 """Detects members that are alive, but reply to no message of the log protocol, as behind a blocked events port.
 
 The cluster's failure detector uses another channel, and misses such a member. Pings begin only after an unanswered
-request, so an idle cluster sends nothing. A ping is a request for no stream, which every version refuses at once.
+request, so an idle cluster sends nothing. A ping is a request for no stream, which a member refuses at once.
 """
 
 import asyncio

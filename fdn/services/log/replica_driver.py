@@ -76,7 +76,6 @@ class ReplicaDriver(Generic[LeaderT]):
         on_trust_changed: Called when `trust` has changed.
         on_unanswered: Called with the name of a log whose follower does not reply to this node.
         stretched: Adapts a time to the round trip to some nodes; see `ControlPlane.stretched`.
-        is_upgraded: Returns whether no member will run an earlier version again.
         is_time_confirmed: Returns whether the time rests on more than this machine's clock.
         has_current_metadata: Whether this node's metadata is at least as new as any that it has ever stored.
         trust: Whether every replica holds all that it has acknowledged.
@@ -109,7 +108,6 @@ class ReplicaDriver(Generic[LeaderT]):
         self.on_trust_changed: Callable[[], object] = lambda: None
         self.on_unanswered: Callable[[str], object] = lambda stream: None
         self.stretched: Callable[[float, Iterable[str]], float] = lambda wait_s, nodes: wait_s
-        self.is_upgraded: Callable[[], bool] = lambda: False
         self.is_time_confirmed: Callable[[], bool] = lambda: True
         self.trust = disk.store.trust
         # `Trust.CURRENT` is 0, and higher values mean less trust. A true `trust` therefore means "not trusted".
@@ -250,7 +248,7 @@ class ReplicaDriver(Generic[LeaderT]):
 
     async def _audit(self, replica: LogReplica, metadata: LogMetadata, index: int) -> None:
         """Compare one batch with the leader's. This detects a fork that the metadata does not show."""
-        with contextlib.suppress(Error):  # an earlier version has no fingerprints
+        with contextlib.suppress(Error):  # the leader does not reply
             theirs = await self._request_leader(metadata.name, "fingerprint", index)
             mine = await self.disk.run(self.disk.store.fingerprint, metadata.uid, index)
             is_current = (
@@ -377,7 +375,6 @@ class ReplicaDriver(Generic[LeaderT]):
         replicas = [self.replicas[name] for name in names if name in self.replicas]
         logs = [(replica.metadata, replica.durable_commit) for replica in replicas]
         store, wall = self.disk.store, self._wall()
-        store.may_compact = self.is_upgraded()
         store.is_time_confirmed = self.is_time_confirmed()
         swept = await self.disk.run(
             lambda: (store.sweep(logs, wall), [store.base_index(metadata.uid) for metadata, _ in logs])

@@ -295,17 +295,14 @@ class LogReplica:
         if not self._is_current(message):
             if isinstance(message, Replicate) and self.metadata.leader and message.epoch < self.metadata.epoch:
                 # notify a deposed leader
-                self._host.send(message.sender, SealLog(*self._header(), self.metadata, True))
+                self._host.send(message.sender, SealLog(*self._header(), self.metadata))
             return
         if isinstance(message, Replicate):
             self._on_replicate(message, now)
         elif isinstance(message, Replicated):
             self._on_replicated(message, now)
         elif isinstance(message, SealLog):
-            # Every `SealLog` sent here has `weighs_trust`. An earlier version lacks it, and would count an untrusted
-            # replica.
-            if message.weighs_trust or not self.trust:
-                self._reply(message.sender, self._sealed_log())
+            self._reply(message.sender, self._sealed_log())
         elif not self.metadata.leader and message.sender in self.metadata.copies:
             self._on_sealed(message, now)
 
@@ -450,8 +447,7 @@ class LogReplica:
         metadata = self.metadata
         if not self.has_current_metadata:  # this replica may have promised to refuse this leader
             return
-        # A leader of an earlier release sends boot 0.
-        if message.sender != metadata.leader or message.boot not in (metadata.boot, 0):
+        if message.sender != metadata.leader or message.boot != metadata.boot:
             return  # another history has an epoch with the same number
         # A position, such as `after`, is an epoch and an index.
         positions = [message.after, *((batch.epoch, batch.index) for batch in message.batches)]
@@ -551,7 +547,7 @@ class LogReplica:
                 self._host.propose(metadata.next_version(epoch=metadata.epoch + 1, leader="", boot=0))
             else:
                 for replica in metadata.copies:
-                    self._host.send(replica, SealLog(*self._header(), metadata, True))
+                    self._host.send(replica, SealLog(*self._header(), metadata))
         return True
 
     def _sealed_log(self) -> SealedLog:

@@ -19,7 +19,7 @@ __all__ = ("LogReplyCache",)
 
 _DIGEST_BYTES: Final = 16
 _KEY_BYTES: Final = 32  # the size that is counted for a key
-_REFUSED: Final = "refused/"  # before the id of a refused request, so that earlier releases do not find its entry
+_REFUSED: Final = "refused/"  # before the id of a refused request
 
 
 class LogReplyCache:

@@ -80,7 +80,6 @@ class StreamStore:
         WORK: What messages call the content of the logs.
         me: The name of this store's replicas, after `open`.
         trust: Whether `open` found that the store may lack acknowledged writes.
-        may_compact: Whether every member reads format 2, so that folded changes may leave their batches.
         is_time_confirmed: Whether a sweep may delete by its own time from a log that has other replicas.
     """
 
@@ -96,7 +95,6 @@ class StreamStore:
         self.path = path
         self.me = ""
         self.trust = Trust.CURRENT
-        self.may_compact = False
         self.is_time_confirmed = True
         self._node = node
         self._mark: ProgressMark | None = None
@@ -460,7 +458,7 @@ class StreamStore:
             table.remove(log, 0, base.index)
             log = replace(log, base=base)
         # Compact once the folded changes take more than half of `bytes_max`, down to a quarter.
-        if self.may_compact and 0 < policy.bytes_max < 2 * log.loose_bytes and log.applied == tip.index:
+        if 0 < policy.bytes_max < 2 * log.loose_bytes and log.applied == tip.index:
             log = table.compact(log, policy.bytes_max // 4)
             due_at = wall if policy.bytes_max < 2 * log.loose_bytes else due_at
         if log is not old:

@@ -156,9 +156,8 @@ class PartitionsBackup(LogsBackup):
         self._waiting_bytes = 0
         # the items being restored
         self._names: Collection[str] = ()
-        # By item: the checksums of the written rows, minus those of the rows that were replaced or read back. None once
-        # a leader has turned out to be too old to report checksums.
-        self._unverified_sums: collections.Counter[str] | None = collections.Counter()
+        # By item: the checksums of the written rows, minus those of the rows that were replaced or read back.
+        self._unverified_sums = collections.Counter[str]()
         self._read_at: dict[str, float] = {}  # the last read of each log that the backup still needs
 
     def is_data(self, record: BackupRecord) -> bool:
@@ -261,7 +260,7 @@ class PartitionsBackup(LogsBackup):
     async def leftovers(self, names: Collection[str]) -> list[str]:
         if not any(it.restoring for it in await self.read_metadata()):
             return []
-        # `SHARED` reopens the partitions even if an earlier release has recorded no items.
+        # `SHARED` reopens the partitions even if the restore's record names no items.
         return sorted({SHARED, *self.run.partition_items}.difference(names))
 
     async def prepare(self, names: Collection[str]) -> None:
@@ -300,29 +299,18 @@ class PartitionsBackup(LogsBackup):
             while page := await self._subtract(metadata, "page_sums", start):
                 start = page[-1][0] + "\0"
                 yield
-        if self._unverified_sums is None:
-            self.run.note_unread("tasks, workflows and actors")
-        elif lost := sorted(name for name in self._names if self._unverified_sums[name]):
+        if lost := sorted(name for name in self._names if self._unverified_sums[name]):
             raise lost_in_restore(f"rows of {first_names(lost, _NAMES_SHOWN)}")
 
     async def _subtract(self, metadata: LogMetadata, operation: str, body: Any) -> list[_RowSum]:
         """Request the checksums of stored rows, subtract them from `_unverified_sums`, and return them."""
-        try:
-            sums: list[_RowSum] = (
-                []
-                if self._unverified_sums is None
-                else await self.request_log(metadata, operation, body, list[_RowSum])
-            )
-        except NotFound:  # the leader runs a version before 0.5.0
-            self._unverified_sums = None
-            return []
+        sums: list[_RowSum] = await self.request_log(metadata, operation, body, list[_RowSum])
         self._count(sums, -1)
         return sums
 
     def _count(self, sums: Iterable[_RowSum], sign: int) -> None:
-        if self._unverified_sums is not None:
-            for key, checksum, value in sums:
-                self._unverified_sums[self._name_of(key, value)] += sign * checksum
+        for key, checksum, value in sums:
+            self._unverified_sums[self._name_of(key, value)] += sign * checksum
 
     async def commit(self) -> None:
         await self._flush()

@@ -17,7 +17,7 @@ from fdn.services.log.reply_cache import LogReplyCache
 __all__ = ("PARTITIONS", "REPLY_CACHE_PREFIX", "OutboxEntry", "Table", "Tenant", "partition_of", "scan_in_pages")
 
 PARTITIONS: Final = 8
-# the key prefix of a tenant's cached replies; an earlier release reads it as a task without a name
+# the key prefix of a tenant's cached replies
 REPLY_CACHE_PREFIX: Final = "order/\x01"
 _PAGE_ROWS: Final = 32
 

@@ -15,8 +15,7 @@ from fdn.cli.connection import connected, find_member, member_client, members_of
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import note
-from fdn.errors import Conflict, DeadlineExceeded, Error, Unreachable, VersionMismatch, from_wire
-from fdn.runtime.membership.view import FIRST_VERSION
+from fdn.errors import Conflict, DeadlineExceeded, Error, Unreachable, from_wire
 
 if TYPE_CHECKING:
     from fdn.sync import Client
@@ -65,10 +64,6 @@ def _check_can_retire(member: dict[str, Any]) -> None:
         raise Conflict(
             f"node {member['name']} is not running: its status is {member['status']}",
             hint="start it and retire it; if it is gone for good, `fdn doctor` shows what the cluster still misses",
-        )
-    if member["version"] == FIRST_VERSION:
-        raise VersionMismatch(
-            f"node {member['name']} runs fdn {FIRST_VERSION}, which cannot retire", hint="upgrade the node first"
         )
 
 

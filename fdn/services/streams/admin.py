@@ -66,8 +66,6 @@ class StreamDeclarations:
         self._part = part
         self._catalog = part.catalog
         self._lock = asyncio.Lock()
-        # the names of the members that were reported as too old
-        self._warned: set[str] = set()
         # the pending streams whose declaration has met a conflict, or was denied
         self._refused: set[str] = set()
         self._is_restoring = False  # whether `restore_subjects` runs
@@ -305,11 +303,7 @@ class StreamDeclarations:
     async def _purge(self, name: str) -> None:
         """Have the leader forget the events' ids, and then record the purge point in the catalog."""
         uid = self._catalog.metadata(name).uid
-        try:
-            last = await self._part.request_leader(name, "purge", None)
-        except NotFound:
-            last = (await self._part.request_leader(name, "info", None))["last"]
-            _log.warning("the leader of stream %s is too old to purge the events' ids", name, extra={"stream": name})
+        last = await self._part.request_leader(name, "purge", None)
         async with self._lock:
             await self._catalog.declare(
                 name, lambda row: row.next_version(purged=last) if row.uid == uid and row.purged < last else row
@@ -352,10 +346,6 @@ class StreamDeclarations:
             members=lambda it: not control.is_undiallable(it.node),
             timeout_s=_REQUEST_TIMEOUT_S,
         )
-        for name, why in replies.missing.items():
-            if why.reason == "failed" and name not in self._warned:
-                self._warned.add(name)
-                _log.warning("streams may miss the events that node %s publishes; upgrade it: %s", name, why.detail)
         return [copy for copy in replies.answers.values() if copy and isinstance(copy, str)]
 
     async def _info(self, name: str) -> StreamInfo:
@@ -371,11 +361,6 @@ class StreamDeclarations:
                 "behind": {},
                 "problem": part.timeout_reason(name),
             }
-        # Only the release 30fc6cd gossips no process id.
-        members = part.kernel.view().members.values()
-        if old := sorted(it.name for it in members if it.is_outdated and it.pid is None and it.status == "alive"):
-            gap = f"events that are published through {', '.join(old)} are not stored, because fdn is too old there"
-            counts["problem"] = ", ".join(filter(None, (counts["problem"], gap)))
         row = self._catalog.metadata(name)
         policy = policy_of(part.kernel.settings.streams[name]) if name in self.pending and not row.uid else row.policy
         fields = {

@@ -313,11 +313,8 @@ class StreamsBackup(LogsBackup):
                 yield
             if stored.events != written.events:
                 raise lost_in_restore(f"events of {_PREFIX}{name}")
-            try:
-                if await self.request_log(row, "state_sum") != written.groups:
-                    raise lost_in_restore(f"consumer groups of {_PREFIX}{name}")
-            except NotFound:
-                self.run.note_unread("consumer groups")
+            if await self.request_log(row, "state_sum") != written.groups:
+                raise lost_in_restore(f"consumer groups of {_PREFIX}{name}")
 
     async def commit(self) -> None:
         def opened(row: LogMetadata) -> LogMetadata:
@@ -349,8 +346,7 @@ class StreamsBackup(LogsBackup):
                     text = f"the subjects of stream {name} overlap those of stream {other}"
                     raise Conflict(text, hint=f"delete or change {other}, and repeat the restore")
             uid = random_bytes(8).hex()
-            whole = policy.without_retention()  # a node before 0.5.0 would apply retention during the restore
-            return LogMetadata(name, uid, row.version + 1, whole, epoch=1, copies=replicas, restoring=True)
+            return LogMetadata(name, uid, row.version + 1, policy, epoch=1, copies=replicas, restoring=True)
 
         await catalog.declare(name, created)
         # publishers must wait from here on

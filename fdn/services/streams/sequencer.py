@@ -26,8 +26,7 @@ _IDS: Final = "fdn.i/"
 _PUBLISHERS_MAX: Final = 4096  # a count and not an age, because a new leader's clock may be far ahead
 _DIGEST_BYTES: Final = 16
 _CHECKSUM_BYTES: Final = 4  # the size of a subject's checksum
-# The prefix of the entry with the subjects' checksums. That entry has an odd length, unlike every digest, so an older
-# leader takes it for an unused id.
+# The prefix of the entry with the subjects' checksums. That entry is optional, and has an odd length, unlike a digest.
 _SUBJECTS: Final = b"s"
 _encode = msgspec.msgpack.Encoder().encode
 _decode_publisher = msgspec.msgpack.Decoder(tuple[int, int, list[int]]).decode
@@ -54,7 +53,7 @@ class Sequencer:
         self._changes: dict[str, bytes | None] = {}
         # like `_ids`, but only the ids of the next batch
         self._new_ids: dict[bytes, bytes] = {}
-        self._ids: dict[bytes, bytes] = {}  # the checksum of each id's subject; empty if an older leader stored it
+        self._ids: dict[bytes, bytes] = {}  # the checksum of each id's subject; empty if its record has none
         # Both ordered dicts have the oldest key first.
         self._id_keys: collections.OrderedDict[str, float] = collections.OrderedDict()
         for key in sorted(key for key in state if key.startswith(_IDS)):
@@ -74,7 +73,7 @@ class Sequencer:
     def submit(self, origin: str, submission: Submission, wall: float, window_s: float) -> list[int]:
         """Put new events into the next batch, and return the positions of those with a known id.
 
-        If another subject has used the id, the result also has the negative `~position`, which older nodes ignore.
+        If another subject has used the id, the result also has the negative `~position`.
         The result holds once the next batch is committed.
         """
         if (earlier := self.earlier_result(origin, submission)) is not None:

@@ -3,10 +3,8 @@
 import asyncio
 import random
 
-import msgspec
 import pytest
 
-from fdn.coordination.requests.responder import Responder
 from fdn.testing import Cluster, virtual
 
 WATCHES = [("a", False), ("a", True), ("a/", True), ("b", False), ("c/1", True)]
@@ -14,14 +12,9 @@ KEYS = ["a", "ab", "a/1", "b", "b2", "c/12", "d"]
 
 
 @pytest.mark.long(keep_one_in=4)
-@pytest.mark.parametrize("trouble", ["none", "kills", "an earlier release", "full polls"])
+@pytest.mark.parametrize("trouble", ["none", "kills", "full polls"])
 @virtual
 async def test_idle_watches_miss_nothing(trouble, monkeypatch):
-    if trouble == "an earlier release":
-        watch = Responder._watch
-        monkeypatch.setattr(
-            Responder, "_watch", lambda self, it: watch(self, msgspec.structs.replace(it, instead=None))
-        )
     if trouble == "full polls":
         monkeypatch.setattr("fdn.coordination.key_value.idle_watches._KEY_BYTES_MAX", 5)
     rng, seen, written = random.Random(trouble), {it: [] for it in WATCHES}, []

@@ -161,7 +161,7 @@ async def test_the_time_of_a_full_stop_counts_and_many_keys_expire_at_once():
 
 
 @virtual
-async def test_a_follower_deletes_the_keys_that_an_old_leader_leaves():
+async def test_a_follower_deletes_the_keys_that_the_leader_leaves():
     async with Cluster(3) as cluster:
         await cluster[0].kv.put("k", "v")
         await cluster.advance(15)

@@ -14,7 +14,7 @@ from fdn.cli.connection import connected, send_request
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options, output_options
 from fdn.cli.output import note, printable
-from fdn.errors import Conflict, Error, NotFound, VersionMismatch
+from fdn.errors import Conflict, Error
 from fdn.runtime.parts.trends import rough_duration
 from fdn.services.backup.commands import backup_io
 from fdn.services.backup.file_format import AtomicFile, BackupReader, BackupWriter, RecordParser
@@ -74,12 +74,7 @@ def create(invocation: Invocation, /, file: str, passphrase_file: str | None, fo
     name = "standard output" if file == "-" else str(Path(file).expanduser().absolute())
     former = None if force else _former_backup(file, passphrase)
     with connected(invocation) as client:
-        try:
-            id = send_request(client, BeginBackup(), timeout=backup_io.REQUEST_TIMEOUT_S)
-        # an older node does not know the request
-        except NotFound:
-            hint = "stop one voter, copy its data_dir, and start it again; docs/reference/upgrades.md has the steps"
-            raise VersionMismatch(f"node {client.node['name']} is too old for backups", hint=hint) from None
+        id = send_request(client, BeginBackup(), timeout=backup_io.REQUEST_TIMEOUT_S)
         # Without a file name, the request only ends the run. With one, the cluster notes the backup as its last.
         end = EndBackup(id)
         try:
@@ -218,9 +213,7 @@ def status(invocation: Invocation, /) -> None:
         shown |= {"size": format_size(last.size), "node": last.node}
         if last.holds is not None:
             shown["holds"] = ", ".join(f"{kind} {count:,}" for kind, count in last.holds.items()) or "nothing"
-    # None from a node of version 0.2.0
-    if found.schedules is not None:
-        shown["schedule"] = "; ".join(map(_described, found.schedules)) or "none on the members that answered"
+    shown["schedule"] = "; ".join(map(_described, found.schedules)) or "none on the members that answered"
     if found.schedules and not last.is_running:
         shown["next run"] = backup_io.format_utc(min(it.next_at for it in found.schedules))
     if last.is_running or last.error or last.was_empty:

@@ -32,7 +32,6 @@ from fdn.services.config.requests import (
     shortened_reason,
 )
 from fdn.settings.config_file import field_of
-from fdn.system_requests.reason_codes import reason_of
 from fdn.values.units import format_duration
 
 __all__ = (
@@ -287,17 +286,12 @@ def suggest(invocation: Invocation, /, path: str) -> None:
 
 
 def _send_request(client: Any, message: ConfigQuery | ConfigWrite) -> Any:
-    """Send a request, and explain the error of a node that is too old for the live configuration."""
+    """Send a request of the live configuration, and return its plain reply."""
     # below the client's own timeout, so that the node's reply or error arrives first
     message.timeout_s = 0.8 * client.timeout
     if isinstance(message, ConfigWrite):
         message.why = shortened_reason(message.why)
-    try:
-        return send_request(client, message.NAME, message.to_payload())  # the commands print plain values
-    except NotFound as error:
-        if reason_of(error) != "unknown_request":
-            raise
-        raise NotFound("this node's version has no live configuration", hint="name a newer node with --join") from None
+    return send_request(client, message.NAME, message.to_payload())
 
 
 def _note_unknown_path(invocation: Invocation, path: str) -> None:

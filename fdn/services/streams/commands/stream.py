@@ -93,7 +93,7 @@ def _fields(subjects: tuple[str, ...], more: tuple[str, ...], **limits: Any) -> 
     """Return the stream settings that the command line states. `more` holds the subjects given as arguments."""
     patterns = [each for text in (*subjects, *more) for each in text.replace(",", " ").split() or [text]]
     fields = {name: value for name, value in {"subjects": patterns or None, **limits}.items() if value is not None}
-    _limits(fields)  # a node of an older version would take "6M" for minutes
+    _limits(fields)  # the error for a wrong limit names its flag
     return fields
 
 

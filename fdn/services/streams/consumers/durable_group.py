@@ -57,7 +57,7 @@ class GroupPosition(msgspec.Struct):
     handled: int = 0
     redelivered: int = 0
     expired: int = 0  # events that retention removed before the group had finished them
-    since: float | None = None  # the time from which the group reads its pattern; None from an earlier release
+    since: float | None = None  # the time from which the group reads its pattern; None if unknown
 
 
 # a stored shard: the loop time at which it was saved, and its events

@@ -153,9 +153,8 @@ class GroupFeed:
             pull = functools.partial(self._pull, number, heartbeat_s)
             sent_at, reply = await with_retries(pull, _RETRY_BACKOFF_S, on_retry=self._on_retry)
             heartbeat_s = reply["beat_s"]
-            # The round trip without the leader's wait. If the reply does not state that wait, the longest one is
-            # assumed.
-            age_s = loop_time() - sent_at - reply.get("waited_s", min(POLL_S, 2 * heartbeat_s))
+            # The round trip without the leader's wait.
+            age_s = loop_time() - sent_at - reply["waited_s"]
             # adapt the threshold, so that a slow leader does not starve the group
             is_old, transit_s = age_s > transit_s, max(_TRANSIT_S, 2 * age_s)
             if events := unpack_events(reply["events"]):

@@ -43,7 +43,7 @@ async def unfinished_streams(streams: StreamsPart, query: FindFormerStreams) -> 
 
 
 async def _find(streams: StreamsPart, query: FindGroup, timeout_s: float = _TIMEOUT_S) -> FoundGroup | None:
-    """Return a stream's share of a group. Only an outage raises: a refusal, as by an earlier release, finds none."""
+    """Return a stream's share of a group. Only an outage raises: a refusal, as for a deleted stream, finds none."""
     try:
         found: FoundGroup | None = await streams.request_leader(
             query.stream, "consumers.group.find", query, timeout_s=timeout_s

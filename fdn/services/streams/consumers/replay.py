@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from fdn.client.decoded import Decoded
-from fdn.errors import BadRequest, DeadlineExceeded, Error, NotFound, is_outage
+from fdn.errors import BadRequest, DeadlineExceeded, Error, NotFound
 from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.messages.subject_matching import valid_pattern
 from fdn.scopes.context import loop_time
@@ -132,14 +132,9 @@ class _FormerCursor(ReplayCursor):
 
 
 async def find_former_streams(port: Port, pattern: str, group: str = "", timeout_s: float | None = None) -> list[str]:
-    """Return the reply to `FindFormerStreams`. A node of an earlier release refuses that request, and finds none."""
+    """Return the reply to `FindFormerStreams`."""
     wait_s = (timeout_s or port.timeout_s) / 2  # a former stream without a leader must not use up the timeout
-    try:
-        return await port.send_request(FindFormerStreams(pattern, group, wait_s), timeout_s)
-    except Error as error:
-        if is_outage(error):
-            raise
-        return []
+    return await port.send_request(FindFormerStreams(pattern, group, wait_s), timeout_s)
 
 
 async def find_streams(

@@ -6,7 +6,7 @@ them.
 """
 
 import functools
-from typing import Annotated, Any, Final, Literal, NamedTuple, NotRequired, TypedDict
+from typing import Annotated, Any, Final, Literal, NamedTuple, TypedDict
 
 import msgspec
 
@@ -108,7 +108,7 @@ class PulledEvents(TypedDict):
     events: bytes
     runs: list[list[int]]
     beat_s: float
-    waited_s: NotRequired[float]
+    waited_s: float
 
 
 @_reader("fdn.stream.read", retry_safety="read")
@@ -126,7 +126,7 @@ class FoundGroup(TypedDict):
     """The reply to `FindGroup`.
 
     Attributes:
-        since: The time from which the group reads its pattern; None if an earlier release has stored the group.
+        since: The time from which the group reads its pattern; None if its stored position lacks that time.
         is_finished: Whether the group has no unread event, unacknowledged event or dead letter.
     """
 

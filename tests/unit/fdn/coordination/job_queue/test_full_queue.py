@@ -10,8 +10,6 @@ from fdn.consensus.machine import Machine, MachineLimits, OpenReserve
 from fdn.coordination.raft_group import raft_driver
 from fdn.testing import Cluster, virtual
 from tests.unit.consensus.machine.test_machine import apply
-from tests.unit.fdn.coordination.locks.test_presence import start_older
-from tests.unit.fdn.coordination.voters import in_role
 
 small_limits = functools.partial(MachineLimits, lines_bytes_max=8000)
 
@@ -29,34 +27,15 @@ async def fill(queue):
 
 
 @virtual
-async def test_a_full_queue_can_be_drained_and_stops_no_lock(monkeypatch):
+async def test_a_full_queue_can_be_drained_and_stops_no_lock():
     async with Cluster(2) as cluster, cluster.client() as client:
         await client.kv.put("key", "kept")
         await cluster.advance(10)
         await fill(client.queue("pages"))
-        older = await start_older(cluster, monkeypatch)
-        assert older not in in_role(cluster, "voter") + in_role(cluster, "learner")
         for face in (cluster[0], client):
             async with face.lock("nightly"), face.semaphore("hosts", 2), face.queue("pages") as item:
                 assert item.value == bytes(1000)
         await client.queue("pages").put(bytes(1000))
-
-
-@virtual
-async def test_the_reserve_waits_until_no_older_member_holds_the_log(monkeypatch):
-    async with Cluster(2) as cluster:
-        await cluster[0].kv.put("key", "kept")
-        older = await start_older(cluster, monkeypatch)
-        await fill(cluster[0].queue("pages"))
-        with pytest.raises(fdn.BadRequest, match="exceed 8000"):
-            await cluster[0].lock("nightly").acquire()
-        await cluster.stop(older)
-        monkeypatch.undo()
-        monkeypatch.setattr(raft_driver, "MachineLimits", small_limits)
-        await cluster.start("older")
-        await cluster.advance(20)
-        async with cluster[0].queue("pages") as item:
-            assert item.value == bytes(1000)
 
 
 def test_the_reserve_begins_with_its_command_and_is_bounded_and_in_snapshots():

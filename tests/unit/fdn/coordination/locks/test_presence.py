@@ -9,7 +9,6 @@ import pytest
 import fdn
 from fdn.consensus.claims import AddClaim, ClaimKind
 from fdn.consensus.machine import Machine, MachineLimits
-from fdn.runtime.membership import own_record
 from fdn.testing import Cluster, until, virtual
 from tests.unit.fdn.coordination.voters import in_role, three_voters
 
@@ -159,52 +158,3 @@ def test_a_snapshot_has_the_released_bytes_unless_a_waiter_is_absent():
     machine.wait_queues.set_absent(ClaimKind.BARRIER, "round", [7], 8)
     loaded.load(machine.dump())
     assert [it.absent for it in loaded.wait_queues] == [[7]]
-
-
-async def start_older(cluster, monkeypatch):
-    """Start a member that gossips the version 0.5.0."""
-    current = [it._control._own for it in cluster.nodes]
-    publish = own_record.OwnRecord.publish
-
-    def publish_version(self):
-        with monkeypatch.context() as patch:
-            patch.setattr(own_record, "__version__", fdn.__version__ if self in current else "0.5.0")
-            publish(self)
-
-    monkeypatch.setattr(own_record.OwnRecord, "publish", publish_version)
-    older = await cluster.start("older")
-    await asyncio.sleep(20)
-    return older
-
-
-@pytest.mark.parametrize("is_dead", [False, True])
-@virtual
-async def test_no_waiter_is_skipped_beside_an_older_voter(is_dead, monkeypatch):
-    async with Cluster(2) as cluster:
-        await cluster[0].kv.put("key", "kept")
-        older = await start_older(cluster, monkeypatch)
-        assert older in in_role(cluster, "voter")
-        client = cluster.client(0)
-        async with waiting(client.barrier("round", 2, **LONG)):
-            if is_dead:
-                cluster.kill(older)
-            disconnect(cluster, client)
-            await asyncio.sleep(5)
-            line = await cluster[0].barrier("round", 2).look()
-            assert (line.waits, line.absent) == (1, 0)
-            cluster.heal()
-
-
-@virtual
-async def test_an_older_member_gets_no_log_that_has_skipped_a_waiter(monkeypatch):
-    async with Cluster(2) as cluster:
-        client = cluster.client(0)
-        async with waiting(client.barrier("round", 2, **LONG)):
-            disconnect(cluster, client)
-            await asyncio.sleep(2)
-            older = await start_older(cluster, monkeypatch)
-            assert older not in in_role(cluster, "voter") + in_role(cluster, "learner")
-            assert (await older.barrier("round", 2).look()).absent == 1
-            with pytest.raises(fdn.VersionMismatch, match="older is too old for this log"):
-                await cluster.client(0).call("fdn.raft.change", {"add": older.id}, channel="coordination")
-            cluster.heal()

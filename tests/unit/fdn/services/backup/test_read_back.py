@@ -12,8 +12,6 @@ from fdn.coordination.raft_group import raft_driver
 from fdn.services.backup import backup_restore, requests
 from fdn.services.backup.file_format import RecordParser
 from fdn.services.log.backup import LogsBackup
-from fdn.services.partitions.backup import PartitionBackupServer
-from fdn.services.streams.backup import StreamBackupServer
 from fdn.testing import Cluster, virtual
 from tests.unit.fdn.services.backup.test_restore import ask, backed_up, events_of, problem_ids, restored
 
@@ -136,22 +134,6 @@ async def test_rows_that_change_during_the_backup_read_back_as_their_last_value(
         blocks = await backed_up(old[0], pause_s=0.05)
         await churning
         assert await restored(old[0], blocks, replace=True) == []
-
-
-@pytest.mark.parametrize("server", [PartitionBackupServer, StreamBackupServer])
-@virtual
-async def test_a_leader_of_an_earlier_version_costs_a_note(server, monkeypatch):
-    blocks, events = await filled()
-    answer = server._handle_operation
-
-    async def earlier(self, holder, led, asked):
-        return await answer(self, holder, led, msgspec.structs.replace(asked, verb=asked.verb.replace("sum", "?")))
-
-    monkeypatch.setattr(server, "_handle_operation", earlier)
-    async with Cluster(1, expect=1, seed=1) as new:
-        (note,) = await restored(new[0], blocks)
-        assert "not read back" in note
-        assert await events_of(new[0]) == events
 
 
 @virtual

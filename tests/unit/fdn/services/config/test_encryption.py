@@ -12,7 +12,6 @@ import fdn
 from fdn.cli.root import run
 from fdn.keys.key_files import KeyFolder, read_key
 from fdn.keys.sealed_secrets import seal
-from fdn.runtime.membership.identity import NodeIdentity
 from fdn.services.config.encryption import SecretCipher
 from fdn.testing import Cluster, until, virtual
 from tests.unit.fdn.services.backup.test_restore import backed_up, problem_ids, restored
@@ -86,9 +85,9 @@ async def test_no_disk_holds_a_secret_even_that_of_a_node_without_the_storage_ke
 
 
 @virtual
-async def test_secrets_are_encrypted_once_the_upgrade_is_confirmed_and_again_after_a_rotation(keys, monkeypatch):
+async def test_plain_secrets_are_encrypted_at_the_next_start_and_again_after_a_rotation(keys, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(NodeIdentity, "may_write", lambda identity, version: False)
+        patch.setattr(SecretCipher, "store_key", None)
         async with running(keys) as cluster:
             await cluster[0].config(Shop).set(key=SECRET)
             await cluster[0].config(Shop).set(key="another")
@@ -126,7 +125,6 @@ async def test_a_restore_needs_the_storage_key_or_new_secrets(keys, tmp_path):
 
 def test_only_whole_seals_change_and_an_altered_one_stays_encrypted(keys):
     cipher = SecretCipher(read_key(keys / "n1.key"))
-    cipher.may_encrypt = lambda: True
     others = msgspec.json.encode([{"$secret": "no base64"}, {"$secret": "QR=="}, '{"$secret":"MQ=="}'])
     assert cipher.for_store(others) == others
     data = msgspec.json.encode([seal("x" * size) for size in range(4)])

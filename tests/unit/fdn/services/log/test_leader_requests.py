@@ -63,7 +63,7 @@ async def test_requests_beyond_the_window_wait_in_order_and_keep_their_deadlines
 
 
 class Leader:
-    """Holds each standing request, and answers renewals. A leader of an earlier release refuses them."""
+    """Holds each standing request, and answers renewals. Without `renews`, it refuses them."""
 
     def __init__(self, *, renews=True):
         self.sent, self.renewals, self.work, self.renews = [], 0, {}, renews
@@ -104,7 +104,7 @@ async def test_one_renewal_keeps_all_long_polls_open():
 
 
 @virtual
-async def test_a_long_poll_keeps_its_deadline_under_a_leader_of_an_earlier_release():
+async def test_a_long_poll_keeps_its_deadline_while_its_renewals_are_refused():
     leader, answers = Leader(renews=False), []
     leader.ask(answers)
     await asyncio.sleep(31)

@@ -11,7 +11,7 @@ NIL = msgspec.Raw(b"\xc0")
 @pytest.mark.parametrize(
     ("message", "wire"),
     [
-        (messages.SealLog(*HEAD, LogMetadata("s", epoch=2)), [1, *HEAD, {"name": "s", "epoch": 2}, False]),
+        (messages.SealLog(*HEAD, LogMetadata("s", epoch=2)), [1, *HEAD, {"name": "s", "epoch": 2}, True]),
         (messages.SealedLog(*HEAD, end=(1, 9), boot=7), [2, *HEAD, [1, 9], 7, 0, False, None, 0]),
         (
             messages.Replicate(*HEAD, round=5, after=(1, 9), commit=8, batches=[EventBatch(index=10, epoch=2, last=4)]),

@@ -10,7 +10,7 @@ import pytest
 
 from fdn.consensus.storage.database import is_damage
 from fdn.errors import ConfigError, Corrupt
-from fdn.services.log.records import EventBatch, LogMetadata, StreamPolicy
+from fdn.services.log.records import FOLDED, EventBatch, LogMetadata, StreamPolicy
 from fdn.services.log.replication import LogWrite
 from fdn.services.log.store import StreamStore
 
@@ -50,7 +50,9 @@ def store(tmp_path):
 def test_retention_removes_committed_batches_and_keeps_the_state(store, policy, commit, removed, due_at):
     ((base, due),) = store.sweep([(ROW.next_version(policy=StreamPolicy(**policy)), commit)], 10.0)
     assert (base.index, due) == (removed, due_at)
-    assert store.read("u", 1, 0.0, 100, 6) == (10 * removed + 1, 10 * removed + 1, BATCHES[removed:])
+    # The folded changes take more than half of this `bytes_max`, so they are compacted too.
+    kept = [msgspec.structs.replace(it, changes=FOLDED) if "bytes_max" in policy else it for it in BATCHES[removed:]]
+    assert store.read("u", 1, 0.0, 100, 6) == (10 * removed + 1, 10 * removed + 1, kept)
     assert store.load("u")[2] == {"0": b"6", "1": b"5"}
 
 
