@@ -3,16 +3,15 @@
 The table `copies` holds the values, with their versions in the columns `high` and `low`. The table `facts` holds the
 number of commits, which a *progress mark* in a separate file repeats, so that a rollback of the database shows.
 
-The table `checks` holds a checksum for each value. Triggers remove a checksum whenever its value changes, so a version
-of fdn that knows only the table `copies` leaves no wrong checksum behind.
+The table `checks` holds a checksum for each value. Triggers remove a checksum whenever its value changes or is deleted.
 """
 
 import contextlib
 import sqlite3
 import zlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -20,7 +19,7 @@ from fdn.consensus.storage.database import is_mostly_free, open_database, rebuil
 from fdn.consensus.storage.errors import StorageFailed
 from fdn.consensus.storage.rollback_mark import ProgressMark, Trust
 
-__all__ = ("Copy", "CopyStorage", "Forget")
+__all__ = ("Copy", "CopyStorage", "Forget", "copy_crc")
 
 _KEYED: Final = "PRIMARY KEY (space, key)) WITHOUT ROWID"
 # The shared end of both triggers: delete the checksum of the affected value.
@@ -65,13 +64,17 @@ class Forget(NamedTuple):
 class CopyStorage:
     """A file of versioned values, for one thread at a time.
 
+    Args:
+        migrate: Gets the opened database, before its values are read.
+
     Attributes:
         trust: Whether `open` found that the file may lack writes. The owner's first write must store this fact.
         damaged: The number of values that `open` removed because they failed their checksums.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, migrate: Callable[[sqlite3.Connection], None] = lambda database: None) -> None:
         self._path = path
+        self._migrate = migrate
         self._database: sqlite3.Connection | None = None
         self._mark: ProgressMark | None = None
         self._commits = 0
@@ -138,30 +141,21 @@ class CopyStorage:
         self._commits = int(dict(database.execute("SELECT * FROM facts")).get("commits", 0))
         # This database has no id, hence the empty string.
         self.trust = mark.check("", (self._commits, 0))
+        self._migrate(database)
         checks = {(space, key): crc for space, key, crc in database.execute("SELECT * FROM checks")}
-        intact, unchecked = [], []
-        for space, key, high, low, value in database.execute("SELECT * FROM copies"):
-            copy, crc = Copy(space, key, (high, low), value), checks.get((space, key))
-            if crc is None:
-                unchecked.append(copy)
-            elif crc == _crc(copy):
-                intact.append(copy)
-                del checks[space, key]
-        # The remaining checksums have no matching value.
-        self.damaged = len(checks)
-        if self.damaged:  # a value without a checksum may then be a value with a damaged key
+        rows = database.execute("SELECT * FROM copies")
+        copies = [Copy(space, key, (high, low), value) for space, key, high, low, value in rows]
+        intact = [it for it in copies if checks.get((it.space, it.key)) == copy_crc(it)]
+        # A damaged key leaves both a value without a checksum, and a checksum without a value.
+        self.damaged = max(len(copies), len(checks)) - len(intact)
+        if self.damaged:
             mark.set_trust(trust := Trust.ROLLED_BACK)
             self.trust = trust
             with transaction(database):
                 database.execute("DELETE FROM checks")
                 database.execute("DELETE FROM copies")
                 self._apply(database, intact)
-            return intact
-        # An older version of fdn wrote these values. Writing them again adds their checksums.
-        if unchecked:
-            with transaction(database):
-                self._apply(database, unchecked)
-        return intact + unchecked
+        return intact
 
     def _apply(self, database: sqlite3.Connection, writes: Sequence[Copy | Forget]) -> None:
         for write in writes:
@@ -169,10 +163,11 @@ class CopyStorage:
                 database.execute(_FORGET, (write.space, write.key, *write.version))
             # `rowcount` is 0 if a higher version is stored, which keeps its own checksum.
             elif database.execute(_PUT, (write.space, write.key, *write.version, write.value)).rowcount:
-                database.execute("REPLACE INTO checks VALUES (?, ?, ?)", (write.space, write.key, _crc(write)))
+                database.execute("REPLACE INTO checks VALUES (?, ?, ?)", (write.space, write.key, copy_crc(write)))
         self._commits += 1
         database.execute("REPLACE INTO facts VALUES ('commits', ?)", (self._commits,))
 
 
-def _crc(copy: tuple[Any, ...]) -> int:
+def copy_crc(copy: Copy) -> int:
+    """Return the checksum of a value with its key and version."""
     return zlib.crc32(_encode(copy))

@@ -50,7 +50,7 @@ def test_the_raft_log_and_its_snapshot_name_their_leaderships(stored):
 
 def test_a_streams_row_names_its_leaderships(stored):
     with contextlib.closing(sqlite3.connect(stored / "stopped/n1/data/streams.db")) as database:
-        row, _ = decode_metadata(*database.execute("SELECT name, row FROM streams WHERE name = 'orders'").fetchone())
+        row = decode_metadata(*database.execute("SELECT name, row FROM streams WHERE name = 'orders'").fetchone())
     assert [(it.uid, it.epoch, it.boot, it.sealed) for it in row.history.leaderships] == [
         ("", 0, 0, 0),
         ("66d47534d8e8e669", 1, 5921119704807905, 0),

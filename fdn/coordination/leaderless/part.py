@@ -26,6 +26,7 @@ from fdn.coordination.leaderless.replica_holders import KEY_PREFIX, ReplicaHolde
 from fdn.coordination.leaderless.replica_holders import SPACE as ROLLBACK_SPACE
 from fdn.coordination.leaderless.replica_rollback import ReplicaRollback
 from fdn.errors import ConfigError, Conflict, Error, Unreachable
+from fdn.migrations.copies import add_checksums
 from fdn.parts import PartOf
 from fdn.runtime.control.request_fields import TIMEOUT_S, bytes_of, read
 from fdn.runtime.loops.storage_thread import StorageThread
@@ -139,7 +140,7 @@ class LeaderlessPart(Part):
         wall_ms = int(self.kernel.wall() * 1000)
         if folder is None or (self._is_stateless and not self._identity.has_copies):
             return
-        storage = CopyStorage(folder / COPIES_FILE)
+        storage = CopyStorage(folder / COPIES_FILE, add_checksums)
         self._thread = StorageThread(storage, f"fdn-copies-{self._identity.name}", self._loop, self._on_failure)
         try:
             found = await self._thread.open()

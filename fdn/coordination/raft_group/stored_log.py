@@ -21,6 +21,7 @@ from fdn.consensus.storage.files import sync, sync_folder
 from fdn.coordination.raft_group.incidents import LogIncident, write_incident
 from fdn.coordination.raft_group.rollback_evidence import LogReplicaFacts, read_facts, summary_of, write_facts
 from fdn.coordination.raft_group.storage_driver import read_snapshot_state
+from fdn.migrations.raft_log import latest_write_ms
 from fdn.runtime.membership.identity import ACKNOWLEDGED_FILE, FORMER_LOG, LOG_FOLDER, UNCOMPARED
 
 __all__ = ("StoredLog", "compare_former_log", "set_aside")
@@ -41,9 +42,10 @@ class StoredLog:
         self.log = Log(self.durable.snapshot, self.durable.entries)
         self.facts = read_facts(path / Path(ACKNOWLEDGED_FILE).name)
         self.summary = summary_of(node, self.log, self.durable.term, opened.applied, self.facts.reached)
-        self.written_at = _format_time(opened.written_ms)
-        if not opened.written_ms:  # an older release has stored no time, and copying may have updated the file's mtime
-            self.written_at = f"{_format_time(int((path / 'mark').stat().st_mtime * 1000))} or earlier"
+        written_ms = opened.written_ms
+        self.written_at = (
+            _format_time(written_ms) if written_ms else f"{_format_time(latest_write_ms(path))} or earlier"
+        )
 
     def close(self) -> None:
         """Close the storage. Idempotent."""

@@ -6,7 +6,6 @@ previous one, and the last block is flagged. So a reader detects blocks that are
 `docs/reference/formats.md` has the layout. Only a file with a passphrase imports `cryptography`.
 """
 
-import codecs
 import contextlib
 import hashlib
 import os
@@ -21,6 +20,7 @@ import msgspec
 
 from fdn.consensus.storage.files import private_opener, sync, sync_folder
 from fdn.errors import ConfigError, Corrupt, Denied, VersionMismatch
+from fdn.migrations.backups import passphrase_forms, typed_passphrase
 from fdn.runtime.parts.backup_hooks import BackupRecord
 from fdn.services.backup.requests import BackupManifest
 
@@ -78,35 +78,18 @@ def read_passphrase(path: str) -> bytes:
 def passphrase_fault(path: str) -> str:
     """Return why a passphrase file cannot encrypt a backup; empty if it can."""
     try:
-        _normalized(read_passphrase(path), required=True)
+        _normalized(read_passphrase(path))
         _aes()
     except ConfigError as error:
         return error.message
     return ""
 
 
-def _normalized(passphrase: bytes, *, required: bool = False) -> bytes:
-    """Normalize a passphrase by undoing what an editor adds: a byte order mark, UTF-16, and final white space."""
-    if passphrase.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        with contextlib.suppress(UnicodeDecodeError):  # random bytes may begin like a byte order mark
-            # `read_passphrase` may have stripped one byte of a final UTF-16 newline; pad to an even length
-            passphrase = (passphrase + b"\n" * (len(passphrase) % 2)).decode("utf-16").encode()
-    typed = passphrase.removeprefix(codecs.BOM_UTF8).rstrip()
-    if required and not typed:
+def _normalized(passphrase: bytes) -> bytes:
+    """Return the form of a passphrase that encrypts a new backup."""
+    if not (typed := typed_passphrase(passphrase)):
         raise ConfigError("the passphrase is empty", hint="write a long random text into its file")
     return typed
-
-
-def _passphrase_variants(passphrase: bytes) -> Iterable[bytes]:
-    """Return the encodings of a passphrase with which a backup may have been encrypted, the likeliest first."""
-    typed = _normalized(passphrase)
-    forms = [typed, passphrase]  # version 0.2.0 encrypted with the file's raw bytes
-    # also try the same text in the other of these two encodings
-    for saved, other in (("utf-8", "cp1252"), ("cp1252", "utf-8")):
-        with contextlib.suppress(UnicodeError):
-            forms.append(typed.decode(saved).encode(other))
-            break
-    return dict.fromkeys(forms)
 
 
 def _cipher(passphrase: bytes, salt: bytes) -> Any:
@@ -212,7 +195,7 @@ class BackupWriter:
     def __init__(self, stream: BinaryIO, passphrase: bytes = b"") -> None:
         salt = os.urandom(16)
         self._stream = stream
-        self._cipher = _cipher(_normalized(passphrase, required=True), salt) if passphrase else None
+        self._cipher = _cipher(_normalized(passphrase), salt) if passphrase else None
         self._blocks = self.size = 0
         self._checksum = b""
         self._put(_MAGIC + _HEADER.pack(_FORMAT, _AES_GCM if passphrase else _PLAIN, salt))
@@ -278,7 +261,7 @@ class BackupReader:
         """
         if self.is_encrypted and not passphrase:
             raise Denied(f"{self._name} is encrypted", hint="pass --passphrase-file, or set FDN_BACKUP_PASSPHRASE")
-        variants = _passphrase_variants(passphrase)
+        variants = passphrase_forms(passphrase)
         number, is_last = 0, False
         while not is_last:
             former, length = self._checksum, self._read(_LENGTH.size)

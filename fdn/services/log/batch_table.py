@@ -17,6 +17,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from fdn.errors import Corrupt
+from fdn.migrations.streams import unchecked_changes
 from fdn.services.log.checksums import LogRecord, batch_crc, verified_changes, with_header_crc
 from fdn.services.log.records import FOLDED, EventBatch
 
@@ -130,14 +131,11 @@ class BatchTable:
         with contextlib.closing(self._db.execute(query, (_id(log, after), _id(log, last)))) as found:
             for index, epoch, sequence, time, total_bytes, stored, crc, content in found:
                 batch = EventBatch(index, epoch, sequence, time, total_bytes, content or b"")
-                changes = verified_changes(batch, stored)
-                if changes is None and not events:  # only the column `crc` covers a batch of an earlier version
-                    yield from self.rows(log, index - 1, index, events=True)
-                elif events and crc != batch_crc(batch, stored):
+                if (changes := verified_changes(batch, stored)) is None:
+                    changes = unchecked_changes(self._db, _id(log, index), batch)
+                if events and crc != batch_crc(batch, stored):
                     raise Corrupt(f"batch {index} of stream {log.name} fails its checksum")
-                else:
-                    changes = stored if changes is None else changes
-                    yield EventBatch(index, epoch, sequence, time, total_bytes, batch.events, changes)
+                yield EventBatch(index, epoch, sequence, time, total_bytes, batch.events, changes)
 
 
 def _id(log: LogRecord, index: int) -> int:

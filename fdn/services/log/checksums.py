@@ -1,7 +1,4 @@
-"""The checksums in `streams.db`. Each one lies inside a value, at a place that earlier versions of fdn ignore.
-
-An earlier version that rewrites a value therefore drops its checksum, and never leaves a wrong one.
-"""
+"""The checksums in `streams.db`. Each one lies inside the value that it covers."""
 
 import zlib
 from collections.abc import Iterable
@@ -72,16 +69,14 @@ def encode_log(log: LogRecord) -> bytes:
     return encode_checked(*msgspec.structs.astuple(base), slot, name, uid, *rest)
 
 
-def decode_log(slot: int, name: str, uid: str, base: bytes, applied: int) -> tuple[LogRecord, bool]:
-    """Return a row of the table `logs`, and whether it has a checksum."""
+def decode_log(slot: int, name: str, uid: str, base: bytes, applied: int) -> LogRecord:
+    """Return a verified row of the table `logs`."""
     header = msgspec.msgpack.decode(base, type=EventBatch)
-    if len(_decode(base)) == _HEADER_FIELDS:
-        return LogRecord(slot, name, uid, header, applied), False
     # The slice skips the header, then slot, name, uid and applied, and drops the checksum.
     log = LogRecord(slot, name, uid, header, applied, *_decode(base)[_HEADER_FIELDS + 4 : -1])
     if encode_log(log) != base:
         raise Corrupt(f"the description of log {slot} fails its checksum")
-    return log, True
+    return log
 
 
 def encode_metadata(metadata: LogMetadata) -> bytes:
@@ -90,13 +85,13 @@ def encode_metadata(metadata: LogMetadata) -> bytes:
     return _encode({**fields, "crc": zlib.crc32(_encode(fields))})
 
 
-def decode_metadata(name: str, data: bytes) -> tuple[LogMetadata, bool]:
-    """Return a log's metadata record, and whether it has a checksum."""
+def decode_metadata(name: str, data: bytes) -> LogMetadata:
+    """Return a log's verified metadata record."""
     fields = _decode(data)
     crc = fields.pop("crc", None)
-    if crc not in (None, zlib.crc32(_encode(fields))) or fields.get("name") != name:
+    if crc != zlib.crc32(_encode(fields)) or fields.get("name") != name:
         raise Corrupt(f"the row of stream {name} fails its checksum")
-    return msgspec.convert(fields, LogMetadata), crc is not None
+    return msgspec.convert(fields, LogMetadata)
 
 
 def state_digest(items: Iterable[tuple[str, bytes]]) -> int:
@@ -121,7 +116,7 @@ def with_header_crc(batch: EventBatch) -> bytes:
 
 
 def verified_changes(header: EventBatch, stored: bytes) -> bytes | None:
-    """Undo `with_header_crc`. Returns None for a batch that an earlier version has stored."""
+    """Undo `with_header_crc`. Returns None if `stored` lacks that checksum."""
     if stored[-4 - len(_CRC_KEY) : -4] != _CRC_KEY:
         return None
     view = memoryview(stored)

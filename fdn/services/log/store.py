@@ -20,6 +20,7 @@ from fdn.consensus.storage import device
 from fdn.consensus.storage.database import open_database, transaction
 from fdn.consensus.storage.rollback_mark import ProgressMark, Trust
 from fdn.errors import ConfigError, Corrupt
+from fdn.migrations.streams import checked_metadata, checked_tables
 from fdn.services.log import checksums
 from fdn.services.log.batch_table import ROW_BYTES, BatchTable
 from fdn.services.log.checksums import LogRecord, state_digest
@@ -291,14 +292,12 @@ class StreamStore:
         return open_database(self.path, *pragmas)
 
     def _read_tables(self) -> list[LogMetadata]:
-        """Verify the small tables, and add the checksums that an earlier version has left out."""
-        db = self._db
-        facts = dict(db.execute("SELECT * FROM facts"))
-        # An earlier version raises only `serial`. A lower serial costs one more read of the catalog.
-        checked = checksums.decode_checked(facts["checked"], "the store's id") if "checked" in facts else None
-        records = dict(checksums.decode_metadata(*it) for it in db.execute("SELECT name, row FROM streams"))
-        logs = dict(checksums.decode_log(*it) for it in db.execute("SELECT * FROM logs"))
-        id, serial, rewinds = checked or (facts["id"], facts["serial"], 0)
+        """Verify the small tables, and return the metadata records."""
+        tables = checked_tables(self._db)
+        facts = dict(tables.facts)
+        id, serial, rewinds = checksums.decode_checked(facts["checked"], "the store's id")
+        records = [checksums.decode_metadata(*it) for it in tables.streams]
+        logs = [checksums.decode_log(*it) for it in tables.logs]
         self._store_metadata = _StoreMetadata(id, serial, rewinds, sum(metadata.version for metadata in records))
         self.me = f"{self._node}/{self._store_metadata.id}"
         if facts["id"] != self._store_metadata.id:
@@ -307,19 +306,10 @@ class StreamStore:
             (it.name, it.uid) for it in logs
         }:
             raise Corrupt("the log of a stream is missing")
-        for log, is_checked in logs.items():
-            self._logs[log.uid] = log if is_checked else replace(log, digest=state_digest(self._items(log).items()))
+        for log in logs:
+            self._logs[log.uid] = log
             self._tips[log.uid] = self._batches.tip(log).index
-        if checked is None or not all(records.values()) or not all(logs.values()):
-            with contextlib.suppress(sqlite3.OperationalError), transaction(db):  # a full disk can still be read
-                self._set_store_metadata(self._store_metadata)
-                for metadata in records:
-                    db.execute(
-                        "REPLACE INTO streams VALUES (?, ?)", (metadata.name, checksums.encode_metadata(metadata))
-                    )
-                for log in list(self._logs.values()):
-                    self._set_log(log)
-        return list(records)
+        return records
 
     def _ends(self, log: LogRecord) -> dict[int, int]:
         """Return the index of each epoch's last batch, in rising order."""
@@ -359,8 +349,10 @@ class StreamStore:
         """Store a metadata record, and create or remove this node's log accordingly."""
         # `uid` is empty if this node should hold no log under that name.
         db, uid = self._db, metadata.uid if self.me in metadata.all_replicas else ""
-        former = db.execute("SELECT name, row FROM streams WHERE name = ?", (metadata.name,)).fetchone()
-        was = checksums.decode_metadata(*former)[0] if former else LogMetadata(metadata.name)
+        former = db.execute("SELECT row FROM streams WHERE name = ?", (metadata.name,)).fetchone()
+        was = LogMetadata(metadata.name)
+        if former:
+            was = checksums.decode_metadata(metadata.name, checked_metadata(former[0]))
         db.execute("REPLACE INTO streams VALUES (?, ?)", (metadata.name, checksums.encode_metadata(metadata)))
         self._store_metadata = replace(
             self._store_metadata, versions=self._store_metadata.versions + metadata.version - was.version

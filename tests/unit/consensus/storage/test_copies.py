@@ -5,6 +5,7 @@ import pytest
 
 from fdn.consensus.storage import Copy, CopyStorage, Forget, StorageFailed
 from fdn.consensus.storage.rollback_mark import Trust
+from fdn.migrations.copies import add_checksums
 
 
 def test_keeps_the_later_ones_over_a_restart(tmp_path):
@@ -48,8 +49,18 @@ def test_a_damaged_value_is_dropped_and_a_value_of_an_earlier_version_is_kept(tm
         storage.write(values)
     with contextlib.closing(sqlite3.connect(path)) as earlier, earlier:
         earlier.execute("UPDATE copies SET high = 2 WHERE key = x'61'")
-    with contextlib.closing(CopyStorage(path)) as storage:
+    with contextlib.closing(CopyStorage(path, add_checksums)) as storage:
         assert (len(storage.open()), storage.trust) == (2, Trust.CURRENT)
     path.write_bytes(path.read_bytes().replace(b"value a", b"valve a"))
-    with contextlib.closing(CopyStorage(path)) as storage:
+    with contextlib.closing(CopyStorage(path, add_checksums)) as storage:
         assert (storage.open(), storage.damaged, storage.trust) == (values[1:], 1, Trust.ROLLED_BACK)
+
+
+def test_a_value_with_a_damaged_key_gets_no_checksum(tmp_path):
+    path = tmp_path / "copies"
+    with contextlib.closing(CopyStorage(path)) as storage:
+        storage.open()
+        storage.write([Copy("own", b"key a", (1, 0), b"value")])
+    path.write_bytes(path.read_bytes().replace(b"key a", b"key b", 1))
+    with contextlib.closing(CopyStorage(path, add_checksums)) as storage:
+        assert (storage.open(), storage.damaged, storage.trust) == ([], 1, Trust.ROLLED_BACK)

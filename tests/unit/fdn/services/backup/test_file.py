@@ -86,6 +86,6 @@ def test_a_passphrase_is_the_same_however_an_editor_has_saved_it(saved, tmp_path
     passphrase, typed = file_format.read_passphrase(str(tmp_path / "secret")), "sécret".encode()
     assert read(written(RECORDS, passphrase), typed).id == read(written(RECORDS, typed), passphrase).id
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr(file_format, "_normalized", lambda it, required: it)
+        earlier_release.setattr(file_format, "_normalized", lambda it: it)
         former = written(RECORDS, passphrase)
     assert read(former, passphrase).id == "id"

@@ -110,7 +110,13 @@ def test_no_flipped_bit_changes_what_the_store_returns(store, tmp_path):
     assert noticed > 50
 
 
-def test_the_writes_of_an_earlier_version_are_no_damage(store):
+@pytest.mark.parametrize("is_disk_full", [False, True])
+def test_values_without_checksums_are_no_damage(store, is_disk_full, monkeypatch):
+    def refuse(db):
+        raise sqlite3.OperationalError("database or disk is full")
+
+    if is_disk_full:
+        monkeypatch.setattr("fdn.migrations.streams.transaction", refuse)
     store.sweep([(ROW, 4)], 10.0)
     store.close()
     encode, crc = msgspec.msgpack.encode, zlib.crc32(b"7 2 60")
@@ -124,6 +130,13 @@ def test_the_writes_of_an_earlier_version_are_no_damage(store):
         with opened(store.path) as again:
             assert (again.trust, again.scrub(True), again.load("u")[2]["group"]) == (0, False, b"\x01")
             assert again.fetch("u", 0)[1] == [*BATCHES, EventBatch(7, 2, 60, 7.0, 600)]
+    with contextlib.closing(sqlite3.connect(store.path)) as db, db:
+        assert ("crc" in msgspec.msgpack.decode(*db.execute("SELECT row FROM streams").fetchone())) != is_disk_full
+    with opened(store.path) as again:
+        again.write([ROW.next_version(epoch=3)])
+        again._db.execute("UPDATE batches SET events = x'00' WHERE id = ?", (2**40 + 7,))
+        with pytest.raises(Corrupt, match="batch 7"):
+            again.log_ends()
 
 
 def test_the_write_ahead_log_gives_back_the_space_of_a_burst(store):
