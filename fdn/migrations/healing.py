@@ -1,4 +1,4 @@
-"""The healer's ledger from 0.2.0 and the first build of 0.3.0, whose rollback made a stable release instead of a trial."""
+"""The healer's ledger from 0.2.0 and early 0.3.0, whose rollback made a stable release instead of a trial."""
 
 from msgspec.structs import replace
 

@@ -98,30 +98,26 @@ def mixed_names(by_version: Mapping[str, Sequence[Schema]]) -> list[str]:
 
 
 def _contradict(one: Schema, other: Schema) -> bool:
-    """Return whether two signatures have different fields or JSON types at the same position.
-
-    The classes in a result are not compared, because the release 7d94a01a describes a pydantic result in its input
-    form.
-    """
-    waiting = [(one["input"], other["input"], True), (one["result"], other["result"], False)]
+    """Return whether two signatures have different fields or JSON types at the same position."""
+    waiting = [(one["input"], other["input"]), (one["result"], other["result"])]
     followed = set()
     while waiting:
-        mine, theirs, is_input = waiting.pop()
+        mine, theirs = waiting.pop()
         if not (isinstance(mine, dict) and isinstance(theirs, dict)):
             continue
         if "$ref" in mine and "$ref" in theirs:
             names = mine["$ref"].removeprefix(REF), theirs["$ref"].removeprefix(REF)
-            if is_input and names not in followed:
+            if names not in followed:
                 followed.add(names)
-                waiting.append((one["$defs"][names[0]], other["$defs"][names[1]], True))
+                waiting.append((one["$defs"][names[0]], other["$defs"][names[1]]))
         types = mine.get("type"), theirs.get("type")
         if all(isinstance(it, str) for it in types) and types[0] != types[1]:
             return True
         fields = mine.get("properties", {})
         if fields.keys() != theirs.get("properties", {}).keys():
             return True
-        waiting += ((it, theirs["properties"][name], is_input) for name, it in fields.items())
-        waiting += ((mine.get(key), theirs.get(key), is_input) for key in ("items", "additionalProperties"))
+        waiting += ((it, theirs["properties"][name]) for name, it in fields.items())
+        waiting += ((mine.get(key), theirs.get(key)) for key in ("items", "additionalProperties"))
     return False
 
 

@@ -125,7 +125,7 @@ def test_the_cluster_has_the_signatures_of_its_apps(gateway, tmp_path):
 @pytest.mark.parametrize(
     ("fields", "result", "is_other_code"),
     [
-        ({"count": {"type": "integer"}}, "string", False),  # as 7d94a01a describes it: without the range
+        ({"count": {"type": "integer"}}, "string", False),  # without the range
         ({"count": {"type": "string"}}, "string", True),
         ({"amount": {"type": "integer"}}, "string", True),
         ({"count": {"type": "integer"}}, "boolean", True),
@@ -141,8 +141,8 @@ def test_only_a_contradiction_counts_between_versions_of_fdn(fields, result, is_
     new, old = describe_apps([app], {}), describe_apps([app], {})
     old["$defs"]["Line"]["properties"] = fields
     old["tasks"]["bill"]["result"] = {"type": result}
-    assert mixed_names({"0.3.0": [old], "0.4.0": [new]}) == ["bill"] * is_other_code
-    assert mixed_names({"0.4.0": [old, new]}) == ["bill"]
+    assert mixed_names({"0.6.0": [old], "0.7.0": [new]}) == ["bill"] * is_other_code
+    assert mixed_names({"0.7.0": [old, new]}) == ["bill"]
 
 
 @virtual
