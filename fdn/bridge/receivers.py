@@ -17,7 +17,7 @@ __all__ = ("AwaitedGroups", "ReceiverCounts", "full_group", "has_capacity")
 
 _GROUP_CHARACTERS_MAX: Final = 100
 _FORGOTTEN_MAX: Final = 256  # the departed groups whose return a PUSH recognises
-_UNSUPPORTED_S: Final = 10.0  # how long the bridge stops polling a node that has refused the request
+_REFUSED_S: Final = 10.0  # how long the bridge stops polling a node that has refused the request
 
 
 def full_group(group: str) -> str:
@@ -77,7 +77,7 @@ class ReceiverCounts:
         self._next_request_at = 0.0
 
     async def fetch(self) -> dict[str, int] | None:
-        """Return the counts by group, or None if the node does not report them. A node of 0.4.0 never does."""
+        """Return the counts by group, or None if the node is unreachable or refuses the request."""
         now = asyncio.get_running_loop().time()
         if now >= self._next_request_at:
             try:
@@ -86,5 +86,5 @@ class ReceiverCounts:
                 )
             except Error as error:
                 if not is_outage(error):
-                    self._next_request_at = now + _UNSUPPORTED_S
+                    self._next_request_at = now + _REFUSED_S
         return None

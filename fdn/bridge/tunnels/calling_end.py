@@ -14,12 +14,12 @@ from typing import Any, Final, TypeVar
 from fdn.bridge.bridge_end import STOPPING
 from fdn.bridge.tunnels.connection import TunnelConnection, TunnelLeg
 from fdn.bridge.tunnels.instances import find_instances
-from fdn.bridge.tunnels.messages import MARK, RESUMABLE, UNOPENED, Ack, Greeting, Item, LegHello, expect
+from fdn.bridge.tunnels.messages import RESUMABLE, UNOPENED, Ack, Greeting, Item, LegHello, expect
 from fdn.bridge.tunnels.program_socket import ProgramSocket
 from fdn.bridge.tunnels.remote_end import RemoteEnd
 from fdn.bridge.tunnels.tunnel_end import BACKOFF, ListeningEnd
 from fdn.client.streams import ClientStream
-from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Denied, Error, Unreachable, VersionMismatch
+from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Denied, Error, Unreachable
 from fdn.messages.preferred_client import PREFERRED_CLIENT
 from fdn.scopes.background import cancel_all, start_task
 from fdn.system_requests.retry import with_retries
@@ -45,21 +45,15 @@ class _Call:
         self._wanted = wanted
         self._outgoing = asyncio.Queue[LegHello | AsyncIterator[Item]]()
         headers = {RESUMABLE: "1"} | ({PREFERRED_CLIENT: wanted} if wanted else {})
-        # A bridge of 0.5.0 refuses a payload, and so does not dial its program for another end's call.
         self._replies: ClientStream[object] = end.client.stream(
             target, wanted, items=self._items(), timeout=NO_LIMIT_S, headers=headers
         )
 
-    async def greet(self) -> Greeting | None:
-        """Send the call. Return the serving end's greeting, or None if that end cannot resume."""
-        try:
-            if (first := await self.next_reply()) != MARK:
-                self.server = expect(first, Greeting, self._name)
-        except BadRequest:
-            if not self._wanted:
-                raise
-        if self._wanted and (self.server is None or self.server.end != self._wanted):
-            raise Unreachable(f"another bridge of {self._name} has answered", hint="upgrade its node")
+    async def greet(self) -> Greeting:
+        """Send the call, and return the serving end's greeting."""
+        self.server = expect(await self.next_reply(), Greeting, self._name)
+        if self._wanted and self.server.end != self._wanted:
+            raise Unreachable(f"another bridge of {self._name} has answered", hint="connect again")
         return self.server
 
     async def send_hello(self, hello: LegHello) -> int:
@@ -97,7 +91,6 @@ class CallingEnd(ListeningEnd):
         self._servers: dict[str, RemoteEnd] = {}  # by id
         # The serving end and the token of each connection that may still be open there, although it has ended here.
         self._ended = collections.deque[tuple[str, bytes]](maxlen=2 * self.options.limit)
-        self._is_node_old = False
         return super()._set_up(stack)
 
     async def run(self) -> None:
@@ -109,13 +102,9 @@ class CallingEnd(ListeningEnd):
     async def _carry(self, program: ProgramSocket) -> None:
         call, token = await self._when_served(program, self._open)
         connection = TunnelConnection(self, program, token)
+        assert call.server is not None
         try:
-            if call.server is None:
-                connection.attach(leg := TunnelLeg())
-                await call.carry(connection, leg)
-                connection.close("its call has ended")
-            else:
-                await self._carry_legs(connection, call, self._server_of(call.server))
+            await self._carry_legs(connection, call, self._server_of(call.server))
         except Error as error:
             connection.close(error)
         finally:
@@ -138,7 +127,7 @@ class CallingEnd(ListeningEnd):
             except Error:
                 # While the home has connections, only its own word moves them. Its node alone may have failed.
                 latest = self.affinity.latest(home)
-                if latest and name not in latest.refused and not self._is_node_old:
+                if latest and name not in latest.refused:
                     raise
         return await self._open_at(_Call(self, name), home)
 
@@ -146,21 +135,20 @@ class CallingEnd(ListeningEnd):
         """Return the call with the token of its new connection. `home` is the name's home before the call."""
         async with contextlib.AsyncExitStack() as on_failure:
             on_failure.push_async_callback(call.aclose)
-            token = b""
-            if server := await call.greet():
-                if home is None:
-                    self.affinity.adopt(server)
-                self._check_home(server, home)
-                token = os.urandom(_TOKEN_BYTES)
-                try:
-                    await self._send_hello(call, token)
-                    former = self._check_home(server, home)
-                except Error as error:
-                    if UNOPENED not in error.facts:
-                        self._ended.append((server.end, token))
-                    raise
-                if former and not self.affinity.move(former, server):
-                    self.warn("a client's sockets reach different servers: no bridge takes all their names")
+            server = await call.greet()
+            if home is None:
+                self.affinity.adopt(server)
+            self._check_home(server, home)
+            token = os.urandom(_TOKEN_BYTES)
+            try:
+                await self._send_hello(call, token)
+                former = self._check_home(server, home)
+            except Error as error:
+                if UNOPENED not in error.facts:
+                    self._ended.append((server.end, token))
+                raise
+            if former and not self.affinity.move(former, server):
+                self.warn("a client's sockets reach different servers: no bridge takes all their names")
             on_failure.pop_all()
         return call, token
 
@@ -275,13 +263,8 @@ class CallingEnd(ListeningEnd):
         """Return the greeting of one serving end. Call all nodes of the name at once, because any may hang."""
         name = self.options.name
         targets = {name}
-        try:
-            if known.cluster == self.client.cluster:
-                targets = {f"{name}@{it['id']}" for it in await find_instances(self.client, name, _REPLY_S)}
-                self._is_node_old = False
-        except VersionMismatch:
-            targets.add(self._target_of(known))
-            self._is_node_old = True
+        if known.cluster == self.client.cluster:
+            targets = {f"{name}@{it['id']}" for it in await find_instances(self.client, name, _REPLY_S)}
         probes = [start_task(self._probe(it, wanted)) for it in targets]
         try:
             for probe in asyncio.as_completed(probes):

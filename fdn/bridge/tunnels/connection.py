@@ -3,8 +3,6 @@
 A sender keeps at most `_WINDOW_BYTES`. That also bounds the receiver's buffer, so the receiver always reads its leg.
 The window of a stopping sender is larger, so that the remote bridge takes over its program's backlog.
 A stalled program therefore delays neither the acknowledgements of the other direction nor the heartbeats.
-
-A bridge of 0.5.0 sends no `Ack`. Its connection keeps nothing, and the call's own window gives the back-pressure.
 """
 
 import asyncio
@@ -26,7 +24,6 @@ _STOP_WINDOW_BYTES: Final = 16 * 1024 * 1024
 _LAST_WINDOW_BYTES: Final = 32 * 1024 * 1024  # after the end of file; the rest takes the kernel's buffers
 _BACKLOG_BYTES_MAX: Final = 256 * 1024 * 1024  # of all connections of one end; a sender hands over half of it
 _ACK_BYTES: Final = _WINDOW_BYTES // 4
-_IN_FLIGHT_BYTES_MAX: Final = 8 * 1024 * 1024  # without `Ack`: more than the windows of all hops
 # Each chunk costs three processes a wake-up. So a stream's next bytes gather in the kernel for a moment.
 _GATHER_S: Final = 0.001
 _BURST_BYTES: Final = 4096  # a smaller chunk shows a light feed, which keeps its latency
@@ -44,7 +41,7 @@ class TunnelLeg:
         is_withdrawn: Whether the call has failed because the remote end has left its node, or lost its permission.
     """
 
-    def __init__(self, route: tuple[Location, ...] = ()) -> None:
+    def __init__(self, route: tuple[Location, ...]) -> None:
         self.route = route
         self.is_withdrawn = False
         self.unsent = collections.deque[Item]()
@@ -61,7 +58,7 @@ class TunnelConnection:
     """The positions and kept bytes of one connection.
 
     Attributes:
-        token: The secret that a resumption needs; empty if the remote end cannot resume.
+        token: The secret that a resumption needs.
         leg: The present leg, or None.
         leg_number: The number of the newest leg.
         position: The position up to which the remote bytes have arrived.
@@ -70,7 +67,7 @@ class TunnelConnection:
         on_greeting: Gets each heartbeat of the remote end.
     """
 
-    def __init__(self, end: TunnelEnd, program: ProgramSocket, token: bytes = b"") -> None:
+    def __init__(self, end: TunnelEnd, program: ProgramSocket, token: bytes) -> None:
         self.program = program
         self.token = token
         self.leg: TunnelLeg | None = None
@@ -86,10 +83,9 @@ class TunnelConnection:
         self._confirmed = 0  # the position in the last received `Ack`
         self._acknowledged = 0  # the position in the last sent `Ack`
         self._has_remote_end = self._is_remote_reset = False
-        self._written = asyncio.Event()
         program.on_written = self._on_written
         program.on_stop = self._wake
-        program.has_remote_bridge = bool(token)
+        program.has_remote_bridge = True
         end.add(program, self.is_busy)
 
     @property
@@ -97,7 +93,7 @@ class TunnelConnection:
         """Whether each program has all the bytes that it can get."""
         program = self.program
         if self._confirmed > self._read_bytes:
-            return program.is_flushed or (program.was_reset and bool(self.token))
+            return program.is_flushed or program.was_reset
         return program.is_flushed and self._is_remote_reset
 
     def is_busy(self) -> bool:
@@ -132,15 +128,12 @@ class TunnelConnection:
         while self.leg is leg:
             if leg.unsent:
                 yield (item := leg.unsent.popleft())
-                if not self.token and not leg.unsent:
-                    self._confirm(self._read_bytes + self.program.has_ended)
                 if type(item) is bytes and len(item) == len(self._end.buffer):  # further bytes probably wait
                     self._read()
                 elif type(item) is bytes and not leg.unsent and self._is_streaming(item):
                     self.program.unwatch()
                     await asyncio.sleep(_GATHER_S)
-            # A serving end of 0.5.0 ends its reply only after the request stream.
-            elif self.is_finished or (not self.token and self.program.has_ended and self._end.options.binds):
+            elif self.is_finished:
                 return
             else:
                 if self._has_window():
@@ -168,16 +161,11 @@ class TunnelConnection:
                 self._read_at_reply = self._read_bytes
                 program.write(item)
                 self.acknowledge(_ACK_BYTES)
-                while program.unwritten and not self.token:
-                    self._written.clear()
-                    await self._written.wait()
-        if not self.token and not self._has_remote_end:
-            self._on_remote_end(is_reset=False)
 
     def acknowledge(self, bytes_min: int = 1) -> None:
         """Send an `Ack` if the program has got at least `bytes_min` further bytes."""
         position = self.position - len(self.program.unwritten) - (self._has_remote_end and not self.program.is_flushed)
-        if position - self._acknowledged >= bytes_min and self.token and self.leg is not None:
+        if position - self._acknowledged >= bytes_min and self.leg is not None:
             self._acknowledged = position
             self.leg.put(Ack(position))
 
@@ -192,9 +180,7 @@ class TunnelConnection:
         if is_whole:
             end.drops.count += unconfirmed  # the remote program has reset its connection
         else:
-            in_flight = 0 if self.token else min(self._read_bytes - unconfirmed, _IN_FLIGHT_BYTES_MAX)
-            end.sent -= in_flight
-            end.unknown += in_flight + unconfirmed
+            end.unknown += unconfirmed
         self.detach(self.leg)
         self._kept.clear()
         self.closed.set_result(None)
@@ -250,7 +236,7 @@ class TunnelConnection:
         return len(chunk) >= _BURST_BYTES and self._read_bytes - self._read_at_reply > _STREAM_BYTES
 
     def _last_item(self) -> Item:
-        return Reset() if self.program.was_reset and self.token else MARK
+        return Reset() if self.program.was_reset else MARK
 
     def _read(self) -> None:
         leg = self.leg
@@ -290,7 +276,6 @@ class TunnelConnection:
             self._kept_from += len(self._kept.popleft())
 
     def _on_written(self) -> None:
-        self._written.set()
         self.acknowledge(1 if self.program.is_flushed else _ACK_BYTES)
         if self.program.is_flushed:
             self._wake()

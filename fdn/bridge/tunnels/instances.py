@@ -3,7 +3,6 @@
 from typing import Any
 
 from fdn.client.client import Client
-from fdn.errors import Error, NotFound, VersionMismatch
 
 __all__ = ("find_instances",)
 
@@ -12,14 +11,7 @@ async def find_instances(client: Client, name: str, timeout_s: float) -> list[di
     """Return the rows of `fdn.node.instances`.
 
     Raises:
-        VersionMismatch: The node predates that request.
         Error: No node has answered, or the key lacks the permission.
     """
-    try:
-        rows = await client.call("fdn.node.instances", {"service": name}, channel="coordination", timeout=timeout_s)
-    except Error as error:
-        # For a request that it does not know, a node with keys demands the permission `admin`.
-        if isinstance(error, NotFound) or error.facts.get("act") == "admin":
-            raise VersionMismatch(f"node {client.node_name} cannot look up {name}", hint="upgrade it") from None
-        raise
+    rows = await client.call("fdn.node.instances", {"service": name}, channel="coordination", timeout=timeout_s)
     return [*rows]

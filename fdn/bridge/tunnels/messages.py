@@ -23,8 +23,8 @@ __all__ = (
     "expect",
 )
 
-MARK: Final = b""  # the end of file; from a serving end that cannot resume, first the confirmation of its dial
-RESUMABLE: Final = "fdn-tunnel"  # the header of a calling end that can resume
+MARK: Final = b""  # the end of file
+RESUMABLE: Final = "fdn-tunnel"  # the header of each call of a tunnel
 UNOPENED: Final = "unopened"  # the fact of an error with which the serving end refuses a new connection
 
 _T = TypeVar("_T")

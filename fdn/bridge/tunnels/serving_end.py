@@ -8,9 +8,8 @@ import zlib
 from collections.abc import AsyncIterator
 from typing import Any, Final
 
-from fdn.bridge.bridge_end import STOPPING
 from fdn.bridge.tunnels.connection import TunnelConnection, TunnelLeg
-from fdn.bridge.tunnels.messages import MARK, RESUMABLE, UNOPENED, Ack, Greeting, Item, LegHello, expect
+from fdn.bridge.tunnels.messages import RESUMABLE, UNOPENED, Ack, Greeting, Item, LegHello, expect
 from fdn.bridge.tunnels.program_socket import ProgramSocket
 from fdn.bridge.tunnels.remote_end import RemoteEnd
 from fdn.bridge.tunnels.tunnel_end import TunnelEnd
@@ -75,39 +74,32 @@ class ServingEnd(TunnelEnd):
         self, items: AsyncIterator[Any], context: ClientContext, wanted: str | None = None
     ) -> AsyncIterator[Item]:
         """Handle one streaming call. `wanted` is the id of the only end that the caller accepts."""
-        caller = None
-        if RESUMABLE in context.headers:
-            yield (greeting := self.greeting())
-            if wanted not in (None, greeting.end):
-                return
-            hello = expect(await anext(items, None), LegHello, self.options.name)
-            self._on_hello(hello)
-            if not hello.token:
-                yield Ack(0)
-                return
-            connection = self._resume(hello) if hello.leg else await self._open(hello)
-            caller = self._callers[hello.caller.end]
-            connection.attach(leg := TunnelLeg((greeting.location, hello.caller.location)), hello.position)
-        else:
-            connection = TunnelConnection(self, await self._dial(next(self._turns)))
-            connection.attach(leg := TunnelLeg())
+        if RESUMABLE not in context.headers:
+            hint = "call it through `fdn bridge --tunnel` of this version"
+            raise BadRequest(f"{self.options.name} is a tunnel, and this call does not speak its protocol", hint=hint)
+        yield (greeting := self.greeting())
+        if wanted not in (None, greeting.end):
+            return
+        hello = expect(await anext(items, None), LegHello, self.options.name)
+        self._on_hello(hello)
+        if not hello.token:
+            yield Ack(0)
+            return
+        connection = self._resume(hello) if hello.leg else await self._open(hello)
+        caller = self._callers[hello.caller.end]
+        connection.attach(leg := TunnelLeg((greeting.location, hello.caller.location)), hello.position)
         receiving = self.in_background(self._receive(connection, leg, items))
         try:
-            yield Ack(connection.position) if caller else MARK
+            yield Ack(connection.position)
             async for item in connection.items(leg):
                 yield item
             if connection.leg is leg:
                 # The calling end ends its items when it has the last `Ack`. Until then, it may have to resume.
                 await asyncio.wait([receiving, leg.over], return_when=asyncio.FIRST_COMPLETED)
-            elif not caller:
-                raise BadRequest("the connection has broken", hint="stream only bytes")
         finally:
-            if caller is None:
-                receiving.cancel()
-                connection.close(STOPPING if self.is_stopping else "its call has ended")
-            else:  # `receiving` first takes the step in which it reads the cause of a cancellation
-                self.loop.call_soon(receiving.cancel)
-                self.loop.call_soon(self._leave, caller, connection, leg)
+            # `receiving` first takes the step in which it reads the cause of a cancellation.
+            self.loop.call_soon(receiving.cancel)
+            self.loop.call_soon(self._leave, caller, connection, leg)
 
     def _leave(self, caller: RemoteEnd, connection: TunnelConnection, leg: TunnelLeg) -> None:
         if connection.leg is leg:
@@ -122,7 +114,7 @@ class ServingEnd(TunnelEnd):
         except Error as error:
             leg.is_withdrawn = "withdrawn" in error.facts
             return  # the call has failed, which also cancels its handler
-        if connection.leg is leg and connection.token and connection.is_finished:
+        if connection.leg is leg and connection.is_finished:
             connection.close("both programs have closed it")
 
     def _on_hello(self, hello: LegHello) -> None:

@@ -42,7 +42,7 @@ _POLL_RETRY: Final = Retry(2)  # the gate of another dialling gateway may answer
 _GATE_TIMEOUT_S: Final = 5.0  # for the gate's handshakes and registrations
 _GATE_CONCURRENCY: Final = 1024  # concurrent calls from the remote side
 _CAST_S: Final = 30.0  # the timeout for sending a cast on from the gate
-_IS_CAST: Final = "cast"  # a key in a request's meta; a gate before 0.4.0 ignores it, and makes a call
+_IS_CAST: Final = "cast"  # the key in a request's meta that makes the gate cast
 
 
 class TunnelHost(Protocol):
@@ -209,7 +209,7 @@ class ReverseTunnel:
 
     async def call(self, target: str, payload: Any, *, channel: str, timeout: float) -> Any:
         """Send a request that the remote gateway serves itself, such as `EXPORTS`."""
-        method = "poll" if self._is_offered("poll") else "ask"  # a gate before 0.6.0 has only "ask"
+        method = "poll" if self._is_offered("poll") else "ask"  # the gate's key may not allow serving "poll"
         async with self._detecting_loss():
             request = [target, payload, {}, timeout]
             return await self._host.caller.call(f"{self._gate}.{method}", request, timeout, PLAIN, _POLL_RETRY)

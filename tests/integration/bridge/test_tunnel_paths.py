@@ -9,7 +9,6 @@ import logging
 import os
 import socket
 import struct
-from collections.abc import AsyncIterator
 
 import pytest
 import zmq
@@ -140,28 +139,14 @@ def test_a_resumption_needs_the_connections_secret(link, stack, listener, client
     assert far.recv(9) == b"own"
 
 
-def test_a_caller_that_cannot_resume_gets_plain_bytes(link, logged, stack, listener, client, name):
+def test_a_call_without_the_tunnels_header_is_refused_before_the_dial(link, logged, listener, client, name):
     link(f"tunnel connect={listener.getsockname()[1]} serve={name}")
     logged(f"offers {name}")
-    replies = client.stream(name, items=[b"question", b""])
-    assert next(replies) == b""
-    with listener.accept()[0] as far:
-        assert read(far, 99) == b"question"
-        far.sendall(b"answer")
-    assert list(replies) == [b"answer", b""]
-
-
-def test_a_server_that_cannot_resume_gets_plain_bytes(link, stack, nodes):
-    async def echo(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-        yield b""
-        async for chunk in chunks:
-            yield chunk
-
-    nodes[0].serve("old", echo)
-    near = dial(stack, link("tunnel call=old", endpoint=nodes[0].endpoint).socket)
-    near.sendall(b"question")
-    near.shutdown(socket.SHUT_WR)
-    assert read(near, 99) == b"question"
+    with pytest.raises(fdn.BadRequest, match="is a tunnel"):
+        next(client.stream(name, items=[b"question", b""]))
+    listener.setblocking(False)
+    with pytest.raises(BlockingIOError):
+        listener.accept()
 
 
 class Servers:

@@ -26,7 +26,7 @@ def connected(held_elsewhere):
     near.setblocking(False)
     with far, mock.patch.object(asyncio.get_running_loop(), "add_writer"), near:
         connection = TunnelConnection(end, ProgramSocket(end, near), b"token")
-        connection.attach(TunnelLeg())
+        connection.attach(TunnelLeg(()))
         yield end, connection
 
 
