@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Final
 from fdn.client.client_operations import END, Steps
 from fdn.client.codec import valid_target
 from fdn.client.pending import ReplyStream
-from fdn.errors import BadRequest, Error, VersionMismatch, from_wire
+from fdn.errors import BadRequest, Error, from_wire
 from fdn.messages.preferred_client import EVERY_INSTANCE
 from fdn.values.durations import Duration
 
@@ -30,9 +30,7 @@ def call_all(
     valid_target(target)
     operations = client._operations
     ends_at = operations.deadline_at(timeout)
-    link = yield from operations.wait_sendable("data", ends_at, target)
-    if not link.has_call_all:
-        raise VersionMismatch(f"{link.endpoint} does not support call_all", hint="connect to a node of 0.6.0 or newer")
+    yield from operations.wait_sendable("data", ends_at, target)
     left_s = max(ends_at - client._clock(), 0.001)
     stream = yield from operations.open(
         target + EVERY_INSTANCE,

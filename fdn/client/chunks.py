@@ -125,17 +125,21 @@ class ChunkReader:
         # by the number of an open transfer, its chunks and their attachments
         self._open: dict[int, tuple[list[ReceivedEnvelope], list[bytes]]] = {}
 
-    def on_batch(self, envelopes: Sequence[ReceivedEnvelope], attachments: Sequence[bytes]) -> list[ReceivedEnvelope]:
+    def on_batch(
+        self, envelopes: Sequence[ReceivedEnvelope], attachments: Sequence[bytes], measures: bool = False
+    ) -> list[ReceivedEnvelope]:
         """Take a batch of one transfer. Return the message that it completes, or nothing."""
         number = envelopes[0].id
         chunks, data = self._open.setdefault(number, ([], []))
         chunks += envelopes
         data += attachments
         # Only the end of a transfer has no attachment.
-        return _reassembled(*self._open.pop(number)) if len(envelopes) > len(attachments) else []
+        return _reassembled(*self._open.pop(number), measures) if len(envelopes) > len(attachments) else []
 
 
-def _reassembled(chunks: Sequence[ReceivedEnvelope], attachments: Sequence[bytes]) -> list[ReceivedEnvelope]:
+def _reassembled(
+    chunks: Sequence[ReceivedEnvelope], attachments: Sequence[bytes], measures: bool
+) -> list[ReceivedEnvelope]:
     """Return the message of a whole transfer, or nothing if the transfer is aborted or malformed."""
     *data_chunks, end = chunks
     parts: dict[int, list[bytes]] = {}
@@ -145,7 +149,7 @@ def _reassembled(chunks: Sequence[ReceivedEnvelope], attachments: Sequence[bytes
                 parts.setdefault(part, []).append(data)
     if type(end.body) is not bytes or not len(data_chunks) == len(attachments) == sum(map(len, parts.values())):
         return []
-    return decode(batch([end.body]), [b"".join(each) for each in parts.values()])
+    return decode(batch([end.body]), [b"".join(each) for each in parts.values()], measures)
 
 
 def _count(value: object) -> int:

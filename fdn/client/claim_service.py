@@ -7,7 +7,6 @@ Acquiring and releasing a lock must not import msgspec, which would slow a scrip
 classes of consensus import them late.
 """
 
-import zlib
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.client.client_ticket import ClientTicket
@@ -17,7 +16,7 @@ from fdn.client.signals import Signal
 from fdn.client.write_sessions import WriteSessions, denial_of
 from fdn.coordination.locks.claim_ticket import CLAIM_REPLY_FIELDS, QUEUE_REPLY_FIELDS, ClaimSpec
 from fdn.coordination.locks.claims import ClaimService
-from fdn.errors import BadRequest, Denied
+from fdn.errors import Denied
 
 if TYPE_CHECKING:
     from fdn.consensus.claims import PushItem, ResizeSemaphore
@@ -26,7 +25,6 @@ if TYPE_CHECKING:
 
 __all__ = ("ClientClaimService",)
 
-_POLL_S: Final = 0.25  # the polling interval through a node older than 0.4.0, which has no long poll on a wait queue
 _PUSH_TTL_S: Final = 60.0  # the TTL of the session for pushes; short, because many scripts put one item and exit
 _LIMIT_S_MIN: Final = 0.1
 
@@ -38,7 +36,6 @@ class ClientClaimService(ClaimService):
     outlives_close = False  # whether lease renewals go on after `close`, and so reopen the client
     port: ClientPort
     changed: Signal | None = None  # if set, it fires when any of this service's leases changes
-    _legacy_connection = -1  # the number of the last connection whose node had no long poll on a wait queue
 
     async def send_request(
         self, verb: str, repetition: "RetrySafety", timeout: float | None = None, **fields: Any
@@ -84,27 +81,12 @@ class ClientClaimService(ClaimService):
         return tuple(map(_wait_queue_of, await self.send_request("look", "read", timeout, kind=kind, name=name)))
 
     async def poll_queue(self, spec: ClaimSpec, until: str, number: int, wait_s: float) -> "WaitQueueReply":
-        """Long-poll a wait queue until the condition `until` is met. With an older node, poll once and sleep."""
-        from msgspec.structs import replace
-
+        """Long-poll a wait queue until the condition `until` is met."""
         from fdn.coordination.requests.messages import WaitQueueReply
 
-        if self._legacy_connection != self.port.client.connections:
-            fields = {"kind": spec.kind, "name": spec.name, "claim": number, "until": until, "wait_s": wait_s}
-            try:
-                found = await self.send_request("wait", "read", wait_s + self.port.timeout_s, **fields)
-                return WaitQueueReply(found["met"], lines=tuple(map(_wait_queue_of, found["lines"])))
-            except BadRequest:
-                self._legacy_connection = self.port.client.connections
-        queues = await self.inspect(spec.kind, spec.name)
-        if until == "changed":  # an older node reports no revision, so a checksum stands in for it
-            queues = tuple(replace(queue, changed=zlib.crc32(repr(queue).encode())) for queue in queues)
-            is_met = number != (queues[0].changed if queues else 0)
-        else:
-            is_met = all(holder.token != number for queue in queues for holder in queue.holders)
-        if not is_met:
-            await self.port.sleep(min(wait_s, _POLL_S))
-        return WaitQueueReply(is_met, lines=queues)
+        fields = {"kind": spec.kind, "name": spec.name, "claim": number, "until": until, "wait_s": wait_s}
+        found = await self.send_request("wait", "read", wait_s + self.port.timeout_s, **fields)
+        return WaitQueueReply(found["met"], lines=tuple(map(_wait_queue_of, found["lines"])))
 
 
 def _wait_queue_of(shown: dict[str, Any]) -> "LineShown":

@@ -184,7 +184,7 @@ class Client(ClientMethods):
         Raises:
             Unreachable: No seed answered. The error gives the reason for each seed.
             ConfigError: A seed belongs to another cluster, or an address is invalid.
-            VersionMismatch: The two sides share no protocol version.
+            VersionMismatch: The node is too old for this client, or shares no protocol version with it.
         """
         await self._run_steps(self._operations.connect(wait))
 
@@ -276,7 +276,6 @@ class Client(ClientMethods):
             Error: The handler or the cluster reported an error.
             DeadlineExceeded: No reply came in time. The handler is cancelled.
             Unreachable: The connection was lost. `facts["maybe_carried_out"]` is true if the call had been sent.
-            VersionMismatch: The connected node is too old for `match`.
         """
         convert: Callable[[Any], Decoded] | None = None if returns is None else converter(returns)
         send_options = meta_of(self, target, headers, key, priority, match)

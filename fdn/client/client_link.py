@@ -1,4 +1,4 @@
-"""One channel of a client's connection: its send queue, its credit, its dial and the node's features. No I/O.
+"""One channel of a client's connection: its send queue, its credit and its dial. No I/O.
 
 `fdn.client.connection` dials the links, and decides what the failure of one means for the others.
 """
@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Final
 from fdn.client.chunks import ChunkReader, Frames
 from fdn.client.client_send_queue import ClientSendQueue, ConnectionCredit, QueuedEnvelope
 from fdn.client.codec import Kind, ReceivedEnvelope, encode
-from fdn.client.handshake import CAST_RUNS, FLOWS, HEADER_RUNS, PROGRESS, RUNS
 from fdn.errors import Error, may_have_run, to_wire
 from fdn.messages.allowances import Allowances
 from fdn.values.transit_time import TransitTime
@@ -33,8 +32,6 @@ class ClientLink:
     Attributes:
         allowances: The limits that the node has set for full receivers.
         transit: The time in transit of the node's casts and events on this connection.
-        has_flows: Whether the node keeps a separate queue for each flow.
-        has_progress: Whether the node reports on full receivers, and finds cycles.
         epoch: The number that the HELLO has given to this channel's current connection.
         former: The node id and the epoch of a lost connection, whose messages may still wait at that node; or None.
             The link sends no message until its node has answered the name of that connection.
@@ -45,14 +42,9 @@ class ClientLink:
         silence_counts_until: The time until which calls from that pause may be read.
         held_services: The services that begin no job until the node has replied to a ping, with the time of that ping.
         has_receivers: Whether this connection has carried a SUBSCRIBE, and so perhaps replies and reports.
-        has_handover: Whether the node has the feature `handover`.
         is_dormant: Whether the link has outlived the rest of its connection.
         dialled: Whether the channel has a socket.
         ready: Whether the node has sent WELCOME.
-        supports_match: Whether the node applies `match` on this channel.
-        has_call_all: Whether the node calls every instance for the target `TARGET@*`.
-        has_latest: Whether the node obeys `latest` in SUBSCRIBE.
-        ends_subscriptions: Whether the node replies to the drain of a subscription with END.
         has_streams: Whether the node may store some subjects in durable streams.
         resolving: Whether the driver is looking up the endpoint's host name.
         accepted: Whether the endpoint has accepted the TCP connection.
@@ -79,12 +71,11 @@ class ClientLink:
         self.jobs: dict[int, ClientJob] = {}
         self.called_at = self.silence_s = self.silence_counts_until = 0.0
         self.held_services: dict[ServedName, float] = {}
-        self.has_receivers = self.has_handover = False
+        self.has_receivers = False
         self.dialled = False
         self.ready = False
         self.is_dormant = False
-        self.supports_match = self.has_streams = self.ends_subscriptions = self.has_flows = self.has_progress = False
-        self.has_latest = self.has_call_all = False
+        self.has_streams = False
         self._reports: Reports | None = None
         self.endpoint = ""
         # The handshake's deadline at the current IP address. `_dial_ends_at` is the deadline for all addresses of the
@@ -127,8 +118,8 @@ class ClientLink:
         return self._reports
 
     def name_former(self, former: tuple[str, int]) -> None:
-        """Remember a lost connection, unless an earlier one is still unnamed, or the node cannot be told any more."""
-        if self.former is None and (self.has_handover or not self.ready):
+        """Remember a lost connection, unless an earlier one is still unnamed."""
+        if self.former is None:
             self.former = former
             self.is_former_named = False
 
@@ -161,25 +152,13 @@ class ClientLink:
             self.round_trip_s = round_trip_s
             self.deadline_at = max(self.deadline_at, now + _HANDSHAKE_ROUND_TRIPS * round_trip_s)
 
-    def set_features(self, features: list[object]) -> None:
-        """Record the features that the node lists in its WELCOME on `data` or `events`."""
-        self.supports_match = "match" in features
-        self.has_streams = "streams" in features
-        self.send_queue.takes_runs = RUNS[self.name] in features
-        self.send_queue.takes_header_runs = (CAST_RUNS if self.name == "data" else HEADER_RUNS) in features
-        self.has_flows = FLOWS in features
-        self.has_progress = PROGRESS in features
-        self.ends_subscriptions = "subscription_end" in features
-        self.has_latest = "latest" in features
-        self.has_call_all = "call_all" in features
-
     def on_welcome(self, granted: tuple[int, int]) -> None:
         """Mark the link as ready, with the initial credit of the node's WELCOME."""
         self.ready = True
         self.is_early = False
         self.transit = TransitTime()
         self.has_receivers = False
-        if self.is_former_named or not self.has_handover:
+        if self.is_former_named:
             self.former = None
         self.credit = ConnectionCredit(granted, self.epoch)
 

@@ -197,7 +197,6 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             NotFound: No instance offers `target`, or none matches.
             BadRequest: An argument or the payload is invalid.
             Unreachable: The connection was lost. Any of the handlers may have run.
-            VersionMismatch: The connected node is older than 0.6.0.
         """
         from fdn.client.call_all import call_all, converted
         from fdn.values.raw_values import refuse_empty
@@ -363,6 +362,8 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             self._note_handler(f"the subscription to {pattern}", handler, subscription, lambda it: not it.closed)
             return cast("DurableSubscription[Any]", subscription)
         check_concurrency(handler, concurrency, ordered_by)
+        if ordered_by is not None:  # the events that wait for their keys have a bound in bytes
+            self._core.connection.measures_bodies = True
         retries = subscription_retries(retries, handler)
         convert = None if payload is None else converter(payload)
         notify: Callable[[], object] = bool

@@ -37,7 +37,6 @@ from fdn.errors import (
     DeadlineExceeded,
     Error,
     Unreachable,
-    VersionMismatch,
     retry_needs_s,
 )
 from fdn.messages.payload_samples import PayloadSamples
@@ -63,7 +62,7 @@ _PING: Final = "fdn.node.ping"
 _REJOIN_S: Final = 1.0  # the wait after a partition has healed, because the lost members return one by one
 _REDIAL_S: Final = 0.2  # the mean pause of `connect(wait=)` between two rounds
 _NODE_FRACTION: Final = 0.9  # the node's fraction of a timeout, so that its error arrives before the client gives up
-_NODE_TIMEOUT_S_MAX: Final = 3600.0  # older nodes refuse a longer timeout
+_NODE_TIMEOUT_S_MAX: Final = 3600.0  # a node refuses a longer timeout
 
 
 class ClientOperations:
@@ -196,6 +195,8 @@ class ClientOperations:
         body = begun.outgoing.body if begun and begun.outgoing else encode(payload)
         headers = headers_of(headers)
         deadline_at = begun.deadline_at if begun else self.deadline_at(timeout)
+        if channel == "coordination" and send_options and Meta.MATCH in send_options:
+            raise BadRequest("match= applies only on the channel data", hint="omit match=, or omit channel=")
         retries = CallRetries(retry, self._rand)
         while True:
             pending, begun = begun, None
@@ -203,8 +204,6 @@ class ClientOperations:
             try:
                 if pending is None:
                     link = yield from self.wait_sendable(channel, deadline_at, target)
-                    if send_options and Meta.MATCH in send_options:
-                        _check_match(link)
                     pending = Pending(target, link.name, self.core.new_number(), deadline_at)
                     self.core.call(pending, body, headers=headers, send_options=retries.with_retries_left(send_options))
                 try:
@@ -298,9 +297,7 @@ class ClientOperations:
         if target not in self._samples.settled and type(payload) is not Encoded:
             self._samples.inspect(target, payload, self._warn)
         body, headers = encode(payload), headers_of(headers)
-        link = yield from self.wait_sendable_one_way("data", target)
-        if send_options and Meta.MATCH in send_options:
-            _check_match(link)
+        yield from self.wait_sendable_one_way("data", target)
         self.core.cast(target, body, headers, send_options)
 
     def cast_each(self, target: str, payloads: Iterable[Any], send_options: Mapping[int, Any]) -> Steps[None]:
@@ -330,9 +327,7 @@ class ClientOperations:
         valid_target(target)
         body, headers = encode(payload), headers_of(headers)
         deadline_at = self.deadline_at(timeout)
-        link = yield from self.wait_sendable("data", deadline_at, target)
-        if send_options and Meta.MATCH in send_options:
-            _check_match(link)
+        yield from self.wait_sendable("data", deadline_at, target)
         made = ReplyStream if streams_reply else Pending
         pending = made(target, "data", self.core.new_number(), deadline_at)
         if streams_reply:  # `timeout` limits only the wait for each item; a caller ends the stream by closing it
@@ -398,10 +393,7 @@ class ClientOperations:
         ]
         data = self._connection.links["data"]
         has_casts = data.send_queue.unconfirmed or data.send_queue.has_queued_one_way
-        # Without flows, one full service would hold the ping up.
-        cast_pings = (
-            [self.core.confirm(data)] if channel != "data" and has_casts and data.ready and data.has_flows else []
-        )
+        cast_pings = [self.core.confirm(data)] if channel != "data" and has_casts and data.ready else []
         try:
             for ping in pings:
                 ping.deadline_at = deadline_at
@@ -707,11 +699,3 @@ def node_timeout_s(timeout_s: float) -> float:
 async def resolved(result: Any) -> Any:
     """Await `result` if it is awaitable, and else return it. Shared code so accepts both clients' methods."""
     return await result if hasattr(result, "__await__") else result
-
-
-def _check_match(link: ClientLink) -> None:
-    if not link.supports_match:  # the node would ignore the expression, and pick any instance
-        raise VersionMismatch(
-            f"{link.endpoint} does not support match= from clients on channel {link.name}",
-            hint="upgrade that node, or name the instance as TARGET@NODE",
-        )

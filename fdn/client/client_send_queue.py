@@ -2,8 +2,8 @@
 
 The queue outlives connections: a call, cast or event that was not sent on one connection is sent on the next.
 
-Consecutive casts or events to one target without meta share one entry. They are sent as one RUN envelope if the node
-accepts those (section 4.16). So are consecutive messages whose meta holds only the same headers.
+Consecutive casts or events to one target without meta share one entry. They are sent as one RUN envelope
+(section 4.16). So are consecutive messages whose meta holds only the same headers.
 
 A body above the node's frame limit is sent in chunks. It stays first in the queue until its last chunk is sent.
 
@@ -206,8 +206,6 @@ class ClientSendQueue:
         one_way_sent: The number of sent casts and events that get no acknowledgement of their own.
         one_way_settled: How many of them a ping has confirmed, or a lost connection has taken with it.
         is_throttled: Whether the overload throttle stalls the messages that need credit.
-        takes_runs: Whether the connected node accepts RUN envelopes on this channel.
-        takes_header_runs: Whether the node also accepts a RUN with headers.
         superseded: The number of queued casts and events that a newer value with `latest=` has replaced.
         limits: The body sizes that the connected node accepts on this channel.
         sample_window: Returns the link's window at a time. None if no message is paced.
@@ -228,7 +226,6 @@ class ClientSendQueue:
         self.last_served: object = None
         self.has_one_way = False
         self.one_way_sent = self.one_way_settled = 0
-        self.takes_runs = self.takes_header_runs = False
         self.is_throttled = False
         self.superseded = 0
         # by series, the queued message that a newer value would replace
@@ -624,11 +621,10 @@ class ClientSendQueue:
             count += messages
             if messages == 1:
                 packed = envelope(each.kind, each.to, each.number, left_ms, each.meta, each.body, pack)
-                envelopes.append(packed)
-                size += len(packed)
             else:
-                envelopes += (several := self._encode_run(each, left_ms, pack))
-                size += sum(map(len, several))
+                packed = envelope(Kind.RUN, each.to, each.number, left_ms, each.meta, array(each.run), pack)
+            envelopes.append(packed)
+            size += len(packed)
             if each.on_sent is not None:
                 each.on_sent()
             elif not each.number and credit is not None:  # only casts and unacknowledged events have the number 0
@@ -639,10 +635,3 @@ class ClientSendQueue:
         if credit is not None:
             credit.spend(count, len(frame))
         return frame
-
-    def _encode_run(self, entry: QueuedEnvelope, left_ms: int, pack: Callable[[Any], bytes]) -> list[bytes]:
-        """Encode an entry's messages as one RUN if the node accepts it, and otherwise one by one."""
-        kind, bodies = entry.kind, entry.run
-        if self.takes_runs and (entry.meta is None or self.takes_header_runs):
-            kind, bodies = Kind.RUN, [array(bodies)]
-        return [envelope(kind, entry.to, entry.number, left_ms, entry.meta, body, pack) for body in bodies]

@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 __all__ = ("ClientStops",)
 
 _MEMBERS_S: Final = 35.0  # longer than a node waits for its members' last messages, in the environment `prod`
-_OLD_MEMBERS_S: Final = 5.0  # the same for a node without the feature `handover`
 _HANDLERS_S: Final = 1.0  # how long a close lets the running handlers of casts and events finish
 _STORING_S: Final = 1.0  # how long a close waits for the streams, while they acknowledge no event
 _STREAMS_S: Final = 10.0  # after this time, the drain of a service logs the open streams that it waits for
@@ -159,14 +158,7 @@ class ClientStops:
 
     def _wait_drained(self, inbox: Inbox) -> Steps[None]:
         """Wait for the END of a subscription's drain, for as long as events arrive or are read."""
-        link = self._core.connection.links["events"]
-        if inbox.expects_messages and link.ready and not link.ends_subscriptions:
-            self._core.notices.warn_once(
-                f"{link.endpoint} is too old to drain a subscription, so events in flight may be lost"
-            )
-            yield from self._confirm("events")  # the reply follows the last event
-            inbox.on_drained()
-        silence_s = self._operations.timeout_s + (_MEMBERS_S if link.has_handover else _OLD_MEMBERS_S)
+        silence_s = self._operations.timeout_s + _MEMBERS_S
         queued, deadline_at = -1, 0.0
         while inbox.expects_messages:
             if inbox.queued != queued:
@@ -176,21 +168,14 @@ class ClientStops:
             yield Wait(inbox.signal, deadline_at)
 
     def _finish_service(self, service: ServedName) -> Steps[None]:
-        link = self._core.connection.links["data"]
-        if link.ready and not link.has_handover and service.expects_messages:
-            self._core.notices.warn_once(
-                f"{link.endpoint} is too old to drain a service, so messages in flight may be lost"
+        yield from self._wait_finished(service, self._clock() + _STREAMS_S)
+        jobs = (it for it in self._running_jobs() if it.service is service)
+        if streams := sum(it.streamed or it.request is not None for it in jobs):
+            self._core.notices.warn(
+                f"the drain of {service.title} waits for {streams} open stream(s): "
+                "end them in the handler, or call withdraw() or close()"
             )
-            yield from self._wait_idle(service, self._clock() + self._operations.timeout_s)
-        else:
-            yield from self._wait_finished(service, self._clock() + _STREAMS_S)
-            jobs = (it for it in self._running_jobs() if it.service is service)
-            if streams := sum(it.streamed or it.request is not None for it in jobs):
-                self._core.notices.warn(
-                    f"the drain of {service.title} waits for {streams} open stream(s): "
-                    "end them in the handler, or call withdraw() or close()"
-                )
-            yield from self._wait_finished(service, FOREVER)
+        yield from self._wait_finished(service, FOREVER)
         yield from self._confirm("data")  # the withdrawal needs no credit, and would overtake a large reply
         self._core.receivers.withdraw(service)
         yield from self._wait_idle(service, FOREVER)

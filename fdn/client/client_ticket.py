@@ -172,7 +172,7 @@ class ClientTicket(ClaimTicket):
         if claim is not None:
             self.number = claim["claim"]
             self.value = claim["value"]
-            self.attempt = claim.get("attempt", 0)
+            self.attempt = claim["attempt"]
             self.token = claim["token"]
         return claim is not None
 

@@ -112,7 +112,7 @@ class ReceivedEnvelope(NamedTuple):
     """One decoded envelope.
 
     Attributes:
-        size: The encoded size of the body in bytes, for the window of an ITEM's stream; otherwise 0.
+        size: The size of the body on the wire, in bytes, or 0 if `decode` has not measured it.
     """
 
     kind: int
@@ -192,19 +192,22 @@ def array(values: Sequence[bytes], prefix: bytes = b"") -> bytes:
     return b"".join((prefix, header, *values))
 
 
-def decode(frame: bytes, attachments: Sequence[bytes] = ()) -> list[ReceivedEnvelope]:
-    """Decode a frame with its attachments. An undecodable value affects only its own envelope. Never raises."""
+def decode(frame: bytes, attachments: Sequence[bytes] = (), measures: bool = False) -> list[ReceivedEnvelope]:
+    """Decode a frame with its attachments. An undecodable value affects only its own envelope. Never raises.
+
+    Each ITEM gets its `size`, for the window of its stream. With `measures`, every envelope gets it.
+    """
     if frame[:1] != _VERSION_OCTET:
         return []
     try:
         found = unpack(memoryview(frame)[1:], on_ext)
         if not isinstance(found, list):
             return []
-        if len(found) >= _COLUMNS_MIN and not attachments and (regular := _received_by_columns(found)):
+        if len(found) >= _COLUMNS_MIN and not (attachments or measures) and (regular := _received_by_columns(found)):
             return regular
         has_items = Kind.ITEM in [each[0] for each in found if type(each) is list and each]
-        # Only an ITEM needs its size, and measuring takes a second pass over the frame.
-        sizes = _body_sizes(frame) if has_items else (0,) * len(found)
+        # Measuring takes a second pass over the frame.
+        sizes = _body_sizes(frame) if has_items or measures else (0,) * len(found)
     except UNDECODABLE:
         received = _decode_singly(memoryview(frame)[1:])
     else:
@@ -338,7 +341,7 @@ def _decode_envelope(packed: memoryview) -> ReceivedEnvelope | None:
         # `kind`, `to` and `id` suffice to report the failure to the envelope's receiver.
         head = _received(fields, 0) if len(fields) >= 3 else None
         return head and _undecodable(head, error)
-    return _received(fields, len(encoded[5]) if len(encoded) == 6 and fields[0] == Kind.ITEM else 0)
+    return _received(fields, len(encoded[5]) if len(encoded) == 6 else 0)
 
 
 def _undecodable(received: ReceivedEnvelope, error: BaseException) -> ReceivedEnvelope:
@@ -371,7 +374,7 @@ def _received_by_columns(found: list[Any]) -> list[ReceivedEnvelope] | None:
     if min(kinds) < 0 or Kind.ITEM in kinds:
         return None
     maps = [meta if type(meta) is dict else {} for meta in metas]
-    # The last field is `size`, which only an ITEM has.
+    # The last field is `size`, which is not measured here.
     rows = zip(kinds, targets, numbers, deadlines_ms, maps, bodies, itertools.repeat(0))
     return list(map(_new_tuple, itertools.repeat(ReceivedEnvelope), rows))
 

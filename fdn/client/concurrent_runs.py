@@ -9,8 +9,6 @@ it.
 """
 
 import functools
-import gc
-import sys
 import threading
 from collections.abc import Callable, Hashable
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
@@ -20,7 +18,6 @@ from fdn.client.client_operations import resolved
 from fdn.events.handler_options import OrderedBy, field_of, own_subscription_var
 from fdn.events.key_order import KeyOrder
 from fdn.messages.holdups import Holdup
-from fdn.values.arrays import is_array
 
 if TYPE_CHECKING:
     from fdn.client.event_reader import EventReader
@@ -29,8 +26,7 @@ if TYPE_CHECKING:
 __all__ = ("ConcurrentRuns",)
 
 _HELD_MAX: Final = 8192  # events held back; as many as a client's queue holds
-_HELD_BYTES_MAX: Final = 64 * 1024 * 1024
-_OBJECTS_MAX: Final = 1000  # the objects of one payload that `_size_of` measures
+_HELD_BYTES_MAX: Final = 64 * 1024 * 1024  # their size on the wire
 _Taken: TypeAlias = tuple[Any, Callable[[], None]]  # an event, and the function that reports it as handled
 
 
@@ -71,7 +67,7 @@ class ConcurrentRuns:
             if may_begin := self.order.begin(key):
                 self.running += 1
             # `hold` returns True if the event has replaced a held event of its conflation series.
-            elif self.order.hold(key, (event, report), _size_of(event.payload), self._reader._series_of(event)):
+            elif self.order.hold(key, (event, report), self._reader._size_of(event), self._reader._series_of(event)):
                 self._reader._superseded += 1
         if may_begin:
             self._reader._start(functools.partial(self._run, key, (event, report)))
@@ -133,17 +129,3 @@ class ConcurrentRuns:
         while not is_reached():
             await resolved(self._changed.wait())
             self._changed.clear()  # before the next check, so that no change is missed
-
-
-def _size_of(payload: object) -> int:
-    """Estimate the bytes of a decoded payload. Objects beyond the first `_OBJECTS_MAX` count as their mean."""
-    found: list[Any] = [payload]
-    size = measured = 0
-    while found and measured < _OBJECTS_MAX:
-        value = found.pop()
-        if isinstance(value, type):
-            continue
-        measured += 1
-        size += value.nbytes if is_array(value) or isinstance(value, memoryview) else sys.getsizeof(value)
-        found += gc.get_referents(value)
-    return size + size * len(found) // max(1, measured)

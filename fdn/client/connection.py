@@ -38,13 +38,13 @@ from fdn.client.client_link import MOVED, ClientLink
 from fdn.client.client_send_queue import QueuedEnvelope
 from fdn.client.codec import Kind, ReceivedEnvelope, batch, decode, encode, envelope, pair_of
 from fdn.client.handshake import (
-    HANDOVER,
     client_features,
     features_of,
     hello_frame,
     identity_of,
     process_of,
     refusal_of,
+    version_mismatch,
 )
 from fdn.client.known_cluster import KnownCluster
 from fdn.client.signals import Signal
@@ -178,6 +178,7 @@ class ClientConnection:
         connected: The number of successful connections.
         received: The number of received envelopes.
         failed_rounds: The number of failed rounds.
+        measures_bodies: Whether every received envelope gets its `size`, which costs a second pass over each frame.
         fallback_cluster: The name to try if the first nodes refuse the cluster's name, or empty.
         on_node_keys: Takes the node's reports of the cluster's node keys. None for a client without keys.
         changed: Fires when a channel becomes ready or is lost, and when a round has failed.
@@ -205,6 +206,7 @@ class ClientConnection:
         self.received = 0
         self.failed_rounds = 0
         self.changed = Signal()
+        self.measures_bodies = False
         self.fallback_cluster = ""
         self.known_cluster = KnownCluster(lambda text: emit(LogNotice(text, is_warning=True)))
         self.on_node_keys: Callable[[object], None] | None = None
@@ -292,6 +294,7 @@ class ClientConnection:
         prefix = f"{self._epoch} "
         former = self._make_secondary(listener, prefix.__add__)
         former.phase, former.node, former.endpoint = Phase.READY, self.node, self.endpoint
+        former.measures_bodies = self.measures_bodies
         for name, link in list(self.links.items()):
             if link.ready:
                 former.links[name] = link
@@ -350,9 +353,9 @@ class ClientConnection:
     def on_frame(self, channel: str, frame: bytes, now: float, attachments: Sequence[bytes] = ()) -> None:
         """Decode a received frame, handle its connection-level envelopes, and pass the others to the listener."""
         link = self.links[channel]
-        envelopes = decode(frame, attachments)
+        envelopes = decode(frame, attachments, self.measures_bodies)
         if envelopes and envelopes[0].kind == Kind.CHUNK:
-            envelopes = link.chunk_reader.on_batch(envelopes, attachments)
+            envelopes = link.chunk_reader.on_batch(envelopes, attachments, self.measures_bodies)
         self.received += len(envelopes)
         if link.is_dormant and self.phase is Phase.READY:
             link.is_dormant = False
@@ -511,10 +514,10 @@ class ClientConnection:
 
     def _dial(self, link: ClientLink, endpoint: str, now: float, seconds: float) -> None:
         self._epoch += 1
-        # Another node with `handover` learns the name only before a newer message, so that the older ones survive.
+        # Another node learns the name only before a newer message, so that the older ones survive.
         # It answers that notice only for a client with `handover`, which a client without reconnection lacks.
         link.is_former_named = link.former is not None and (
-            link.former[0] == self.node.get("node") or not (self._reconnect and self.links["coordination"].has_handover)
+            link.former[0] == self.node.get("node") or not self._reconnect
         )
         frame = hello_frame(
             cluster=self._cluster,
@@ -614,8 +617,6 @@ class ClientConnection:
                 self._end_early(link, now)
             return
         where, body = link.endpoint, received.body if isinstance(received.body, dict) else {}
-        features = features_of(body)
-        link.has_handover = HANDOVER in features
         if received.kind == Kind.REFUSED:
             self._refused(link, refusal_of(where, body), now)
         elif received.kind != Kind.WELCOME:
@@ -631,7 +632,7 @@ class ClientConnection:
             self._attempt_failed(link, Unreachable(f"another node answers at {where}"), now)
         elif link.name != "coordination":
             self._channel_failure = None
-            link.set_features(features)
+            link.has_streams = "streams" in features_of(body)
             # Missing credit becomes (0, 0), which is no limit.
             link.on_welcome(pair_of(body.get("credit")) or (0, 0))
             link.transit.age_s(received.meta, now)
@@ -640,6 +641,8 @@ class ClientConnection:
         elif (identity := identity_of(body)) is None:
             error = Unreachable(f"{where} sent a WELCOME without its endpoints", hint="is it an fdn node's base port?")
             self._attempt_failed(link, error, now)
+        elif (mismatch := version_mismatch(where, body)) is not None:
+            self._refused(link, mismatch, now)
         elif (avoided := self.known_cluster.refusal(where, body.get("cluster_id"), now)) is not None:
             self._attempt_failed(link, avoided, now)
         elif self.links["events"].is_dormant and where != self._last_endpoint and not self._is_same_process(identity):
@@ -765,7 +768,7 @@ class ClientConnection:
 
     def _break(self, link: ClientLink) -> None:
         """Close a link's socket without a BYE."""
-        if link.ready and link.has_flows and link.send_queue.has_one_way:
+        if link.ready and link.send_queue.has_one_way:
             link.former = link.former or (self.node["node"], link.epoch)
         self._emit(CloseSocket(link.name, None))
         link.end()

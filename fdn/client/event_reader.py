@@ -66,6 +66,7 @@ class EventReader(Generic[_Event]):
         def _meta_of(self, event: _Event) -> Mapping[int, Any]: ...
         # the conflation series of the event that was read last
         def _series_of(self, event: _Event) -> Series | None: ...
+        def _size_of(self, event: _Event) -> int: ...  # the wire size of the payload that was read last
         def _retried(self, event: _Event) -> _Event: ...  # returns the event for the handler's next attempt
 
         # The subclass that supplies the tasks or threads implements these methods.

@@ -102,7 +102,7 @@ class FlowWaits:
         if self._clock() >= self._interval_ends_at:
             self._interval_ends_at = self._clock() + _NAMING_INTERVAL_S
             self._named.clear()
-        for handler in handlers if link.ready and link.has_progress else ():
+        for handler in handlers if link.ready else ():
             wait = handler, receiver.partition("@")[0] if link.name == "data" else receiver
             if wait not in self._named:
                 self._named.add(wait)

@@ -7,11 +7,7 @@ The client's main connection dials the next node at once. The former one stays o
 3. The open calls have their replies, the jobs have replied, and the handled events are reported.
 4. The former node has confirmed the last of those messages.
 
-Steps 2 and 3 are seamless only if the node drains, and has the feature `handover`. Otherwise the subscriptions end at
-once, and report a gap.
-
-In a move with a gap, no stamp reveals a second copy of an event. So a subscription outside a group is *delayed*: it
-begins at the next node when the former node's earlier events have passed that node.
+Steps 2 and 3 are seamless only if the node drains. Otherwise the subscriptions end at once, and report a gap.
 
 A stopping node cannot wait for a long backlog. After its notice `fdn.hurry`, the client takes all that waits there.
 It leaves a group's unread at-least-once events to the node, which redelivers them.
@@ -51,16 +47,14 @@ class FormerNode(ConnectionListener):
     Args:
         why: The reason for the log.
         drains: Whether the node drains, so that the members route around it.
-        has_gap: Whether an older member sends no events to a draining node, so that the subscriptions miss some.
 
     Attributes:
         connection: The connection, which never dials again.
         links: Its open links.
     """
 
-    def __init__(self, core: "Core", why: str, now: float, *, drains: bool, has_gap: bool, is_warning: bool) -> None:
+    def __init__(self, core: "Core", why: str, now: float, *, drains: bool, is_warning: bool) -> None:
         self._core = core
-        self._has_gap = has_gap
         self.connection = core.connection.set_aside(self, why, now, is_warning)
         self.links = [link for link in self.connection.links.values() if link.ready]
         self._node_id = str(self.connection.node.get("node"))
@@ -74,7 +68,6 @@ class FormerNode(ConnectionListener):
         self._draining: set[int] = set()
         # The plain subscriptions that this node had not confirmed. The next node's events may begin earlier.
         self._ignored: set[int] = set()
-        self._delayed: list[int] = []  # the subscriptions whose SUBSCRIBE waits for the first report on `events`
         self._is_finished = False  # whether `_pings` are the final confirmations
         self._hurries = False
         self._given_back: set[int] = set()  # the group members whose at-least-once events stay with this node
@@ -93,10 +86,6 @@ class FormerNode(ConnectionListener):
         """Return whether the node still sends the messages of a subscription or service."""
         return number in self._receivers
 
-    def delays(self, number: int) -> bool:
-        """Return whether a subscription must not begin at the next node yet."""
-        return number in self._delayed
-
     def tick(self, now: float) -> None:
         """Advance the move, and say BYE when nothing is left."""
         self.connection.tick(now)
@@ -104,16 +93,13 @@ class FormerNode(ConnectionListener):
             return
         for number, receiver in self._receivers.items():
             has_no_successor = receiver.is_draining and not self._core.connection.links[receiver.channel].ready
-            misses_anyway = self._has_gap and isinstance(receiver, Inbox) and not receiver.queue
-            if number not in self._draining and (receiver.confirmed or has_no_successor or misses_anyway):
+            if number not in self._draining and (receiver.confirmed or has_no_successor):
                 self._draining.add(number)
                 self._unsubscribe(receiver, "drain")
         if self._hurries:
             self._give_back()
         if now >= self._awaits_others_until:
             self._awaits_others_until = 0.0
-        if self._delayed and (self._pings[self.connection.links["events"]].over or not self._awaits_others_until):
-            self._end_delay()
         is_late = now >= self._repeats_at
         if is_late:
             self._repeats_at = now + _REPEAT_S
@@ -168,7 +154,7 @@ class FormerNode(ConnectionListener):
         elif received.kind in (Kind.END, Kind.ERROR):
             if self._receivers.pop(received.id, None) is not None:
                 is_seamless = received.kind == Kind.END and (received.id in self._draining or receiver.is_draining)
-                self._core.receivers.held[received.id].end(link, has_gap=self._has_gap or not is_seamless)
+                self._core.receivers.held[received.id].end(link, has_gap=not is_seamless)
         elif received.id in self._receivers:
             is_ignored = received.id in self._ignored and received.kind in (Kind.EVENT, Kind.RUN)
             if received.kind != Kind.REPLY and not is_ignored:  # only the next node's confirmation counts
@@ -181,10 +167,9 @@ class FormerNode(ConnectionListener):
     def on_lost(self, error: Error, now: float) -> None:
         """Fail the open calls, and give the unsent messages to the main connection."""
         main = self._core.connection
-        self._end_delay()
         for link, fence in self._fences.items():
             self._lift(link, fence)
-            if link.has_flows and link.send_queue.has_one_way:
+            if link.send_queue.has_one_way:
                 main.links[link.name].name_former((self._node_id, link.epoch))
         self._fences.clear()
         for ping in self._pings.values():
@@ -199,12 +184,10 @@ class FormerNode(ConnectionListener):
 
     def _begin_move(self, receiver: Inbox | ServedName, drains: bool, now: float) -> None:
         link, core = self.connection.links[receiver.channel], self._core
-        if not link.ready or receiver.is_drained or core.receivers.is_delayed(receiver):
+        if not link.ready or receiver.is_drained:
             return
         is_plain = isinstance(receiver, Inbox) and not receiver.queue
-        if is_plain and drains and not receiver.is_draining and (self._has_gap or not link.has_handover):
-            self._delayed.append(receiver.number)
-        if receiver.is_draining or (drains and link.has_handover):
+        if receiver.is_draining or drains:
             self._receivers[receiver.number] = receiver
             core.receivers.held.setdefault(receiver.number, HeldMessages(receiver)).await_end(link)
             if is_plain and not (receiver.confirmed or receiver.is_draining):
@@ -216,13 +199,8 @@ class FormerNode(ConnectionListener):
         if (held := core.receivers.held.get(receiver.number)) is not None:
             held.end(link, has_gap=True)
         receiver.on_left()
-        # A withdrawal would fail the running calls of a service, so an older node keeps it until the BYE.
-        if isinstance(receiver, Inbox) or link.has_handover:
-            self._unsubscribe(receiver, "" if isinstance(receiver, Inbox) else "drain")
-
-    def _end_delay(self) -> None:
-        delayed, self._delayed = self._delayed, []
-        self._core.receivers.resubscribe(delayed)
+        # A withdrawal would fail the running calls of a service.
+        self._unsubscribe(receiver, "" if isinstance(receiver, Inbox) else "drain")
 
     def _on_hurry(self, link: ClientLink, *, drains_all: bool) -> None:
         """Open the windows of the draining receivers, whose backlogs are bounded. `HeldMessages` keeps the excess."""
@@ -248,23 +226,18 @@ class FormerNode(ConnectionListener):
     def _raise_fence(self, link: ClientLink) -> None:
         """Request the first report. A stopping node waits for that request, also from a client that sends nothing."""
         self._fences[link] = fence = Fence(are_patterns=link.name == "events")
-        # A delayed subscription would miss the client's own new events.
-        if link.send_queue.has_one_way or (self._delayed and link.name == "events"):
+        if link.send_queue.has_one_way:
             self._core.connection.links[link.name].fences.append(fence)
-        self._request_report(link)
-
-    def _request_report(self, link: ClientLink) -> None:
-        # An older node replies to the payload True when all messages have arrived.
-        self._ping(link, "waiting" if link.has_handover else link.has_flows or None)
+        self._ping(link, "waiting")
 
     def _advance_fence(self, link: ClientLink, is_late: bool) -> None:
         ping, fence = self._pings[link], self._fences[link]
         if ping.over and ping.error is None:
-            fence.on_report(ping.result() if link.has_handover and link.send_queue.has_one_way else {})
+            fence.on_report(ping.result() if link.send_queue.has_one_way else {})
         if fence.is_lifted:
             self._lift(link, self._fences.pop(link))
         elif ping.over or (is_late and ping.sent):
-            self._request_report(link)
+            self._ping(link, "waiting")
 
     def _lift(self, link: ClientLink, fence: Fence) -> None:
         fences = self._core.connection.links[link.name].fences

@@ -14,39 +14,27 @@ from fdn.values.dtypes import FEATURE as DTYPES
 from fdn.values.transit_time import CLOCK, clock_ms
 
 __all__ = (
-    "CAST_RUNS",
-    "FLOWS",
-    "HANDOVER",
-    "HEADER_RUNS",
-    "PROGRESS",
-    "RUNS",
     "client_features",
     "features_of",
     "hello_frame",
     "identity_of",
     "process_of",
     "refusal_of",
+    "version_mismatch",
 )
 
 # The lowest and the highest protocol version that this client speaks.
 _VERSIONS: Final = (1, 1)
-# by channel, the feature that allows RUN envelopes, which pack several messages
-RUNS: Final = {"data": "runs", "events": "event_runs"}
-# The feature that allows a RUN of events with headers.
-HEADER_RUNS: Final = "header_runs"
-# The feature that allows a RUN of casts with headers, and any RUN of casts to a client.
-CAST_RUNS: Final = "cast_runs"
-HANDOVER: Final = "handover"  # the feature with which a client leaves a draining node without a gap
-FLOWS: Final = "flows"  # the feature of flow control for each receiver; see `Allowances`
-PROGRESS: Final = "progress"  # the feature of reports on full receivers; see `fdn.values.progress`
+# With this feature, a client leaves a draining node without a gap. A node without it has an unsupported release.
+_HANDOVER: Final = "handover"
 
 
 def client_features(*, reconnects: bool, has_keys: bool) -> list[str]:
     """Return the features that a client lists in its HELLO."""
-    features = [FEATURE, CHUNKS, "paced_replies", DTYPES, "handled", "begun", "marks", FLOWS, PROGRESS]
-    features += RUNS["events"], HEADER_RUNS, CAST_RUNS
+    features = [FEATURE, CHUNKS, "paced_replies", DTYPES, "handled", "begun", "marks", "flows", "progress"]
+    features += "event_runs", "header_runs", "cast_runs"
     if reconnects:
-        features.append(HANDOVER)
+        features.append(_HANDOVER)
     if has_keys:
         features.append("node_keys")
     return features
@@ -85,6 +73,16 @@ def features_of(welcome: Mapping[str, Any]) -> list[object]:
     """Return the features that a node lists in its WELCOME."""
     features = welcome.get("features")
     return features if isinstance(features, list) else []
+
+
+def version_mismatch(endpoint: str, welcome: Mapping[str, Any]) -> VersionMismatch | None:
+    """Return the error for a node whose release this client does not support, or None."""
+    if _HANDOVER in features_of(welcome):
+        return None
+    return VersionMismatch(
+        f"the node at {endpoint} is too old: this client needs fdn 0.6.0 or later",
+        hint="upgrade the node, or use a client of the node's version",
+    )
 
 
 def identity_of(welcome: Mapping[str, Any]) -> dict[str, Any] | None:

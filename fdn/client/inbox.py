@@ -66,6 +66,7 @@ class ClientEvent(_EventFields[Decoded]):
     _number = 0  # the sequence number for HANDLED; 0 if the node expects no report
     _dedup_id = b""  # identifies an effectively-once event of a queue group
     _series: Series | None = None
+    _size = 0  # the size of the payload on the wire, if the connection measures it
     _trace_meta: Mapping[int, Any] = types.MappingProxyType({})  # the envelope's meta, if it holds a trace or headers
 
     @property
@@ -110,6 +111,8 @@ def event_of(received: ReceivedEnvelope) -> ClientEvent:
         event._number = number
         if isinstance(dedup_id := meta.get(Meta.DEDUP_ID), bytes):
             event._dedup_id = dedup_id
+    if received.size:
+        event._size = received.size
     if headers or Meta.TRACE in meta:
         event._trace_meta = meta
     # An at-least-once event is never replaced.
@@ -128,6 +131,9 @@ def events_of(received: ReceivedEnvelope) -> list[ClientEvent]:
     if headers:
         for event in events:
             event._trace_meta = received.meta
+    if received.size:
+        for event in events:
+            event._size = received.size // len(events)
     return events
 
 

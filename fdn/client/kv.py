@@ -14,8 +14,6 @@ from fdn.coordination.key_value.kv_validation import guard_of, ttl_seconds
 from fdn.coordination.key_value.results import RowList
 from fdn.coordination.key_value.verbs import KvMethods
 from fdn.coordination.key_value.watch_cursor import revision_of, with_cursor
-from fdn.errors import BadRequest, VersionMismatch
-from fdn.system_requests.reason_codes import unknown_field
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.tables import AttributeDict
 
@@ -106,12 +104,7 @@ class ClientKv(KvMethods[ClientRow, RowList[ClientRow], ClientChange, ClientTxnR
             steps["guards"] = [{"kind": str(fence.kind), "name": fence.name, "token": fence.token}]
         is_ephemeral = any(it.get("ephemeral") for it in (*steps["then"], *steps.get("otherwise", ())))
         sessions = self._ephemeral_sessions if is_ephemeral else self._sessions
-        try:
-            done = await self._finish(sessions.write("fdn.kv.txn", steps, self._timeout(timeout)))
-        except BadRequest as refusal:
-            if ttl_s is not None and unknown_field(refusal) == "ttl_s":
-                raise VersionMismatch("the connected node is too old for ttl=", hint="upgrade that node") from refusal
-            raise
+        done = await self._finish(sessions.write("fdn.kv.txn", steps, self._timeout(timeout)))
         if done.pop("dropped_expiry", False) and ttl is None:
             self._warn_of_dropped_expiry()
         return ClientTxnResult(done, rows=[[*map(ClientRow, rows)] for rows in done["rows"]])

@@ -59,7 +59,6 @@ class ClientMoves:
         self.node_drains = False
         self.reason = ""
         self._must_move = False  # whether the node stops, so that the client leaves it even without another node
-        self._moves_with_gap = False  # whether an older member keeps the subscriptions from moving seamlessly
         self._left_node = ""  # the id of the node that the client has left last
         self._left_at = 0.0
         self._usable: dict[str, str] = {}  # the endpoints in the last member list, by node id
@@ -112,7 +111,6 @@ class ClientMoves:
         self.node_drains = True
         notice = body if isinstance(body, dict) else {}
         self._must_move = notice.get("stopping") is True
-        self._moves_with_gap = notice.get("gap") is True
         has_returned = self._left_node == self._core.connection.node.get("node") and now < self._left_at + _STAY_S
         if self._core.reconnects and self._must_move:
             from fdn.client.restart_pause import RestartPause  # imported late, because most clients never pause
@@ -142,7 +140,7 @@ class ClientMoves:
         self.polls_at = 0.0
         self._core.failover.reset()
         why = f"the node at {connection.endpoint} {reason}"
-        former = FormerNode(self._core, why, now, drains=drains, has_gap=self._moves_with_gap, is_warning=must_move)
+        former = FormerNode(self._core, why, now, drains=drains, is_warning=must_move)
         self._core.formers.append(former)
         return True
 

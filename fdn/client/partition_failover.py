@@ -248,7 +248,7 @@ class PartitionFailover(ConnectionListener):
 
 
 def _side_of(reply: Any) -> _Side | None:
-    """Parse a node's side. Return None for an older node, which replies with the list of members."""
+    """Parse a node's side. Return None for an error, or a malformed reply."""
     match reply:
         case {"voters": int(voters), "members": int(members), "lost": dict(lost), "targets": list(targets)}:
             endpoints = {node: each for node, each in lost.items() if isinstance(each, str)}

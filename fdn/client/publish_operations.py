@@ -241,16 +241,15 @@ class PublishOperations:
         Return None if the stream has just been deleted, unless `demands_stream` is set.
         """
         try:
-            # An empty acknowledgement becomes a receipt with 0 receivers, in which "duplicate" is unknown.
-            return (yield from self._send_until_acknowledged(pending, body, headers, send_options, redelivers)) or (
-                0,
-                None,
+            receipt: Sequence[Any] = yield from self._send_until_acknowledged(
+                pending, body, headers, send_options, redelivers
             )
         except NotFound:
             yield from self._fetch_stream_subjects(pending.target)
             if demands_stream or self._is_stored(pending.target):
                 raise
             return None  # the stream has just been deleted
+        return receipt
 
     def _fetch_stream_subjects(self, subject: str) -> Steps[Error | None]:
         """Fetch the subjects of the durable streams.
@@ -264,16 +263,10 @@ class PublishOperations:
                 reply = yield from self._operations.call(
                     "fdn.stream.subjects", _DETAILED, timeout=None, headers=None, retry=None, channel="coordination"
                 )
-            except NotFound:
-                self._stored_as_of = changes
-                too_old = f"{self._connection.endpoint} is too old to store events in streams"
-                return NotFound(too_old, hint="upgrade that node, or connect to an upgraded node")
             except Unreachable:
                 if not self._core.reconnects or self._clock() + RETRY_BACKOFF_S >= deadline_at:
                     raise
                 yield from self._operations.back_off(RETRY_BACKOFF_S)
-        if isinstance(reply, list):  # the reply format of the release 2b81f31b
-            reply = {"subjects": reply, "complete": bool(reply) or self._connection.links["events"].has_streams}
         self._stored_patterns = {*reply["subjects"], *(() if reply["complete"] else self._stored_patterns)}
         self._is_stored, self._stored_as_of = _matcher(self._stored_patterns), changes
         # With `cut_off`, the node cannot know any subject. With `unsure`, only a known subject may be published.

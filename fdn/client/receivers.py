@@ -36,7 +36,6 @@ class _Former(Protocol):
     """A node that the client leaves, and that may still send for a receiver; see `fdn.client.former_node`."""
 
     def sends_for(self, number: int) -> bool: ...
-    def delays(self, number: int) -> bool: ...
     def replace(self, inbox: Inbox) -> None: ...
     def on_closed(self, receiver: Inbox | ServedName) -> None: ...
 
@@ -103,23 +102,15 @@ class ReceiverTable:
         if self._connection.links["events"].ready:
             self._send_subscribe(inbox)
 
-    def is_delayed(self, receiver: Inbox | ServedName) -> bool:
-        """Return whether a former node keeps a subscription from beginning at the current node."""
-        return any(former.delays(receiver.number) for former in self._formers)
-
-    def resubscribe(self, numbers: Collection[int]) -> None:
-        """Send the SUBSCRIBEs that a former node has delayed."""
-        for number in numbers if self._connection.links["events"].ready else ():
-            if (inbox := self.inboxes.get(number)) is not None and not inbox.is_draining:
-                self._send_subscribe(inbox)
-
     def retry_subscriptions(self, move: Callable[[], bool]) -> None:
         """Repeat the refused subscriptions. If another member is known, `move` takes the client there instead."""
         self.subscribe_retry_at = 0.0
         refused = sorted(self._refused & self.inboxes.keys())
         self._refused.clear()
-        if refused and not (len(self._connection.addresses.remembered) > 1 and move()):
-            self.resubscribe(refused)
+        has_moved = bool(refused) and len(self._connection.addresses.remembered) > 1 and move()
+        for number in refused if not has_moved and self._connection.links["events"].ready else ():
+            if not self.inboxes[number].is_draining:
+                self._send_subscribe(self.inboxes[number])
 
     def share(self, twin: Inbox, inbox: Inbox) -> None:
         """Make a new subscription a reader of the one that `twin_of` has returned."""
@@ -201,10 +192,7 @@ class ReceiverTable:
     # -- drains and the close
 
     def drain(self, receiver: Inbox | ServedName, now: float) -> None:
-        """Ask the node for the remaining messages of a subscription or service, and then END. Idempotent.
-
-        An older node ends a subscription at once, and cannot drain a service.
-        """
+        """Ask the node for the remaining messages of a subscription or service, and then END. Idempotent."""
         if receiver.is_draining or not receiver.expects_messages:
             return
         if isinstance(receiver, Inbox):
@@ -212,9 +200,9 @@ class ReceiverTable:
         else:
             receiver.is_draining = True
         link = self._connection.links[receiver.channel]
-        if not link.ready or self.is_delayed(receiver) or receiver.number in self._refused:
+        if not link.ready or receiver.number in self._refused:
             self.end_drain(receiver, now)
-        elif link.has_handover or isinstance(receiver, Inbox):
+        else:
             link.send_queue.put(QueuedEnvelope(Kind.UNSUBSCRIBE, "drain", receiver.number))
 
     def end_drain(self, receiver: Inbox | ServedName, now: float) -> None:
@@ -409,8 +397,6 @@ class ReceiverTable:
     # -- requests to the nodes
 
     def _send_subscribe(self, inbox: Inbox, lost: tuple[str, int] | None = None) -> None:
-        if self.is_delayed(inbox):
-            return
         body: dict[str, Any] = {"queue": inbox.queue, "timeout_ms": inbox.timeout_ms}
         if lost is not None and inbox.queue:  # its node may not have noticed the loss, and still give it a share
             body["former"] = lost
@@ -422,10 +408,6 @@ class ReceiverTable:
             body["moved"] = True
         if inbox.is_latest:
             body["latest"] = True
-            if not self._connection.links["events"].has_latest:
-                self._notices.warn(
-                    f"{inbox.title} gets every event despite latest=True, because its node is older than 0.6.0"
-                )
         self._connection.links["events"].has_receivers = True
         self._connection.links["events"].send_queue.put(
             QueuedEnvelope(Kind.SUBSCRIBE, inbox.pattern, inbox.number, encode(body))

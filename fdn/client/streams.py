@@ -368,6 +368,9 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
     def _series_of(self, event: ClientEvent) -> Series | None:
         return event._series
 
+    def _size_of(self, event: ClientEvent) -> int:
+        return event._size
+
     def _retried(self, event: ClientEvent) -> ClientEvent:
         return event._retried()
 

@@ -200,6 +200,7 @@ class Subscription(Generic[I_co]):
         self._stamp: object = None  # the stamp of the event that was read last, until a gateway takes it
         self._deadline_at = 0.0  # the expiry of the event that was read last, until a client's forwarder resets it
         self._series: Series | None = None  # the series of the event that was read last, until `_take_series`
+        self._size = 0  # the size of that event's payload on the wire
         self._decode = decoder.decode
         self._decoder = decoder
         self._loop = loop
@@ -298,7 +299,8 @@ class Subscription(Generic[I_co]):
                 if type(item) is Delivery:
                     queue.count -= 1
                     envelope = item.envelope
-                    queue.size -= len(envelope.body)
+                    self._size = size = len(envelope.body)
+                    queue.size -= size
                     if envelope.meta is None and not item.deadline_at:
                         (self._meters.known.get(envelope.to) or self._meters[envelope.to]).untimed += 1
                         try:
@@ -534,6 +536,7 @@ class Subscription(Generic[I_co]):
             self._report_invalid(delivery)
             delivery.handled()
             return None
+        self._size = len(body)
         if receipt is not None:
             reader = asyncio.current_task()
             self._unhandled[reader] = receipt

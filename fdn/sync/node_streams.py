@@ -82,9 +82,10 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
         self.queue = subscription.queue
         self._node = node
         self._subscription = subscription
-        self._fetched: collections.deque[tuple[Event[T] | Gap, Receipt | None, Series | None]] = collections.deque()
+        self._fetched = collections.deque[tuple[Event[T] | Gap, Receipt | None, Series | None, int]]()
         self._receipt: Receipt | None = None  # the receipt of the event that the reader has taken last
         self._series: Series | None = None  # the conflation series of that event
+        self._size = 0  # the size of its payload on the wire
         # the receipts of all fetched, unhandled events; only the loop touches it
         self._receipts: dict[Receipt, None] = {}
         self._was_closed = False
@@ -186,7 +187,7 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
         lost = 0
         with contextlib.suppress(IndexError):
             while True:
-                event, receipt, _ = self._fetched.popleft()
+                event, receipt, _, _ = self._fetched.popleft()
                 lost += not isinstance(event, Gap) and (receipt is None or not self.queue)
         return lost
 
@@ -201,6 +202,9 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
 
     def _series_of(self, event: Event[T] | Gap) -> Series | None:
         return self._series
+
+    def _size_of(self, event: Event[T] | Gap) -> int:
+        return self._size
 
     def _retried(self, event: Event[T] | Gap) -> Event[T] | Gap:
         if isinstance(event, Gap):
@@ -235,7 +239,7 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
             elif (queue := self._subscription._queue).full:
                 queue.taken_while_full += 1  # waiting publishers see progress, although the next fetch is far off
             try:
-                event, receipt, self._series = self._fetched.popleft()
+                event, receipt, self._series, self._size = self._fetched.popleft()
             except IndexError:  # no event came, or another thread has just closed the subscription
                 return None
             self._receipt = receipt
@@ -267,7 +271,7 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
         if receipt is not None:
             receipt.begun = False  # until the reader's thread takes the event
             self._receipts[receipt] = None
-        self._fetched.append((event, receipt, self._subscription._take_series()))
+        self._fetched.append((event, receipt, self._subscription._take_series(), self._subscription._size))
 
 
 async def iterate_on_thread(items: Iterator[Any]) -> AsyncIterator[Any]:

@@ -7,10 +7,14 @@ from typing import Any
 import msgpack
 import zmq
 
-__all__ = ("Answer", "FakeNode", "countdown")
+__all__ = ("FEATURES", "Answer", "FakeNode", "countdown")
 
+FEATURES = (
+    *("attachments", "chunks", "runs", "flows", "progress", "handled", "match", "cast_runs", "event_runs"),
+    *("header_runs", "subscription_end", "latest", "call_all", "handover"),
+)
 HELLO, WELCOME, REFUSED, BYE, CALL, REPLY, ERROR, ITEM, END, CANCEL, CAST = 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11
-SUBSCRIBE, UNSUBSCRIBE, EVENT, ACK, CREDIT = 12, 13, 14, 15, 16
+SUBSCRIBE, UNSUBSCRIBE, EVENT, ACK, CREDIT, RUN = 12, 13, 14, 15, 16, 21
 Answer = Callable[[str, list[Any]], Iterable[list[Any]] | bytes]
 
 
@@ -67,6 +71,7 @@ class FakeNode:
             "identity": identity,
             "epoch": hello["epoch"],
             "credit": self.credit if hello["channel"] != "coordination" else (0, 0),
+            "features": FEATURES,
         }
         return [WELCOME, "", 0, 0, None, body]
 
@@ -134,7 +139,7 @@ class FakeNode:
     def _serve(self, channel: str, socket: "zmq.Socket[bytes]") -> None:
         source, frame = socket.recv_multipart()
         self._sources[channel] = source
-        for envelope in msgpack.unpackb(frame[1:], strict_map_key=False):
+        for envelope in _without_runs(channel, msgpack.unpackb(frame[1:], strict_map_key=False)):
             answers = self._answers(channel, envelope)
             if type(answers) is bytes:
                 socket.send_multipart([source, answers])
@@ -156,6 +161,15 @@ class FakeNode:
             greeting = self.greet(envelope[5])
             return [] if greeting is None else greeting if type(greeting) is bytes else [greeting]
         return [] if envelope[0] == BYE else self.answer(channel, envelope)
+
+
+def _without_runs(channel: str, envelopes: list[list[Any]]) -> Iterable[list[Any]]:
+    """Replace each RUN by its casts or events."""
+    for envelope in envelopes:
+        if envelope[0] == RUN:
+            yield from ([CAST if channel == "data" else EVENT, *envelope[1:5], body] for body in envelope[5])
+        else:
+            yield envelope
 
 
 def countdown(channel: str, envelope: list[Any]) -> list[list[Any]]:

@@ -9,18 +9,17 @@ from fdn.errors import Overloaded, to_wire
 from tests.unit.fdn.client.virtual import Running, World
 
 
-@pytest.mark.parametrize(
-    ("takes_runs", "expected"),
-    [(True, [("a", [0, 1]), ("b", 2), ("a", 3)]), (False, [("a", 0), ("a", 1), ("b", 2), ("a", 3)])],
-)
-def test_a_run_leaves_in_the_form_of_the_next_node_and_costs_credit_for_each_message(takes_runs, expected):
+def test_a_run_outlasts_its_connection_and_costs_credit_for_each_message():
     outbox, credit = ClientSendQueue(), ConnectionCredit((4, 1000), 1)
     for number, to in enumerate("aaba"):
         outbox.put_plain(Kind.CAST, to, bytes([number]))
     outbox.on_lost()
     assert len(outbox) == 4
-    outbox.takes_runs = takes_runs
-    assert [(it.to, it.body) for it in decode(outbox.next_batch(credit, 0) or b"")] == expected
+    assert [(it.to, it.body) for it in decode(outbox.next_batch(credit, 0) or b"")] == [
+        ("a", [0, 1]),
+        ("b", 2),
+        ("a", 3),
+    ]
     assert credit.spent
     assert len(outbox) == 0
 

@@ -1,4 +1,4 @@
-"""A client's claims under faults, and with older nodes."""
+"""A client's claims under faults."""
 
 import asyncio
 
@@ -68,12 +68,8 @@ async def test_a_release_outlasts_overload_and_ends_a_wait_of_the_same_object():
         assert (await lock.look(), refusals) == (None, [])
 
 
-@pytest.mark.parametrize("is_old", [False, True])
 @virtual
-async def test_observers_and_barriers_poll_only_through_an_older_node(is_old):
-    def refuse(request, payload):
-        return is_old and payload.get("until") in ("changed", "left") and fdn.BadRequest("until=")
-
+async def test_observers_and_barriers_wait_with_long_polls():
     async def meet(face, seconds):
         async with face.barrier("b", 2):
             await asyncio.sleep(seconds)
@@ -82,12 +78,12 @@ async def test_observers_and_barriers_poll_only_through_an_older_node(is_old):
 
     async with Cluster(1) as cluster:
         client = cluster.client()
-        sent = intercept(client, refuse)
+        sent = intercept(client, lambda request, payload: None)
         leaders = client.election("e").observe()
         assert await anext(leaders) is None
         following = asyncio.create_task(anext(leaders))
         await asyncio.sleep(9)
-        assert (len(sent) > 3) == is_old
+        assert len(sent) <= 3
         async with cluster[0].election("e", value="me"):
             assert (await following).value == b"me"
         assert await anext(leaders) is None

@@ -155,6 +155,24 @@ def test_a_welcome_that_leaves_out_what_matters(body: Any):
     assert "without its endpoints" in str(world.core.connection.failure())
 
 
+@pytest.mark.parametrize("has_next", [False, True])
+@pytest.mark.parametrize("features", [None, ["bulk", "overlay", "direct"]])
+def test_a_node_without_handover_is_refused_and_the_next_address_is_tried(features, has_next):
+    world = World("tcp://a:1", "tcp://n1:1") if has_next else World("tcp://a:1")
+    connection = world.core.connection
+    connection.ensure_channel("coordination", world.now)
+    *head, body = welcome()
+    world.hear("coordination", (*head, body | {"features": features}))
+    if has_next:
+        world.hear("coordination", welcome())
+        assert (connection.phase, connection.endpoint) == (Phase.READY, "tcp://n1:1")
+    else:
+        assert connection.phase is Phase.IDLE
+        with pytest.raises(fdn.VersionMismatch, match=r"tcp://a:1 is too old.*0\.6\.0") as raised:
+            raise connection.failure()
+        assert "upgrade the node" in raised.value.hint
+
+
 def test_an_address_that_is_none():
     world = World("nonsense")
     world.core.connection.ensure_channel("coordination", world.now)

@@ -497,11 +497,15 @@ def test_a_client_finishes_a_release_but_no_long_poll_at_a_node_that_drains(worl
 
 
 def test_a_client_that_serves_finishes_its_jobs_before_it_leaves(world: World):
-    serve(world)
+    service = serve(world)
     world.hear("data", (Kind.CALL, "x", 7, 0, None, None))
     [job] = jobs(world)
     drains(world)
-    serve_as_former(world)
+    for channel in ("coordination", "data"):
+        world.hear(channel, welcome(node="n2-1"))
+    world.hear("data", (Kind.REPLY, "", service.number, 0, None, None))
+    assert [(each.kind, each.to) for each in serve_as_former(world)] == [(Kind.UNSUBSCRIBE, "drain")]
+    serve_as_former(world, (Kind.END, "", service.number, 0, None, None))
     assert not world.hung()
     world.core.reply(job, 5, world.now)
     assert [(each.kind, each.id) for each in serve_as_former(world)] == [(Kind.REPLY, 7)]

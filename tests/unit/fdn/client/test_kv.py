@@ -19,7 +19,7 @@ async def test_changes_are_numbered_in_a_session_that_is_replaced_when_it_is_old
 
         async def numbers():
             await client.kv.put("k", "v", timeout=math.inf)
-            assert sent[-1][1]["timeout_s"] == 3600, "older nodes refuse more"
+            assert sent[-1][1]["timeout_s"] == 3600, "a node refuses more"
             return sent[-1][1]["sequence"], sent[-1][1]["acknowledged"]
 
         assert [await numbers(), await numbers()] == [(1, 0), (2, 1)]

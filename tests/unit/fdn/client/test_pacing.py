@@ -164,7 +164,7 @@ def test_a_paced_cast_and_its_run_of_followers_outlast_their_connection_and_hold
     queue.sample_window = lambda now: successor
     successor.carry(queue, chunks=1)
     successor.carry(queue, chunks=1000)
-    assert [it.body for it in successor.arrived] == [VALUE, 1, 2, 3, None]
+    assert [it.body for it in successor.arrived] == [VALUE, [1, 2], 3, None]
     assert (queue.unconfirmed, len(queue)) == (4, 0)
 
 

@@ -8,7 +8,7 @@ import pytest
 
 import fdn
 import fdn.sync
-from fdn.testing import Cluster, virtual
+from fdn.testing import Cluster, eventually, virtual
 
 pytestmark = pytest.mark.timeout(120)
 on_node_and_client = pytest.mark.parametrize("is_client", [False, True])
@@ -62,12 +62,10 @@ async def test_a_handler_drains_its_own_subscription(is_client, concurrency):
         assert sorted(done) == [*range(600)]
 
 
-@pytest.mark.parametrize("is_old_node", [False, True])
 @virtual
-async def test_an_iterator_reads_the_rest_after_a_drain(is_old_node, caplog):
+async def test_an_iterator_reads_the_rest_after_a_drain():
     async with Cluster(1) as cluster, cluster.client() as client:
         events = await client.subscribe("a")
-        client._core.connection.links["events"].ends_subscriptions = not is_old_node
         for n in range(5):
             await cluster[0].publish("a", n)
         await events.drain()
@@ -75,7 +73,6 @@ async def test_an_iterator_reads_the_rest_after_a_drain(is_old_node, caplog):
         assert events.pending == 5
         assert [event.payload async for event in events] == [*range(5)]
         assert await cluster[0].publish("a") == 0
-        assert ("too old" in caplog.text) == is_old_node
 
 
 @pytest.mark.parametrize(("end", "again"), [("close", [1, 2]), ("drain", [])])
@@ -105,6 +102,33 @@ async def test_one_slow_key_holds_back_a_bounded_number_of_events(monkeypatch, c
         assert "unhashable" in caplog.text
         await subscription.drain()
         assert subscription.pending == 0
+
+
+@pytest.mark.parametrize("size", [100, 300_000])
+@virtual
+async def test_the_held_events_of_a_client_are_bounded_by_their_wire_size(size, monkeypatch):
+    monkeypatch.setattr("fdn.client.concurrent_runs._HELD_BYTES_MAX", 2.5 * size)
+    async with Cluster(1) as cluster, cluster.client() as client:
+        subscription = await client.subscribe("a", lambda _: asyncio.sleep(2), concurrency=2, ordered_by=lambda _: 1)
+        for _ in range(6):
+            await cluster[0].publish("a", [bytes(size)])
+        await asyncio.sleep(1)
+        assert subscription._runs.order.held == 3
+        await subscription.drain()
+
+
+def test_the_held_events_of_a_blocking_node_are_bounded_by_their_wire_size(monkeypatch):
+    monkeypatch.setattr("fdn.client.concurrent_runs._HELD_BYTES_MAX", 250)
+    may_end = threading.Event()
+    with fdn.sync.Node(bind="tcp://127.0.0.1:0") as node:
+        subscription = node.subscribe("a", lambda _: may_end.wait(60), concurrency=2, ordered_by=lambda _: 1)
+        for _ in range(6):
+            node.publish("a", [bytes(100)])
+        order = subscription._runs.order
+        eventually("the reader stops", lambda: order.full, 60)
+        assert order.held == 3
+        may_end.set()
+        subscription.drain()
 
 
 @virtual

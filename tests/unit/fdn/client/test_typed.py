@@ -1,13 +1,11 @@
 import datetime
-from unittest import mock
 
 import numpy
 import pytest
 
 import fdn
-from fdn.client.scopes import meta_of
 from fdn.client.typed import converter_for
-from tests.unit.fdn.client.virtual import World
+from fdn.testing import Cluster, virtual
 
 
 def test_plain_values_become_the_named_type():
@@ -18,8 +16,8 @@ def test_plain_values_become_the_named_type():
         converter_for(int)(None)
 
 
-def test_a_match_is_not_sent_to_a_node_that_would_ignore_it():
-    world = World()
-    world.connect("data")
-    with pytest.raises(fdn.VersionMismatch, match="match="):
-        world.run(world.verbs.cast("x", None, None, meta_of(mock.Mock(), "x", {}, None, 0, "gpu"))).value()
+@virtual
+async def test_a_match_is_refused_on_the_channel_that_would_ignore_it():
+    async with Cluster(1) as cluster, cluster.client() as client:
+        with pytest.raises(fdn.BadRequest, match="match="):
+            await client.call("fdn.node.info", channel="coordination", match="gpu")

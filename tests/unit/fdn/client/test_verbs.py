@@ -185,7 +185,7 @@ def test_a_full_outbox_is_waited_for(world: World):
     patient = limited.run(limited.verbs.cast("x", None, None))
     limited.hear("data", (Kind.CREDIT, "", 0, 0, None, [limited.links["data"].epoch, 10_000, 10**9]))
     assert patient.waits
-    assert len(limited.sent("data")) == 1024
+    assert sum(len(run.body) for run in limited.sent("data")) == 1024
     patient.value()
     assert len(limited.sent("data")) == 1
 

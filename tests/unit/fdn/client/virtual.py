@@ -13,6 +13,7 @@ from fdn.client.connection import CloseSocket, DrainSockets, OpenSocket
 from fdn.client.core import Core, Effect
 from fdn.client.publish_operations import PublishOperations
 from fdn.client.signals import Wait
+from tests.unit.fdn.client.fake_node import FEATURES
 
 __all__ = ("Running", "World", "welcome")
 
@@ -25,7 +26,8 @@ def welcome(
 ) -> tuple[int, str, int, int, None, Any]:
     """The envelope."""
     who = {"node": "n1-1", "name": "n1", "endpoints": endpoints or ENDPOINTS} | identity
-    return 2, "", 0, 0, None, {"version": 1, "cluster": "fdn", "identity": who, "epoch": 1, "credit": credit}
+    body = {"version": 1, "cluster": "fdn", "identity": who, "epoch": 1, "credit": credit, "features": FEATURES}
+    return 2, "", 0, 0, None, body
 
 
 class World:

@@ -179,16 +179,6 @@ async def test_a_client_that_moves_never_goes_back_to_an_older_value():
 
 
 @virtual
-async def test_a_client_says_that_its_node_is_too_old(caplog):
-    async with Cluster(1) as cluster, cluster.client() as client:
-        await client.subscribe("a", latest=True)
-        assert "latest=True" not in caplog.text
-        client._core.connection.links["events"].has_latest = False
-        await client.subscribe("b", latest=True)
-    assert "the subscription to b gets every event despite latest=True" in caplog.text
-
-
-@virtual
 async def test_a_client_keeps_the_newest_event_of_more_subjects_than_the_nodes_queue_max(monkeypatch):
     monkeypatch.setattr(latest_inbox, "_BYTES_MAX", 0)
     async with Cluster(1, events=EventSettings(queue_max=20)) as cluster, cluster.client() as client:
