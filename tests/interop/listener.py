@@ -10,11 +10,17 @@ __all__ = ("Listener",)
 _HELLO: Final = 1
 _WELCOME: Final = 2
 _REPLY: Final = 6
+_CREDIT: Final = 16
+_CREDIT_BYTES: Final = 1 << 20
 _PATIENCE_MS: Final = 20_000
+_FEATURES: Final = (
+    *("attachments", "chunks", "runs", "flows", "progress", "handled", "match", "cast_runs", "event_runs"),
+    *("header_runs", "subscription_end", "latest", "call_all", "handover"),
+)
 
 
 class Listener:
-    """One ROUTER for all channels. Grants three messages on each connection, and no more by itself.
+    """One ROUTER for all channels. Grants three messages on each connection, and returns only the credit of pings.
 
     Attributes:
         endpoint: Where it listens.
@@ -22,7 +28,7 @@ class Listener:
         beside: The frames that came behind the last batch.
     """
 
-    def __init__(self, name: str = "fake", features: tuple[str, ...] = ("attachments",)) -> None:
+    def __init__(self, name: str = "fake", features: tuple[str, ...] = _FEATURES) -> None:
         self._name = name
         self._features = features
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
@@ -32,6 +38,7 @@ class Listener:
         self.hellos: dict[str, dict[str, Any]] = {}
         self.beside: list[bytes] = []
         self._routing: dict[str, bytes] = {}
+        self._granted: dict[str, int] = {}  # the total of messages, by channel
 
     def __enter__(self) -> Self:
         return self
@@ -48,25 +55,34 @@ class Listener:
             [envelope] = msgpack.unpackb(frame[1:], strict_map_key=False)
             if envelope[1] == "fdn.node.ping":
                 self._socket.send_multipart([routing_id, b"\x01" + msgpack.packb([[_REPLY, "", envelope[2]]])])
+                for channel in (it for it, known in self._routing.items() if known == routing_id):
+                    self.grant(channel, 1)
                 continue
             if envelope[0] != _HELLO:
                 return list(envelope)
             hello = envelope[5]
             self.hellos[hello["channel"]] = hello
             self._routing[hello["channel"]] = routing_id
+            self._granted[hello["channel"]] = 3
             endpoints = dict.fromkeys(("coordination", "gossip", "data", "events"), self.endpoint)
             welcome = {
                 "version": 1,
                 "cluster": hello["cluster"],
                 "identity": {"node": f"{self._name}-0123456789abcdef", "name": self._name, "endpoints": endpoints},
                 "epoch": hello["epoch"],
-                "credit": [3, 1 << 20],
+                "credit": [3, _CREDIT_BYTES],
                 "features": self._features,
                 "of a later version": None,
             }
             self.send(hello["channel"], [_WELCOME, "", 0, 0, None, welcome])
             if hello["channel"] == "coordination":
                 return list(envelope)
+
+    def grant(self, channel: str, messages: int) -> None:
+        """Give credit for further messages."""
+        self._granted[channel] += messages
+        totals = [self.hellos[channel]["epoch"], self._granted[channel], _CREDIT_BYTES]
+        self.send(channel, [_CREDIT, "", 0, 0, None, totals])
 
     def send(self, channel: str, *envelopes: Any) -> None:
         self.send_bytes(channel, b"\x01" + msgpack.packb(envelopes))

@@ -34,8 +34,7 @@ def test_the_hello_identifies_the_client(greeted: Peer, listener: Listener) -> N
 
 @pytest.mark.parametrize("language", ["typescript", "c"])
 def test_a_library_names_its_lost_connection_only_before_its_next_message(start: StartPeer) -> None:
-    features = ("flows", "handover")
-    with Listener("first", features) as first, Listener("second", features) as second:
+    with Listener("first") as first, Listener("second") as second:
         peer = start()
         number = peer.tell("connect", endpoints=[first.endpoint, second.endpoint], cluster="bytes", name="script")
         assert first.read()[0] == HELLO
@@ -54,6 +53,21 @@ def test_a_library_names_its_lost_connection_only_before_its_next_message(start:
         assert second.read()[5] == 2
 
 
+@pytest.mark.parametrize("language", ["typescript", "c"])
+def test_a_library_refuses_a_node_without_handover_and_goes_on_to_the_next(start: StartPeer) -> None:
+    with Listener("old", ("attachments", "flows")) as old, Listener("new") as new:
+        peer = start()
+        number = peer.tell("connect", endpoints=[old.endpoint, new.endpoint], cluster="bytes", name="script")
+        assert [old.read()[0], new.read()[0]] == [HELLO, HELLO]
+        assert peer.result(number)["name"] == "new"
+        peer = start()
+        number = peer.tell("connect", endpoints=[old.endpoint], cluster="bytes", name="script")
+        assert old.read()[0] == HELLO
+        with pytest.raises(Failure, match=r"too old.*0\.6\.0") as raised:
+            peer.result(number)
+        assert raised.value.code == "version_mismatch"
+
+
 def test_keeps_to_the_credit_and_what_needs_none_goes_ahead(greeted: Peer, listener: Listener) -> None:
     for number in range(5):
         greeted.tell("cast", to="a.b", body=number)
@@ -65,9 +79,9 @@ def test_keeps_to_the_credit_and_what_needs_none_goes_ahead(greeted: Peer, liste
     listener.send("data", [CREDIT, "", 0, 0, None, [epoch + 1, 100, 1 << 30]], [CREDIT, "", 0, 0, None, [epoch, 2, 1]])
     greeted.tell("serve", to="a.d", **{"as": "echo"})
     assert listener.read()[0] == SUBSCRIBE
-    listener.send("data", [CREDIT, "", 0, 0, None, [epoch, 4, 1 << 20]])
+    listener.grant("data", 1)
     assert listener.read()[5] == 3
-    listener.send("data", [CREDIT, "", 0, 0, None, [epoch, 100, 1 << 20]])
+    listener.grant("data", 100)
     assert listener.read()[5] == 4
 
 

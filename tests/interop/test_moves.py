@@ -107,7 +107,7 @@ def test_a_client_loses_nothing_when_its_node_stops(name: str, outcomes: Outcome
 @pytest.mark.parametrize("language", ["java", "perl", "ruby", "php", "erlang", "lua"])
 def test_a_backlog_neither_hides_a_drain_nor_ends_with_the_bye(start: Callable[[], Peer]) -> None:
     peer = start()
-    with Listener("draining", ("handover",)) as draining, Listener("next", ("handover",)) as following:
+    with Listener("draining") as draining, Listener("next") as following:
         connected = peer.tell("connect", endpoints=[draining.endpoint, following.endpoint], cluster="bytes")
         draining.read()
         peer.result(connected)

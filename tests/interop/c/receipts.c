@@ -41,7 +41,7 @@ static bool may_ping(const connection *of)
 int64_t receipt_due_at(const connection *of)
 {
     bool is_in_use = of->session == current(of->client) && !of->client->is_closing;
-    if (!is_in_use || !of->has_flows || !may_ping(of) || of->transmitted <= of->pinged || of->transmitted <= of->settled)
+    if (!is_in_use || !may_ping(of) || of->transmitted <= of->pinged || of->transmitted <= of->settled)
         return NEVER;
     return of->transmitted - of->pinged >= RECEIPT_POSTS ? 0 : of->pinged_at + RECEIPT_MS;
 }

@@ -526,8 +526,7 @@ dial(Channel, Endpoint, #{epoch := Last, links := Links} = State) ->
                         [[?WELCOME, _, _, _, _, Welcome] | _] ->
                             inet:setopts(Socket, [{active, once}]),
                             Open = Link#{zmtp := Fed, granted := granted(maps:get(<<"credit">>, Welcome, [0, 0]))},
-                            Features = maps:get(<<"features">>, Welcome, []),
-                            {ok, Welcome, State#{epoch := Epoch, links := Links#{Channel => Open#{features => Features}}}};
+                            {ok, Welcome, State#{epoch := Epoch, links := Links#{Channel => Open}}};
                         [[?REFUSED, _, _, _, _, #{<<"code">> := Code, <<"reason">> := Reason}] | _] ->
                             zmtp:close(Connection),
                             {error, #{code => Code, message => Reason}}
@@ -674,11 +673,8 @@ on_envelope(Channel, [?CREDIT, <<>>, _, _, _, [Epoch | Totals]], #{links := Link
         _ ->
             State
     end;
-on_envelope(coordination, [?CORE, <<"fdn.draining">>, _, _, _, Body], #{links := #{coordination := Link}} = State) ->
-    case lists:member(<<"handover">>, maps:get(features, Link)) of
-        true -> State#{notice := Body};
-        false -> State
-    end;
+on_envelope(coordination, [?CORE, <<"fdn.draining">>, _, _, _, Body], #{links := #{coordination := _}} = State) ->
+    State#{notice := Body};
 on_envelope(Channel, [?BYE | _], State) ->
     on_end(Channel, <<"the node said goodbye">>, State);
 on_envelope(_, _, State) ->

@@ -528,8 +528,7 @@ final class Client implements AutoCloseable {
                 else deliver(link, envelope);
             }
             case Link.CORE -> {
-                boolean hasHandover = link.welcome.get("features") instanceof List<?> features && features.contains("handover");
-                if (envelope.to().equals("fdn.draining") && hasHandover && !former.containsValue(link)) {
+                if (envelope.to().equals("fdn.draining") && !former.containsValue(link)) {
                     notice = body instanceof Map<?, ?> details ? details : Map.of();
                 }
             }

@@ -257,7 +257,7 @@ function on.REFUSED(self, envelope, link)
 end
 
 function on.CORE(self, envelope, link)
-  if envelope.to ~= "fdn.draining" or not link.handover then return end
+  if envelope.to ~= "fdn.draining" then return end
   if not is_former(self, link) then self.notice = envelope.body elseif self.way_back and envelope.body.stopping then begin_leaving(self) end
 end
 

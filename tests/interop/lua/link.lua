@@ -57,7 +57,7 @@ function Link:write(envelope)
   local left_ms = envelope.deadline and math.ceil(envelope.deadline - zmq.now_ms())
   if envelope.over or (left_ms and left_ms <= 0) then return end
   local body, meta, attachment = envelope.encoded, nil, nil
-  if self.attachments and #body >= LARGE_BYTES and (NEEDS_CREDIT[envelope.kind] or envelope.kind == "REPLY") then
+  if self.channel ~= "coordination" and #body >= LARGE_BYTES and (NEEDS_CREDIT[envelope.kind] or envelope.kind == "REPLY") then
     body, meta, attachment = mp.encode(mp.ext(EXT_BODY, "\0\0")), mp.map({ [META_ATTACHMENTS] = { 0 } }), body
   end
   local batch = "\x01\x91\x96" .. mp.encode(KINDS[envelope.kind]) .. mp.encode(envelope.to or "")
@@ -100,10 +100,6 @@ function Link:accept(fields, frames)
   if kind == "WELCOME" then
     local messages, bytes = unpack(body.credit or { 0, 0 })
     assert(mp.is_map(body.identity) and messages >= 0 and bytes >= 0)
-    for _, feature in ipairs(body.features or {}) do
-      if feature == "attachments" then self.attachments = self.channel ~= "coordination" end
-      if feature == "handover" then self.handover = true end
-    end
     self.identity, self.welcome_by = body.identity, math.huge
     if messages == 0 and bytes == 0 then messages, bytes = math.huge, math.huge end
     self:grant(messages, bytes)

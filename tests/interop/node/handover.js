@@ -24,7 +24,7 @@ export class Handover {
   /** Notes an envelope. Returns true if the session must not handle it now. */
   takes(session, link, envelope) {
     const { kind, to, id, body } = envelope;
-    if (kind === Kind.CORE && to === "fdn.draining" && link.welcome.features?.includes("handover")) {
+    if (kind === Kind.CORE && to === "fdn.draining") {
       session.isStopping ||= body?.stopping;
       this.moves = this.moves.then(() => this.move(session));
     } else if (kind === Kind.REPLY && this.client.registrations.has(id)) {

@@ -123,7 +123,7 @@ export class Link {
           continue;
         }
         const deadlineMs = left === Infinity ? 0 : Math.ceil(left);
-        const beside = this.welcome?.features?.includes("attachments");
+        const beside = this.channel !== "coordination";
         const [envelope, attachments] = beside ? layBeside(next.envelope) : [next.envelope, []];
         const frames = [encodeBatch([{ ...envelope, deadlineMs }]), ...attachments];
         if (needsCredit(next.envelope.kind)) {

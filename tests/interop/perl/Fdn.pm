@@ -151,7 +151,6 @@ sub dial ( $self, $channel, $endpoint ) {
         if ( $kind == WELCOME ) {
             my $credit = $body->{credit} // [ 0, 0 ];
             $link->{granted} = $credit->[0] || $credit->[1] ? $credit : [ 'inf', 'inf' ];
-            $link->{has_handover} = grep { $_ eq 'handover' } @{ $body->{features} // [] };
             $self->{links}{$channel} = $link;
             return $body;
         }
@@ -577,7 +576,7 @@ sub on_envelope ( $self, $link, $kind, $to = '', $id = 0, $deadline = 0, $meta =
         my $must_wait = !$self->is_former($link) && ( $self->former_sends || @{ $self->{held} } );
         $must_wait ? push @{ $self->{held} }, \@message : $self->deliver(@message);
     }
-    elsif ( $kind == CORE && $to eq 'fdn.draining' && $link->{has_handover} && !$self->is_former($link) ) {
+    elsif ( $kind == CORE && $to eq 'fdn.draining' && !$self->is_former($link) ) {
         $self->{notice} = $body // {};
     }
     elsif ( $kind == CREDIT && $to eq '' && $body->[0] == $link->{epoch} ) {

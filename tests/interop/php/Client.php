@@ -552,7 +552,7 @@ final class Client
                 $mustWait ? $this->held->enqueue($message) : $this->deliver(...$message);
                 break;
             case Kind::CORE:
-                if ($to === 'fdn.draining' && in_array('handover', $link->welcome['features'] ?? []) && !$this->isFormer($link)) {
+                if ($to === 'fdn.draining' && !$this->isFormer($link)) {
                     $this->notice = (array) $body;
                 }
                 break;

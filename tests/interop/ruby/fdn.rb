@@ -570,9 +570,7 @@ module Fdn
         must_wait = !@former.value?(link) && (former_sends? || @held.any?)
         must_wait ? @held << [link, kind, to, id, meta, body] : deliver(link, kind, to, id, meta, body)
       when CREDIT then link.grant(*body) if to == ""
-      when CORE
-        has_handover = link.welcome["features"]&.include?("handover")
-        @notice = body || {} if to == "fdn.draining" && has_handover && @links.value?(link)
+      when CORE then @notice = body || {} if to == "fdn.draining" && @links.value?(link)
       when BYE then on_end(link, "the node said goodbye: #{body['reason']}")
       end
     end

@@ -125,7 +125,7 @@ bool transmit(connection *to, const outgoing *entry)
     envelope sent = entry->envelope;
     mp_writer frame = {0}, meta = {0};
     mp_span beside = {0};
-    if (to->takes_attachments)
+    if (to->channel != COORDINATION)
         lay_beside(&sent, &beside, &meta);
     int64_t now = now_ms();
     if (entry->deadline_at != NEVER)
@@ -305,8 +305,7 @@ static void greet(connection *to)
     mp_writer body = {0};
     const lost_connection *former = &client->lost[to->channel];
     bool is_elsewhere = to->channel != COORDINATION && !equals(former->node, mp_find(to->session->identity, "node"));
-    bool may_wait = is_elsewhere && to->session->connections[COORDINATION].has_handover;
-    to->naming = former->node.size > 0 && may_wait ? UNNAMED : NAMED;
+    to->naming = former->node.size > 0 && is_elsewhere ? UNNAMED : NAMED;
     bool names_former = former->node.size > 0 && to->naming == NAMED;
     mp_map(&body, names_former ? 8 : 7);
     if (names_former) {
@@ -368,7 +367,7 @@ void dial(connection *to, const char *endpoint, size_t size)
     to->epoch = ++client->last_epoch;
     to->sent[0] = to->sent[1] = 0;
     to->acknowledged_bytes = 0;
-    to->takes_attachments = client->deaf[to->channel] = false;
+    client->deaf[to->channel] = false;
     to->socket = zmq_socket(client->context, ZMQ_DEALER);
     /* What is queued for this life of the node must never reach the next. */
     zmq_setsockopt(to->socket, ZMQ_RECONNECT_IVL, &never, sizeof never);
@@ -437,10 +436,10 @@ static bool has_feature(mp_span welcome, const char *name)
     return false;
 }
 
-/* A node with flows bounds what it sends. A full queue here would end the connection while a handler runs for long. */
+/* The node bounds what it sends. A full queue here would end the connection while a handler runs for long. */
 void limit_unread(connection *of)
 {
-    int frames = of->has_flows && !of->client->deaf[of->channel] ? 0 : UNREAD_FRAMES_MAX;
+    int frames = of->client->deaf[of->channel] ? UNREAD_FRAMES_MAX : 0;
     if (of->state == OPEN && of->channel != COORDINATION)
         zmq_setsockopt(of->socket, ZMQ_RCVHWM, &frames, sizeof frames);
 }
@@ -455,10 +454,6 @@ static void on_welcome(connection *from, mp_span body)
     from->state = OPEN;
     uint64_t stated = mp_number(mp_find(body, "frame_bytes_max"), 0);
     from->body_bytes_max = (stated ? stated : BODY_BYTES_ASSUMED) + FRAME_SLACK;
-    from->takes_attachments = has_feature(body, "attachments");
-    from->has_flows = has_feature(body, "flows");
-    from->has_handover = has_feature(body, "handover");
-    from->has_subscription_end = has_feature(body, "subscription_end");
     if (from->naming == NAMED)
         release(&from->client->lost[from->channel].node);
     limit_unread(from);
@@ -477,10 +472,22 @@ static void note_refusal(fdn *client, const char *code, mp_span reason, bool ret
     client->refusal = failure_body(code, reason, NULL, retryable);
 }
 
+static void refuse_old_node(connection *to)
+{
+    char text[512];
+    const char *remedy = "upgrade the node, or use a client of the node's version";
+    snprintf(text, sizeof text, "the node at %.256s is too old: this client needs fdn 0.6.0 or later; %s", to->endpoint, remedy);
+    note_refusal(to->client, "version_mismatch", text_span(text), false);
+    lose(to, "it is too old");
+}
+
 static void on_greeting(connection *from, const envelope *heard)
 {
-    if (heard->kind == WELCOME && mp_number(mp_find(heard->body, "epoch"), 0) == from->epoch)
+    bool is_welcome = heard->kind == WELCOME && mp_number(mp_find(heard->body, "epoch"), 0) == from->epoch;
+    if (is_welcome && has_feature(heard->body, "handover"))
         on_welcome(from, heard->body);
+    else if (is_welcome)
+        refuse_old_node(from);
     else if (heard->kind == REFUSED) {
         mp_span code = mp_peek(mp_find(heard->body, "code")).octets;
         char *text = text_copy(code.size ? (const char *)code.at : "", code.size);

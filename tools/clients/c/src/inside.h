@@ -76,7 +76,6 @@ typedef struct {
     uint64_t epoch;
     uint64_t granted[2], sent[2]; /* messages and bytes since HELLO */
     uint64_t body_bytes_max;      /* a larger frame would end the connection */
-    bool takes_attachments, has_flows, has_handover, has_subscription_end;
     uint64_t posted_before;                 /* `transmitted` when the previous session ended */
     enum { NAMED, UNNAMED, NAMING } naming; /* of the client's lost connection on this channel */
     open_batch *reading;

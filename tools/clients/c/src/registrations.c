@@ -43,10 +43,8 @@ static void drain_leg(fdn *client, registration *made, session *at)
     leg *drained = leg_at(client, made, at);
     if (drained->state != SUBSCRIBED && drained->state != CONFIRMED)
         return;
-    bool has_subscription_end = !made->service && through->state == OPEN && through->has_subscription_end;
-    drained->state = at->connections[COORDINATION].has_handover || has_subscription_end ? DRAINING : ENDED;
-    if (drained->state == DRAINING)
-        enqueue(through, (envelope){.kind = UNSUBSCRIBE, .to = text_span("drain"), .id = made->id}, NULL, NEVER);
+    drained->state = DRAINING;
+    enqueue(through, (envelope){.kind = UNSUBSCRIBE, .to = text_span("drain"), .id = made->id}, NULL, NEVER);
 }
 
 static void drain_legs_before(fdn *client, registration *made, const session *later)

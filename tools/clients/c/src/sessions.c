@@ -151,7 +151,7 @@ void on_connected(session *reached)
 
 static bool may_move(fdn *client, const connection *from)
 {
-    return from->session == current(client) && from->has_handover && client->newest - client->oldest < SESSIONS_MAX - 2;
+    return from->session == current(client) && client->newest - client->oldest < SESSIONS_MAX - 2;
 }
 
 void on_draining(connection *from, mp_span body)
@@ -159,7 +159,6 @@ void on_draining(connection *from, mp_span body)
     fdn *client = from->client;
     if (!may_move(client, from))
         return;
-    from->session->has_gap |= mp_peek(mp_find(body, "gap")).truth;
     if (mp_peek(mp_find(body, "stopping")).truth) {
         client->restart_until = now_ms() + RESTART_MS;
         move_on(client);
@@ -292,7 +291,7 @@ void lose(connection *lost, const char *why)
         connection *each = &ended->connections[i];
         if (each->transmitted > each->settled)
             discard_unsent(each);
-        if (each->state == OPEN && each->has_flows && each->transmitted > each->posted_before) {
+        if (each->state == OPEN && each->transmitted > each->posted_before) {
             release(&client->lost[i].node);
             client->lost[i] = (lost_connection){mp_copy(mp_find(ended->identity, "node")), each->epoch};
         }

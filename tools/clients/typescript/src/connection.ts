@@ -22,7 +22,7 @@ const PAUSE_MS_MAX = 2000;
 const RESTART_PAUSE_MS_MAX = 100; // while a node that has stopped in good order is expected back
 const RECEIVERS_RETURN_MS = 500; // for which messages wait at a restarted node, while its other clients return
 const DISCOVERY_MS = 15_000;
-const HANDOVER_MS = 1000; // for which new requests wait before a move from a node without `handover`
+const HANDOVER_MS = 1000; // for which new requests wait before a move from a node that does not drain
 const STOPPING_PAUSE_MS = 200; // after a refusal by the only node, which stops
 const OUTAGE_MS = 30_000; // for which an idempotent request is repeated by default
 
@@ -352,8 +352,7 @@ export class Connection {
 
   #onDraining(draining: Session, isStopping: boolean): void {
     if (draining !== this.session) return;
-    if (!draining.hasHandover) void this.#moveFrom(draining);
-    else if (!isStopping) void this.#moveEarly(draining);
+    if (!isStopping) void this.#moveEarly(draining);
     else {
       this.#lastFailure = new FdnError("unreachable", `${draining.endpoint} stops`, { retryable: true });
       void this.#retire(draining, true);
@@ -361,7 +360,7 @@ export class Connection {
     }
   }
 
-  /** Moves from a draining node with `handover`, if another node answers. */
+  /** Moves from a draining node, if another node answers. */
   async #moveEarly(draining: Session): Promise<void> {
     if (this.#settings.discovers) await this.#discover();
     await this.#inTurn(async () => {
@@ -374,7 +373,7 @@ export class Connection {
   }
 
   /** Goes to another node, and breaks with the present one at once. Without another node, the client stays. */
-  async #moveFrom(former: Session, candidates = this.#candidates(former.endpoint)): Promise<void> {
+  async #moveFrom(former: Session, candidates: readonly string[]): Promise<void> {
     const mustWait = await this.#inTurn(async () => {
       const next = former === this.session && (await this.#dialAny(candidates).catch(() => undefined));
       if (!next) return false;
@@ -393,7 +392,7 @@ export class Connection {
     if (this.session !== former) return true;
     this.#isHandingOver = true;
     try {
-      const links = former.links.filter((it) => it.hasPosts && it.has("flows"));
+      const links = former.links.filter((it) => it.hasPosts);
       return await endsWithin(Promise.all(links.map((it) => it.ping(encode(true)))), HANDOVER_MS);
     } finally {
       // The held requests go on only after `#replace` has adopted the next session.

@@ -100,7 +100,7 @@ export class Inbox<T> extends Offer implements Subscription<T> {
   }
 
   override onPost(event: Incoming, from: Registration, wasKept: boolean): void {
-    // A node without `handover` may send a copy of what the next node sends. `missed` reports that move.
+    // A node that the client has left abruptly may send a copy of what the next node sends. `missed` reports that move.
     if ((from.isEnded && !wasKept) || this.#stamps?.isDuplicate(event)) return;
     if (this.#isEnded) {
       this.connection.posts.drops.report("event", this.to, "its subscription has stopped");

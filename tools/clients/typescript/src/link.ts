@@ -208,10 +208,6 @@ export class Link {
     return this.#welcome?.frame_bytes_max || BODY_BYTES_ASSUMED;
   }
 
-  has(feature: string): boolean {
-    return this.#welcome?.features?.includes(feature) === true;
-  }
-
   /** The last time at which the node has given credit, taken a message, or confirmed one. */
   get progressAt(): number {
     return this.#fence ? performance.now() : this.#receipts.progressAt;
@@ -426,6 +422,12 @@ export class Link {
 
   #onWelcome(welcome: Welcome): void {
     if (welcome.epoch !== this.epoch) return;
+    if (!welcome.features?.includes("handover")) {
+      const message = `the node at ${this.#endpoint} is too old: this client needs fdn 0.6.0 or later`;
+      const hint = "upgrade the node, or use a client of the node's version";
+      this.#fail(new FdnError("version_mismatch", message, { hint, retryable: false }));
+      return;
+    }
     this.#store.id ||= welcome.store ?? "";
     const [messages, bytes] = welcome.credit ?? [0, 0];
     this.#cancelHandshake();
@@ -504,6 +506,6 @@ export class Link {
 
   #attaches(kind: number, body: Uint8Array): boolean {
     const isPayload = kind === Kind.CALL || kind === Kind.REPLY || kind === Kind.CAST || kind === Kind.EVENT;
-    return isPayload && body.length >= BATCH_BYTES && this.has("attachments");
+    return isPayload && body.length >= BATCH_BYTES && this.channel !== "coordination";
   }
 }

@@ -32,12 +32,6 @@ export class Registration {
     readonly session: Session,
   ) {}
 
-  /** Whether the node sends END after its remaining messages. */
-  get canDrain(): boolean {
-    const { channel } = this.offer;
-    return this.session.hasHandover || (channel === "events" && this.session.link(channel).has("subscription_end"));
-  }
-
   inTurn(deliver: (wasKept: boolean) => void): void {
     if (this.#kept) this.#kept.push(deliver);
     else deliver(false);
@@ -147,7 +141,7 @@ export class Offer {
     // A stream keeps a consumer's events, and two members of its group would take them out of order.
     if (this.to.startsWith("fdn.durable.")) former?.drain();
     const isHandedOver = !this.isQuiet && this.channel === "events";
-    registration.hasGap = former !== undefined && (this.isQuiet || former.session.leavesGap);
+    registration.hasGap = former !== undefined && this.isQuiet;
     if (this.#registrations.push(registration) === 1) registration.release();
     session.subscribe(registration, encode({ ...this.#options, ...(isHandedOver && { moved: true }) }));
   }
@@ -208,10 +202,9 @@ export class Offer {
     return !this.#registrations.length;
   }
 
-  /** Asks the nodes for their remaining messages. Resolves after the last one, or at once if a node cannot drain. */
+  /** Asks the nodes for their remaining messages. Resolves after the last one. */
   protected async drainNodes(): Promise<void> {
     await this.connection.confirm(); // UNSUBSCRIBE would overtake this client's own messages
-    if (!this.#registrations.every((it) => it.canDrain)) return;
     this.#forget();
     for (const registration of this.#registrations) registration.drain();
     await this.changes.until(() => this.isQuiet);

@@ -16,7 +16,6 @@ import { type Incoming, Kind, Meta } from "./wire.js";
 
 const PROGRESS_MS = 100;
 const CLOSING_DRAIN_SHARE = 0.2; // of the timeout, for which a closing client takes the calls that are under way
-const WAITING_MAX = 1024; // jobs beyond the limit of one offer, from a node that has no window for them
 
 /** What every handler knows of its call. */
 export interface Context {
@@ -185,13 +184,13 @@ export class Served extends Offer implements Handle {
   }
 
   override async onCall(job: Job): Promise<void> {
-    const refusal = this.#refusal(job.session);
+    const refusal = this.#refusal();
     if (refusal) return this.#refuse(job, refusal);
     await new Promise<void>((onEnd) => this.#queue({ job, onEnd }));
   }
 
   override onPost(cast: Incoming, { session }: Registration): void {
-    const refusal = this.#refusal(session);
+    const refusal = this.#refusal();
     if (refusal) this.connection.posts.drops.report("cast", this.to, refusal.message);
     else this.#queue({ cast, session });
   }
@@ -241,10 +240,8 @@ export class Served extends Offer implements Handle {
     job.fail(refusal, { retryable: true, details: { not_begun: true } });
   }
 
-  #refusal(session: Session): FdnError | undefined {
-    if (this.#isStopping) return new FdnError("unreachable", `${this.to} has stopped`);
-    const isFull = this.#waiting.length >= WAITING_MAX && !session.link("data").has("flows");
-    return isFull ? new FdnError("overloaded", `${this.to} takes no call now`) : undefined;
+  #refusal(): FdnError | undefined {
+    return this.#isStopping ? new FdnError("unreachable", `${this.to} has stopped`) : undefined;
   }
 
   #queue(waiting: Waiting): void {

@@ -58,8 +58,6 @@ export class Session {
   failure: FdnError | undefined;
   /** Whether the client leaves this node by making before breaking. */
   isHandingOver = false;
-  /** Whether a move from this node may miss events, because a member lacks `handover`. */
-  leavesGap = false;
   /** The time until which new messages wait, because the node has restarted and their receivers are returning. */
   pausedUntil = 0;
   readonly endpoint: string;
@@ -89,10 +87,6 @@ export class Session {
     return [...this.#links.values()];
   }
 
-  get hasHandover(): boolean {
-    return this.link("coordination").has("handover");
-  }
-
   /** Returns whether an address leads to this session's node. */
   isAt(endpoint: string): boolean {
     return endpoint === this.endpoint || endpoint === this.identity.endpoints.coordination;
@@ -104,7 +98,7 @@ export class Session {
     if (!link) {
       const endpoint = channel === "coordination" ? this.endpoint : (this.identity.endpoints[channel] ?? "");
       const [formerNode = this.identity.node] = this.#greeting.former.get(channel) ?? [];
-      link = new Link(endpoint, channel, this.#greeting, formerNode !== this.identity.node && this.hasHandover, {
+      link = new Link(endpoint, channel, this.#greeting, formerNode !== this.identity.node, {
         onLeftovers: this.#events.onLeftovers,
         onWarning: this.#events.onWarning,
         barrierFor: (target) => this.#events.barrierFor(this, channel, target),
@@ -244,7 +238,7 @@ export class Session {
     this.#isOver = true;
     this.failure = error;
     for (const [channel, link] of this.#links) {
-      if (link.hasPosts && link.has("flows")) this.#greeting.former.set(channel, [this.identity.node, link.epoch]);
+      if (link.hasPosts) this.#greeting.former.set(channel, [this.identity.node, link.epoch]);
       const { retransmitsUntil } = link;
       if (retransmitsUntil && error.details.is_closed) this.#greeting.fencedUntil.set(channel, retransmitsUntil);
       link.close();
@@ -276,15 +270,11 @@ export class Session {
     else if (kind === Kind.EVENT) this.#deliver(link, this.#registrations.get(id), envelope);
     else if (kind === Kind.CREDIT)
       (to === "request" ? this.#calls.get(id)?.pieces : this.#jobs.get(id)?.reply)?.grant(envelope.value());
-    else if (kind === Kind.CORE && to === "fdn.draining") this.#onDraining(Object(envelope.value()));
+    else if (kind === Kind.CORE && to === "fdn.draining")
+      this.#events.onDraining(this, Object(envelope.value()).stopping === true);
     else if (kind === Kind.CORE) this.#answerQuestion(link, envelope);
     else if (kind === Kind.ITEM || kind === Kind.END) this.#takeItem(envelope);
     else if (kind === Kind.REPLY || kind === Kind.ERROR || kind === Kind.ACK) this.#takeAnswer(envelope);
-  }
-
-  #onDraining({ gap, stopping }: { gap?: unknown; stopping?: unknown }): void {
-    this.leavesGap ||= gap === true;
-    this.#events.onDraining(this, stopping === true);
   }
 
   /** Answers a mark, or the question for a holdup. */

@@ -14,7 +14,6 @@ const INLINE_BYTES_MAX = 16 * 1024;
 const LARGE_TRY_MS = 120_000;
 const POLL_S = 20;
 const FOREVER = Number.POSITIVE_INFINITY;
-const ENQUEUED = ["unique", "debounce_s", "expires_s", "expires_at"]; // version 0.2.0 would ignore them in `submit`
 
 export interface SubmitOptions extends MessageOptions {
   /** Makes the submission idempotent among the stored tasks of that name. */
@@ -153,9 +152,8 @@ export class Tasks {
   async #store(name: string, waiters: Waiter<NewTask, string>[]): Promise<void> {
     try {
       const tasks = waiters.map((it) => it.item);
-      const isPlain = tasks.every((task) => ENQUEUED.every((key) => task[key] === undefined));
-      const to = isPlain ? "fdn.task.submit" : "fdn.task.enqueue";
-      const ids = await this.connection.ask<string[]>(to, { name, tasks }, { timeout: this.connection.timeoutMs });
+      const limits = { timeout: this.connection.timeoutMs };
+      const ids = await this.connection.ask<string[]>("fdn.task.submit", { name, tasks }, limits);
       for (const [at, waiter] of waiters.entries()) waiter.resolve(ids[at] as string);
     } catch (error) {
       const { code } = error as FdnError;
