@@ -1,13 +1,11 @@
 """Reason codes: machine-readable causes of an error, for cases in which its class is not specific enough.
 
-A node puts the code into `error.facts["reason"]`. Nodes before 0.4.0 state these causes only in the message. This is
-the only module that matches their wording, so other code does not depend on message texts. Older clients still match
-the same words, so the messages in `_OLD_WORDING` must stay as long as those clients are supported.
+A node puts the code into `error.facts["reason"]`. The errors in `_WORDING` have no code, so their messages must stay.
+This is the only module that matches them.
 
     unknown_request   The node does not know the request.
     unknown_field     The node does not know a field of the request. The fact "field" names it.
     too_large         The reply exceeds one message. Any requested change was applied.
-    transferring      The Raft leader is transferring its leadership.
     fenced, conflict  Consensus has refused the fencing token of a hold, or the options of a claim.
     store_full        The key-value store has no room. Voters replicate this message, so its wording never changes.
     lost              A hold has ended before its release.
@@ -24,20 +22,12 @@ from fdn.errors import Error
 __all__ = ("reason_of", "unknown_field")
 
 # The patterns are narrow, because a message may quote a user's text.
-_OLD_WORDING: Final = {
-    "unknown_request": r"^this node does not answer ",
-    # the second form: the key-value store of 0.1.0; the third: an actor of 0.5.0
-    "unknown_field": r"^\S+ has the unknown field `|unknown field `ttl_s`"
-    r"|^payload does not fit: Object contains unknown field `parameters`$",
-    "too_large": r"^too much for one answer|frame_bytes_max leaves",
-    "store_full": r"^\d+ bytes are held, and \d+ more exceed ",
-    "transferring": r"leadership is being handed over",
-}
+_WORDING: Final = {"too_large": r"frame_bytes_max leaves", "store_full": r"^\d+ bytes are held, and \d+ more exceed "}
 
 
 def reason_of(error: Error) -> str:
-    """Return the reason code of an error from any release, or an empty string."""
-    worded = (reason for reason, words in _OLD_WORDING.items() if re.search(words, error.message))
+    """Return the reason code of an error, or an empty string."""
+    worded = (reason for reason, words in _WORDING.items() if re.search(words, error.message))
     return str(error.facts.get("reason") or next(worded, ""))
 
 

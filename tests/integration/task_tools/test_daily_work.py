@@ -58,8 +58,7 @@ def test_a_scripts_worker_process_delays_through_its_node_and_notifies_its_hook(
 @pytest.mark.parametrize("date", ["1970-01-01", "2020-01-01"], ids=["behind the real clock", "ahead of it"])
 def test_a_blocking_node_works_under_freezegun_and_its_functions_see_the_frozen_time(date):
     pytest.importorskip("freezegun")
-    assert (
-        output_of(f"""
+    assert output_of(f"""
         import contextlib, threading, time, freezegun, fdn.sync
         app, ticked, released = fdn.App(), threading.Event(), threading.Event()
 
@@ -87,9 +86,7 @@ def test_a_blocking_node_works_under_freezegun_and_its_functions_see_the_frozen_
                     with contextlib.suppress(TimeoutError):
                         print(face.kv.wait("missing", lambda row: False, timeout=0.05))
             released.set()
-    """)
-        == ["True True", "True", "True"]
-    )
+    """) == ["True True", "True", "True"]
 
 
 def test_an_unclosed_client_of_a_multiprocessing_child_sends_its_last_events():

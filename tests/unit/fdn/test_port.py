@@ -11,7 +11,7 @@ from fdn.parts import PARTS, Requests, typed_request
 from fdn.services.config.requests import SetConfig
 from fdn.services.streams.requests import CreateStream, ListStreams
 from fdn.sync.blocking import at_once
-from fdn.system_requests.reason_codes import reason_of, unknown_field
+from fdn.system_requests.reason_codes import reason_of
 from fdn.testing import Cluster, virtual
 
 TYPED = [part.requests for part in PARTS if isinstance(part.requests, Requests)]
@@ -116,12 +116,11 @@ def test_each_released_request_keeps_its_bytes_and_its_retry_policy():
     [("fdn.stream.ls", "unknown_field", "later"), ("fdn.nothing.ls", "unknown_request", "")],
 )
 @virtual
-async def test_an_error_has_its_reason_as_a_code_and_in_the_released_words(name, reason, field):
+async def test_an_error_has_its_reason_as_a_code(name, reason, field):
     async with Cluster(1) as cluster:
         with pytest.raises(fdn.Error) as raised:
             await cluster.client().call(name, {"later": 5}, channel="coordination")
-    for error in (fdn.Error("other words", **raised.value.facts), fdn.Error(raised.value.message)):
-        assert (reason_of(error), unknown_field(error)) == (reason, field)
+    assert (reason_of(raised.value), raised.value.facts.get("field", "")) == (reason, field)
 
 
 def test_a_validation_error_of_a_users_value_has_no_reason():
