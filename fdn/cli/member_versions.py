@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-from fdn.runtime.membership.view import version_key
+from fdn.runtime.membership.version_gate import version_key
 
 __all__ = ("confirmed_version", "listed_versions", "upgrade_status")
 

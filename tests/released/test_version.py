@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 import fdn
-from fdn.runtime.membership.view import version_key
+from fdn.runtime.membership.version_gate import version_key
 
 HERE = Path(__file__).parent
 RELEASES = {

@@ -52,7 +52,7 @@ def is_older(version: str, other: str) -> bool:
 
 def has_format(version: str, name: Format) -> bool:
     """Return whether a version reads and writes a format."""
-    return not is_older(version, _SINCE.get(name, name))
+    return not is_older(version, _SINCE[name])
 
 
 def announced_version(release: str, features: Collection[str]) -> str:

@@ -4,7 +4,6 @@ The control plane builds the views. The data plane, user code and the command li
 """
 
 import enum
-import functools
 import itertools
 import operator
 import sys
@@ -16,16 +15,13 @@ import msgspec
 
 __all__ = (
     "EMPTY_VIEW",
-    "FIRST_VERSION",
     "Member",
     "NodeRecord",
     "NodeState",
     "Standing",
     "View",
-    "version_key",
 )
 
-FIRST_VERSION: Final = "0.1.0"  # this version's records have no version field
 _LIVING: Final = ("alive", "suspect")
 
 
@@ -169,11 +165,6 @@ class Member(msgspec.Struct, frozen=True, gc=False):
         return self.incarnation[0]
 
     @property
-    def is_outdated(self) -> bool:
-        """Whether the member runs fdn 0.1.0."""
-        return self.version == FIRST_VERSION
-
-    @property
     def is_stateless(self) -> bool:
         """Whether the member has the setting `stateless`."""
         return self.raft_status is not None and self.raft_status.stateless
@@ -267,10 +258,3 @@ EMPTY_VIEW = View(types.MappingProxyType({}), types.MappingProxyType({}))
 def _replaced(new: Mapping[str, object], old: Mapping[str, object]) -> Iterator[str]:
     """Yield the keys of `new` whose value is another object than in `old`, or is missing there."""
     return itertools.compress(new, map(operator.is_not, new.values(), map(old.get, new)))
-
-
-@functools.lru_cache(maxsize=64)  # each stored task checks whether the upgrade is confirmed
-def version_key(version: str) -> tuple[int, ...]:
-    """Return a key that sorts versions. An empty version sorts first."""
-    # A part that is not a number of at most 8 digits is ignored.
-    return tuple(int(number) for number in version.split(".") if number.isdecimal() and len(number) < 9)

@@ -130,10 +130,6 @@ class Part:
             payload, request = request.to_payload(), request.NAME
         return await AskAll(kernel.control, kernel.host, kernel.settings.calls, request, payload, **options).run()
 
-    def may_use(self, version: str) -> bool:
-        """Whether a feature of `version` may be used, because no leader can run an older version."""
-        return self.kernel.identity.may_write(version)  # type: ignore[arg-type]
-
     def requester_name(self, claimed: str, *, is_forwarded: bool = False) -> str:
         """In a request handler, return the requester's name for attribution, as `KEY NAME (CLAIMED NAME)`.
 

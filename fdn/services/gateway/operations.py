@@ -105,8 +105,7 @@ class GatewayOperations:
     A handler returns a value, or yields server-sent events.
     """
 
-    def __init__(self, kernel: "Kernel", may_use: Callable[[str], bool], *, has_tokens: bool) -> None:
-        self._may_use = may_use
+    def __init__(self, kernel: "Kernel", *, has_tokens: bool) -> None:
         self._kernel = kernel
         self._node: Any = kernel.node  # a `Node`, which is a layer above
         self._has_tokens = has_tokens
@@ -403,7 +402,7 @@ class GatewayOperations:
         During an upgrade the id is the key, because a repeated request may reach a gateway of the earlier release.
         """
         key = incoming.idempotency_key
-        if not (key and incoming.requester and self._may_use("0.7.0")):
+        if not (key and incoming.requester and self._kernel.identity.may_write("ids_of_tokens")):
             return key
         own = f"{incoming.requester}:{key}"
         return own if len(own) <= KEY_CHARACTERS_MAX else hashlib.sha256(own.encode()).hexdigest()

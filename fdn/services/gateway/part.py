@@ -58,7 +58,7 @@ class GatewayPart(Part):
             where = "on a node with keys" if kernel.access else f"at {settings.listen}, beyond loopback,"
             hint = "set gateway.tokens_file to a file with lines `NAME TOKEN`"
             raise ConfigError(f"the gateway {where} needs tokens", hint=hint, key="gateway.tokens_file")
-        self._server = GatewayServer(kernel, settings, self._tokens, self.may_use)
+        self._server = GatewayServer(kernel, settings, self._tokens)
         await open_first_free(self._server.listener.open, settings.listen)
         _log.info("node %s has its gateway at %s", kernel.identity.name, self._server.listener.address)
 

@@ -7,7 +7,6 @@ import functools
 import logging
 import math
 import urllib.parse
-from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -68,9 +67,7 @@ class GatewayServer:
         is_serving: Whether the node has started, and the gateway's own stage of a drain has not ended.
     """
 
-    def __init__(
-        self, kernel: "Kernel", settings: GatewaySettings, tokens: GatewayTokens | None, may_use: Callable[[str], bool]
-    ) -> None:
+    def __init__(self, kernel: "Kernel", settings: GatewaySettings, tokens: GatewayTokens | None) -> None:
         self.listener = HttpListener(
             self._handle,
             "gateway.listen",
@@ -87,7 +84,7 @@ class GatewayServer:
         self._kernel = kernel
         self._settings = settings
         self._tokens = tokens
-        self.operations = GatewayOperations(kernel, may_use, has_tokens=tokens is not None)
+        self.operations = GatewayOperations(kernel, has_tokens=tokens is not None)
         # open requests by `is_long` and requester
         self._open_counts: collections.Counter[tuple[bool, str]] = collections.Counter()
 

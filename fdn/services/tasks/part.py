@@ -442,7 +442,7 @@ class TasksPart(Part):
 
     def _redacted(self, info: TaskInfo) -> TaskInfo:
         """Redact a task's error during an upgrade, because a leader of 0.6.0 describes it with its credentials."""
-        if not info.error or self.may_use("0.7.0"):
+        if not info.error or self.kernel.identity.may_write("redacted_errors"):
             return info
         return msgspec.structs.replace(info, error=redacted(info.error), traceback=redacted(info.traceback))
 

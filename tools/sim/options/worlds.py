@@ -14,6 +14,7 @@ import msgspec
 
 import fdn
 from fdn.runtime.control.request_dispatch import dispatch
+from fdn.runtime.membership.identity import NodeIdentity
 from fdn.services.log.reply_cache import LogReplyCache
 from fdn.services.partitions.tenant import REPLY_CACHE_PREFIX, OutboxEntry
 from fdn.services.tasks import messages
@@ -123,6 +124,7 @@ class _DirectWorld(Port):
     refusal = None
     number = epoch = 0
     timeout_s = 5.0
+    identity = NodeIdentity("w", "worker", generation=1)
 
     def __init__(self) -> None:
         super().__init__()
@@ -240,9 +242,6 @@ class _DirectPart(TasksPart):
         return await self._world.ask_leader(msgspec.msgpack.decode(request, type=messages.ToTaskLeader))
 
     async def _exists(self) -> bool:
-        return True
-
-    def may_use(self, version: str) -> bool:
         return True
 
 

@@ -19,7 +19,7 @@ from fdn.cli.member_versions import confirmed_version, listed_versions, upgrade_
 from fdn.cli.options import Invocation, cluster_options, duration, stacked
 from fdn.cli.output import Column, note, printable
 from fdn.errors import Conflict, Error, NotFound
-from fdn.runtime.membership.view import version_key
+from fdn.runtime.membership.version_gate import version_key
 from fdn.services.upgrade.commands.rolling.cluster_health import ClusterHealth
 from fdn.services.upgrade.commands.rolling.cluster_observer import ClusterObserver
 from fdn.services.upgrade.commands.rolling.restart_command import RestartCommand

@@ -4,8 +4,8 @@ import time
 import pytest
 
 import fdn
+from fdn.runtime.membership.identity import NodeIdentity
 from fdn.services.tasks.decisions import task_views
-from fdn.services.tasks.part import TasksPart
 from fdn.testing import Cluster, virtual
 from fdn.values.redaction import redacted, redacted_source
 from tests.unit.fdn.services.traces.shop import ON, ask
@@ -71,7 +71,7 @@ async def test_the_error_that_a_leader_of_the_last_release_describes_is_redacted
         with pytest.raises(fdn.RemoteError):
             await run.result()
         monkeypatch.setattr(task_views, "error_text", lambda _: "OSError: db://me:hunter2@host")
-        monkeypatch.setattr(TasksPart, "may_use", lambda self, version: version != "0.7.0")
+        monkeypatch.setattr(NodeIdentity, "may_write", lambda self, name: False)
         for request in ("task.get", "task.ls"):
             assert "db://me:[redacted]@host" in str(await ask(cluster[0], request, name=run.name, id=run.id))
 

@@ -9,7 +9,7 @@ from fdn.cli.connection import connected, find_member, member_client, members_of
 from fdn.cli.options import Invocation
 from fdn.cli.output import note, printable
 from fdn.errors import DeadlineExceeded, Error, NoQuorum, NotLeader, Unreachable
-from fdn.runtime.membership.view import version_key
+from fdn.runtime.membership.version_gate import version_key
 from fdn.services.upgrade.commands.rolling.cluster_health import ClusterHealth, MemberHealth, ReplicatedLog
 from fdn.transports.endpoint import Endpoint
 
