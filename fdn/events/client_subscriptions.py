@@ -247,7 +247,7 @@ class ClientSubscriptions:
             self._fail(origin, envelope.id, BadRequest(f"SUBSCRIBE cannot be read: {error}"))
             return
         subscription._is_for_client = subscription._warns_of_discards = True
-        subscription._has_long_drain = origin.has_handover  # an older client gives up after a few seconds
+        subscription._has_long_drain = origin.has_handover  # any other client gives up after a few seconds
         timeout_s = None if request.timeout_ms is None else max(0.0, request.timeout_ms / 1000)
         window_bytes = min(self._window_bytes, _LATEST_WINDOW_BYTES) if request.latest else self._window_bytes
         self._windows[key] = ClientWindow(origin, envelope.id, window_bytes, self._loop)

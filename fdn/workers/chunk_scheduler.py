@@ -321,7 +321,7 @@ class ChunkScheduler:
             access = None if is_service else self._node._access  # the registry has checked a service's permission
             if access and (denied := access.permissions.denial(node, "serve", f"fdn.task.{self._name}")):
                 raise denied
-            warn_of_options(self._node._warnings, self._name, reply.get("ignored", ()))
+            warn_of_options(self._node._warnings, self._name, reply["ignored"])
             self._admit(node, max(1, int(reply["slots"])), reply["digest"])
         except NotFound as error:
             self._distances.pop(node, None)
