@@ -11,7 +11,6 @@ from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
 __all__ = ("BatchTrace", "common_trace", "set_meta", "spread_trace")
 
-
 _CALL: Final = int(Kind.CALL)
 _TRACE: Final = int(MetaKey.TRACE)
 _CALLS_MIN: Final = 4  # fewer calls save less than the SENT envelope costs

@@ -29,7 +29,6 @@ __all__ = (
 
 Key: TypeAlias = str | bytes
 KEY_BYTES_MAX: Final = 256
-
 PRIORITIES: Final = range(-4, 5)
 _CLUSTERS_MAX: Final = 16
 _FORWARDED: Final = frozenset(
