@@ -194,9 +194,11 @@ def node_client(invocation: Invocation, name: str | None) -> Iterator["Client"]:
 
 def _combined_error(targets: Sequence[str], failures: Sequence[Error]) -> Error:
     """Combine the connection failures of all targets into one error."""
+    from fdn.client.dial_errors import names_cause  # imported late, as the client is
+
     for error in failures:
         # Keep a hint that names a specific cause, and replace any other.
-        if isinstance(error, Unreachable) and not any(it in error.hint for it in ("key", "name server", "event loop")):
+        if isinstance(error, Unreachable) and not names_cause(error):
             error.hint = _NO_NODE_HINT
     if len(failures) == 1:
         return failures[0]

@@ -6,7 +6,7 @@ import sys
 
 import click
 
-from fdn.errors import Error, RemoteError
+from fdn.errors import Error, RemoteError, to_wire
 from fdn.values.text import indented
 
 __all__ = ("ExitCode", "report")
@@ -48,6 +48,8 @@ def report(error: Error | click.ClickException, as_json: bool) -> int:
             hint = f"{context.get_usage()}; see {context.command_path} --help"
     if as_json:
         body = {"code": kind, "exit": status, "message": message, "hint": hint, "retryable": retryable, "notes": notes}
+        if isinstance(error, Error) and (details := to_wire(error).get("details")):
+            body["details"] = details
         sys.stderr.write(json.dumps({"error": body}) + "\n")
         return status
     # A message may quote a peer's data, which must not reach the terminal as control characters.

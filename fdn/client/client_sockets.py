@@ -618,6 +618,7 @@ def _explain(channel_socket: _ChannelSocket, event: int) -> Error | None:
         return Denied(
             f"{channel_socket.endpoint} does not let our key in: it is revoked, expired or unknown",
             hint="`fdn keys ls` lists the authorised keys",
+            keys_differ=True,
         )
     if event != zmq.EVENT_DISCONNECTED:
         return None
@@ -625,14 +626,16 @@ def _explain(channel_socket: _ChannelSocket, event: int) -> Error | None:
         return Unreachable(
             f"{channel_socket.endpoint} hung up",
             hint="does it want a key? Name one with key_file or FDN_KEY_FILE",
+            keys_differ=True,
             may_want_key=True,
         )
     if _lacks_keys(channel_socket):
         hint = "this client has a key, and the cluster uses none: omit key_file and FDN_KEY_FILE"
-        return Unreachable(f"{channel_socket.endpoint} runs without keys", hint=hint)
+        return Unreachable(f"{channel_socket.endpoint} runs without keys", hint=hint, keys_differ=True)
     return Unreachable(
         f"{channel_socket.endpoint} hung up on every key that nodes are authorised to listen with",
         hint="is `authorized`, beside our key, that of the cluster? Has the node's key expired?",
+        keys_differ=True,
     )
 
 
@@ -640,6 +643,7 @@ def _no_node_key(endpoint: str) -> Unreachable:
     return Unreachable(
         f"{endpoint} cannot be dialled: `authorized`, beside our key, has no unexpired key of a node",
         hint="renew an expired key with `fdn keys rotate NAME --days N`, and copy the new `authorized` here",
+        keys_differ=True,
     )
 
 

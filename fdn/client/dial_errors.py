@@ -7,7 +7,7 @@ from fdn.client.addresses import host_name
 from fdn.client.client_link import ClientLink
 from fdn.errors import Error, Unreachable
 
-__all__ = ("FAR_S", "advertised", "blames_address", "combined", "silence", "timed_out", "unresolved")
+__all__ = ("FAR_S", "advertised", "blames_address", "combined", "names_cause", "silence", "timed_out", "unresolved")
 
 FAR_S: Final = 0.1  # from this round trip on, the distance may explain a timeout
 _STALL_HINT: Final = (
@@ -28,6 +28,7 @@ def unresolved(endpoint: str, reason: str) -> Unreachable:
     return Unreachable(
         f"no node answers at {endpoint}: {host_name(endpoint)!r} does not resolve: {reason}",
         hint="check the host name and the name server, or give an IP address",
+        unresolved=True,
     )
 
 
@@ -35,16 +36,21 @@ def timed_out(link: ClientLink) -> Unreachable:
     """Return the error for an unfinished handshake, by the step that it has reached."""
     if link.round_trip_s >= FAR_S:
         message = f"the handshake with {link.endpoint} is unfinished: a round trip takes {link.round_trip_s:.2f} s"
-        return Unreachable(message, hint=_FAR_HINT)
+        return Unreachable(message, hint=_FAR_HINT, far=True)
     if link.accepted:
         message = f"no node answers at {link.endpoint}: it accepts the connection, but is stalled"
-        return Unreachable(message, hint=_STALL_HINT)
+        return Unreachable(message, hint=_STALL_HINT, stalled=True)
     return unresolved(link.endpoint, "the name server does not answer") if link.resolving else silence(link.endpoint)
 
 
 def blames_address(error: Error) -> bool:
     """Return whether a wrong address can explain an error. It cannot explain a refusal, a stall or a far node."""
-    return isinstance(error, Unreachable) and error.hint not in (_STALL_HINT, _FAR_HINT)
+    return isinstance(error, Unreachable) and error.facts.keys().isdisjoint(("far", "stalled"))
+
+
+def names_cause(error: Error) -> bool:
+    """Return whether a failed dial has a known cause, which its hint addresses."""
+    return not error.facts.keys().isdisjoint(("far", "keys_differ", "stalled", "unresolved"))
 
 
 def advertised(error: Error, by: str, what: str) -> Unreachable:

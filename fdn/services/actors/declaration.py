@@ -292,4 +292,4 @@ def _decoding(what: str) -> Iterator[None]:
     try:
         yield
     except BadRequest as error:
-        raise ConfigError(f"{what} cannot be decoded: {error.message.partition(': ')[2]}", hint=error.hint) from None
+        raise ConfigError(f"{what} cannot be decoded: {error.__cause__}", hint=error.hint) from None

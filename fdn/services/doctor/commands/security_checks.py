@@ -224,8 +224,7 @@ def _check_cluster(invocation: Invocation, settings: Settings) -> Iterator[Check
         if "act" not in error.facts:  # with `act`, the key was accepted and only lacks a permission
             yield CheckResult(name, Verdict.FAIL, error.message, "`fdn keys push` where this key was issued lets it in")
     except Unreachable as error:
-        # Only the hint tells a failed key handshake from a node that is not running.
-        if "key" in error.hint:
+        if "keys_differ" in error.facts:  # a node that is not running is no security finding
             remedy = "name its key in key_file" if not settings.key_file else "give every node a key, or none"
             yield CheckResult(
                 name, Verdict.FAIL, f"{error.message}: only one side uses keys, or the keys differ", remedy

@@ -165,8 +165,8 @@ def test_a_network_without_keys(doctor: Doctor):
         ([{"time": 100.0}, mock.Mock(lines=["b"], revision=2)], ["OK", "WARN"]),
         ([Denied("no")], ["FAIL"]),
         ([Denied("no", act="admin")], []),
-        ([Unreachable("no", hint="check the key")], ["FAIL"]),
-        ([Unreachable("no", hint="start a node")], []),
+        ([Unreachable("no", keys_differ=True)], ["FAIL"]),
+        ([Unreachable("no", hint="start the node of the keys")], []),
     ],
 )
 def test_verdicts_on_the_replies_of_a_cluster(answers, wanted):

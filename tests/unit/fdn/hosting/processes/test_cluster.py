@@ -3,6 +3,7 @@ from pathlib import Path
 
 import pytest
 
+from fdn.cli.exit_codes import report
 from fdn.errors import ConfigError, Conflict, Error
 from fdn.hosting.processes.child_cluster import ClusterPlan, describe_end, start_error
 
@@ -46,11 +47,20 @@ def test_a_nodes_own_error_is_passed_on():
     assert error.__notes__ == [f"its log is {LOG}"]
 
 
-def test_a_taken_port_error_names_the_option_that_helps():
-    text = written(code="conflict", message="tcp://127.0.0.1:9000 is taken by another process", hint="bind")
-    error = start_error("n1", 8, text, LOG, ClusterPlan(LOG.parent, base_port=9000, search=False))
-    assert isinstance(error, Conflict)
-    assert error.hint == "name another first port with --base-port (now 9000), or 0 for any"
+@pytest.mark.parametrize(
+    ("cause", "hint"),
+    [
+        (
+            Conflict("the port is taken", hint="bind", endpoint="tcp://127.0.0.1:9000"),
+            "name another first port with --base-port (now 9000), or 0 for any",
+        ),
+        (Conflict("tcp://127.0.0.1:9000 has a member of this name", hint="rename"), "rename"),
+    ],
+)
+def test_only_a_taken_port_error_names_the_option_for_ports(cause: Conflict, hint: str, capsys):
+    status = report(cause, as_json=True)
+    error = start_error("n1", status, capsys.readouterr().err, LOG, ClusterPlan(LOG.parent, base_port=9000))
+    assert (type(error), error.hint) == (Conflict, hint)
 
 
 def test_unstructured_output_of_a_node_is_quoted():
