@@ -113,7 +113,7 @@ if TYPE_CHECKING:
     from fdn.settings.node import Settings
     from fdn.settings.policy import Policy
     from fdn.settings.streams import StreamSettings
-    from fdn.verbs.members import NodeStats
+    from fdn.verbs.stats import NodeStats
     from fdn.warnings.problems import Problem, ProblemList
 
 __all__ = (
@@ -346,7 +346,7 @@ _DEFINING_MODULES: Final = {
     "Problem": "fdn.warnings.problems",
     "ProblemList": "fdn.warnings.problems",
     "Node": "fdn.node",
-    "NodeStats": "fdn.verbs.members",
+    "NodeStats": "fdn.verbs.stats",
     "Observer": "fdn.messages.observers",
     "Operator": "fdn.consensus.machine.commands",
     "Outgoing": "fdn.messages.interceptors",

@@ -116,7 +116,7 @@ from fdn.settings.policy import Policy
 from fdn.sync import BlockingDurableSubscription, ClientStream, ClientSubscription, NodeStream
 from fdn.values.durations import Duration
 from fdn.values.time_parsing import Moment as Moment_
-from fdn.verbs.members import NodeStats
+from fdn.verbs.stats import NodeStats
 from fdn.verbs.options import T as T__
 from fdn.verbs.options import WhenFull
 from fdn.warnings.problems import ProblemList

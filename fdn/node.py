@@ -67,7 +67,7 @@ from fdn.verbs.config import has_sections
 from fdn.verbs.coordination import NodeCoordinationMethods
 from fdn.verbs.events import NodeEventMethods
 from fdn.verbs.large_objects import NodeLargeObjectMethods
-from fdn.verbs.members import NodeMembershipMethods, NodeStats
+from fdn.verbs.members import NodeMembershipMethods
 from fdn.verbs.notebook_handlers import note_apps
 from fdn.verbs.options import WhenFull
 from fdn.verbs.services import NodeServiceMethods
@@ -82,7 +82,7 @@ else:
     # `NodeHandles` only declares the handles for type checkers. `add_handles` below adds the real ones.
     NodeHandles = object
 
-__all__ = ("HANDLES", "Node", "NodeStats", "TransportFactory", "WhenFull")
+__all__ = ("HANDLES", "Node", "TransportFactory", "WhenFull")
 
 _log = logging.getLogger(__name__)
 # the longest wait of a start for the members' offers, for their acknowledgements, or for the first health checks

@@ -32,11 +32,10 @@ The driver's duties, in order:
 5. Call `handle(Tick(), now)` when `next_deadline()` has come.
 """
 
-import dataclasses
 import math
 import random
 from collections.abc import Callable, Container, Iterable
-from typing import Final, assert_never
+from typing import TYPE_CHECKING, Final, assert_never
 
 import msgspec
 
@@ -62,6 +61,9 @@ from fdn.topologies.identity import NodeId
 from fdn.topologies.range_check import check_positive
 from fdn.topologies.swim.interface import Tick
 
+if TYPE_CHECKING:
+    from fdn.topologies.stats import RecordsStats
+
 __all__ = (
     "ForwardRecord",
     "PeerAlive",
@@ -78,7 +80,6 @@ __all__ = (
     "RecordsEffect",
     "RecordsInput",
     "RecordsSettings",
-    "RecordsStats",
     "SetBroadcastMode",
     "Version",
     "decode",
@@ -229,18 +230,6 @@ class RecordsSettings(msgspec.Struct, frozen=True, kw_only=True):
         return cls(sync_interval_s=1.0)
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class RecordsStats:
-    """Sizes, and counters since the start."""
-
-    records: int
-    total_bytes: int
-    pushed: int
-    compared: int  # replica comparisons that this node started
-    ignored: int  # records that were too long, invalid, from or about a departed member, or over the limit
-    version: Version = (0, 0)  # of our own record
-
-
 class Records:
     """One node's replica of all records.
 
@@ -308,7 +297,9 @@ class Records:
         keys = (owner.encode() for owner in (self._held if owners is None else owners))
         return pack_records(filter(None, (self._replica.get(key) for key in keys if key not in but)), bytes_max)
 
-    def stats(self) -> RecordsStats:
+    def stats(self) -> "RecordsStats":
+        from fdn.topologies.stats import RecordsStats
+
         replica = self._replica.stats()
         return RecordsStats(
             records=replica.entries,

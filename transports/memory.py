@@ -30,7 +30,8 @@ from fdn.transports.limits import Limits
 from fdn.transports.parcel import Buffer
 from fdn.transports.reply_batching import ListenerSender, SendOutcome
 from fdn.transports.simulated_connections import Cable, Cables, NetworkHost
-from fdn.transports.transport import Batch, ConnectionEvent, ConnectionStats, EventKind, ListenerStats, OnEvent, Receive
+from fdn.transports.stats import ListenerStats
+from fdn.transports.transport import Batch, ConnectionEvent, ConnectionStats, EventKind, OnEvent, Receive
 from fdn.transports.wire.envelope import Envelope
 
 __all__ = ("MemoryConnection", "MemoryListener", "MemoryNetwork", "MemoryTransport", "find_listener")

@@ -9,7 +9,7 @@ Everything here belongs to one event loop and one thread; nothing may be called 
 import enum
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 
@@ -19,6 +19,9 @@ from fdn.transports.open_run import OpenRun
 from fdn.transports.send_order import PeerReceivers
 from fdn.transports.shm.handles import Lender
 from fdn.transports.wire.envelope import Envelope
+
+if TYPE_CHECKING:
+    from fdn.transports.stats import ListenerStats
 
 __all__ = (
     "ATTACHMENTS",
@@ -31,7 +34,6 @@ __all__ = (
     "ConnectionStats",
     "EventKind",
     "Listener",
-    "ListenerStats",
     "OnEvent",
     "Receive",
     "Transport",
@@ -118,19 +120,6 @@ class ConnectionStats:
     superseded: int = 0  # queued messages replaced by a newer message of the same name
 
 
-@dataclass(frozen=True, slots=True)
-class ListenerStats:
-    """Counters of one listener since it was bound."""
-
-    batches_received: int = 0
-    messages_received: int = 0
-    bytes_received: int = 0
-    malformed: int = 0  # frames or envelopes that violate the wire specification
-    oversized: int = 0  # received frames above `frame_bytes_max`
-    refused_sends: int = 0  # sends to a peer that was gone, or whose queue was full
-    turned_away: int = 0  # connections closed by admission control, or for too much unread data
-
-
 class Listener(Protocol):
     """A bound ROUTER socket, or its in-memory equivalent."""
 
@@ -188,7 +177,7 @@ class Listener(Protocol):
         Unreadable messages count automatically. So does all traffic on coordination and gossip, which have no credit.
         """
 
-    def stats(self) -> ListenerStats: ...
+    def stats(self) -> "ListenerStats": ...
 
     def close(self) -> None:
         """Stop listening and drop every connection at once. Idempotent."""

@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from fdn.handlers.draining import DrainReport
     from fdn.metrics.api import Metrics
     from fdn.registry.service import Registry
-    from fdn.verbs.members import NodeStats
+    from fdn.verbs.stats import NodeStats
 
 __all__ = ("Kernel", "KernelNode", "PartLoader")
 

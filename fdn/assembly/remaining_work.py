@@ -177,7 +177,7 @@ class RemainingWork:
             ]
             if stage.name == "calls" and consumers is not None:
                 stages.append(Stage("jobs", consumers.drain, consumers.unfinished))
-            if stage.name == "sends" and self._kernel.blobs.stats().holdings.held:
+            if stage.name == "sends" and self._kernel.blobs.holds_any:
                 stages.append(Stage("blobs", self._drain_blobs, self._kernel.blobs.transfers))
             stages.append(stage)
         return tuple(stages)

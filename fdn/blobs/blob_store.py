@@ -21,15 +21,14 @@ from collections.abc import (
     Iterable,
     Sequence,
 )
-from dataclasses import dataclass
 from threading import get_ident
 from typing import TYPE_CHECKING, Any
 
 import blake3
 
 from fdn.blobs.disk_threads import BlobThreadPool
-from fdn.blobs.download import BlobFetch, BlobFetcher, FetchStats, SendBlobRequest
-from fdn.blobs.held_blobs import BlobService, HeldBlobs, HeldSource, HoldingStats
+from fdn.blobs.download import BlobFetch, BlobFetcher, SendBlobRequest
+from fdn.blobs.held_blobs import BlobService, HeldBlobs, HeldSource
 from fdn.errors import BadRequest
 from fdn.messages.blob import Blob, Progress, backends_of
 from fdn.messages.blob_outline import BlobOutline, Buffer
@@ -38,8 +37,9 @@ from fdn.settings import BlobSettings
 
 if TYPE_CHECKING:
     from fdn.blobs.content import BlobContent
+    from fdn.blobs.stats import BlobsStats
 
-__all__ = ("BlobSource", "BlobsStats", "NodeBlobStore")
+__all__ = ("BlobSource", "NodeBlobStore")
 
 BlobSource = (
     str
@@ -51,14 +51,6 @@ BlobSource = (
     | AsyncIterable[bytes | bytearray | memoryview]
 )
 _PATH_TYPES = (str, os.PathLike)
-
-
-@dataclass(frozen=True, slots=True)
-class BlobsStats:
-    """Blob counters since the start, and current sizes."""
-
-    holdings: HoldingStats
-    fetched: FetchStats
 
 
 class NodeBlobStore:
@@ -183,6 +175,11 @@ class NodeBlobStore:
         else:  # the caller's thread, in a program that uses `fdn.sync`
             self._loop.call_soon_threadsafe(self._holdings.release, reference.id, hold)
 
+    @property
+    def holds_any(self) -> bool:
+        """Whether this node holds a blob."""
+        return not self._holdings.is_empty
+
     def transfers(self) -> int:
         """Return the number of running transfers from this node."""
         return self._holdings.transfers(self._loop.time())
@@ -195,7 +192,9 @@ class NodeBlobStore:
         self._holdings.clear()
         self._threads.close()
 
-    def stats(self) -> BlobsStats:
+    def stats(self) -> "BlobsStats":
+        from fdn.blobs.stats import BlobsStats
+
         return BlobsStats(self._holdings.stats(), self._fetcher.stats())
 
     async def _open_and_hash(self, source: Any) -> "tuple[BlobContent, BlobOutline]":

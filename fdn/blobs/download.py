@@ -13,8 +13,7 @@ import asyncio
 import collections
 import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Sequence
-from dataclasses import dataclass
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -27,7 +26,10 @@ from fdn.scopes.context import scope_var
 from fdn.settings import BlobSettings
 from fdn.values.backoff import Backoff
 
-__all__ = ("BlobFetch", "BlobFetcher", "FetchStats", "SendBlobRequest")
+if TYPE_CHECKING:
+    from fdn.blobs.stats import FetchStats
+
+__all__ = ("BlobFetch", "BlobFetcher", "SendBlobRequest")
 
 # node, request name, payload, timeout in seconds, type of the result
 SendBlobRequest = Callable[[str, str, Any, float, Any], Awaitable[Any]]
@@ -42,16 +44,6 @@ _BACKOFF: Final = Backoff(0.05, 2.0, jitter=0.5)  # after every holder has faile
 _QUERIED_MAX: Final = 32  # members that one search for holders queries
 _SEARCH_INTERVAL_S: Final = 1.0
 _SEARCH_TIMEOUT_S: Final = 2.0  # the timeout for the replies of that search
-
-
-@dataclass(frozen=True, slots=True)
-class FetchStats:
-    """Counters since the start."""
-
-    pieces: int  # valid chunks received
-    bytes: int
-    retried: int  # requests retried, at any holder
-    corrupt: int  # replies that failed verification
 
 
 class BlobFetcher:
@@ -80,7 +72,9 @@ class BlobFetcher:
         self._others = others
         self.chunks = self.bytes = self.retried = self.corrupt = 0
 
-    def stats(self) -> FetchStats:
+    def stats(self) -> "FetchStats":
+        from fdn.blobs.stats import FetchStats
+
         return FetchStats(self.chunks, self.bytes, self.retried, self.corrupt)
 
     async def locate(self, reference: Reference, known: Collection[str]) -> list[str]:

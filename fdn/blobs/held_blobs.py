@@ -6,7 +6,6 @@ Readers do not count: releasing a blob ends the downloads of other nodes, and th
 
 import asyncio
 import collections
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -18,6 +17,7 @@ from fdn.messages.blob_outline import DIGEST_BYTES, BlobOutline, Buffer
 
 if TYPE_CHECKING:
     from fdn.blobs.content import BlobContent
+    from fdn.blobs.stats import HoldingStats
 
 __all__ = (
     "OUTLINE_CHUNKS_MAX",
@@ -29,7 +29,6 @@ __all__ = (
     "HeldBlob",
     "HeldBlobs",
     "HeldSource",
-    "HoldingStats",
     "blob_requests",
 )
 
@@ -62,17 +61,6 @@ class BlobReadRequest(msgspec.Struct, frozen=True):
     id: bytes
     offset: int
     length: int
-
-
-@dataclass(frozen=True, slots=True)
-class HoldingStats:
-    """Counters and current sizes of the blobs that this node holds."""
-
-    held: int  # blobs held
-    held_bytes: int  # bytes of all held blobs
-    memory_bytes: int  # bytes of the blobs held in memory
-    reads: int
-    bytes_read: int
 
 
 def blob_requests(service: "BlobService") -> Service:
@@ -168,6 +156,10 @@ class HeldBlobs:
         self._memory = 0
         self.reads = self.bytes_read = 0
 
+    @property
+    def is_empty(self) -> bool:
+        return not self._held
+
     def check_capacity(self, memory: int = 0) -> None:
         """Raise `Overloaded` if another blob, with `memory` bytes in memory, would exceed a limit."""
         if len(self._held) >= self._held_max:
@@ -231,7 +223,9 @@ class HeldBlobs:
         self._held.clear()
         self._memory = 0
 
-    def stats(self) -> HoldingStats:
+    def stats(self) -> "HoldingStats":
+        from fdn.blobs.stats import HoldingStats
+
         return HoldingStats(
             held=len(self._held),
             held_bytes=sum(held.outline.size for held in self._held.values()),

@@ -26,9 +26,8 @@ import asyncio
 import random
 from asyncio import Future
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import dataclass
 from math import floor
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -65,28 +64,16 @@ from fdn.transports.parcel import Body, Parcel
 from fdn.transports.transport import Connection
 from fdn.transports.wire.envelope import Envelope, Kind
 
-__all__ = ("Caller", "CallerStats")
+if TYPE_CHECKING:
+    from fdn.calls.stats import CallerStats
+
+__all__ = ("Caller",)
 
 # Plain numbers: looking up an enum member costs as much as making an envelope.
 _CAST: Final = int(Kind.CAST)
 _CALL: Final = int(Kind.CALL)
 _FORWARDED_DIVISOR: Final = 8  # above `calls.in_flight_max` divided by this, clients' calls are forwarded as streams
 _SMALL_BYTES: Final = 2048  # a body that fits into any batch
-
-
-@dataclass(frozen=True, slots=True)
-class CallerStats:
-    """A node's counters of outgoing calls and casts, since its start."""
-
-    calls: int
-    casts: int
-    in_flight: int
-    deadline_exceeded: int
-    cancelled: int
-    retried: int
-    stray_answers: int  # replies that were late, matched no call, or came from the wrong node
-    streams: int  # calls with streams that are open now
-    overruns: int  # items of streamed replies beyond the granted credit
 
 
 class Caller(PendingCalls):
@@ -640,7 +627,9 @@ class Caller(PendingCalls):
             self._on_abandoned(call_id)
             raise
 
-    def stats(self) -> CallerStats:
+    def stats(self) -> "CallerStats":
+        from fdn.calls.stats import CallerStats
+
         self._count_run()
         return CallerStats(
             calls=self._n_calls,

@@ -7,8 +7,7 @@ announcements from other neighbours, and request the event from those.
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -27,7 +26,10 @@ from fdn.transports.parcel import Parcel
 from fdn.transports.transport import Connection
 from fdn.transports.wire.envelope import Envelope, Kind
 
-__all__ = ("EVENT_TREES", "EventTrees", "EventTreesStats", "TreeEvent")
+if TYPE_CHECKING:
+    from fdn.events.stats import EventTreesStats
+
+__all__ = ("EVENT_TREES", "EventTrees", "TreeEvent")
 
 EVENT_TREES: Final = "fdn.events"
 _SETTINGS: Final = plumtree.PlumtreeSettings()
@@ -47,16 +49,6 @@ class TreeEvent(msgspec.Struct, frozen=True, array_like=True):
     meta: dict[int, Any] | None
     deadline_ms: int
     body: msgspec.Raw
-
-
-@dataclass(frozen=True, slots=True)
-class EventTreesStats:
-    """Counters since the start."""
-
-    plumtree: plumtree.PlumtreeStats
-    lost: int  # events from other nodes that never arrived
-    late: int  # events dropped because they arrived after being counted as lost
-    malformed: int
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -138,7 +130,9 @@ class EventTrees:
         """Stop forwarding. Idempotent."""
         self._pump.close()
 
-    def stats(self) -> EventTreesStats:
+    def stats(self) -> "EventTreesStats":
+        from fdn.events.stats import EventTreesStats
+
         return EventTreesStats(
             self._core.stats(), self._reorder_buffer.lost, self._reorder_buffer.late, self._malformed
         )

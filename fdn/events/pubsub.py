@@ -16,13 +16,12 @@ import asyncio
 import functools
 import inspect
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from dataclasses import dataclass
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 
 from fdn.errors import ConfigError, Error, Overloaded
-from fdn.events.broadcast_trees import EventTrees, EventTreesStats, TreeEvent
+from fdn.events.broadcast_trees import EventTrees, TreeEvent
 from fdn.events.event_runs import SharedRun
 from fdn.events.handler_options import check_concurrency
 from fdn.events.handler_subscriptions import HandledSubscription, OrderedBy
@@ -55,7 +54,10 @@ from fdn.settings import Settings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.runs import run_length
 
-__all__ = ("ClientEvents", "Events", "EventsStats")
+if TYPE_CHECKING:
+    from fdn.events.stats import EventsStats
+
+__all__ = ("ClientEvents", "Events")
 
 _NO_TICKET: Final = NoTicket()
 _EVENT: Final = int(Kind.EVENT)  # looking up an enum member costs as much as making an envelope
@@ -69,31 +71,6 @@ class ClientEvents(Protocol):
     def publish(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None: ...
 
     def on_run(self, origin: Origin, run: Envelope, ticket: Ticket) -> None: ...
-
-
-@dataclass(frozen=True, slots=True)
-class EventsStats:
-    """Counters since the start."""
-
-    published: int  # events published here
-    sent: int  # envelopes sent to other nodes; an event without subscribers is not sent
-    unreachable: int  # nodes that wanted an event and could not be reached
-    received: int  # events received from other nodes
-    unwanted: int  # received events that matched no subscription
-    malformed: int
-    dropped: int  # events dropped by full subscriptions
-    failed: int  # invalid payloads, and handlers that raised
-    expired: int  # events whose deadline had passed
-    pending: int  # events queued in subscriptions
-    subscriptions: int
-    trees: EventTreesStats
-    broadcast: int = 0  # envelopes that sending each event to every other member would have taken
-    saved: int = 0  # of `broadcast`, the envelopes that no subscription wanted
-
-    @property
-    def saved_ratio(self) -> float:
-        """The share of event traffic that routing by interest has saved."""
-        return self.saved / max(1, self.broadcast)
 
 
 class Events:
@@ -489,7 +466,9 @@ class Events:
             if (holdup := subscription._find_holdup()) is not None:
                 yield WatchedReceiver(subscription, subscription.pattern, is_service=False), holdup
 
-    def stats(self) -> EventsStats:
+    def stats(self) -> "EventsStats":
+        from fdn.events.stats import EventsStats
+
         dropped, failed, expired = self._local.counts()
         publisher = self.publisher
         broadcast, saved = publisher.general.savings.totals(

@@ -22,7 +22,7 @@ import asyncio
 import collections
 import dataclasses
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from msgspec import Raw
 from msgspec.structs import force_setattr, replace
@@ -42,7 +42,6 @@ from fdn.handlers.queued_jobs import QueuedJobs
 from fdn.handlers.request_stream import WITHDRAWN, deliver_item
 from fdn.handlers.result_encoder import ResultEncoder
 from fdn.handlers.services import Method, Service
-from fdn.handlers.stats import DispatchStats
 from fdn.handlers.stream_flow_control import Window, read_window
 from fdn.handlers.worker_tasks import CastRun, WorkerTasks
 from fdn.messages.conflation import LATEST
@@ -63,7 +62,10 @@ from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.runs import bodies_of, run_length, split_run
 from fdn.warnings.messages import DELIVERY_ENDS_EARLY
 
-__all__ = ("PING", "ClientForwarder", "DispatchStats", "Dispatcher", "no_longer_served")
+if TYPE_CHECKING:
+    from fdn.handlers.stats import DispatchStats
+
+__all__ = ("PING", "ClientForwarder", "Dispatcher", "no_longer_served")
 
 # Plain numbers: looking up an enum member costs as much as making an envelope.
 _CAST = int(Kind.CAST)
@@ -573,7 +575,9 @@ class Dispatcher(QueuedJobs):
         for service in self._services.values():
             service.close()
 
-    def stats(self) -> DispatchStats:
+    def stats(self) -> "DispatchStats":
+        from fdn.handlers.stats import DispatchStats
+
         running = collections.Counter(job.method.service for job in self._calls.values())
         services = self._services.values()
         # `jobless` counts the running calls that have no entry in `_calls`.

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from fdn.errors import ConfigError, raised_by_handler
 from fdn.handlers.callees import callees_var
 from fdn.handlers.injection import Construction
-from fdn.handlers.stats import ServiceCounts
+from fdn.handlers.service_counts import ServiceCounts
 from fdn.handlers.worker_tasks import WorkerTasks
 from fdn.messages.conflation import Series
 from fdn.messages.offers import Offer, Variant

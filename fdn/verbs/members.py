@@ -1,63 +1,30 @@
 """The membership methods of a node: its own identity, the other members, and system requests to them."""
 
-import dataclasses
 import functools
 import operator
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-import fdn
 from fdn.assembly.builder import Assembly
-from fdn.blobs.blob_store import BlobsStats
-from fdn.calls.caller import CallerStats
 from fdn.errors import BadRequest, NotFound
-from fdn.handlers.dispatch import DispatchStats
 from fdn.messages.offers import Offer
 from fdn.registry.service import Registry
 from fdn.registry.system.topology import Topology
-from fdn.runtime.data.data_plane import DataPlaneStats
 from fdn.runtime.diagnostics.facts import Fact
 from fdn.runtime.membership.view import EMPTY_VIEW, Member, View
 from fdn.runtime.parts.hand_over import PendingMove, RetireReport
-from fdn.runtime.parts.part_stats import OutsideStats, TimersStats
 from fdn.transports.channel import Channel
-from fdn.transports.shm.pool import PoolStats
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.tables import TableTuple
 
 if TYPE_CHECKING:
-    import fdn.events.delivery.acked_delivery
-    import fdn.events.pubsub
-    import fdn.registry.resilience.resilient_caller
-    import fdn.runtime.control.control_interface
     from fdn.metrics.api import Metrics
     from fdn.metrics.query import MetricsQuery, MetricsResult
     from fdn.runtime.control.ask_all import ClusterAnswers, MemberSelection, Merge
     from fdn.verbs.port import NodePort
+    from fdn.verbs.stats import NodeStats
 
-__all__ = ("NodeMembershipMethods", "NodeStats")
-
-
-@dataclass(frozen=True, slots=True)
-class NodeStats:
-    """One frozen snapshot of every component's counters."""
-
-    # The quoted types load when a node starts. Their full names let `get_type_hints` find them.
-    control: "fdn.runtime.control.control_interface.ControlPlaneStats"
-    data: DataPlaneStats
-    calls: CallerStats
-    dispatch: DispatchStats
-    events: "fdn.events.pubsub.EventsStats"
-    timers: TimersStats
-    blobs: BlobsStats
-    delivery: "fdn.events.delivery.acked_delivery.AckedDeliveryStats"
-    # the pool of shared memory
-    shared: PoolStats
-    services: "fdn.registry.resilience.resilient_caller.ServicesStats"
-    # the HTTP and DNS servers
-    outside: OutsideStats
-    parts: Mapping[str, Any] = dataclasses.field(default_factory=dict)  # counters of the loaded parts, by name
+__all__ = ("NodeMembershipMethods",)
 
 
 class NodeMembershipMethods(Assembly):
@@ -274,8 +241,11 @@ class NodeMembershipMethods(Assembly):
         report: RetireReport = await (await self._parts.load("retirement")).retire(timeout_s, progress)
         return report
 
-    async def stats(self) -> NodeStats:
+    async def stats(self) -> "NodeStats":
         """Return a snapshot of every component's counters."""
+        from fdn.runtime.stats import OutsideStats, TimersStats
+        from fdn.verbs.stats import NodeStats
+
         self._check_running()
         control = await self._host.call(self._control.stats)
         # the remaining fields of `NodeStats`, by name

@@ -28,7 +28,10 @@ LOADED_AT_FIRST_USE = (
     "fdn.registry.balancing.pool",
     "fdn.registry.resilience",
     "fdn.registry.match_expressions",
+    "fdn.runtime.stats",
     "fdn.topologies.client_server.client_server",
+    "fdn.topologies.hyparview.hyparview",
+    "fdn.topologies.stats",
 )
 LOCK_MODULES_MAX = 70
 ONLY_ON_LOG_REPLICAS = (
@@ -118,7 +121,7 @@ def test_a_start_loads_few_modules(costs):
 
 
 def test_a_start_compiles_few_dataclasses(costs):
-    assert "SwimStats" in costs["standard"]  # `dataclasses.asdict` of `node.stats()` needs it to be one
+    assert "ConnectionStats" in costs["standard"]  # `dataclasses.asdict` of `node.stats()` needs it to be one
     assert len(costs["standard"]) <= STANDARD_DATACLASSES_MAX
 
 

@@ -28,12 +28,12 @@ from fdn import errors, settings
 from fdn.cli import exit_codes
 from fdn.cli.examples import examples_of
 from fdn.cli.root import root as command_root
-from fdn.node import NodeStats
 from fdn.parts import resolve
 from fdn.runtime.diagnostics import facts
 from fdn.settings import config_file
 from fdn.settings.node import part_sections
 from fdn.values import units
+from fdn.verbs.stats import NodeStats
 from fdn.warnings.kinds import AREAS, kinds_of
 from fdn.warnings.log import NOTICE_S, NOTICES_MAX, PLACES_MAX
 from tools.docs import api_reference, face_types

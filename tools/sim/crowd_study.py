@@ -17,7 +17,9 @@ from typing import Any, Final
 from fdn.runtime.membership.machine_load import RUNNABLE_PER_CORE
 from fdn.topologies import overlay, swim
 from fdn.topologies.cluster_sizes import LARGE_MEMBERS
-from fdn.topologies.hyparview import HyParView, HyParViewSettings, Peer
+from fdn.topologies.hyparview import Peer
+from fdn.topologies.hyparview.hyparview import HyParView
+from fdn.topologies.hyparview.settings import HyParViewSettings
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.messages import Gossip, PushPull
 from tools.sim.study import Study, StudyRequest

@@ -19,7 +19,8 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Any, Final
 
-from fdn.topologies.hyparview import HyParView, HyParViewSettings
+from fdn.topologies.hyparview.hyparview import HyParView
+from fdn.topologies.hyparview.settings import HyParViewSettings
 from fdn.topologies.identity import NodeId
 from tools.sim.branches import play_branches
 from tools.sim.floods import Floods

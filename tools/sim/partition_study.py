@@ -22,7 +22,9 @@ import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from fdn.topologies.hyparview import HyParView, HyParViewSettings, Peer
+from fdn.topologies.hyparview import Peer
+from fdn.topologies.hyparview.hyparview import HyParView
+from fdn.topologies.hyparview.settings import HyParViewSettings
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim import MemberClaim, Status, SwimSettings
 from tools.sim.branches import play_branches

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.topologies.hyparview import HyParViewSettings
+from fdn.topologies.hyparview.settings import HyParViewSettings
 from fdn.topologies.identity import NodeId
 from fdn.topologies.plumtree import PlumtreeSettings
 from tools.sim.branches import play_branches

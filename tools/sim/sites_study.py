@@ -9,7 +9,7 @@ import math
 from collections.abc import Mapping
 from typing import Any, Final
 
-from fdn.topologies.hyparview import HyParViewSettings
+from fdn.topologies.hyparview.settings import HyParViewSettings
 from fdn.topologies.identity import NodeId
 from tools.sim.branches import play_branches
 from tools.sim.graphs import clustering, components, path_length

@@ -8,7 +8,9 @@ import random
 from collections.abc import Sequence
 from typing import Final
 
-from fdn.topologies.hyparview import HyParView, HyParViewSettings, Peer
+from fdn.topologies.hyparview import Peer
+from fdn.topologies.hyparview.hyparview import HyParView
+from fdn.topologies.hyparview.settings import HyParViewSettings
 from fdn.topologies.swim import MemberClaim, Status, SwimSettings
 from fdn.topologies.swim.suspicion_timers import timeout_min_s
 from tools.sim import faults

@@ -26,14 +26,13 @@ The driver's duties, in order:
 import math
 import random
 from collections.abc import Iterable, Mapping
-from typing import TypeVar, assert_never
+from typing import TYPE_CHECKING, TypeVar, assert_never
 
 from fdn.topologies.anti_entropy.interface import (
     AntiEntropyEffect,
     AntiEntropyInput,
     AntiEntropyReceived,
     AntiEntropySend,
-    AntiEntropyStats,
     DropEntry,
     EntryChanged,
     LearnEntry,
@@ -55,6 +54,9 @@ from fdn.topologies.anti_entropy.messages import (
 from fdn.topologies.anti_entropy.settings import AntiEntropySettings
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.interface import Tick
+
+if TYPE_CHECKING:
+    from fdn.topologies.stats import AntiEntropyStats
 
 __all__ = ("AntiEntropy",)
 
@@ -140,7 +142,9 @@ class AntiEntropy:
         """Return the root digest of the Merkle tree. Replicas with equal roots hold equal entries."""
         return self._tree.digest("")
 
-    def stats(self) -> AntiEntropyStats:
+    def stats(self) -> "AntiEntropyStats":
+        from fdn.topologies.stats import AntiEntropyStats
+
         return AntiEntropyStats(
             entries=len(self._tree),
             total_bytes=self._total_bytes,

@@ -1,7 +1,5 @@
 """The inputs and effects of the anti-entropy core."""
 
-from dataclasses import dataclass
-
 import msgspec
 
 from fdn.topologies.anti_entropy.messages import Message, VersionedEntry
@@ -13,7 +11,6 @@ __all__ = (
     "AntiEntropyInput",
     "AntiEntropyReceived",
     "AntiEntropySend",
-    "AntiEntropyStats",
     "DropEntry",
     "EntryChanged",
     "LearnEntry",
@@ -78,17 +75,3 @@ class EntryChanged(msgspec.Struct, frozen=True):
 
 
 AntiEntropyEffect = AntiEntropySend | EntryChanged
-
-
-@dataclass(frozen=True, slots=True)
-class AntiEntropyStats:
-    """Current sizes, and counters since the start."""
-
-    entries: int
-    total_bytes: int  # bytes of all keys and values
-    rounds: int  # rounds that this node started
-    parts: int  # subtrees of the Merkle tree that differed
-    taken: int  # entries accepted from peers
-    given: int  # entries sent to peers
-    deferred: int  # requests that exceeded the limit of one reply
-    ignored: int  # inputs that were invalid, too large, or over the capacity

@@ -1,8 +1,8 @@
-"""HyParView: a partial-view overlay for thousands of nodes. Start with `fdn.topologies.hyparview.hyparview`."""
+"""HyParView: a partial-view overlay for thousands of nodes. Start with `fdn.topologies.hyparview.hyparview`.
 
-from fdn.topologies.hyparview.hyparview import HyParView
-from fdn.topologies.hyparview.interface import HyParViewStats
+Every node decodes the messages. The core is imported only when a node runs this overlay.
+"""
+
 from fdn.topologies.hyparview.messages import Message, Peer
-from fdn.topologies.hyparview.settings import HyParViewSettings
 
-__all__ = ("HyParView", "HyParViewSettings", "HyParViewStats", "Message", "Peer")
+__all__ = ("Message", "Peer")

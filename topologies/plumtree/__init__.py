@@ -11,7 +11,6 @@ from fdn.topologies.plumtree.interface import (
     PlumtreeInput,
     PlumtreeReceived,
     PlumtreeSend,
-    PlumtreeStats,
 )
 from fdn.topologies.plumtree.messages import BroadcastId, Message, decode, encode
 from fdn.topologies.plumtree.plumtree import Plumtree
@@ -32,7 +31,6 @@ __all__ = (
     "PlumtreeReceived",
     "PlumtreeSend",
     "PlumtreeSettings",
-    "PlumtreeStats",
     "decode",
     "encode",
 )

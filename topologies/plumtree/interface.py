@@ -1,7 +1,5 @@
 """The inputs and effects of the Plumtree core."""
 
-from dataclasses import dataclass
-
 import msgspec
 
 from fdn.topologies.identity import NodeId
@@ -19,7 +17,6 @@ __all__ = (
     "PlumtreeInput",
     "PlumtreeReceived",
     "PlumtreeSend",
-    "PlumtreeStats",
 )
 
 # -- inputs
@@ -87,22 +84,3 @@ class Missed(msgspec.Struct, frozen=True):
 
 
 PlumtreeEffect = PlumtreeSend | Delivered | Missed
-
-
-@dataclass(frozen=True, slots=True)
-class PlumtreeStats:
-    """Current sizes, and counters since the start."""
-
-    neighbours: int
-    eager_push_peers: int  # eager peers on the shared tree
-    trees: int  # trees that belong to a single root
-    missing: int  # messages announced but not yet received
-    stored: int
-    delivered: int
-    duplicates: int
-    announced: int  # ids sent in IHave messages
-    grafts: int  # Graft messages sent
-    prunes: int
-    optimisations: int  # times that a tree adopted a shorter path
-    missed: int
-    ignored: int  # invalid or oversized messages

@@ -31,7 +31,7 @@ The driver's duties, in order:
 """
 
 import math
-from typing import assert_never
+from typing import TYPE_CHECKING, assert_never
 
 from fdn.topologies.identity import NodeId
 from fdn.topologies.plumtree.broadcast_cache import BroadcastCache, CachedBroadcast
@@ -46,7 +46,6 @@ from fdn.topologies.plumtree.interface import (
     PlumtreeInput,
     PlumtreeReceived,
     PlumtreeSend,
-    PlumtreeStats,
 )
 from fdn.topologies.plumtree.messages import (
     ID_MAX,
@@ -66,6 +65,9 @@ from fdn.topologies.plumtree.received_ids import ReceivedIds
 from fdn.topologies.plumtree.settings import PlumtreeSettings
 from fdn.topologies.plumtree.trees import BroadcastTrees
 from fdn.topologies.swim.interface import Tick
+
+if TYPE_CHECKING:
+    from fdn.topologies.stats import PlumtreeStats
 
 __all__ = ("Plumtree",)
 
@@ -165,7 +167,9 @@ class Plumtree:
         """Return the neighbours that get only announcements."""
         return self._trees.lazy_push_peers(root)
 
-    def stats(self) -> PlumtreeStats:
+    def stats(self) -> "PlumtreeStats":
+        from fdn.topologies.stats import PlumtreeStats
+
         return PlumtreeStats(
             neighbours=self._trees.neighbor_count,
             eager_push_peers=len(self._trees.eager_push_peers(SHARED)),

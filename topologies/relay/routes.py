@@ -18,8 +18,7 @@ The driver's duties, in order:
 
 import random
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
-from typing import Final, assert_never
+from typing import TYPE_CHECKING, Final, assert_never
 
 import msgspec
 
@@ -28,6 +27,9 @@ from fdn.topologies.relay.direct_route import DirectRouteMeter
 from fdn.topologies.relay.messages import RELAYS_MAX, Echo, PathReply, PathRequest, Probe, RelayMessage
 from fdn.topologies.relay.settings import RouteSettings
 from fdn.topologies.swim.interface import Tick
+
+if TYPE_CHECKING:
+    from fdn.topologies.stats import RelayStats
 
 __all__ = (
     "AdoptRoute",
@@ -38,7 +40,6 @@ __all__ = (
     "RelayReceived",
     "RelayRoutes",
     "RelaySend",
-    "RelayStats",
     "Route",
     "RouteChanged",
     "TargetsInUse",
@@ -123,17 +124,6 @@ class RouteChanged(msgspec.Struct, frozen=True):
 
 
 RelayEffect = RelaySend | RouteChanged
-
-
-@dataclass(frozen=True, slots=True)
-class RelayStats:
-    """Current routes, and counters since the start."""
-
-    in_use: int  # members whose direct route is measured
-    relayed: int  # members reached through relays
-    changes: int  # route changes
-    asked: int  # path requests received
-    ignored: int  # replies that were unsolicited or invalid
 
 
 class _Offer(msgspec.Struct):
@@ -232,7 +222,9 @@ class RelayRoutes:
         ]
         return f"{route}: {target.why} ({'; '.join(known)})"
 
-    def stats(self) -> RelayStats:
+    def stats(self) -> "RelayStats":
+        from fdn.topologies.stats import RelayStats
+
         return RelayStats(len(self._targets), len(self.routes()), self._n_changes, self._n_requests, self._n_ignored)
 
     def handle(self, input: RelayInput, now: float) -> list[RelayEffect]:

@@ -18,7 +18,6 @@ from fdn.topologies.swim.interface import (
     Received,
     Refuted,
     Send,
-    SwimStats,
     Tick,
 )
 from fdn.topologies.swim.messages import MemberClaim, Message, Status, decode, encode
@@ -48,7 +47,6 @@ __all__ = (
     "Status",
     "Swim",
     "SwimSettings",
-    "SwimStats",
     "Tick",
     "decode",
     "encode",

@@ -1,7 +1,6 @@
 """The inputs and effects of the SWIM core."""
 
 import enum
-from dataclasses import dataclass
 
 import msgspec
 
@@ -25,7 +24,6 @@ __all__ = (
     "Received",
     "Refuted",
     "Send",
-    "SwimStats",
     "Tick",
 )
 
@@ -157,22 +155,3 @@ class JoinersPreviewed(msgspec.Struct, frozen=True):
 
 
 Effect = Send | MemberChanged | Refuted | JoinersAdmitted | JoinersPreviewed
-
-
-@dataclass(frozen=True, slots=True)
-class SwimStats:
-    """Counters since the start, and three sizes."""
-
-    members: int  # alive or suspect members, excluding this node
-    suspects: int
-    remembered: int  # remembered members that died or left
-    probes: int
-    probes_failed: int
-    indirect_probes: int  # probes repeated through other members
-    suspicions: int
-    deaths: int
-    refutations: int
-    claims_ignored: int  # membership claims that were invalid, or over the message or table limit
-    health_score: int  # local health: 0 is healthy; higher means missed replies and slower probing
-    acks_unexpected: int  # late or unsolicited acknowledgements
-    pauses: int  # times when this node itself had not run

@@ -63,7 +63,7 @@ The driver's duties, in order:
 import math
 import random
 from collections.abc import Callable, Iterable, Mapping
-from typing import assert_never
+from typing import TYPE_CHECKING, assert_never
 
 import msgspec
 
@@ -88,7 +88,6 @@ from fdn.topologies.swim.interface import (
     RanLate,
     Received,
     Send,
-    SwimStats,
     Tick,
 )
 from fdn.topologies.swim.join_storm import BATCHING_MEMBERS_MIN
@@ -111,6 +110,9 @@ from fdn.topologies.swim.messages import (
 from fdn.topologies.swim.probe import PingPeer, ProbeEvent, ProbeFailed, SendNack, SendPingReqs
 from fdn.topologies.swim.settings import SwimSettings
 from fdn.topologies.swim.swim_state import LIVE, SwimState
+
+if TYPE_CHECKING:
+    from fdn.topologies.stats import SwimStats
 
 __all__ = ("Swim",)
 
@@ -185,6 +187,11 @@ class Swim:
     def is_joining(self, is_joining: bool) -> None:
         self._state.is_joining = is_joining
 
+    @property
+    def live_count(self) -> int:
+        """The number of alive and suspect members."""
+        return self._membership.live_count
+
     def members(self, now: float | None = None) -> Mapping[NodeId, MemberClaim]:
         """Return all claims, including this node's, as a new map. Ages count up to `now`, or up to the last input."""
         return {claim.subject: claim for claim in self._membership.claims(now or self._last_now or 0.0)}
@@ -236,7 +243,9 @@ class Swim:
         """Return the claims behind a member's status: accusations, confirmations and refutations."""
         return self._history.about(peer)
 
-    def stats(self) -> SwimStats:
+    def stats(self) -> "SwimStats":
+        from fdn.topologies.stats import SwimStats
+
         return SwimStats(
             members=self._membership.live_count,
             suspects=len(self._suspicions),

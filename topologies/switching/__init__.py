@@ -11,7 +11,6 @@ from fdn.topologies.switching.switcher import (
     Switched,
     SwitchEnded,
     SwitcherEffect,
-    SwitcherStats,
     UpgradeOverlay,
 )
 
@@ -26,7 +25,6 @@ __all__ = (
     "SwitchEnded",
     "Switched",
     "SwitcherEffect",
-    "SwitcherStats",
     "SwitchingSettings",
     "TopologyDecision",
     "UpgradeOverlay",

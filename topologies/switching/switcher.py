@@ -36,10 +36,9 @@ The driver's duties are those of every overlay (`fdn.topologies.overlay`), and:
 """
 
 import collections
-import dataclasses
 import math
 from collections.abc import Callable, Collection, Iterable
-from typing import assert_never
+from typing import TYPE_CHECKING, assert_never
 
 import msgspec
 
@@ -70,6 +69,9 @@ from fdn.topologies.switching.messages import (
 from fdn.topologies.switching.settings import SwitchingSettings
 from fdn.topologies.switching.shapes import Shape
 
+if TYPE_CHECKING:
+    from fdn.topologies.stats import SwitcherStats
+
 __all__ = (
     "CommitSwitch",
     "OverlaySwitcher",
@@ -79,7 +81,6 @@ __all__ = (
     "Switched",
     "SwitcherEffect",
     "SwitcherInput",
-    "SwitcherStats",
     "UpgradeOverlay",
 )
 
@@ -141,16 +142,6 @@ class SwitchCommitResult(msgspec.Struct, frozen=True):
 
 SwitcherInput = OverlayInput | Switch | UpgradeOverlay | SwitchCommitResult
 SwitcherEffect = OverlayEffect | OverlaySend | CommitSwitch | Switched | SwitchEnded
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class SwitcherStats:
-    """Counters since the start."""
-
-    epoch: int  # epoch of the last decision
-    switches: int  # topology switches on this node
-    rolled_back: int  # switches that this node prepared and rolled back
-    ignored: int  # messages that were invalid or for a former overlay
 
 
 class _PendingSwitch(msgspec.Struct):
@@ -293,7 +284,9 @@ class OverlaySwitcher:
         partial = [self._layers.neighbours(layer) for layer in layers if Shape(layer.shape).is_partial]
         return frozenset().union(*partial)
 
-    def stats(self) -> SwitcherStats:
+    def stats(self) -> "SwitcherStats":
+        from fdn.topologies.stats import SwitcherStats
+
         return SwitcherStats(self._settled.epoch, self._switch_count, self._rolled_back_count, self._ignored_count)
 
     # -- inputs

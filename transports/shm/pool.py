@@ -16,8 +16,7 @@ belongs to one thread.
 import os
 import threading
 import weakref
-from dataclasses import dataclass
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from fdn.transports.errors import SegmentUnavailable
 from fdn.transports.leases import Lease
@@ -25,31 +24,13 @@ from fdn.transports.shm.file_locks import FOLDER, is_cooling_down, is_name, open
 from fdn.transports.shm.mapping_cache import MappingCache
 from fdn.transports.shm.segment import Segment, make_segment, release_segment, rename_unused
 
-__all__ = ("PoolStats", "SegmentLender", "SegmentPool")
+if TYPE_CHECKING:
+    from fdn.transports.stats import PoolStats
+
+__all__ = ("SegmentLender", "SegmentPool")
 
 _PAGE: Final = 4096
 _WASTE: Final = 2  # a spare may be this many times larger than the request
-
-
-@dataclass(frozen=True, slots=True)
-class PoolStats:
-    """Current use of shared memory, and counters since the start."""
-
-    own: int  # segments that this node created and still references
-    own_bytes: int
-    mapped: int  # segments of other processes
-    mapped_bytes: int
-    spare_bytes: int  # bytes kept for reuse
-    in_flight: int  # handles sent, and not known to have arrived
-    passed: int  # handles sent since the start
-    received: int
-    copied: int  # handles received whose content was copied, because too many are mapped
-    refused: int  # failed allocations: /dev/shm is full, or a bound was reached
-    lost: int  # handles received whose segment was not there
-    swept: int  # files of killed processes that this node removed
-    staging_bytes: int = 0  # shared memory that this node's connections hold for large messages
-    staged: int = 0  # large messages, batches or chunks sent through it
-    unstaged: int = 0  # those sent to a node of this host as frames, because staging was full or not set up
 
 
 class SegmentLender:
@@ -186,7 +167,9 @@ class SegmentPool:
         self._swept += removed
         return removed
 
-    def stats(self) -> PoolStats:
+    def stats(self) -> "PoolStats":
+        from fdn.transports.stats import PoolStats
+
         with self._allocation_lock:
             spares = self._spares()
             own = [segment for segment in self._own if not any(segment is spare for spare in spares)]

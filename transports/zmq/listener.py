@@ -17,6 +17,7 @@ import os
 import socket as sockets
 import stat
 from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
 
 import zmq
 
@@ -31,7 +32,7 @@ from fdn.transports.keys import OTHER_KEY, Keys
 from fdn.transports.limits import Limits
 from fdn.transports.parcel import Buffer
 from fdn.transports.reply_batching import ListenerSender, SendOutcome
-from fdn.transports.transport import ListenerStats, Receive
+from fdn.transports.transport import Receive
 from fdn.transports.wire.envelope import Envelope
 from fdn.transports.zmq.admission_control import ListenerAdmission
 from fdn.transports.zmq.detour_intake import DetourIntake
@@ -43,6 +44,9 @@ from fdn.transports.zmq.tcp_backoff import backoff_s, bound_backoff
 from fdn.transports.zmq.tcp_path import leaves_host, sample_window
 from fdn.transports.zmq.unread_limit import ConnectionTally, ListenerTallies, Traffic, shut_down_connection
 from fdn.transports.zmq.zap import USER_ID, require_curve
+
+if TYPE_CHECKING:
+    from fdn.transports.stats import ListenerStats
 
 __all__ = ("ZmqListener",)
 
@@ -217,8 +221,10 @@ class ZmqListener:
         self._shut_unread += peer_address != ""
         return peer_address
 
-    def stats(self) -> ListenerStats:
+    def stats(self) -> "ListenerStats":
         """See `Listener.stats`."""
+        from fdn.transports.stats import ListenerStats
+
         intake = self._intake
         return ListenerStats(
             batches_received=intake.batches,

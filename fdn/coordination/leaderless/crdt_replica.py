@@ -24,13 +24,13 @@ from fdn.topologies.anti_entropy import (
     AntiEntropyEffect,
     AntiEntropyInput,
     AntiEntropySettings,
-    AntiEntropyStats,
     DropEntry,
     EntryChanged,
     LearnEntry,
     VersionedEntry,
 )
 from fdn.topologies.identity import NodeId
+from fdn.topologies.stats import AntiEntropyStats
 
 __all__ = (
     "ApplyUpdate",

@@ -1,14 +1,15 @@
 """The request `fdn.node.channels`: one node's four channels and the links on them, with their counters."""
 
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from fdn.runtime.control.control_interface import ControlPlaneStats
-from fdn.runtime.data.congestion_controller import FlowStats
-from fdn.runtime.data.data_plane import DataPlaneStats
 from fdn.runtime.membership.view import Member
 from fdn.transports.channel import Channel
-from fdn.transports.transport import ConnectionStats, ListenerStats
+from fdn.transports.transport import ConnectionStats
+
+if TYPE_CHECKING:
+    from fdn.runtime.stats import ControlPlaneStats, DataPlaneStats, FlowStats
+    from fdn.transports.stats import ListenerStats
 
 __all__ = ("CHANNELS", "channel_report")
 
@@ -29,12 +30,12 @@ _LINK_COUNTERS: Final = (
     "packed_bytes_in",
     "packed_bytes_out",
 )
-_NO_FLOWS: Final[Mapping[str, FlowStats]] = {}  # the control plane's traffic has no governor
+_NO_FLOWS: "Final[Mapping[str, FlowStats]]" = {}  # the control plane's traffic has no governor
 
 
 def channel_report(
-    control: ControlPlaneStats,
-    data: DataPlaneStats | None,
+    control: "ControlPlaneStats",
+    data: "DataPlaneStats | None",
     endpoints: Mapping[str, str],
     members: Mapping[str, Member],
 ) -> list[dict[str, Any]]:
@@ -68,8 +69,8 @@ def channel_report(
 
 def _channel_counters(
     links: Mapping[str, ConnectionStats],
-    flows: Mapping[str, FlowStats],
-    listener: ListenerStats | None,
+    flows: "Mapping[str, FlowStats]",
+    listener: "ListenerStats | None",
     channel: str,
     members: Mapping[str, Member],
 ) -> dict[str, Any]:
@@ -109,7 +110,7 @@ def _relays_to(node: str, members: Mapping[str, Member]) -> list[str]:
     return [members[relay].name if relay in members else relay for relay in via]
 
 
-def _governor_fields(flow: FlowStats | None) -> dict[str, Any]:
+def _governor_fields(flow: "FlowStats | None") -> dict[str, Any]:
     if flow is None:
         return {}
     return {

@@ -6,17 +6,19 @@ loop is left out if that loop is blocked.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from fdn.registry.system.channel_report import CHANNELS, channel_report
 from fdn.registry.system.round_trips import RTT, RoundTrips
 from fdn.runtime.control.control_plane import ControlPlane
 from fdn.runtime.control.control_requests import SystemRequestHandler
-from fdn.runtime.data.data_plane import DataPlaneStats
 from fdn.runtime.diagnostics.inspection import loop_state, source_lines, thread_stacks
 from fdn.runtime.loops.loop_call import run_on
 from fdn.transports.channel import Channel
 from fdn.transports.offload import offload
+
+if TYPE_CHECKING:
+    from fdn.runtime.stats import DataPlaneStats
 
 __all__ = ("diagnostics",)
 
@@ -27,7 +29,7 @@ def diagnostics(
     control: ControlPlane,
     loop: asyncio.AbstractEventLoop,
     endpoints: Callable[[], Mapping[str, str]],
-    data_stats: Callable[[], DataPlaneStats],
+    data_stats: "Callable[[], DataPlaneStats]",
     work_stats: Callable[[], Coroutine[Any, Any, Mapping[str, Any]]],
     ping: Callable[[str, Channel, float], Awaitable[None]],
 ) -> dict[str, SystemRequestHandler]:

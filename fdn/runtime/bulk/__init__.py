@@ -11,8 +11,8 @@ last chunk carries the BLAKE3 digest of the whole message. Wire format: `docs/sp
 """
 
 from fdn.runtime.bulk.messages import Ack, BulkChunk, BulkMessage, Refuse, RefuseCode, decode, encode
-from fdn.runtime.bulk.receiver import BulkReceiver, BulkReceiverStats, Reassembled
-from fdn.runtime.bulk.sender import BulkSender, BulkSenderStats, Ended, Idle, PeerGone, PeerUp, Submit, WaitIdle
+from fdn.runtime.bulk.receiver import BulkReceiver, Reassembled
+from fdn.runtime.bulk.sender import BulkSender, Ended, Idle, PeerGone, PeerUp, Submit, WaitIdle
 from fdn.runtime.bulk.settings import BulkSettings
 
 __all__ = (
@@ -20,9 +20,7 @@ __all__ = (
     "BulkChunk",
     "BulkMessage",
     "BulkReceiver",
-    "BulkReceiverStats",
     "BulkSender",
-    "BulkSenderStats",
     "BulkSettings",
     "Ended",
     "Idle",

@@ -12,7 +12,7 @@ The driver's duties:
 
 import collections
 from dataclasses import dataclass
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from blake3 import blake3
 
@@ -20,7 +20,10 @@ from fdn.runtime.bulk.messages import DIGEST_BYTES, Ack, BulkChunk, Refuse, Refu
 from fdn.runtime.bulk.settings import BulkSettings
 from fdn.topologies.errors import RemoteProtocolError
 
-__all__ = ("BulkReceiver", "BulkReceiverStats", "Reassembled")
+if TYPE_CHECKING:
+    from fdn.runtime.stats import BulkReceiverStats
+
+__all__ = ("BulkReceiver", "Reassembled")
 
 _DONE_MAX: Final = 64  # completed transfers remembered per peer, to recognise a retransmitted last chunk
 
@@ -32,19 +35,6 @@ class Reassembled:
     peer: str
     protocol: str
     body: bytearray
-
-
-@dataclass(frozen=True, slots=True)
-class BulkReceiverStats:
-    """Counters and current sizes of incoming bulk transfers."""
-
-    delivered: int  # messages that came whole
-    pieces: int  # chunks with new data
-    repeated: int  # duplicate or out-of-order chunks
-    refused: int
-    expired: int  # transfers dropped after a timeout or the loss of their peer
-    held: int  # transfers that are incomplete now
-    held_bytes: int  # bytes received of incomplete transfers
 
 
 class _Assembly:
@@ -141,7 +131,9 @@ class BulkReceiver:
         """Return the time at which `tick` is due, or None without incomplete transfers."""
         return min((one.expires for held in self._incomplete.values() for one in held.values()), default=None)
 
-    def stats(self) -> BulkReceiverStats:
+    def stats(self) -> "BulkReceiverStats":
+        from fdn.runtime.stats import BulkReceiverStats
+
         assemblies = [assembly for held in self._incomplete.values() for assembly in held.values()]
         return BulkReceiverStats(
             delivered=self._n_delivered,

@@ -15,7 +15,7 @@ The driver's duties, in order:
 
 import collections
 from dataclasses import dataclass
-from typing import assert_never
+from typing import TYPE_CHECKING, assert_never
 
 from blake3 import blake3
 
@@ -23,13 +23,15 @@ from fdn.runtime.bulk.messages import Ack, BulkChunk, Refuse, RefuseCode
 from fdn.runtime.bulk.settings import BulkSettings
 from fdn.topologies.errors import RemoteProtocolError
 
+if TYPE_CHECKING:
+    from fdn.runtime.stats import BulkSenderStats
+
 __all__ = (
     "BulkEffect",
     "BulkInput",
     "BulkReplyReceived",
     "BulkSend",
     "BulkSender",
-    "BulkSenderStats",
     "Ended",
     "Idle",
     "PeerGone",
@@ -117,18 +119,6 @@ class Ended:
 
 
 BulkEffect = WaitIdle | BulkSend | Ended
-
-
-@dataclass(frozen=True, slots=True)
-class BulkSenderStats:
-    """Counters and current sizes of outgoing bulk transfers."""
-
-    delivered: int  # messages that peers have acknowledged
-    failed: int  # transfers that were refused, were abandoned, or lost their peer
-    pieces: int
-    resent: int  # chunks retransmitted
-    queued: int  # transfers in flight or waiting now
-    queued_bytes: int  # unacknowledged bytes of queued transfers
 
 
 class _Transfer:
@@ -223,7 +213,9 @@ class BulkSender:
         """Return the time at which the next `Tick` is due, or None."""
         return min((at for peer in self._peers.values() if (at := peer.due()) is not None), default=None)
 
-    def stats(self) -> BulkSenderStats:
+    def stats(self) -> "BulkSenderStats":
+        from fdn.runtime.stats import BulkSenderStats
+
         queued = [transfer for peer in self._peers.values() for transfer in peer.all()]
         return BulkSenderStats(
             delivered=self._n_delivered,

@@ -5,6 +5,7 @@ Only a partial overlay has such a tree. In a full mesh, the control plane sends 
 
 import logging
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -12,6 +13,9 @@ from fdn.runtime.loops.core_pump import CorePump
 from fdn.topologies import plumtree
 from fdn.topologies.identity import NodeId
 from fdn.topologies.records import RecordsSettings
+
+if TYPE_CHECKING:
+    from fdn.topologies.stats import PlumtreeStats
 
 __all__ = ("BROADCAST", "Broadcaster")
 
@@ -88,7 +92,7 @@ class Broadcaster:
         """
         self._driven.feed(plumtree.PlumtreeReceived(sender, plumtree.decode(body)))
 
-    def stats(self) -> plumtree.PlumtreeStats:
+    def stats(self) -> "PlumtreeStats":
         return self._core.stats()
 
     def _carry_out(self, effect: plumtree.PlumtreeEffect) -> None:

@@ -7,8 +7,7 @@ acknowledged. The `coordination` channel never carries chunks.
 import asyncio
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Final, assert_never
+from typing import TYPE_CHECKING, Final, assert_never
 
 import msgspec
 
@@ -16,9 +15,7 @@ from fdn.runtime.bulk import (
     Ack,
     BulkChunk,
     BulkReceiver,
-    BulkReceiverStats,
     BulkSender,
-    BulkSenderStats,
     BulkSettings,
     Ended,
     Idle,
@@ -36,7 +33,10 @@ from fdn.scopes.background import cancel
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope, Kind
 
-__all__ = ("BULK", "BulkStats", "ControlBulk", "OnEnded")
+if TYPE_CHECKING:
+    from fdn.runtime.stats import BulkStats
+
+__all__ = ("BULK", "ControlBulk", "OnEnded")
 
 BULK: Final = "fdn.bulk"
 _log = logging.getLogger(__name__)
@@ -44,14 +44,6 @@ _ID_MASK: Final = 2**64 - 1
 
 OnEnded = Callable[[str], None]
 """Called with the reason why a transfer failed, or with an empty string when the peer has the message."""
-
-
-@dataclass(frozen=True, slots=True)
-class BulkStats:
-    """Incoming and outgoing bulk transfers."""
-
-    sent: BulkSenderStats
-    received: BulkReceiverStats
 
 
 class ControlBulk:
@@ -133,7 +125,9 @@ class ControlBulk:
         self._receiver.on_gone(peer)
         self._feed(PeerGone(peer))
 
-    def stats(self) -> BulkStats:
+    def stats(self) -> "BulkStats":
+        from fdn.runtime.stats import BulkStats
+
         return BulkStats(self._sender.stats(), self._receiver.stats())
 
     def close(self) -> None:

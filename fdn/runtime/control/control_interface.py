@@ -1,19 +1,14 @@
-"""The control plane's interfaces to the data plane and to layers such as consensus, and its counters."""
+"""The control plane's interfaces to the data plane and to layers such as consensus."""
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable
 from typing import Protocol
 
 import msgspec
 
-from fdn.runtime.control.control_bulk import BulkStats
 from fdn.runtime.diagnostics import facts
-from fdn.runtime.links.sessions import SessionsStats
 from fdn.runtime.membership.view import View
-from fdn.topologies import plumtree, records, relay, swim, switching
-from fdn.transports.transport import ConnectionStats, ListenerStats
 
-__all__ = ("ControlLayer", "ControlPlaneStats", "DataPlaneSide", "TopologyDecider")
+__all__ = ("ControlLayer", "DataPlaneSide", "TopologyDecider")
 
 
 class DataPlaneSide(Protocol):
@@ -39,26 +34,6 @@ class DataPlaneSide(Protocol):
 
     def blocking_work(self) -> tuple[str, bool]:
         """Return a name for the work that blocks the user's loop, and whether that work has no waiting caller."""
-
-
-@dataclass(frozen=True, slots=True)
-class ControlPlaneStats:
-    """Counters since the start."""
-
-    swim: swim.SwimStats
-    records: records.RecordsStats
-    bulk: BulkStats
-    relay: relay.RelayStats | None  # None if relaying is disabled
-    topology: switching.SwitcherStats
-    broadcasts: plumtree.PlumtreeStats
-    sessions: SessionsStats
-    listeners: Mapping[str, ListenerStats]
-    links: Mapping[str, ConnectionStats]
-    unsent: int  # messages dropped for lack of a usable link to the peer
-    malformed: int  # messages of core protocols that could not be read
-    unknown_kinds: int
-    data_lag_s: float  # latest lag of the application's event loop
-    data_lag_worst_s: float
 
 
 class ControlLayer(Protocol):

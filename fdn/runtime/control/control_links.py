@@ -21,7 +21,7 @@ In a *join storm*, many members arrive at once. Their kept links are then *paced
 import asyncio
 import random
 from collections.abc import Callable, Collection, Mapping
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
@@ -30,22 +30,18 @@ from fdn.runtime.control.return_paths import RETURN_FEATURE, ReturnPaths, may_re
 from fdn.runtime.diagnostics.facts import DialFailed, Fact, HandshakeRefused, LinkDown, LinkUp, SettingsDiffer
 from fdn.runtime.links.greeter import Greeter
 from fdn.runtime.links.link import JOIN_STORM_TIMEOUT_FACTOR, Link
-from fdn.runtime.links.sessions import Session, Sessions, SessionsStats
+from fdn.runtime.links.sessions import Session, Sessions
 from fdn.runtime.membership.mesh_pacer import MeshPacer
 from fdn.settings import LinkSettings
 from fdn.topologies.cluster_sizes import LARGE_MEMBERS
 from fdn.transports.channel import Channel
-from fdn.transports.transport import (
-    Batch,
-    ConnectionEvent,
-    ConnectionStats,
-    EventKind,
-    Listener,
-    ListenerStats,
-    Transport,
-)
+from fdn.transports.transport import Batch, ConnectionEvent, ConnectionStats, EventKind, Listener, Transport
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Hello, Identity, Refused, RefusedCode, Welcome
+
+if TYPE_CHECKING:
+    from fdn.runtime.stats import SessionsStats
+    from fdn.transports.stats import ListenerStats
 
 __all__ = (
     "CONTROL_CHANNELS",
@@ -492,10 +488,10 @@ class ControlLinks:
             if link.connection is not None
         }
 
-    def session_stats(self) -> SessionsStats:
+    def session_stats(self) -> "SessionsStats":
         return self._sessions.stats()
 
-    def listener_stats(self) -> dict[str, ListenerStats]:
+    def listener_stats(self) -> "dict[str, ListenerStats]":
         """Return the counters of the listeners, by channel."""
         return {channel.value: listener.stats() for channel, listener in self._listeners.items()}
 

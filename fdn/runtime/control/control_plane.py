@@ -23,7 +23,7 @@ import msgspec
 from fdn.runtime.control.broadcaster import BROADCAST, Broadcaster
 from fdn.runtime.control.cluster_load import ClusterLoad
 from fdn.runtime.control.control_bulk import BULK, ControlBulk
-from fdn.runtime.control.control_interface import ControlLayer, ControlPlaneStats, DataPlaneSide, TopologyDecider
+from fdn.runtime.control.control_interface import ControlLayer, DataPlaneSide, TopologyDecider
 from fdn.runtime.control.control_links import NEWCOMER_FEATURE, ControlLinks
 from fdn.runtime.control.control_requests import ControlRequests
 from fdn.runtime.control.member_sender import MemberSender
@@ -66,6 +66,7 @@ from fdn.transports.wire.handshake import HANDOVER, Hello, Identity, Refused, Re
 
 if TYPE_CHECKING:
     from fdn.runtime.control.store_guard import StoreGuard
+    from fdn.runtime.stats import ControlPlaneStats
 
 __all__ = ("ControlPlane", "features")
 
@@ -441,7 +442,9 @@ class ControlPlane:
         now = self._loop.time()
         return [(now - statement.at, statement) for statement in self._swim.claim_history(NodeId(node))]
 
-    def stats(self) -> ControlPlaneStats:
+    def stats(self) -> "ControlPlaneStats":
+        from fdn.runtime.stats import ControlPlaneStats
+
         assert self._swim is not None
         assert self._records is not None
         assert self.overlays is not None

@@ -226,7 +226,7 @@ class MembershipDriver:
 
     def _is_left_to_gossip(self) -> bool:
         """Whether an accusation needs no broadcast. In a large cluster, gossip carries many in one message."""
-        return self._swim.stats().members >= LARGE_MEMBERS
+        return self._swim.live_count >= LARGE_MEMBERS
 
     def on_reachable(self, peer: NodeId, *, has_records: bool = False) -> None:
         """Handle a live member that has become reachable. Its link may have opened before it refuted its death."""

@@ -19,8 +19,7 @@ Terms:
 import asyncio
 import math
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -36,7 +35,10 @@ from fdn.transports.credit import STEPS_MAX, STEPS_MIN
 from fdn.transports.transport import Connection, ConnectionStats
 from fdn.transports.wire.envelope import Envelope, Kind
 
-__all__ = ("PROBE", "CongestionController", "FlowStats")
+if TYPE_CHECKING:
+    from fdn.runtime.stats import FlowStats
+
+__all__ = ("PROBE", "CongestionController")
 
 PROBE: Final = "fdn.probe"
 _BUSY_S: Final = 0.05  # between two polls while any link is in use
@@ -60,20 +62,6 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 _probe_decoder: Final = msgspec.msgpack.Decoder(tuple[int, int, int])
 # A reply is (link epoch, probe number, granted steps, messages received, messages consumed).
 _reply_decoder: Final = msgspec.msgpack.Decoder(tuple[int, int, int, int, int])
-
-
-@dataclass(frozen=True, slots=True)
-class FlowStats:
-    """The congestion control state of one link."""
-
-    rtt_us: int  # round trip, smoothed; 0 as long as none was measured
-    rtt_min_us: int  # shortest round trip in the last minutes
-    share: float  # usable share of the peer's credit, above 0 and up to 1
-    window_messages: int  # congestion window in messages; 0 means no limit
-    batch_bytes: int
-    lanes: int  # lanes in use to this peer on this channel
-    congested: bool
-    explain: tuple[str, ...]  # reasons for the window, batch size, lane count and last lane choice
 
 
 class _LinkEpochState:
@@ -181,8 +169,10 @@ class CongestionController:
         cancel(self._timer)
         self._timer = None
 
-    def flow(self, link: Link) -> FlowStats:
+    def flow(self, link: Link) -> "FlowStats":
         """Return the congestion control state of an open link, with the reasons for each choice."""
+        from fdn.runtime.stats import FlowStats
+
         flow, tuner = self._flows.get(link), self._tuners.get(link.first or link)
         cwnd = flow.cwnd if flow is not None and flow.epoch == link.epoch else CongestionWindow(self._backlog_s)
         lanes = self._lanes_of(link)

@@ -10,43 +10,37 @@ import contextlib
 import logging
 import math
 import random
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
-from typing import Protocol
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
 from fdn.errors import Overloaded, may_have_run, to_wire
 from fdn.runtime.data.chunk_receiver import BULK, ChunkReceiver, read_bulk_credit
-from fdn.runtime.data.congestion_controller import PROBE, CongestionController, FlowStats
+from fdn.runtime.data.congestion_controller import PROBE, CongestionController
 from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.data.flow_credit import BatchCredit, FlowCredit, FlowTicket
 from fdn.runtime.data.outlets import Outlet
 from fdn.runtime.data.relay_connection import RelayedListener
-from fdn.runtime.data.relaying import RelayingStats
 from fdn.runtime.diagnostics.facts import Fact, HandshakeRefused, PeerOverdrew
 from fdn.runtime.links.greeter import Greeter
 from fdn.runtime.links.reply_paths import ReplyPaths
-from fdn.runtime.links.sessions import Session, Sessions, SessionsStats
+from fdn.runtime.links.sessions import Session, Sessions
 from fdn.runtime.membership.view import View
 from fdn.settings import Settings
 from fdn.transports.channel import Channel
 from fdn.transports.credit import EXEMPT_KINDS
 from fdn.transports.limits import Limits
-from fdn.transports.reassembly import AssemblyStats
-from fdn.transports.transport import (
-    Batch,
-    ConnectionStats,
-    Listener,
-    ListenerStats,
-    Transport,
-)
+from fdn.transports.transport import Batch, Listener, Transport
 from fdn.transports.wire.batch_trace import spread_trace
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Bye, Hello, Refused
 from fdn.transports.wire.runs import run_length
 
-__all__ = ("OVERTAKEN", "DataPlane", "DataPlaneStats", "Handler", "NoTicket", "Origin", "Ticket")
+if TYPE_CHECKING:
+    from fdn.runtime.stats import DataPlaneStats
+
+__all__ = ("OVERTAKEN", "DataPlane", "Handler", "NoTicket", "Origin", "Ticket")
 
 _log = logging.getLogger(__name__)
 _LATE_REPLY_GRACE_S = 1.0  # for the last replies of a member that has left: the membership update may overtake them
@@ -131,24 +125,6 @@ class _Overdraft(NoTicket):
 
 _NO_TICKET = NoTicket()
 Handler = Callable[[Origin, Envelope, Ticket], None]
-
-
-@dataclass(frozen=True, slots=True)
-class DataPlaneStats:
-    """Counters since the start, and the state of each link now."""
-
-    sessions: SessionsStats
-    listeners: Mapping[str, ListenerStats]  # by channel
-    links: Mapping[str, ConnectionStats]  # open links by "node channel", plus the lane unless it is 0
-    unknown_kinds: int  # envelopes of a kind that has no handler
-    expired: int  # messages dropped because a reply would have missed the deadline
-    malformed: int  # CREDITs that could not be read
-    unanswerable: int  # replies dropped because the requester cannot be reached
-    bulk: AssemblyStats  # incoming large messages
-    handler_faults: int  # exceptions in fdn's internal handlers; each is a bug
-    flows: Mapping[str, FlowStats]  # congestion control state, keyed like `links`
-    overdrawn: int  # messages that were sent without the credit that they need
-    relaying: RelayingStats
 
 
 class _DeadlineFilter:
@@ -324,7 +300,9 @@ class DataPlane:
         self._sessions.recheck_keys()
         self.links.recheck_keys()
 
-    def stats(self) -> DataPlaneStats:
+    def stats(self) -> "DataPlaneStats":
+        from fdn.runtime.stats import DataPlaneStats
+
         open_links = {
             f"{link.peer} {link.channel}{f' {link.lane}' if link.lane else ''}": (link, link.connection)
             for link in self.links.all_links()

@@ -10,7 +10,7 @@ guarantee as a direct one: the receiver gets a prefix of the sent messages, in o
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 
@@ -23,9 +23,12 @@ from fdn.transports.connection_send_queue import SendQueue
 from fdn.transports.limits import Limits
 from fdn.transports.parcel import Buffer, Parcel
 from fdn.transports.shm.handles import Lender
-from fdn.transports.transport import ConnectionEvent, ConnectionStats, EventKind, ListenerStats, OnEvent, Receive
+from fdn.transports.transport import ConnectionEvent, ConnectionStats, EventKind, OnEvent, Receive
 from fdn.transports.wire.batch import encode_batch
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+
+if TYPE_CHECKING:
+    from fdn.transports.stats import ListenerStats
 
 __all__ = (
     "BACK",
@@ -288,8 +291,10 @@ class RelayedListener:
     def count_unexpected(self, source: bytes, messages: int) -> None:
         """See `Listener.count_unexpected`."""
 
-    def stats(self) -> ListenerStats:
+    def stats(self) -> "ListenerStats":
         """See `Listener.stats`."""
+        from fdn.transports.stats import ListenerStats
+
         return ListenerStats(refused_sends=self._refused_sends)
 
     def close(self) -> None:

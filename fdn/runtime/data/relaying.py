@@ -13,7 +13,7 @@ import asyncio
 import collections
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
@@ -38,7 +38,10 @@ from fdn.transports.transport import Batch, Listener
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.handshake import Hello, Role
 
-__all__ = ("RELAYS_MAX", "PreviousHop", "Relaying", "RelayingPlane", "RelayingStats")
+if TYPE_CHECKING:
+    from fdn.runtime.stats import RelayingStats
+
+__all__ = ("RELAYS_MAX", "PreviousHop", "Relaying", "RelayingPlane")
 
 _ID_MASK = 2**64 - 1
 RELAYS_MAX = 5  # the wire format's limit
@@ -71,18 +74,6 @@ class RelayingPlane(Protocol):
         """Whether a node is alive, or suspected."""
 
     def on_relayed_batch(self, channel: Channel, listener: Listener, batch: Batch) -> None: ...
-
-
-@dataclass(frozen=True, slots=True)
-class RelayingStats:
-    """Open relayed connections, and counters since the start."""
-
-    connections: int  # outgoing connections through relays
-    inbound: int  # incoming connections through relays
-    relayed: int  # envelopes forwarded for other members
-    unrelayed: int  # envelopes that this node failed or refused to forward
-    lost: int  # outgoing relayed connections closed after a lost frame
-    malformed: int  # invalid relay messages
 
 
 @dataclass(slots=True)
@@ -149,7 +140,9 @@ class Relaying:
         """Return a transport that dials a member over these relays."""
         return RelayTransport(self, target, relays)
 
-    def stats(self) -> RelayingStats:
+    def stats(self) -> "RelayingStats":
+        from fdn.runtime.stats import RelayingStats
+
         return RelayingStats(
             connections=len(self._connections),
             inbound=len(self._inbound),

@@ -12,7 +12,7 @@ import asyncio
 import dataclasses
 import logging
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -26,9 +26,12 @@ from fdn.transports.errors import SegmentUnavailable
 from fdn.transports.offload import offload
 from fdn.transports.parcel import Parcel
 from fdn.transports.shm.handles import Lender
-from fdn.transports.shm.pool import PoolStats, SegmentLender, SegmentPool
+from fdn.transports.shm.pool import SegmentLender, SegmentPool
 from fdn.transports.shm.same_host_probe import ProbeFile, can_open_probe
 from fdn.transports.wire.envelope import Envelope, Kind
+
+if TYPE_CHECKING:
+    from fdn.transports.stats import PoolStats
 
 __all__ = ("SHM", "NodeSharedMemory")
 
@@ -143,7 +146,7 @@ class NodeSharedMemory:
         for token in tokens:
             self._pool.returned(token, origin.peer)
 
-    def stats(self) -> PoolStats:
+    def stats(self) -> "PoolStats":
         staging = self.staging or StagingBudget(0)
         return dataclasses.replace(
             self._pool.stats(), staging_bytes=staging.bytes, staged=staging.staged, unstaged=staging.unstaged

@@ -18,8 +18,7 @@ import collections
 import functools
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -34,7 +33,10 @@ from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import HANDOVER, Bye, Hello, Identity, Refused, RefusedCode, Role, Welcome
 from fdn.values.transit_time import CLOCK, TransitTime, clock_ms
 
-__all__ = ("Session", "Sessions", "SessionsStats")
+if TYPE_CHECKING:
+    from fdn.runtime.stats import SessionsStats
+
+__all__ = ("Session", "Sessions")
 
 _log = logging.getLogger(__name__)
 _hello_decoder = msgspec.msgpack.Decoder(Hello)
@@ -140,17 +142,6 @@ class Session:
 
 def _nothing_to_withdraw(call_id: int) -> None:
     """Do nothing: a reply to a client is sent whole and at once, so there is no remainder to cancel."""
-
-
-@dataclass(frozen=True, slots=True)
-class SessionsStats:
-    """Counters since the start."""
-
-    open: int
-    admitted: int
-    refused: int
-    unintroduced: int  # envelopes dropped because their connection had not said HELLO
-    evicted: int  # sessions given up because `links.sessions_max` was reached
 
 
 class Sessions:
@@ -277,7 +268,9 @@ class Sessions:
         """Return all open sessions, the least recently used first."""
         return tuple(self._by_source.values())
 
-    def stats(self) -> SessionsStats:
+    def stats(self) -> "SessionsStats":
+        from fdn.runtime.stats import SessionsStats
+
         return SessionsStats(len(self._by_source), self._admitted, self._refused, self._unintroduced, self._evicted)
 
     def give_up(self, session: Session, reason: str, code: str = "") -> None:

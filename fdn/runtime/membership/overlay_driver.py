@@ -23,7 +23,7 @@ import math
 import random
 import sys
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from fdn.errors import BadRequest, Conflict
 from fdn.runtime.control.control_links import ControlLinks
@@ -34,12 +34,15 @@ from fdn.settings import Settings
 from fdn.topologies import overlay, switching
 from fdn.topologies.cluster_sizes import LARGE_MEMBERS
 from fdn.topologies.full_mesh import FullMesh
-from fdn.topologies.hyparview import HyParView, HyParViewSettings, Peer
+from fdn.topologies.hyparview import Peer
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim import MemberChanged, MemberClaim, Status
 from fdn.topologies.switching import Shape
 from fdn.topologies.switching.messages import AnnounceDecision
 from fdn.transports.channel import Channel
+
+if TYPE_CHECKING:
+    from fdn.topologies.stats import SwitcherStats
 
 __all__ = ("OVERLAY", "OverlayDriver", "OverlayOwner", "shape_named")
 
@@ -262,7 +265,7 @@ class OverlayDriver:
             for at, epoch, shape, summary in self._history
         ]
 
-    def stats(self) -> switching.SwitcherStats:
+    def stats(self) -> "SwitcherStats":
         return self._core.stats()
 
     # -- inputs
@@ -325,6 +328,9 @@ class OverlayDriver:
             case Shape.FULL_MESH:
                 return FullMesh()
             case Shape.HYPARVIEW:
+                from fdn.topologies.hyparview.hyparview import HyParView
+                from fdn.topologies.hyparview.settings import HyParViewSettings
+
                 views = HyParViewSettings(
                     active_max=chosen.active_max,
                     passive_max=chosen.passive_max,

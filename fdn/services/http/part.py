@@ -11,7 +11,7 @@ from fdn.parts import PartOf
 from fdn.registry.service import Registry
 from fdn.runtime.membership.view import View
 from fdn.runtime.parts.part import Part
-from fdn.runtime.parts.part_stats import OutsideStats
+from fdn.runtime.stats import OutsideStats
 from fdn.services.http.catalog import Catalog
 from fdn.services.http.ports import open_first_free
 from fdn.transports.endpoint import Endpoint
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from fdn.services.http.dns.server import DnsService
     from fdn.services.http.service import HttpService
 
-__all__ = ("HttpDns", "OutsideStats")
+__all__ = ("HttpDns",)
 
 _log = logging.getLogger(__name__)
 # The longest time for which a start fails `/readyz`. The generated startup probe kills a pod after 180 s.

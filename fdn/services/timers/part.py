@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from fdn.declarations import DeclaredTimer
 from fdn.parts import PartOf
 from fdn.runtime.parts.part import Part
-from fdn.runtime.parts.part_stats import TimersStats
+from fdn.runtime.stats import TimersStats
 from fdn.services.timers.timer_scheduler import Timers
 from fdn.warnings.problems import Problem
 

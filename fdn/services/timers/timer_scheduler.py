@@ -30,8 +30,8 @@ from typing import TYPE_CHECKING, Any, Final
 from fdn.handlers.injection import injectable_parameters
 from fdn.messages.message_metrics import Meter, WorkMeters
 from fdn.runtime.clocks.schedule import Schedule
-from fdn.runtime.parts.part_stats import TimersStats
 from fdn.runtime.parts.trends import counted, rough_duration
+from fdn.runtime.stats import TimersStats
 from fdn.scopes.background import cancel, start_task
 from fdn.scopes.context import Context, Scope, new_span, new_trace, scope_var
 from fdn.scopes.process_exits import ends_task
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from fdn.coordination.key_value.kv import Guarding
     from fdn.services.timers.singleton_progress import TimerProgress
 
-__all__ = ("Timers", "TimersStats")
+__all__ = ("Timers",)
 
 _log = logging.getLogger(__name__)
 # The wall clock may be set while a cron timer waits, so it is read again at least this often.

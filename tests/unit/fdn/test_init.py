@@ -90,7 +90,7 @@ PUBLIC_API = {
     "MissingAnswer": "fdn.runtime.control.ask_all",
     "NoQuorum": "fdn.errors",
     "Node": "fdn.node",
-    "NodeStats": "fdn.verbs.members",
+    "NodeStats": "fdn.verbs.stats",
     "NotFound": "fdn.errors",
     "NotLeader": "fdn.errors",
     "Observer": "fdn.messages.observers",

@@ -9,7 +9,9 @@ import pytest
 
 from fdn.topologies.client_server import ClientServer, ClientServerSettings
 from fdn.topologies.full_mesh import FullMesh
-from fdn.topologies.hyparview import HyParView, HyParViewSettings, Peer
+from fdn.topologies.hyparview import Peer
+from fdn.topologies.hyparview.hyparview import HyParView
+from fdn.topologies.hyparview.settings import HyParViewSettings
 from fdn.topologies.identity import NodeId
 from fdn.topologies.overlay import LinkDown, LinkUp, Overlay, OverlayMessage, OverlayReceived, OverlaySend
 from fdn.topologies.static import StaticOverlay

@@ -10,7 +10,8 @@ import fdn
 from fdn.runtime.links.greeter import Greeter
 from fdn.transports.channel import Channel
 from fdn.transports.memory import MemoryConnection, MemoryListener, MemoryNetwork, MemoryTransport
-from fdn.transports.transport import Batch, ListenerStats, OnEvent, Receive
+from fdn.transports.stats import ListenerStats
+from fdn.transports.transport import Batch, OnEvent, Receive
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Bye, Hello, Identity, Refused, RefusedCode, Welcome
 from tests.unit.fdn.harness import body

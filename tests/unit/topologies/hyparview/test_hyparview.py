@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fdn.topologies.hyparview import HyParView, HyParViewSettings, Peer
+from fdn.topologies.hyparview import Peer
+from fdn.topologies.hyparview.hyparview import HyParView
 from fdn.topologies.hyparview.messages import (
     Accept,
     Disconnect,
@@ -19,6 +20,7 @@ from fdn.topologies.hyparview.messages import (
     Shuffle,
     ShuffleReply,
 )
+from fdn.topologies.hyparview.settings import HyParViewSettings
 from fdn.topologies.identity import NodeId
 from fdn.topologies.overlay import (
     Connect,

@@ -12,7 +12,8 @@ from collections import Counter
 
 import pytest
 
-from fdn.topologies.hyparview import HyParView, HyParViewSettings
+from fdn.topologies.hyparview.hyparview import HyParView
+from fdn.topologies.hyparview.settings import HyParViewSettings
 from fdn.topologies.identity import NodeId
 from tools.sim.graphs import clustering, components, path_length
 from tools.sim.overlay_network import OverlayNetwork

@@ -8,8 +8,9 @@ from collections import Counter
 
 import pytest
 
-from fdn.topologies.hyparview import HyParView, HyParViewSettings
+from fdn.topologies.hyparview.hyparview import HyParView
 from fdn.topologies.hyparview.messages import Disconnect
+from fdn.topologies.hyparview.settings import HyParViewSettings
 from fdn.topologies.identity import NodeId
 from fdn.topologies.overlay import LinkDown, OverlayReceived
 from fdn.topologies.swim import Status

@@ -2,7 +2,8 @@ from typing import get_args
 
 import pytest
 
-from fdn.topologies.plumtree.interface import PlumtreeEffect, PlumtreeInput, PlumtreeStats
+from fdn.topologies.plumtree.interface import PlumtreeEffect, PlumtreeInput
+from fdn.topologies.stats import PlumtreeStats
 
 
 @pytest.mark.parametrize("kind", [*get_args(PlumtreeInput), *get_args(PlumtreeEffect), PlumtreeStats])

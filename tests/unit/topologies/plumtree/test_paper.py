@@ -4,7 +4,7 @@ import statistics
 
 import pytest
 
-from fdn.topologies.hyparview import HyParViewSettings
+from fdn.topologies.hyparview.settings import HyParViewSettings
 from fdn.topologies.identity import NodeId
 from fdn.topologies.plumtree import Broadcast, BroadcastId, PlumtreeSettings
 from tools.sim.broadcast_network import BroadcastNetwork

@@ -2,7 +2,7 @@ from typing import get_args
 
 import pytest
 
-from fdn.topologies.swim import interface
+from fdn.topologies.stats import SwimStats
 from fdn.topologies.swim.interface import Effect, Input
 
 
@@ -13,4 +13,4 @@ def test_inputs_and_effects_are_frozen_values(kind):
 
 
 def test_statistics_are_frozen():
-    assert interface.SwimStats.__dataclass_params__.frozen
+    assert SwimStats.__dataclass_params__.frozen

@@ -3,8 +3,9 @@
 import random
 
 from fdn.topologies.full_mesh import FullMesh
-from fdn.topologies.hyparview import HyParView, HyParViewSettings
+from fdn.topologies.hyparview.hyparview import HyParView
 from fdn.topologies.hyparview.messages import Join, Peer
+from fdn.topologies.hyparview.settings import HyParViewSettings
 from fdn.topologies.identity import NodeId
 from fdn.topologies.overlay import (
     Connect,

@@ -2,9 +2,10 @@ import dataclasses
 from typing import Any
 
 from fdn.registry.system.channel_report import channel_report
-from fdn.runtime.data.congestion_controller import FlowStats
 from fdn.runtime.membership.view import Member
-from fdn.transports.transport import ConnectionStats, ListenerStats
+from fdn.runtime.stats import FlowStats
+from fdn.transports.stats import ListenerStats
+from fdn.transports.transport import ConnectionStats
 
 
 @dataclasses.dataclass

@@ -5,9 +5,10 @@ from typing import Any
 import pytest
 
 import fdn
-from fdn.runtime.data.congestion_controller import PROBE, CongestionController, FlowStats
+from fdn.runtime.data.congestion_controller import PROBE, CongestionController
 from fdn.runtime.data.send_options import SendOptions
 from fdn.runtime.diagnostics.facts import Fact, LinkCongested, LinkRelieved, PeerOverdrew
+from fdn.runtime.stats import FlowStats
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope, Kind
 from tests.unit.fdn.harness import Mallory, World, body, until, virtual

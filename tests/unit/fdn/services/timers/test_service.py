@@ -9,8 +9,9 @@ import pytest
 from fdn.errors import ConfigError
 from fdn.runtime.clocks.cron import Cron
 from fdn.runtime.clocks.schedule import Interval, Schedule
+from fdn.runtime.stats import TimersStats
 from fdn.scopes.context import Context, current_scope
-from fdn.services.timers.timer_scheduler import Timers, TimersStats
+from fdn.services.timers.timer_scheduler import Timers
 from tests.unit.fdn.harness import until, virtual
 
 
