@@ -99,7 +99,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
         standing: The node's Raft status; None while unknown.
         parts: The bytes that the node's parts gossip, by part name.
         pid: The process id of the node on its host.
-        version: The version of fdn; empty for 0.1.0.
+        version: The node's version of fdn.
         adapts: Whether the node's `topology` is unset or "auto".
     """
 
