@@ -19,7 +19,7 @@ from typing import Final
 
 from fdn.errors import Error
 
-__all__ = ("reason_of", "unknown_field")
+__all__ = ("reason_of",)
 
 # The patterns are narrow, because a message may quote a user's text.
 _WORDING: Final = {"too_large": r"frame_bytes_max leaves", "store_full": r"^\d+ bytes are held, and \d+ more exceed "}
@@ -29,10 +29,3 @@ def reason_of(error: Error) -> str:
     """Return the reason code of an error, or an empty string."""
     worded = (reason for reason, words in _WORDING.items() if re.search(words, error.message))
     return str(error.facts.get("reason") or next(worded, ""))
-
-
-def unknown_field(error: Error) -> str:
-    """Return the field for which a node has refused a request, or an empty string."""
-    if reason_of(error) != "unknown_field":
-        return ""
-    return str(error.facts.get("field") or error.message.partition("unknown field `")[2].partition("`")[0])

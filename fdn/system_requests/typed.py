@@ -53,8 +53,8 @@ _decode = msgspec.msgpack.Decoder().decode
 class Request(msgspec.Struct, Generic[A], omit_defaults=True):
     """A system request whose reply has the type `A`. Declare each subclass with the decorator `request`.
 
-    A field that has its default value is not sent. Give every new field a default, so that the last release still accepts
-    the request. An unknown field from a member is ignored. An unknown field from a client is refused, so that a
+    A field that has its default value is not sent. Give every new field a default, so that the last release still
+    accepts the request. An unknown field from a member is ignored. An unknown field from a client is refused, so that a
     misspelt option is not silently dropped.
     """
 
