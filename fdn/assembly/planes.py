@@ -11,6 +11,7 @@ from fdn.events.delivery.wire_format import HANDLED
 from fdn.runtime.control.data_side import LoopSide
 from fdn.runtime.data.data_plane import DataPlane
 from fdn.runtime.data.flow_credit import FLOWS, PROGRESS
+from fdn.runtime.data.route_driver import RELAY_FEATURE
 from fdn.runtime.data.shared_memory import SHM, NodeSharedMemory
 from fdn.runtime.diagnostics.facts import Fact
 from fdn.runtime.links.greeter import Greeter, fingerprint
@@ -70,7 +71,7 @@ class PlaneFactory:
 
     def control_plane(self, loop: asyncio.AbstractEventLoop, data_side: LoopSide) -> "ControlPlane":
         """Create the control plane. Call this method on that plane's `loop`."""
-        from fdn.runtime.control.control_plane import ControlPlane, features
+        from fdn.runtime.control.control_plane import ControlPlane
 
         settings = self._settings
         # With another transport, as in a simulation, the machine's load is ignored: `bool()` is False.
@@ -84,7 +85,7 @@ class PlaneFactory:
                 self._identity,
                 self._settings_digest,
                 check_hello=lambda hello: control.check_hello(hello),
-                features=features(settings),
+                features=_control_features(settings),
                 check_key=self._check_key,
                 frame_bytes_max=self._limits.body_bytes_max,
             ),
@@ -155,3 +156,9 @@ def _zmq_transport(loop: asyncio.AbstractEventLoop, limits: Limits, keys: Keys |
     from fdn.transports.zmq import ZmqTransport
 
     return ZmqTransport(loop, limits, keys=keys)
+
+
+def _control_features(settings: Settings) -> tuple[str, ...]:
+    """Return the optional protocol features that the control plane announces in HELLO and WELCOME."""
+    always = ("bulk", "overlay", "direct", "dial_back", HANDOVER)  # members of 0.6.0 test for the first four
+    return (*always, RELAY_FEATURE) if settings.relay.enabled else always

@@ -28,7 +28,7 @@ from fdn.runtime.control.control_links import NEWCOMER_FEATURE, ControlLinks
 from fdn.runtime.control.control_requests import ControlRequests
 from fdn.runtime.control.member_sender import MemberSender
 from fdn.runtime.control.membership_driver import MembershipDriver
-from fdn.runtime.data.route_driver import RELAY, RELAY_FEATURE, RouteDriver
+from fdn.runtime.data.route_driver import RELAY, RouteDriver
 from fdn.runtime.diagnostics import facts
 from fdn.runtime.diagnostics.stall_watch import LoopStall
 from fdn.runtime.links.dial_back import DIAL_BACK, DialBack
@@ -68,7 +68,7 @@ if TYPE_CHECKING:
     from fdn.runtime.control.store_guard import StoreGuard
     from fdn.runtime.stats import ControlPlaneStats
 
-__all__ = ("ControlPlane", "features")
+__all__ = ("ControlPlane",)
 
 _log = logging.getLogger(__name__)
 _EVIDENCE = {
@@ -85,12 +85,6 @@ _READ_S_MAX = 0.1  # after a stall of this loop: time to read pending replies, b
 _encode = msgspec.msgpack.Encoder().encode
 _DRAINING = Envelope(Kind.CORE, "fdn.draining")
 _STOPPING = Envelope(Kind.CORE, "fdn.draining", body=msgspec.Raw(msgspec.msgpack.encode({"stopping": True})))
-
-
-def features(settings: Settings) -> tuple[str, ...]:
-    """Return the optional protocol features that this plane announces in HELLO and WELCOME."""
-    always = ("bulk", "overlay", "direct", "dial_back", HANDOVER)  # members of 0.6.0 test for the first four
-    return (*always, RELAY_FEATURE) if settings.relay.enabled else always
 
 
 class ControlPlane:
@@ -292,9 +286,7 @@ class ControlPlane:
 
     def set_raft_status(self, raft_status: Standing, *, gossips: bool = True) -> None:
         """Publish this node's role in consensus in its handshakes, and, if `gossips`, in its record."""
-        self._greeter.cluster_id = raft_status.cluster_id
-        self._greeter.restored_at = raft_status.restored_at
-        self._greeter.confirmed = raft_status.confirmed
+        self._greeter.set_standing(raft_status)
         if gossips:
             self._own.set_raft_status(raft_status)
 

@@ -11,6 +11,7 @@ import msgspec
 
 from fdn import __version__
 from fdn.runtime.membership.version_gate import announced_version, version_refusal
+from fdn.runtime.membership.view import Standing
 from fdn.transports.channel import Channel
 from fdn.transports.transport import SHARED_MEMORY
 from fdn.transports.wire.handshake import (
@@ -81,8 +82,7 @@ class Greeter:
     ) -> None:
         self.cluster = cluster
         self.cluster_id = ""
-        # See `Hello`. The control plane sets it together with `cluster_id`, from this node's Raft status.
-        self.restored_at = 0
+        self.restored_at = 0  # see `Hello`
         self.store = ""  # see `Welcome`
         self.confirmed = ""
         self.on_older_node: Callable[[str], None] = lambda reason: None
@@ -103,6 +103,12 @@ class Greeter:
     def set_identity(self, identity: Identity) -> None:
         """Use this identity in later handshakes. It has a new incarnation, or the endpoints after binding."""
         self.identity = identity
+
+    def set_standing(self, standing: Standing) -> None:
+        """Use this node's knowledge of its cluster in later handshakes."""
+        self.cluster_id = standing.cluster_id
+        self.restored_at = standing.restored_at
+        self.confirmed = standing.confirmed
 
     def as_client(self, identity: Identity) -> "Greeter":
         """Return a greeter that dials in the role of a client, so that the listener does not add a member."""
