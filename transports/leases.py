@@ -11,13 +11,13 @@ from typing import Any, Final
 
 import msgspec
 
-__all__ = ("Leasable", "Lease", "address_of")
+__all__ = ("BufferLease", "Leasable", "address_of")
 
 _EXPORTER_TYPES_MAX: Final = 256  # one for each buffer size
 _PY_BUFFER_WORDS: Final = 11  # the fields of the C struct `Py_buffer`, of which the first is the address
 
 
-class Lease(msgspec.Struct, gc=False):
+class BufferLease(msgspec.Struct, gc=False):
     """Keeps a buffer alive, and marks it as used.
 
     The garbage collector must not track a lease. It clears the weak references to a cycle before the cycle's finalizers
@@ -44,13 +44,13 @@ class Leasable:
         """Whether a result of `lease` or `view`, or anything derived from it, is alive."""
         return self._leased is not None and self._leased() is not None
 
-    def lease(self) -> Lease:
+    def lease(self) -> BufferLease:
         """Return a new lease."""
         memory = None if self._leased is None else self._leased()
         if memory is None:
             memory = memoryview(self)  # type: ignore[arg-type]
             self._leased = weakref.ref(memory)
-        return Lease(memory)
+        return BufferLease(memory)
 
     def view(self) -> memoryview:
         """Return a view of the whole buffer that holds a lease. It is read-only if the buffer is."""

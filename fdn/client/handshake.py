@@ -114,5 +114,5 @@ def refusal_of(endpoint: str, body: Mapping[str, Any]) -> Error:
                 hint="name the cluster: cluster= of a client, `fdn context add --cluster` for commands, or FDN_CLUSTER",
             )
         case "denied":
-            return Denied(reason, hint="`fdn keys ls` lists the authorised keys")
+            return Denied(reason, hint="`fdn keys ls` lists the authorised keys", keys_differ=True)
     return Unreachable(reason, hint="try another node")

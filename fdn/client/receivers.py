@@ -438,4 +438,5 @@ class ReceiverTable:
 
 def closed_meanwhile() -> Error:
     """Return the error of a request that began before its client was closed."""
-    return Error("this client was closed meanwhile", hint="close the client after its requests have finished")
+    hint = "close the client after its requests have finished"
+    return Error("this client was closed meanwhile", hint=hint, closed_meanwhile=True)

@@ -28,7 +28,6 @@ from fdn.client.codec import Encoded, encode
 from fdn.client.connection import Phase
 from fdn.client.core import StartJob
 from fdn.client.driver import DROPPED_POLL_S
-from fdn.client.receivers import closed_meanwhile
 from fdn.client.signals import Wait
 from fdn.errors import Error
 from fdn.runner.slot_lending import holding_var, wait_in_slices
@@ -127,7 +126,7 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
             return result
         except Error as error:
             # The exit has closed the client under a daemon thread, which ends without a traceback.
-            if threading.get_ident() in self._daemons_at_exit and error.message == closed_meanwhile().message:
+            if threading.get_ident() in self._daemons_at_exit and "closed_meanwhile" in error.facts:
                 raise SystemExit from None
             raise
         finally:

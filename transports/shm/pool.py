@@ -19,7 +19,7 @@ import weakref
 from typing import TYPE_CHECKING, Final
 
 from fdn.transports.errors import SegmentUnavailable
-from fdn.transports.leases import Lease
+from fdn.transports.leases import BufferLease
 from fdn.transports.shm.file_locks import FOLDER, is_cooling_down, is_name, open_shared, sweep
 from fdn.transports.shm.mapping_cache import MappingCache
 from fdn.transports.shm.segment import Segment, make_segment, release_segment, rename_unused
@@ -76,7 +76,7 @@ class SegmentPool:
         self._mappings = MappingCache(folder, spare_bytes_max, self._release)
         self._kept: list[Segment] = []  # the segments kept for reuse, oldest first; those without a lease are spares
         # the segments in flight, by token
-        self._lent: dict[int, tuple[SegmentLender, Lease]] = {}
+        self._lent: dict[int, tuple[SegmentLender, BufferLease]] = {}
         self._next_token = 1
         self._passed = self._received = self._copied = self._refused = self._lost = self._swept = 0
 

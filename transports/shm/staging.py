@@ -214,7 +214,7 @@ def _gaps(taken: bytearray, start: int) -> Iterator[tuple[int, int]]:
 
 
 class _BlockLease(msgspec.Struct, gc=False):
-    """Releases the blocks of one message when it ends. `fdn.transports.leases.Lease` explains `gc=False`."""
+    """Releases the blocks of one message when it ends. `fdn.transports.leases.BufferLease` explains `gc=False`."""
 
     forks: ClassVar[int] = 0  # the number of forks of this process
     reader: "StagingReader"
