@@ -382,11 +382,16 @@ class Node(
     async def _begin_restart(self, identity: NodeIdentity) -> None:
         """Check that this version may be a member of the data directory's cluster, and only then store the boot."""
         if identity.may_have_older_members:
+            seeds = [*self.settings.join]
+            if self.settings.discovery.looks:
+                from fdn.discovery.lookup_once import discovered_addresses  # imported late, like all of discovery
+
+                seeds += await self._host.run(discovered_addresses(self.settings))
             await self._bind()
-            await self._host.run(self._control.check_versions(is_thorough=True))
+            await self._host.run(self._control.check_versions(seeds, is_thorough=True))
             identity.confirmed = OLDEST_VERSION
         elif self.settings.join:
-            await self._host.run(self._control.check_versions(is_thorough=False))
+            await self._host.run(self._control.check_versions(self.settings.join, is_thorough=False))
         identity.store_boot()
 
     async def _bind(self) -> None:

@@ -1,15 +1,16 @@
-"""One discovery round, to show an operator what a node would find."""
+"""One discovery round, for an operator, or for a node that has not joined yet."""
 
 import asyncio
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from fdn.discovery.strategies import make_strategy
+from fdn.discovery.strategies import make_strategy, sources_of
 from fdn.discovery.strategy import DiscoveryContext, LookFailed, LookupResult, Strategy
+from fdn.settings import Settings
 from fdn.values.discovery_sources import Source
 
-__all__ = ("SourceLookup", "lookup_once")
+__all__ = ("SourceLookup", "discovered_addresses", "lookup_once")
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,3 +44,9 @@ async def lookup_once(sources: Sequence[Source], cluster: str, timeout_s: float)
             await strategy.close()
 
     return await asyncio.gather(*(look(*each) for each in strategies.items()))
+
+
+async def discovered_addresses(settings: Settings) -> list[str]:
+    """Return the base addresses that the sources of `settings` list within `join_timeout_s`."""
+    lookups = await lookup_once(sources_of(settings.discovery)[0], settings.cluster, settings.join_timeout_s)
+    return [address for lookup in lookups for address in lookup.found.nodes]

@@ -11,6 +11,7 @@ import pytest
 import fdn
 from fdn import sync
 from fdn.hosting.processes.launcher import launch
+from fdn.settings import DiscoverySettings
 
 pytestmark = pytest.mark.slow
 
@@ -83,6 +84,8 @@ def test_a_node_finds_an_older_member_behind_a_seed_of_the_last_release(run, tmp
     _, second = run("0.6.0", "n2", join=[first])
     run("0.5.0", "n3", join=[first])[0].close()
     assert_refused(tmp_path / "n3", f"'n1' {REMEDY}", join=[second])
+    (addresses := tmp_path / "addresses").write_text(second)
+    assert_refused(tmp_path / "n3", f"'n1' {REMEDY}", discovery=DiscoverySettings(sources=(f"file://{addresses}",)))
     with pytest.raises(fdn.VersionMismatch, match=f"'n1' {REMEDY}"):
         sync.Node(join=[second], join_timeout_s=60).start()
     with sync.Client(second, timeout=60) as client:

@@ -15,7 +15,7 @@ import functools
 import logging
 import math
 import random
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -224,11 +224,11 @@ class ControlPlane:
 
     # -- life cycle
 
-    async def check_versions(self, *, is_thorough: bool) -> None:
+    async def check_versions(self, seeds: Sequence[str], *, is_thorough: bool) -> None:
         """Ask the seeds, before `start`, whether this version may be a member. See `VersionProbe.check`."""
         from fdn.runtime.membership.version_probe import VersionProbe  # imported late: only a restart needs it
 
-        await VersionProbe(self._greeter, self._make_link).check(self._settings, is_thorough=is_thorough)
+        await VersionProbe(self._greeter, self._make_link).check(seeds, is_thorough=is_thorough)
 
     def start(self, identity: Identity, offers: bytes) -> None:
         """Create and start the cores. Call it once all endpoints are bound.

@@ -7,7 +7,7 @@ first greets its seeds in the role of a client, which changes no member list. A 
 import asyncio
 import contextlib
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import msgspec
@@ -19,7 +19,6 @@ from fdn.runtime.links.link import Link
 from fdn.runtime.membership.join_attempt import coordination_endpoint
 from fdn.runtime.membership.version_gate import version_refusal
 from fdn.scopes.background import done_within
-from fdn.settings import Settings
 from fdn.transports.channel import Channel
 from fdn.transports.transport import Batch, ConnectionEvent
 from fdn.transports.wire.envelope import Envelope, Kind
@@ -56,11 +55,11 @@ class VersionProbe:
         self._refusal = ""
         self._is_thorough = False
 
-    async def check(self, settings: Settings, *, is_thorough: bool) -> None:
+    async def check(self, seeds: Sequence[str], *, is_thorough: bool) -> None:
         """Ask the seeds which version the cluster has confirmed. The first answer ends the check.
 
         Args:
-            settings: They name the seeds. Only a thorough check uses discovery.
+            seeds: Base addresses.
             is_thorough: Whether the cluster may have members that this version refuses. The check then needs a
                 seed's member list. Without one, it waits for members that dial this node's bound address.
 
@@ -68,7 +67,6 @@ class VersionProbe:
             VersionMismatch: This node cannot be a member of the cluster.
         """
         self._is_thorough = is_thorough
-        seeds = [*settings.join, *(await _discovered(settings) if is_thorough and settings.discovery.looks else ())]
         name = self._greeter.identity.name
         greeter = self._greeter.as_client(Identity(f"{name}-{random_bytes(8).hex()}", name))
         dial = functools.partial(self._make_link, channel=Channel.COORDINATION, peer="", kept=False, greeter=greeter)
@@ -121,11 +119,3 @@ class VersionProbe:
 
     def on_link_lost(self, link: Link, event: ConnectionEvent, was_open: bool, dropped: int) -> None:
         self._give_up(link)
-
-
-async def _discovered(settings: Settings) -> list[str]:
-    from fdn.discovery.lookup_once import lookup_once  # imported late: only nodes with discovery need them
-    from fdn.discovery.strategies import sources_of
-
-    lookups = await lookup_once(sources_of(settings.discovery)[0], settings.cluster, _LISTEN_S)
-    return [address for lookup in lookups for address in lookup.found.nodes]
