@@ -70,7 +70,7 @@ def address_of(buffer: object) -> int:
     fields = (ctypes.c_void_p * _PY_BUFFER_WORDS)()
     # Indexing returns a function of its own, whose `argtypes` no other library has set.
     ctypes.pythonapi["PyObject_GetBuffer"](ctypes.py_object(buffer), fields, 0)
-    address: int = fields[0]
+    address = fields[0] or 0
     ctypes.pythonapi["PyBuffer_Release"](fields)
     return address
 
