@@ -19,10 +19,11 @@ so the group never has one vote less.
 """
 
 import collections
-import dataclasses
 import math
 from collections.abc import Iterable, Mapping
 from typing import Final
+
+import msgspec
 
 from fdn.consensus.identity import NodeId
 from fdn.consensus.raft.configuration import Configuration
@@ -34,8 +35,7 @@ __all__ = ("Autopilot", "AutopilotSettings", "Candidate", "MembershipPlan", "cho
 _CHECK_GAP_MAX_S: Final = 3.0
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class AutopilotSettings:
+class AutopilotSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The target sizes and the delays of the autopilot.
 
     Attributes:
@@ -60,10 +60,10 @@ class AutopilotSettings:
     behind_max: int = 250
 
     def __post_init__(self) -> None:
-        for field in dataclasses.fields(self):
-            value = getattr(self, field.name)
+        for name in self.__struct_fields__:
+            value = getattr(self, name)
             if not math.isfinite(value) or value < 0:
-                raise ValueError(f"{field.name} is {value}; it must be 0 or above")
+                raise ValueError(f"{name} is {value}; it must be 0 or above")
         if not 1 <= self.voters_min <= self.voters_target:
             raise ValueError(
                 f"voters_min is {self.voters_min}, voters_target {self.voters_target}; "
@@ -71,8 +71,7 @@ class AutopilotSettings:
             )
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Candidate:
+class Candidate(msgspec.Struct, frozen=True):
     """A member of the cluster that may hold the log.
 
     Attributes:
@@ -88,8 +87,7 @@ class Candidate:
     is_volatile: bool = False
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class MembershipPlan:
+class MembershipPlan(msgspec.Struct, frozen=True):
     """A membership change to request from Raft, with its reason. `witnesses` are the new voters without data."""
 
     voters: frozenset[NodeId]

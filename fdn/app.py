@@ -1,7 +1,6 @@
 """An app: services, subscriptions, timers and a lifespan, declared before a node exists."""
 
 import contextlib
-import dataclasses
 import inspect
 import math
 import sys
@@ -9,6 +8,8 @@ from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequen
 from contextlib import AbstractAsyncContextManager
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, TypeVar
+
+import msgspec
 
 from fdn.assembly.declaration_checks import check_service, check_subscription, check_timer
 from fdn.declarations import (
@@ -154,7 +155,7 @@ class App(AppContents, AppDecorators):
                 retries,
                 pool,
             )
-            service = dataclasses.replace(service, timeout_s=limit_s)
+            service = msgspec.structs.replace(service, timeout_s=limit_s)
             # `AppContents._check_unused` raises if a node already runs with this app. Its second argument is for the
             # hint.
             self._check_unused(f"the service {name!r}", f"serve it with node.serve({name!r}, ...)")

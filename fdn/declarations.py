@@ -8,8 +8,9 @@ import sys
 import weakref
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Final
+
+import msgspec
 
 from fdn.errors import ConfigError
 from fdn.events.handler_subscriptions import OrderedBy
@@ -43,8 +44,7 @@ __all__ = (
 _log = logging.getLogger(__name__)
 
 
-@dataclass(frozen=True, slots=True)
-class DeclaredService:
+class DeclaredService(msgspec.Struct, frozen=True):
     """The arguments of one `@app.service`. An option that is None uses the node's setting."""
 
     name: str
@@ -61,8 +61,7 @@ class DeclaredService:
     timeout_s: float | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class DeclaredSubscription:
+class DeclaredSubscription(msgspec.Struct, frozen=True):
     """The arguments of one `@app.subscribe`. An option that is None uses the node's setting."""
 
     pattern: str
@@ -78,8 +77,7 @@ class DeclaredSubscription:
     latest: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class DeclaredTimer:
+class DeclaredTimer(msgspec.Struct, frozen=True):
     """The arguments of one `@app.every`."""
 
     name: str

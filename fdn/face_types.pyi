@@ -116,9 +116,9 @@ from fdn.settings.policy import Policy
 from fdn.sync import BlockingDurableSubscription, ClientStream, ClientSubscription, NodeStream
 from fdn.values.durations import Duration
 from fdn.values.time_parsing import Moment as Moment_
-from fdn.verbs.stats import NodeStats
 from fdn.verbs.options import T as T__
 from fdn.verbs.options import WhenFull
+from fdn.verbs.stats import NodeStats
 from fdn.warnings.problems import ProblemList
 
 class SettingOverrides(TypedDict, total=False):

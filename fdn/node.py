@@ -33,6 +33,8 @@ from pathlib import Path
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, Unpack
 
+import msgspec
+
 from fdn.assembly.instrumentation import install_hooks
 from fdn.assembly.lifespans import Lifespans
 from fdn.assembly.planes import TransportFactory
@@ -518,7 +520,7 @@ class Node(
         for service in self._take_new(
             lambda app: [it for it in app.services if classes or not isinstance(it.target, type)]
         ):
-            self._add_service(**_fields(service))
+            self._add_service(**msgspec.structs.asdict(service))
         subscriptions = self._take_new(lambda app: [it for it in app.subscriptions if not it.durability])
         for subscription in subscriptions:
             self._events.add(**self._subscription_options(subscription), decoder=PLAIN)
@@ -529,7 +531,7 @@ class Node(
         for name, part in self._parts.declared.items():
             if (classes or not part.declares_classes) and (declarations := self._take_new(part.declared)):
                 for service in await (await self._parts.load(name)).declare(declarations):
-                    self._add_service(**_fields(service), is_users=False)
+                    self._add_service(**msgspec.structs.asdict(service), is_users=False)
 
     def _take_new(self, select: Callable[[AppContents], Iterable[Any]]) -> list[Any]:
         """Return the selected declarations of all apps, without those that an earlier call has returned."""
@@ -540,7 +542,7 @@ class Node(
 
     def _subscription_options(self, subscription: DeclaredSubscription) -> dict[str, Any]:
         """Return the options of a declared subscription, with the handler that runs on the loop."""
-        options = _fields(subscription)
+        options = msgspec.structs.asdict(subscription)
         options["handler"] = self._event_handler(
             subscription.pattern, subscription.handler, options.pop("pool"), subscription.concurrency
         )
@@ -720,12 +722,6 @@ class Node(
 
 # This adds a property to `Node` for each handle that a part declares in `fdn.parts`, and returns their names.
 HANDLES: Final = add_handles(Node)
-
-
-def _fields(declared: Any) -> dict[str, Any]:
-    """Return the fields of a dataclass as a shallow dict."""
-    # Not `asdict`, which copies each value: a service's target may be any object.
-    return {field.name: getattr(declared, field.name) for field in dataclasses.fields(declared)}
 
 
 def _override(settings: Settings, overrides: Mapping[str, Any]) -> Settings:

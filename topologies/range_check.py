@@ -2,20 +2,19 @@
 
 import math
 from collections.abc import Collection
-from typing import Any
 
 import msgspec
 
 __all__ = ("check_positive",)
 
 
-def check_positive(settings: Any, *, may_be_0: Collection[str] = (), skipped: Collection[str] = ()) -> None:
-    """Check that each field of a Struct or a dataclass is a finite number above 0.
+def check_positive(settings: msgspec.Struct, *, may_be_0: Collection[str] = (), skipped: Collection[str] = ()) -> None:
+    """Check that each field of a Struct is a finite number above 0.
 
     Raises:
         ValueError: A field is out of range.
     """
-    for name in settings.__struct_fields__ if isinstance(settings, msgspec.Struct) else settings.__dataclass_fields__:
+    for name in settings.__struct_fields__:
         value = getattr(settings, name)
         is_exempt = name in skipped or (value == 0 and name in may_be_0)
         if not is_exempt and not (math.isfinite(value) and value > 0):

@@ -1,8 +1,8 @@
 """The limits of a transport. Every queue, frame and wait has one, documented with the cost of raising it."""
 
-import dataclasses
 import math
-from dataclasses import dataclass
+
+import msgspec
 
 __all__ = ("FRAME_SLACK_BYTES", "Limits")
 
@@ -18,8 +18,7 @@ FRAME_SLACK_BYTES = 128 * KIB
 _MAY_BE_ZERO = ("spin_s", "io_nice")
 
 
-@dataclass(frozen=True, slots=True)
-class Limits:
+class Limits(msgspec.Struct, frozen=True):
     """The limits of one transport. The defaults meet the budgets of DESIGN.md section 7 on two cores.
 
     Attributes:
@@ -128,10 +127,10 @@ class Limits:
     sockets_max: int = 16_384
 
     def __post_init__(self) -> None:
-        for field in dataclasses.fields(self):
-            value = getattr(self, field.name)
-            if value < 0 or (value == 0 and field.name not in _MAY_BE_ZERO):
-                raise ValueError(f"{field.name}={value} is not a bound; give a positive number")
+        for name in self.__struct_fields__:
+            value = getattr(self, name)
+            if value < 0 or (value == 0 and name not in _MAY_BE_ZERO):
+                raise ValueError(f"{name}={value} is not a bound; give a positive number")
         if self.batch_messages_max > 65_535:
             raise ValueError(
                 f"batch_messages_max={self.batch_messages_max} exceeds 65535, the most that a batch may hold"

@@ -1,12 +1,11 @@
 """The limits of the state machine. They affect the results of commands, so all members must use the same limits."""
 
-import dataclasses
+import msgspec
 
 __all__ = ("MachineLimits",)
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class MachineLimits:
+class MachineLimits(msgspec.Struct, frozen=True):
     """The limits of commands. A command that exceeds one returns a `Failure`, and changes nothing.
 
     Attributes:
@@ -36,8 +35,6 @@ class MachineLimits:
     ttl_max_s: float = 86_400.0
 
     def __post_init__(self) -> None:
-        for field in dataclasses.fields(self):
-            if getattr(self, field.name) <= 0:
-                raise ValueError(
-                    f"{field.name}={getattr(self, field.name)} is not a valid limit; give a positive number"
-                )
+        for name in self.__struct_fields__:
+            if getattr(self, name) <= 0:
+                raise ValueError(f"{name}={getattr(self, name)} is not a valid limit; give a positive number")

@@ -9,7 +9,6 @@ A command that is malformed or refused still takes a revision, and its result is
 
 import itertools
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
 from typing import Final
 
 import msgspec
@@ -82,8 +81,7 @@ _rows = msgspec.msgpack.Decoder(KeyValue)
 _wait_queues = msgspec.msgpack.Decoder(ClaimQueue)
 
 
-@dataclass(frozen=True, slots=True)
-class MachineState:
+class MachineState(msgspec.Struct, frozen=True):
     """The decoded content of a snapshot."""
 
     index: LogIndex

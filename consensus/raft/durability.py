@@ -16,7 +16,8 @@ pending write makes stable. Replies wait for the newest write, not for an earlie
 """
 
 import collections
-from dataclasses import dataclass
+
+import msgspec
 
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.raft.interface import Send
@@ -25,8 +26,7 @@ from fdn.consensus.raft.messages import AppendEntriesReply, HeartbeatReply, Requ
 __all__ = ("Durability",)
 
 
-@dataclass(slots=True)
-class _Write:
+class _Write(msgspec.Struct):
     token: int
     upto: LogIndex  # the log is on disk up to this index once the write is done
 

@@ -2,7 +2,6 @@
 
 import enum
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import Final
 
 import msgspec
@@ -374,8 +373,7 @@ Effect = (
 # -- status
 
 
-@dataclass(frozen=True, slots=True)
-class PeerStatus:
+class PeerStatus(msgspec.Struct, frozen=True):
     """One follower as its leader sees it."""
 
     state: ProgressState
@@ -385,8 +383,7 @@ class PeerStatus:
     contact_age_s: float  # seconds since its last message; in a quiescent group, since it last owed no reply
 
 
-@dataclass(frozen=True, slots=True)
-class RaftStatus:
+class RaftStatus(msgspec.Struct, frozen=True):
     """A point-in-time view of one member's Raft state."""
 
     role: RaftRole

@@ -11,7 +11,7 @@ This module holds only the request and the catch-up rounds, which are lost with 
 a joint configuration in its log continues at step 3 by itself. Newcomers that were still catching up stay learners.
 """
 
-from dataclasses import dataclass
+import msgspec
 
 from fdn.consensus.identity import LogIndex, NodeId
 from fdn.consensus.raft.configuration import Configuration, validation_error
@@ -20,8 +20,7 @@ from fdn.consensus.raft.interface import ChangeMembers
 __all__ = ("MemberChange", "change_validation_error")
 
 
-@dataclass(slots=True)
-class _Round:
+class _Round(msgspec.Struct):
     upto: LogIndex
     began_at: float
 

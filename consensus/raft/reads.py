@@ -18,7 +18,8 @@ that arrived before it was sent.
 import collections
 import math
 import random
-from dataclasses import dataclass
+
+import msgspec
 
 from fdn.consensus.identity import LogIndex, NodeId
 from fdn.consensus.raft.settings import RaftSettings
@@ -26,8 +27,7 @@ from fdn.consensus.raft.settings import RaftSettings
 __all__ = ("ForwardedReads", "HeartbeatRounds", "LeaderReads", "PendingRead")
 
 
-@dataclass(frozen=True, slots=True)
-class PendingRead:
+class PendingRead(msgspec.Struct, frozen=True):
     """A read that waits at the leader: a local request, or the `ReadIndex` of the follower `origin`."""
 
     number: int  # the local request's number, or the context of the `ReadIndex`

@@ -1,15 +1,15 @@
 """Settings of Raft, with their units and trade-offs."""
 
-import dataclasses
 import math
+
+import msgspec
 
 __all__ = ("RaftSettings",)
 
 _ELECTION_ROUND_TRIPS = 4  # the shortest election timeout: a reply still arrives after one lost packet
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class RaftSettings:
+class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     """How a group elects, replicates and compacts. All members should use the same values, except for `priority`.
 
     Attributes:
@@ -98,12 +98,12 @@ class RaftSettings:
     logs_first_voters: bool = False
 
     def __post_init__(self) -> None:
-        for field in dataclasses.fields(self):
-            value = getattr(self, field.name)
-            if field.name in ("priority", "logs_first_voters"):
+        for name in self.__struct_fields__:
+            value = getattr(self, name)
+            if name in ("priority", "logs_first_voters"):
                 continue
-            if not math.isfinite(value) or value < 0 or (value == 0 and field.name not in _MAY_BE_ZERO):
-                raise ValueError(f"{field.name} is {value}; it must be above 0")
+            if not math.isfinite(value) or value < 0 or (value == 0 and name not in _MAY_BE_ZERO):
+                raise ValueError(f"{name} is {value}; it must be above 0")
         if self.election_timeout_s < 2 * self.heartbeat_interval_s:
             raise ValueError(
                 f"election_timeout_s is {self.election_timeout_s}, heartbeat_interval_s {self.heartbeat_interval_s}; "
@@ -122,7 +122,7 @@ class RaftSettings:
         timeout_s = _ELECTION_ROUND_TRIPS * round_trip_s
         if timeout_s <= self.election_timeout_s:
             return self
-        return dataclasses.replace(
+        return msgspec.structs.replace(
             self,
             election_timeout_s=timeout_s,
             stagger_s=max(self.stagger_s, round_trip_s),

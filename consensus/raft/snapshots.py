@@ -6,17 +6,15 @@ a time. The driver does the reading and writing, so neither a slow disk nor a la
 dissertation chapter 5.
 """
 
-from dataclasses import dataclass
-
 import blake3
+import msgspec
 
 from fdn.consensus.raft.messages import Snapshot
 
 __all__ = ("SnapshotReceiver", "SnapshotTransfer")
 
 
-@dataclass(slots=True)
-class SnapshotTransfer:
+class SnapshotTransfer(msgspec.Struct):
     """The leader's state of one snapshot transfer to one follower.
 
     Attributes:

@@ -1,8 +1,9 @@
 """The `Storage` interface of a Raft log. Its methods block, so call them on one thread of their own, one at a time."""
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
 from typing import Protocol
+
+import msgspec
 
 from fdn.consensus.identity import LogIndex, Term
 from fdn.consensus.raft.configuration import Configuration
@@ -14,8 +15,7 @@ __all__ = ("OpenedStorage", "Storage", "Write")
 Write = Persist | StoreChunk | Restore | Compact
 
 
-@dataclass(frozen=True, slots=True)
-class OpenedStorage:
+class OpenedStorage(msgspec.Struct, frozen=True):
     """The state that a storage found at startup.
 
     Attributes:

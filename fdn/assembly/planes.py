@@ -1,11 +1,12 @@
 """Creates a node's two planes from its settings, and connects them with each other."""
 
 import asyncio
-import dataclasses
 import functools
 import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
+
+import msgspec
 
 from fdn.events.delivery.wire_format import HANDLED
 from fdn.runtime.control.data_side import LoopSide
@@ -124,7 +125,7 @@ class PlaneFactory:
         """Create the data plane on the user's `loop`. It passes its facts to `publish`."""
         settings = self._settings
         spin_s = settings.data.spin_s if settings.data.latency == "spin" else 0.0
-        transport_limits = dataclasses.replace(self._limits, spin_s=spin_s, io_nice=settings.data.io_nice)
+        transport_limits = msgspec.structs.replace(self._limits, spin_s=spin_s, io_nice=settings.data.io_nice)
         data = DataPlane(
             transport=self._make_transport(loop, transport_limits, self._keys),
             greeter=greeter,

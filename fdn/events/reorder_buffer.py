@@ -6,12 +6,12 @@ out. After a timeout the missing events count as lost, which at-most-once delive
 Pure: it has no clock and no task, and the caller passes the time.
 """
 
-import dataclasses
 import math
 from collections import OrderedDict
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Final, Generic, TypeVar
+
+import msgspec
 
 __all__ = ("EventReorderBuffer",)
 
@@ -22,13 +22,12 @@ _FIRST_NUMBER_MAX: Final = 16
 T = TypeVar("T")
 
 
-@dataclass(slots=True)
-class _Publisher(Generic[T]):
+class _Publisher(msgspec.Struct, Generic[T]):
     """The reorder state of one publisher: the next expected number, and the events held back."""
 
     generation: int
     next: int = 1
-    held: dict[int, T] = dataclasses.field(default_factory=dict)
+    held: dict[int, T] = {}
     due: float = math.inf  # the time at which the current gap times out
 
 

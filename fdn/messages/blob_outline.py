@@ -9,10 +9,10 @@ Wire format: docs/spec/0001-wire.md, section 11, which calls a chunk a *piece*.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Final
 
 import blake3
+import msgspec
 
 __all__ = ("CHUNKS_MAX", "CHUNK_BYTES_MAX", "CHUNK_BYTES_MIN", "DIGEST_BYTES", "BlobOutline", "OutlineHasher", "digest")
 
@@ -30,8 +30,7 @@ def digest(data: Buffer) -> bytes:
     return hashed
 
 
-@dataclass(frozen=True, slots=True)
-class BlobOutline:
+class BlobOutline(msgspec.Struct, frozen=True):
     """The digests of one blob.
 
     Attributes:

@@ -1,14 +1,13 @@
 """The combined result of one service's health checks. Pure."""
 
-from dataclasses import dataclass
+import msgspec
 
 from fdn.registry.instance import Health
 
 __all__ = ("ServiceCheckStatus",)
 
 
-@dataclass(frozen=True, slots=True)
-class ServiceCheckStatus:
+class ServiceCheckStatus(msgspec.Struct, frozen=True):
     """The combined health and readiness of one service.
 
     Attributes:

@@ -1,11 +1,11 @@
 """The declared metadata of a service (labels, weight, endpoint), validated at declaration."""
 
-import dataclasses
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import Final
 from urllib.parse import urlsplit
+
+import msgspec
 
 from fdn.errors import ConfigError
 from fdn.values.text import unprintable
@@ -18,8 +18,7 @@ _VALUE_CHARACTERS_MAX: Final = 256
 _WEIGHT_MAX: Final = 1000
 
 
-@dataclass(frozen=True, slots=True)
-class ServiceDescription:
+class ServiceDescription(msgspec.Struct, frozen=True):
     """Labels, weight and endpoint of one service of this node.
 
     Raises:
@@ -27,7 +26,7 @@ class ServiceDescription:
     """
 
     service: str
-    labels: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    labels: Mapping[str, str] = {}
     weight: int = 1
     endpoint: str = ""
 
@@ -48,8 +47,8 @@ class ServiceDescription:
         if self.endpoint and not _is_endpoint(self.endpoint):
             raise self._error(f"endpoint={self.endpoint!r}", "expected HOST:PORT, such as 10.0.0.5:8080")
         # No member could decode True or None.
-        object.__setattr__(self, "weight", int(self.weight))
-        object.__setattr__(self, "endpoint", self.endpoint or "")
+        msgspec.structs.force_setattr(self, "weight", int(self.weight))
+        msgspec.structs.force_setattr(self, "endpoint", self.endpoint or "")
 
     def _error(self, what: str, expected: str) -> ConfigError:
         return ConfigError(f"service {self.service!r}: {what}", hint=expected)

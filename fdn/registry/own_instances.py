@@ -3,9 +3,7 @@
 An *offer* is the entry of one service in the record that this node gossips to all members.
 """
 
-import dataclasses
 from collections.abc import Iterable
-from dataclasses import dataclass
 
 import msgspec
 
@@ -18,8 +16,7 @@ from fdn.registry.load import QuantisedLoad
 __all__ = ("InstanceCondition", "OwnInstances")
 
 
-@dataclass(slots=True)
-class InstanceCondition:
+class InstanceCondition(msgspec.Struct):
     """The runtime state of one local instance, in addition to its declaration.
 
     Attributes:
@@ -29,10 +26,10 @@ class InstanceCondition:
         load: Its published load.
     """
 
-    check_status: ServiceCheckStatus = dataclasses.field(default_factory=ServiceCheckStatus)
+    check_status: ServiceCheckStatus = msgspec.field(default_factory=ServiceCheckStatus)
     is_held: bool = False
     is_ejected: bool = False
-    load: QuantisedLoad = dataclasses.field(default_factory=QuantisedLoad)
+    load: QuantisedLoad = msgspec.field(default_factory=QuantisedLoad)
 
 
 class OwnInstances:

@@ -5,12 +5,13 @@ results, and changes close in time are published together.
 """
 
 import asyncio
-import dataclasses
 import logging
 import random
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
+
+import msgspec
 
 from fdn.errors import BadRequest, Conflict, NotFound, Overloaded
 from fdn.messages.offers import Offer, Offers
@@ -195,7 +196,7 @@ class OwnServices:
         """Store a service's status, and return True. Do nothing if only the check's note differs."""
         condition = self._own.condition(service)
         # `said` is the deciding check's latest note, whose wording may vary between runs.
-        if dataclasses.replace(status, said="") == dataclasses.replace(condition.check_status, said=""):
+        if msgspec.structs.replace(status, said="") == msgspec.structs.replace(condition.check_status, said=""):
             return False
         condition.check_status = status
         return True

@@ -12,6 +12,8 @@ import math
 from collections.abc import Sequence
 from typing import Final
 
+import msgspec
+
 from fdn.consensus.raft import RaftSettings
 from tools.sim import faults, linearizability
 from tools.sim.faults import KINDS, ClockFault, Crash, Cut, Fault, Pause
@@ -45,12 +47,12 @@ _SETTINGS: Final = RaftSettings(
 )
 # No drift: a voter with a fast clock ends its promise early, so no lease holds beyond `clock_drift_max`. The hardest
 # cases are a leader that resumes after a pause, and clocks that jump (`_plan_leases`).
-_LEASE_SETTINGS: Final = dataclasses.replace(_SETTINGS, lease_s=0.25)
+_LEASE_SETTINGS: Final = msgspec.structs.replace(_SETTINGS, lease_s=0.25)
 _LEASE_KINDS: Final = (*(kind for kind in KINDS if kind != "drift"), *("pause",) * 12)
 _JUMPS: Final = 12
-_IDLE_SETTINGS: Final = dataclasses.replace(_SETTINGS, quiescent_round_s=1.0)
+_IDLE_SETTINGS: Final = msgspec.structs.replace(_SETTINGS, quiescent_round_s=1.0)
 # Two rounds in a second, so that the group quiesces between faults and between lease reads.
-_IDLE_LEASE_SETTINGS: Final = dataclasses.replace(_LEASE_SETTINGS, quiescent_round_s=0.5, lease_idle_s=0.2)
+_IDLE_LEASE_SETTINGS: Final = msgspec.structs.replace(_LEASE_SETTINGS, quiescent_round_s=0.5, lease_idle_s=0.2)
 _LATENCY_S: Final = 0.1  # allowed for the messages and writes of an election
 
 

@@ -14,7 +14,8 @@ Any other node may merely be cut off from an existing group, so it never bootstr
 import math
 import types
 from collections.abc import Mapping
-from dataclasses import dataclass
+
+import msgspec
 
 from fdn.coordination.founding.candidacy import BootstrapElectorate
 from fdn.runtime.membership.join_attempt import VACANT, coordination_endpoint
@@ -24,8 +25,7 @@ from fdn.settings import Settings
 __all__ = ("BootstrapDecision", "BootstrapRule", "obstacle_to_bootstrap")
 
 
-@dataclass(frozen=True, slots=True)
-class BootstrapDecision:
+class BootstrapDecision(msgspec.Struct, frozen=True):
     """The next step of the bootstrap.
 
     Attributes:

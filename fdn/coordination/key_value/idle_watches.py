@@ -16,9 +16,10 @@ An uncovered watch gets its own `since` back.
 import asyncio
 import contextlib
 import contextvars
-import dataclasses
 from collections.abc import Awaitable, Callable
 from typing import Final
+
+import msgspec
 
 from fdn.coordination.key_value.watchers import KeyIndex
 from fdn.coordination.requests.messages import OTHER_HISTORY, KeyWatchReply, KeyWatchRequest, WatchSet
@@ -30,8 +31,7 @@ __all__ = ("IdleWatch", "IdleWatchPoller")
 _KEY_BYTES_MAX: Final = 16_384  # so that the poll fits into one message
 
 
-@dataclasses.dataclass(eq=False, slots=True)
-class IdleWatch:
+class IdleWatch(msgspec.Struct, eq=False):
     """One idle watch. It keeps sending its own polls until `is_covered`.
 
     Attributes:

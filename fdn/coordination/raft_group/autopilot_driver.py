@@ -6,10 +6,11 @@ In a member's Raft status, `aside` means that the member wants to hold no log.
 """
 
 import asyncio
-import dataclasses
 import logging
 from collections.abc import Callable, Collection, Mapping
 from typing import Final
+
+import msgspec
 
 from fdn.consensus.autopilot import Autopilot, AutopilotSettings, Candidate, MembershipPlan, choose_extra_voters
 from fdn.consensus.identity import NodeId
@@ -104,7 +105,9 @@ class AutopilotDriver:
                 for node in configuration.members & self._known.keys()
                 if node in self._volatile or self._known[node].is_volatile
             )
-            self._known |= {node: dataclasses.replace(self._known[node], is_volatile=True) for node in self._volatile}
+            self._known |= {
+                node: msgspec.structs.replace(self._known[node], is_volatile=True) for node in self._volatile
+            }
         return self._known
 
     async def _change(self, plan: MembershipPlan) -> None:

@@ -11,9 +11,9 @@ The driver's duties:
 """
 
 import collections
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+import msgspec
 from blake3 import blake3
 
 from fdn.runtime.bulk.messages import DIGEST_BYTES, Ack, BulkChunk, Refuse, RefuseCode
@@ -28,8 +28,7 @@ __all__ = ("BulkReceiver", "Reassembled")
 _DONE_MAX: Final = 64  # completed transfers remembered per peer, to recognise a retransmitted last chunk
 
 
-@dataclass(frozen=True, slots=True)
-class Reassembled:
+class Reassembled(msgspec.Struct, frozen=True):
     """A completely received message. The caller owns `body`."""
 
     peer: str

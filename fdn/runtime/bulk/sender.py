@@ -14,9 +14,9 @@ The driver's duties, in order:
 """
 
 import collections
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, assert_never
 
+import msgspec
 from blake3 import blake3
 
 from fdn.runtime.bulk.messages import Ack, BulkChunk, Refuse, RefuseCode
@@ -44,8 +44,7 @@ __all__ = (
 # -- inputs
 
 
-@dataclass(frozen=True, slots=True)
-class Submit:
+class Submit(msgspec.Struct, frozen=True):
     """A request to send a message of `protocol`. The id `transfer` must be unique among transfers to `peer`."""
 
     peer: str
@@ -54,37 +53,32 @@ class Submit:
     body: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class Idle:
+class Idle(msgspec.Struct, frozen=True):
     """The send queue of the connection to `peer` is empty."""
 
     peer: str
 
 
-@dataclass(frozen=True, slots=True)
-class BulkReplyReceived:
+class BulkReplyReceived(msgspec.Struct, frozen=True):
     """A peer has replied to a chunk."""
 
     peer: str
     reply: Ack | Refuse
 
 
-@dataclass(frozen=True, slots=True)
-class PeerUp:
+class PeerUp(msgspec.Struct, frozen=True):
     """A connection to this peer has opened."""
 
     peer: str
 
 
-@dataclass(frozen=True, slots=True)
-class PeerGone:
+class PeerGone(msgspec.Struct, frozen=True):
     """The peer is dead, has left, or is forgotten."""
 
     peer: str
 
 
-@dataclass(frozen=True, slots=True)
-class Tick:
+class Tick(msgspec.Struct, frozen=True):
     """Time has passed."""
 
 
@@ -93,23 +87,20 @@ BulkInput = Submit | Idle | BulkReplyReceived | PeerUp | PeerGone | Tick
 # -- effects
 
 
-@dataclass(frozen=True, slots=True)
-class WaitIdle:
+class WaitIdle(msgspec.Struct, frozen=True):
     """The driver must feed `Idle` when the send queue to `peer` is empty."""
 
     peer: str
 
 
-@dataclass(frozen=True, slots=True)
-class BulkSend:
+class BulkSend(msgspec.Struct, frozen=True):
     """The driver must send this chunk immediately. It may be lost."""
 
     peer: str
     chunk: BulkChunk
 
 
-@dataclass(frozen=True, slots=True)
-class Ended:
+class Ended(msgspec.Struct, frozen=True):
     """The end of a transfer. An empty `reason` means delivery; otherwise the peer may or may not have the message."""
 
     peer: str

@@ -1,6 +1,6 @@
 """The limits and timeouts of bulk transfers."""
 
-from dataclasses import dataclass
+import msgspec
 
 from fdn.topologies.range_check import check_positive
 
@@ -10,8 +10,7 @@ _KIB = 1024
 _MIB = 1024 * _KIB
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BulkSettings:
+class BulkSettings(msgspec.Struct, frozen=True, kw_only=True):
     """One node's limits for bulk transfers. Peers may differ; only the wire format's chunk limit binds both.
 
     Attributes:

@@ -6,7 +6,8 @@ The queue is bounded for each origin, so that one member cannot crowd out the ot
 import asyncio
 import collections
 from collections.abc import Callable
-from dataclasses import dataclass
+
+import msgspec
 
 from fdn.errors import Unreachable
 from fdn.runtime.links.link import Link
@@ -19,8 +20,7 @@ OnUnsent = Callable[[str], None]
 """Called with the reason when an envelope could not be forwarded."""
 
 
-@dataclass(slots=True)
-class _Waiting:
+class _Waiting(msgspec.Struct):
     envelope: Envelope
     size: int
     origin: str

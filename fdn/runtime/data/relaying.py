@@ -12,7 +12,6 @@ next node over its own direct link, and reads nothing else.
 import asyncio
 import collections
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
@@ -76,8 +75,7 @@ class RelayingPlane(Protocol):
     def on_relayed_batch(self, channel: Channel, listener: Listener, batch: Batch) -> None: ...
 
 
-@dataclass(slots=True)
-class _Inbound:
+class _Inbound(msgspec.Struct):
     """A connection that a peer has dialled to this node over relays."""
 
     origin: str

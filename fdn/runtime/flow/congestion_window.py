@@ -17,8 +17,9 @@ After Jacobson, "Congestion avoidance and control" (1988), and BBR's `min_rtt` f
 driver only supplies samples and applies `share`.
 """
 
-from dataclasses import dataclass
 from typing import Final
+
+import msgspec
 
 __all__ = ("SHARE_MIN", "CongestionSample", "CongestionWindow")
 
@@ -40,8 +41,7 @@ _FLOOR_SPANS: Final = 10
 _RATE_WEIGHT: Final = 0.3
 
 
-@dataclass(frozen=True, slots=True)
-class CongestionSample:
+class CongestionSample(msgspec.Struct, frozen=True):
     """The measurements of one link since the last sample.
 
     Attributes:

@@ -11,8 +11,9 @@ A lane is also removed after `QUIET` samples without a network limit, at less th
 """
 
 import math
-from dataclasses import dataclass
 from typing import Final
+
+import msgspec
 
 __all__ = (
     "BATCH_BYTES_MAX",
@@ -37,8 +38,7 @@ _BACKOFF_MIN: Final = 20  # samples between a failed trial and the next; doubles
 _BACKOFF_MAX: Final = 1280
 
 
-@dataclass(frozen=True, slots=True)
-class TunerSample:
+class TunerSample(msgspec.Struct, frozen=True):
     """The measurements of all lanes to one peer since the last sample.
 
     Attributes:

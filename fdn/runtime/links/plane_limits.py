@@ -1,7 +1,8 @@
 """Translates a node's settings into the transport limits of its two planes."""
 
-import dataclasses
 import math
+
+import msgspec
 
 from fdn.runtime.links.link import JOIN_STORM_TIMEOUT_FACTOR
 from fdn.settings import Settings
@@ -38,7 +39,7 @@ def control_limits(limits: Limits, settings: Settings) -> Limits:
     A link times its own dial, and waits longer in a join storm. The transport must not time out before the link does.
     """
     dial_s = JOIN_STORM_TIMEOUT_FACTOR * settings.links.handshake_timeout_s
-    return dataclasses.replace(
+    return msgspec.structs.replace(
         limits,
         unread_bytes_max=limits.unread_bytes_max // 4,
         connect_timeout_s=max(dial_s, limits.connect_timeout_s),

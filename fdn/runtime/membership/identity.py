@@ -6,15 +6,15 @@ start is a new node. A file lock keeps two processes from using one directory.
 """
 
 import contextlib
-import dataclasses
 import errno
 import fcntl
 import json
 import os
 import socket
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+
+import msgspec
 
 from fdn import __version__
 from fdn.errors import ConfigError, Conflict, VersionMismatch
@@ -47,8 +47,7 @@ _lock_descriptors: set[int] = set()  # of the data directories that this process
 _LOCK = "lock"
 
 
-@dataclass(slots=True)
-class NodeIdentity:
+class NodeIdentity(msgspec.Struct):
     """A node's identity while it runs. `save` stores most fields under their names.
 
     Attributes:
@@ -115,7 +114,7 @@ class NodeIdentity:
         if (cluster_id, has_log) != (self.cluster_id, self.has_log):
             # Save a changed copy first, so that a failed write leaves this object unchanged. The other setters that
             # raise do the same.
-            dataclasses.replace(self, cluster_id=cluster_id, has_log=has_log).save()
+            msgspec.structs.replace(self, cluster_id=cluster_id, has_log=has_log).save()
             self.cluster_id, self.has_log = cluster_id, has_log
 
     def forget_cluster(self) -> None:
@@ -130,7 +129,7 @@ class NodeIdentity:
         Raises:
             OSError: The identity cannot be stored.
         """
-        dataclasses.replace(self, backs=candidacy).save()
+        msgspec.structs.replace(self, backs=candidacy).save()
         self.backs = candidacy
 
     def confirm(self, version: str) -> None:
@@ -139,7 +138,7 @@ class NodeIdentity:
         Raises:
             OSError: It cannot be stored.
         """
-        dataclasses.replace(self, confirmed=version).save()
+        msgspec.structs.replace(self, confirmed=version).save()
         self.confirmed = version
 
     def set_endpoint(self, endpoint: str) -> None:

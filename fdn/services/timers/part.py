@@ -1,8 +1,9 @@
 """The part `timers`, which runs the functions that an app declares on a schedule. The first timer loads it."""
 
-import dataclasses
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any
+
+import msgspec
 
 from fdn.declarations import DeclaredTimer
 from fdn.parts import PartOf
@@ -31,7 +32,7 @@ class TimersPart(Part):
 
     async def declare(self, declarations: Sequence[DeclaredTimer]) -> tuple[()]:
         for timer in declarations:
-            self._add(**{field.name: getattr(timer, field.name) for field in dataclasses.fields(timer)})
+            self._add(**msgspec.structs.asdict(timer))
         return ()
 
     def _add(self, name: str, singleton: bool, catch_up: bool = True, **options: Any) -> None:

@@ -1,9 +1,9 @@
 """Who should vote: rules one by one, then real cores that lose one member after another."""
 
-import dataclasses
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+import msgspec
 import pytest
 
 from fdn.consensus.autopilot import Autopilot, AutopilotSettings, Candidate, MembershipPlan
@@ -36,7 +36,7 @@ class Scene:
     """
 
     def __init__(self, voters: str, learners: str = "", outside: str = "", **settings: Any) -> None:
-        self.autopilot = Autopilot(dataclasses.replace(SETTINGS, **settings))
+        self.autopilot = Autopilot(msgspec.structs.replace(SETTINGS, **settings))
         self.configuration = Configuration(names(voters), names(learners))
         self.candidates = {NodeId(node): Candidate(alive=True) for node in voters + learners + outside}
         self.silent: set[str] = set()

@@ -1,5 +1,3 @@
-import dataclasses
-
 import pytest
 
 from fdn.transports.limits import FRAME_SLACK_BYTES, Limits
@@ -11,7 +9,7 @@ def test_defaults_are_valid_and_fit_the_largest_body():
     assert limits.frame_bytes_max == limits.body_bytes_max + FRAME_SLACK_BYTES
 
 
-@pytest.mark.parametrize("name", [field.name for field in dataclasses.fields(Limits)])
+@pytest.mark.parametrize("name", Limits.__struct_fields__)
 def test_every_limit_is_a_bound_and_explained(name: str):
     none = -1 if name in ("spin_s", "io_nice") else 0  # none of either is the default
     with pytest.raises(ValueError, match=f"{name}={none} is not a bound"):

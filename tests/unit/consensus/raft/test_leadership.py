@@ -1,8 +1,8 @@
 """What a leader commits, refuses, serves and hands over."""
 
-import dataclasses
 from typing import Any, Final
 
+import msgspec
 import pytest
 
 from fdn.consensus.identity import LogIndex, Term
@@ -34,7 +34,7 @@ A, B, C = nid("a"), nid("b"), nid("c")
 
 
 def led(names: str = "abc", **settings: Any) -> Cluster:
-    cluster = Cluster(names, settings=dataclasses.replace(SETTINGS, **settings))
+    cluster = Cluster(names, settings=msgspec.structs.replace(SETTINGS, **settings))
     cluster.now += 1.0  # past the promises that a restart would have to keep
     cluster.elect("a")
     return cluster
@@ -170,7 +170,7 @@ def test_a_slow_own_disk_fills_the_cap_though_the_others_commit():
 
 
 def test_the_empty_entry_passes_whatever_is_uncommitted():
-    cluster = Cluster("abc", settings=dataclasses.replace(SETTINGS, uncommitted_bytes_max=10))
+    cluster = Cluster("abc", settings=msgspec.structs.replace(SETTINGS, uncommitted_bytes_max=10))
     for name in "abc":
         seed_log(cluster, name, [1] * 20)
     cluster.elect("a")
@@ -183,7 +183,7 @@ def test_a_proposal_that_is_too_large_is_refused_alone():
 
 
 def test_committed_entries_are_handed_over_in_batches_and_whole():
-    cluster = Cluster("abc", settings=dataclasses.replace(SETTINGS, apply_bytes_max=100))
+    cluster = Cluster("abc", settings=msgspec.structs.replace(SETTINGS, apply_bytes_max=100))
     for name in "abc":
         seed_log(cluster, name, [1] * 500)
     cluster.elect("a")

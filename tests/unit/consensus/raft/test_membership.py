@@ -1,6 +1,5 @@
 """Changes of members, after dissertation chapter 4."""
 
-import dataclasses
 import itertools
 
 import msgspec
@@ -27,7 +26,7 @@ A, B, C, D = (nid(it) for it in "abcd")
 
 
 def led(voters: str = "abc", others: str = "de", **settings) -> Cluster:
-    cluster = Cluster(voters, settings=dataclasses.replace(SETTINGS, **settings))
+    cluster = Cluster(voters, settings=msgspec.structs.replace(SETTINGS, **settings))
     for name in others:
         cluster.add(name)
     cluster.elect("a")

@@ -1,7 +1,6 @@
 """An idle group is nearly silent, keeps a running leader, and replaces a silent one as early as a busy group."""
 
 import collections
-import dataclasses
 import itertools
 
 import msgspec
@@ -13,7 +12,7 @@ from fdn.consensus.raft.messages import Heartbeat, HeartbeatReply
 from tests.unit.consensus.raft.driver import Cluster, nid
 
 BUSY = RaftSettings(heartbeat_interval_s=0.08, lease_s=0.16)
-IDLE = dataclasses.replace(BUSY, quiescent_round_s=1.0)
+IDLE = msgspec.structs.replace(BUSY, quiescent_round_s=1.0)
 PHASES_S = [number * 0.0437 for number in range(24)]  # across all keep-alives of a round
 
 

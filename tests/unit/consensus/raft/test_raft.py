@@ -1,8 +1,8 @@
 """Elections and roles, after dissertation chapters 3, 6.2 and 9.6."""
 
-import dataclasses
 import itertools
 
+import msgspec
 import pytest
 
 from fdn.consensus.identity import LogIndex, Term
@@ -352,7 +352,7 @@ def test_a_leader_that_is_heard_a_heartbeat_after_its_connection_ended_lives():
 
 @pytest.mark.parametrize("seed", range(8))
 def test_a_member_with_a_large_apply_backlog_lets_others_lead(seed: int):
-    cluster = Cluster("abc", seed, dataclasses.replace(SETTINGS, apply_bytes_max=1))
+    cluster = Cluster("abc", seed, msgspec.structs.replace(SETTINGS, apply_bytes_max=1))
     cluster.elect("a")
     cluster.propose("a", count=50)
     cluster.elapse(0.2)
@@ -435,7 +435,7 @@ def test_a_split_vote_is_tried_again_without_waiting_for_the_dead():
 
 
 def test_ranks_decide_which_member_campaigns_first():
-    own = {nid("c"): dataclasses.replace(SETTINGS, priority=5)}
+    own = {nid("c"): msgspec.structs.replace(SETTINGS, priority=5)}
     for seed in range(10):
         cluster = Cluster("abcde", seed, SETTINGS, own)
         cluster.elect("a")
@@ -446,7 +446,7 @@ def test_ranks_decide_which_member_campaigns_first():
 
 
 def test_priority_never_elects_a_log_that_lacks_something():
-    own = {nid("c"): dataclasses.replace(SETTINGS, priority=5)}
+    own = {nid("c"): msgspec.structs.replace(SETTINGS, priority=5)}
     cluster = Cluster("abc", own=own)
     cluster.elect("a")
     cluster.elapse(0.2)
@@ -571,7 +571,7 @@ def test_a_group_of_one_leads_at_once():
 
 
 def test_the_history_is_bounded_and_in_order():
-    cluster = Cluster("abc", settings=dataclasses.replace(SETTINGS, history_count=4))
+    cluster = Cluster("abc", settings=msgspec.structs.replace(SETTINGS, history_count=4))
     for name in itertools.islice(itertools.cycle("abc"), 6):
         cluster.elect(name)
     history = cluster["a"].status().history
@@ -664,7 +664,7 @@ def test_an_impaired_member_trusts_no_commit_index_that_counts_on_its_lost_entri
 # -- leases
 
 
-LEASE = dataclasses.replace(SETTINGS, lease_s=0.2, clock_drift_max=0.1)
+LEASE = msgspec.structs.replace(SETTINGS, lease_s=0.2, clock_drift_max=0.1)
 
 
 def test_a_promise_holds_though_the_connection_is_lost():

@@ -1,8 +1,8 @@
 """Everything at once, from a seed: the driver checks the properties of figure 3.2 after every input."""
 
-import dataclasses
 import random
 
+import msgspec
 import pytest
 
 from fdn.consensus.identity import NodeId
@@ -21,7 +21,7 @@ SETTINGS = RaftSettings(
     snapshot_chunk_bytes=64,
 )
 # With leases the clocks drift, too, as far apart as the bound allows.
-LEASES = dataclasses.replace(SETTINGS, lease_s=0.2, clock_drift_max=0.1)
+LEASES = msgspec.structs.replace(SETTINGS, lease_s=0.2, clock_drift_max=0.1)
 DRIFTS = (0.955, 1.0, 1.045)
 WEIGHTS = {
     "deliver": 60,
@@ -169,7 +169,7 @@ class Storm:
 @pytest.mark.long(keep_one_in=2)
 def test_storm(seed: int):
     deferring = {"defer_s": 0.02, "defer_after_commits": 0} if seed % 4 > 1 else {}
-    storm = Storm(seed, dataclasses.replace(LEASES if seed % 2 else SETTINGS, **deferring))
+    storm = Storm(seed, msgspec.structs.replace(LEASES if seed % 2 else SETTINGS, **deferring))
     for _ in range(STEPS):
         storm.step()
     storm.calm()

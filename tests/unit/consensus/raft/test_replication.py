@@ -1,7 +1,6 @@
 """A leader and its followers' logs, after dissertation sections 3.5 and 10.2."""
 
-import dataclasses
-
+import msgspec
 import pytest
 
 from fdn.consensus.identity import LogIndex, Term
@@ -22,7 +21,7 @@ def peer(cluster: Cluster, name: str = "b"):
 
 
 def led(**settings) -> Cluster:
-    cluster = Cluster("abc", settings=dataclasses.replace(SETTINGS, **settings))
+    cluster = Cluster("abc", settings=msgspec.structs.replace(SETTINGS, **settings))
     cluster.elect("a")
     cluster.settle()
     return cluster

@@ -1,4 +1,3 @@
-import dataclasses
 import inspect
 from typing import Any
 
@@ -7,7 +6,7 @@ import pytest
 from fdn.consensus.raft import RaftSettings
 
 
-@pytest.mark.parametrize("field", [field.name for field in dataclasses.fields(RaftSettings)])
+@pytest.mark.parametrize("field", RaftSettings.__struct_fields__)
 def test_each_setting_is_explained(field: str):
     assert f"\n    {field}: " in inspect.getdoc(RaftSettings)
 

@@ -1,7 +1,5 @@
 """Pieces, and whole transfers between cores."""
 
-import dataclasses
-
 import blake3
 import msgspec
 import pytest
@@ -210,7 +208,7 @@ def test_a_newcomer_gets_a_snapshot_that_knows_it():
 
 def test_a_snapshot_is_requested_at_the_byte_threshold():
     cluster = Cluster(
-        "a", settings=dataclasses.replace(SETTINGS, snapshot_after_bytes=500, snapshot_after_entries=10**6)
+        "a", settings=msgspec.structs.replace(SETTINGS, snapshot_after_bytes=500, snapshot_after_entries=10**6)
     )
     cluster.elapse(0.1)
     cluster.propose("a", bytes(600))
@@ -221,7 +219,7 @@ def test_a_snapshot_is_requested_at_the_byte_threshold():
 @pytest.mark.parametrize(("size", "is_taken"), [(400, False), (600, True)])
 def test_a_small_state_gets_its_snapshot_after_fewer_bytes(size, is_taken):
     limits = {"snapshot_small_after_bytes": 500, "snapshot_after_entries": 10**6}
-    cluster = Cluster("a", settings=dataclasses.replace(SETTINGS, **limits))
+    cluster = Cluster("a", settings=msgspec.structs.replace(SETTINGS, **limits))
     cluster.elapse(0.1)
     cluster.propose("a", bytes(size))
     cluster.settle()

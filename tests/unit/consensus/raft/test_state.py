@@ -1,6 +1,6 @@
-import dataclasses
 import random
 
+import msgspec
 import pytest
 
 from fdn.consensus.identity import LogIndex, NodeId, Term
@@ -75,7 +75,7 @@ def test_entries_are_applied_when_they_are_committed_and_then_reads_are_served()
 
 def test_a_read_waits_for_the_batch_that_applies_its_index():
     it = state(entry(1), entry(2))
-    it.settings = dataclasses.replace(it.settings, apply_bytes_max=1)
+    it.settings = msgspec.structs.replace(it.settings, apply_bytes_max=1)
     it.complete_when_applied(I(2), 8)
     it.commit(I(2))
     assert [[type(effect) for effect in it.flush()] for _ in range(2)] == [[Apply], [Apply, RequestResult]]

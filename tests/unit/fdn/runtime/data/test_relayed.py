@@ -1,5 +1,4 @@
 import asyncio
-import dataclasses
 from collections.abc import Callable
 from typing import Any
 
@@ -204,7 +203,7 @@ async def test_queued_messages_still_leave_with_a_goodbye():
 
 @virtual
 async def test_a_body_that_does_not_fit_is_refused_with_the_reason():
-    ways = FakeWays(dataclasses.replace(Limits(), frame_bytes_max=512 * 1024))
+    ways = FakeWays(msgspec.structs.replace(Limits(), frame_bytes_max=512 * 1024))
     dialled = Dialled(ways)
     with pytest.raises(BadRequest, match="too large for the route over b, c"):
         dialled.connection.send(cast(1, bytes(400_000)))

@@ -1,8 +1,8 @@
 """The rules one by one, and then a simulated link: figures below are of that simulation, not of any network."""
 
-import dataclasses
 import itertools
 
+import msgspec
 import pytest
 
 from fdn.runtime.flow.congestion_window import SHARE_MIN, CongestionSample, CongestionWindow
@@ -16,7 +16,7 @@ def run(pace: CongestionWindow, count: int, start: float = 0.0, **changes: objec
     """Samples on end, one a tick; the share after each."""
     shares = []
     for number in range(count):
-        sample = dataclasses.replace(CALM, now=start + number * TICK, **changes)  # type: ignore[arg-type]
+        sample = msgspec.structs.replace(CALM, now=start + number * TICK, **changes)  # type: ignore[arg-type]
         pace.on_sample(sample)
         shares.append(pace.share)
     return shares
