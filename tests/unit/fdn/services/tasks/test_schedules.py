@@ -30,7 +30,7 @@ def version(**options):
 
 
 def warnings_of(caplog):
-    return [it.getMessage() for it in caplog.records if it.levelname == "WARNING" and it.name.endswith("tasks.leader")]
+    return [it.getMessage() for it in caplog.records if it.levelname == "WARNING" and it.name.endswith("task_leader")]
 
 
 @pytest.mark.parametrize("cause", ["outage", "pause", "none"])

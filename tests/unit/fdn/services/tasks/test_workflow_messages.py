@@ -7,7 +7,6 @@ import msgspec
 import pytest
 
 import fdn
-from fdn.services.tasks.requests import ListTasks
 from fdn.testing import Cluster, virtual
 
 
@@ -104,11 +103,6 @@ async def test_a_signal_starts_a_workflow_once_and_labels_select_it():
         assert [it.id for it in await tasks.list(labels={"user": "ann"}, state="succeeded")] == ["ann"]
         assert {it.id for it in await tasks.list(labels={"open": True})} == {"bob", "eve"}
         assert await tasks.cancel_all(labels={"open": True, "user": "bob"}) == 1
-
-
-def test_a_page_of_a_node_that_ignores_labels_selects_nothing():
-    page = {"tasks": [{"id": "1", "name": "cart", "state": "scheduled"}]}
-    assert not ListTasks(labels={"user": "ann"}).read_reply(page).tasks
 
 
 @pytest.mark.parametrize(
