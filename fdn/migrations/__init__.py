@@ -6,7 +6,7 @@ Only this package names releases before the last one. A migration follows these 
 - It never expires, because a backup or an export can bring old data back.
 - It converts in memory where it can. A write is atomic, so a migration survives a crash and may run again.
 - The last release still opens the result, and the migration accepts whatever that release stores or replicates.
-- It may import the records of its store. A store imports it where it opens its data, so a node without data loads none.
+- It may import the records of its store. The start of a node without data loads no migration.
 """
 
 __all__ = ()
