@@ -54,7 +54,7 @@ def configuring_after(settings: LogSettings, *, forces_format: bool) -> Iterator
     def adopt_handlers() -> bool:
         """Adapt the block's handlers, and return whether one of them replaces fdn's."""
         for handler in root.handlers:
-            _adopt(handler, own, forces_format=forces_format)
+            _adopt(handler, settings, forces_format=forces_format)
         return any(map(_replaces_own, root.handlers))
 
     def handle(call_handlers: Callable[..., None], logger: logging.Logger, record: logging.LogRecord) -> None:
@@ -83,14 +83,14 @@ class _RedactingFormatter(logging.Formatter):
         return redacted(self._inner.format(record))
 
 
-def _adopt(handler: logging.Handler, own: logging.Handler, *, forces_format: bool) -> None:
+def _adopt(handler: logging.Handler, settings: LogSettings, *, forces_format: bool) -> None:
     """Give fdn's rate limit and redaction to a handler such as that of `logging.basicConfig`."""
     formatter = handler.formatter
     if handler.name or not isinstance(handler, logging.StreamHandler) or type(formatter) is not logging.Formatter:
         return
     handler.addFilter(LogLimit())
-    if handler.stream is sys.stderr and (forces_format or formatter._fmt == logging.BASIC_FORMAT):
-        handler.setFormatter(own.formatter)
+    if handler.stream in (sys.stdout, sys.stderr) and (forces_format or formatter._fmt == logging.BASIC_FORMAT):
+        handler.setFormatter(LineFormatter(is_json=settings.format == "json", is_colored=handler.stream.isatty()))
     else:
         handler.setFormatter(_RedactingFormatter(formatter))
 

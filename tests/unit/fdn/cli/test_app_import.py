@@ -54,6 +54,7 @@ AS_JSON = r'\{{"event": "{} .*\}}'
         (lambda: logging.basicConfig(format="own %(message)s"), {}, r"own {} \S+"),
         (lambda: logging.basicConfig(format="own %(message)s", force=True), {}, r"own {} \S+"),
         (lambda: logging.basicConfig(format="own %(message)s"), {"FDN_LOG_FORMAT": "json"}, AS_JSON),
+        (lambda: logging.basicConfig(stream=sys.stdout), {"FDN_LOG_FORMAT": "json"}, AS_JSON),
         (lambda: logging.basicConfig(filename="app.log"), {}, OF_FDN),
         (lambda: logging.basicConfig(handlers=[Console()]), {}, "console {}"),
         (lambda: logging.root.addHandler(logging.NullHandler()), {}, OF_FDN),
@@ -66,7 +67,7 @@ def test_each_line_comes_once_and_redacted_during_and_after_the_import(importing
         set_up()
         log.info("during postgres://ann:hunter2@db")
     log.info("after postgres://ann:hunter2@db")
-    text = capsys.readouterr().err
+    text = "".join(capsys.readouterr())
     assert re.fullmatch(f"{line.format('during')}\n{line.format('after')}\n", text)
     assert "hunter2" not in text
     assert logging.Logger.callHandlers is before
