@@ -263,7 +263,7 @@ class NodeProcess:
             with self.log_file.open("rb") as log:
                 log.seek(self._log_begins_at)
                 for line in log.read().splitlines(keepends=True):
-                    if line.startswith(b'{"event": "ready"') and line.endswith(b"\n"):
+                    if line.startswith(b'{"event": "ready", "node"') and line.endswith(b"\n"):
                         self.ready = json.loads(line)
                         return
             if ended:

@@ -40,7 +40,7 @@ _START_TIMEOUT_S: Final = 20.0
 _STOP_TIMEOUT_S: Final = 20.0  # a node drains for up to 10 s and stops within 5
 _LOG_TAIL_BYTES: Final = 64 * 1024
 _READY_BYTES_MAX: Final = 64 * 1024
-_REPORT_BEGINNING: Final = b'{"event": "ready"'
+_REPORT_BEGINNING: Final = b'{"event": "ready", "node"'  # an app's log line in JSON may have this event too
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,8 +37,9 @@ if behave == "fail":
 if behave == "crash":
     raise RuntimeError("no such luck")
 if behave == "chatty":
+    print(json.dumps({"event": "ready", "level": "info"}))
     print("x" * 2_000_000 + "\\n{}\\nloading the model", end="", flush=True)
-ready = {"event": "ready", "name": name, "pid": os.getpid(), "endpoint": "tcp://" + name, "joins": joins}
+ready = {"event": "ready", "node": name, "name": name, "pid": os.getpid(), "endpoint": "tcp://" + name, "joins": joins}
 os.write(1, (json.dumps(ready) + "\\nprinted by the app\\n").encode())  # one write: a kill may follow the report
 if behave == "die":
     sys.exit(3)
@@ -135,7 +136,8 @@ def test_an_app_may_print_before_its_node_is_ready(capfd):
 
     behave("a", "chatty")
     with_workers(order("a"), test)
-    assert capfd.readouterr().out == "x" * 2_000_000 + "\n{}\nloading the model" + "printed by the app\n"
+    log_line = '{"event": "ready", "level": "info"}\n'
+    assert capfd.readouterr().out == log_line + "x" * 2_000_000 + "\n{}\nloading the model" + "printed by the app\n"
 
 
 def test_one_alone_has_no_label(capfd: pytest.CaptureFixture[str]):
