@@ -16,6 +16,8 @@ import weakref
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
+from fdn.transports.leases import Leasable
+
 __all__ = ("INLINE_BYTES_MAX", "PipeMessage", "WorkerPipe")
 
 INLINE_BYTES_MAX: Final = 64 * 1024
@@ -39,7 +41,7 @@ class PipeMessage(NamedTuple):
     descriptor: int = -1
 
 
-class _Mapping(mmap.mmap):
+class _Mapping(Leasable, mmap.mmap):
     """The mapping of a received file. When nothing refers to it any more, it marks the file as free for its sender."""
 
     forks = 0  # the number of forks of this process and its ancestors
@@ -227,8 +229,9 @@ def _read_shared(file: int, sizes: Sequence[int]) -> list[memoryview]:
     ranges = list(_buffer_ranges(sizes))
     mapping = _Mapping(file, ranges[-1][1])
     mapping.forks_before = mapping.forks
-    view = memoryview(mapping)
     if sum(sizes) < _MAPPED_BYTES_MIN or len(_mappings) >= _MAPPINGS_MAX:
+        view = memoryview(mapping)
         return [memoryview(bytearray(view[start:end])) for start, end in ranges]
     _mappings.add(mapping)
+    view = mapping.view()  # its lease keeps the garbage collector from finalizing the mapping before the last view
     return [view[start:end] for start, end in ranges]

@@ -1,9 +1,11 @@
 """No pool reuses a buffer while anything refers to its bytes, and each pool reuses it afterwards."""
 
 import concurrent.futures
+import contextlib
 import gc
 import os
 import queue
+import socket
 from collections.abc import Callable, Iterator
 from unittest import mock
 
@@ -21,6 +23,7 @@ from fdn.transports.shm.handles import as_handles
 from fdn.transports.shm.pool import SegmentPool
 from fdn.transports.shm.segment import segment_of
 from fdn.transports.shm.staging import StagingWriter, accept_offer
+from fdn.workers.pipe import WorkerPipe
 
 SIZE = 512 * 1024
 ROOM = 32 * SIZE
@@ -149,6 +152,15 @@ def test_a_forked_child_keeps_the_content_of_its_view(source: Source):
     os.close(on_refilled)
     os.close(refilled)
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 1
+
+
+def test_a_workers_message_that_a_finalizer_rescues_keeps_its_content():
+    one, other = socket.socketpair()
+    with contextlib.closing(WorkerPipe(one)) as sender, contextlib.closing(WorkerPipe(other)) as receiver:
+        sender.send([b"\1" * 8 * SIZE])
+        held = rescued_from_a_cycle(receiver.receive().buffers[0])
+        sender.send([b"\2" * 8 * SIZE])
+        assert (held[0], receiver.receive().buffers[0][0]) == (1, 2)
 
 
 def test_a_queued_handle_keeps_its_segment(tmp_path):
