@@ -22,14 +22,14 @@ import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from fdn.errors import ConfigError
 from fdn.parts import resolve
 from fdn.settings import TABLES, Settings, check_value, setting_fields
 from fdn.settings.environments import ENVIRONMENTS
 from fdn.settings.fields import is_path, read_field
-from fdn.settings.node import part_sections
+from fdn.settings.node import kernel_fields, part_fields, part_sections
 from fdn.values.text import TRUTH_WORDS, split_list, unprintable, unquote
 from fdn.values.toml_file import read_toml
 
@@ -60,9 +60,10 @@ OTHER_VARIABLES: Final = frozenset(
 _ALIASES: Final = {"FDN_NODE_NAME": "name", "FDN_LOG_LEVEL": "log.level", "FDN_LOG_FORMAT": "log.format"}
 # The ends of the variables that Kubernetes sets for each service of a namespace, such as "fdn" or "fdn-dashboard".
 _SERVICE_LINK: Final = re.compile(r"_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT(_\d+_\w+)?)$")
-_FIELDS: Final = dict(setting_fields())
+_KERNEL_FIELDS: Final = dict(kernel_fields())
+_PART_SECTIONS: Final = frozenset(part_sections())  # each is imported only if a source names it
 _ENVIRONMENT: Final = "environment"
-_SECTIONS: Final = frozenset(key.partition(".")[0] for key in _FIELDS if "." in key)
+_SECTIONS: Final = frozenset(key.partition(".")[0] for key in _KERNEL_FIELDS if "." in key) | _PART_SECTIONS
 # The options of each section that has named tables, such as `[services.NAME]`.
 _OPTIONS: Final = {
     section: {field.name: field for field in dataclasses.fields(table)} for section, table in TABLES.items()
@@ -87,8 +88,8 @@ class LoadedSettings:
 
     Attributes:
         settings: The settings in force.
-        origins: The winning source of each key: "flag", "FDN_BIND", "context up", "fdn.toml:7", "environment dev" or
-            "default".
+        origins: The winning source of each given key: "flag", "FDN_BIND", "context up", "fdn.toml:7" or
+            "environment dev". The look-up of any other key gives "default".
         ignored: The `FDN_` variables that name no setting, each with the closest valid name, if there is one.
         files: The files that were read, highest precedence first.
         overridden: By key, the source and the value that the winning source has replaced with a different value.
@@ -105,8 +106,12 @@ class LoadedSettings:
     environment: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class _RawSetting:
+class _Origins(dict[str, str]):
+    def __missing__(self, key: str) -> str:
+        return "default"
+
+
+class _RawSetting(NamedTuple):
     """One value as its source wrote it, before conversion and validation.
 
     Attributes:
@@ -149,7 +154,7 @@ def load(
     sources.append(_from_env(env or {}, unknown))
     sources.append(_RawSetting(key, raw, "flag") for key, raw in (flags or {}).items() if raw is not None)
     values: dict[str, object] = {}
-    origins = dict.fromkeys(_FIELDS, "default")
+    origins = _Origins()
     overridden: dict[str, tuple[str, object]] = {}
     environment = ""
     for source in sources:
@@ -280,7 +285,7 @@ def _from_env(env: Mapping[str, str], unknown: dict[str, str]) -> Iterator[_RawS
 def _closest_variable(variable: str) -> str:
     import difflib  # imported late, because only a mistake needs it
 
-    names = [*map(variable_of, (_ENVIRONMENT, *_FIELDS)), "FDN_NAME"]
+    names = [*map(variable_of, (_ENVIRONMENT, *dict(setting_fields()))), "FDN_NAME"]
     return "".join(difflib.get_close_matches(variable, names, n=1, cutoff=0.8))
 
 
@@ -317,7 +322,10 @@ def field_of(key: str) -> "dataclasses.Field[Any] | None":
     """Return the dataclass field of a full key, including `services.NAME.OPTION`; None for an unknown key."""
     section, _, rest = key.partition(".")
     name, _, option = rest.rpartition(".")
-    return _OPTIONS[section].get(option) if section in TABLES and name else _FIELDS.get(key)
+    if section in TABLES and name:
+        return _OPTIONS[section].get(option)
+    fields = dict(part_fields(section)) if rest and section in _PART_SECTIONS else _KERNEL_FIELDS
+    return fields.get(key)
 
 
 def _unknown_key_error(key: str, raw: object, where: str, spell: Any = str, **facts: object) -> ConfigError:
@@ -341,12 +349,13 @@ def _unknown_key_error(key: str, raw: object, where: str, spell: Any = str, **fa
                 hint += ', or under [services."*"] for all that are not named'
         return ConfigError(f"{where}: unknown key {key}", hint=hint, key=key, **facts)
     section = key.partition(".")[0] if "." in key else ""
-    candidates = [*_FIELDS] if section else [*_FIELDS, *_SECTIONS]
+    keys = [*dict(setting_fields())]
+    candidates = keys if section else [*keys, *_SECTIONS]
     near = difflib.get_close_matches(key, candidates, n=1, cutoff=0.6)
     if not near or near[0] in _SECTIONS:
         # Prefer a setting with this exact name in another section, or outside all sections.
         name = key.rpartition(".")[2]
-        near = [candidate for candidate in _FIELDS if candidate.rpartition(".")[2] == name] or near
+        near = [candidate for candidate in keys if candidate.rpartition(".")[2] == name] or near
     siblings = [name for name in candidates if name.rpartition(".")[0] == section]
     hint = f"did you mean {spell(near[0])}?" if near else f"known here: {', '.join(map(spell, sorted(siblings)))}"
     return ConfigError(f"{where}: unknown key {key}", hint=hint, key=key, **facts)

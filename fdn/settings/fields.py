@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 from fdn.values.durations import NO_LIMIT_S, Duration, read_seconds
 from fdn.values.text import trim, unquote
 from fdn.values.text_files import user_path
-from fdn.values.units import format_size, parse_long_duration, parse_number, parse_size
 
 __all__ = (
     "TEMPORARY",
@@ -115,6 +114,8 @@ def read_field(field: dataclasses.Field[Any], value: object) -> object:
         return value
     if kind is float and ("seconds" in field.metadata or name.endswith("_s")) and not name.endswith("_per_s"):
         if isinstance(value, str) and field.metadata.get("high", 0) >= NO_LIMIT_S:
+            from fdn.values.units import parse_long_duration
+
             value = parse_long_duration(value)
         seconds = value if isinstance(value, int | float) else read_seconds(value)
         return field.metadata.get("high", seconds) if seconds == math.inf else seconds
@@ -125,13 +126,15 @@ def read_field(field: dataclasses.Field[Any], value: object) -> object:
     if not isinstance(value, str):
         return value
     text = unquote(value)
+    if kind not in (int, float):
+        return text.lower() if "choices" in field.metadata else text
+    from fdn.values.units import parse_number, parse_size  # a program that passes numbers does not import it
+
     if kind is int and "bytes" in name:
         return parse_size(text)
     if kind is float and "bytes" in name and text[-1:].isalpha():
         return float(parse_size(text.removesuffix("/s")))
-    if kind is float:
-        return parse_number(text)
-    return text.lower() if "choices" in field.metadata else text
+    return parse_number(text) if kind is float else text
 
 
 def check_field(key: str, field: dataclasses.Field[Any], value: object) -> None:
@@ -156,6 +159,8 @@ def check_field(key: str, field: dataclasses.Field[Any], value: object) -> None:
     if "low" in field.metadata:
         low, high = field.metadata["low"], field.metadata["high"]
         if not low <= value <= high:  # NaN is in no range
+            from fdn.values.units import format_size
+
             written = f" ({format_size(low)} to {format_size(high)})" if "_bytes" in key else ""
             raise ValueError(
                 f"expected {low:g} to {high:g}{written}" if kind is float else f"expected {low} to {high}{written}"

@@ -37,11 +37,20 @@ from fdn.settings.validation import check_section
 from fdn.settings.workers import WorkerSettings
 from fdn.transports.channel import Channel
 from fdn.values.addresses import Bind, parse_advertise, parse_bind, parse_join, parse_listen
-from fdn.values.discovery_sources import parse_source
 from fdn.values.text import split_list
 from fdn.warnings.kinds import checked_ids
 
-__all__ = ("TABLES", "FactSettings", "LogSettings", "Settings", "part_sections", "setting_fields", "value_of")
+__all__ = (
+    "TABLES",
+    "FactSettings",
+    "LogSettings",
+    "Settings",
+    "kernel_fields",
+    "part_fields",
+    "part_sections",
+    "setting_fields",
+    "value_of",
+)
 
 _SERVICE: Final = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*")
 # Sections with a table for each name: [services.NAME].
@@ -253,8 +262,10 @@ class Settings:
                 hint="use 127.0.0.1, or make the service catalog public: open_catalog = true",
                 key="dns",
             )
-        for source in map(parse_source, self.discovery.sources):
-            if source.is_open_to_anyone and not self.insecure:
+        for text in self.discovery.sources:
+            from fdn.values.discovery_sources import parse_source
+
+            if (source := parse_source(text)).is_open_to_anyone and not self.insecure:
                 raise ConfigError(
                     f'discovery.sources: "{source}" lets any host on the network make this node dial any address',
                     hint="share a secret (?key_file=PATH, the same on every node), or accept it: --insecure",
@@ -308,10 +319,17 @@ def part_sections() -> dict[str, str]:
 
 
 def setting_fields() -> Iterator[tuple[str, dataclasses.Field[Any]]]:
-    """Yield each setting's full key (`data.credit_bytes`) and field, in order.
+    """Yield each setting's full key (`data.credit_bytes`) and field, in order. It imports every part's section.
 
     The sections in `TABLES` are left out.
     """
+    yield from kernel_fields()
+    for name in part_sections():
+        yield from part_fields(name)
+
+
+def kernel_fields() -> Iterator[tuple[str, dataclasses.Field[Any]]]:
+    """Yield the full key and the field of each setting that `Settings` itself declares, outside `TABLES`."""
     for field in dataclasses.fields(Settings):
         if field.name in (*TABLES, "parts"):
             continue
@@ -320,9 +338,12 @@ def setting_fields() -> Iterator[tuple[str, dataclasses.Field[Any]]]:
                 yield f"{field.name}.{inner.name}", inner
         else:
             yield field.name, field
-    for name, reference in part_sections().items():
-        for inner in dataclasses.fields(resolve(reference)):
-            yield f"{name}.{inner.name}", inner
+
+
+def part_fields(section: str) -> Iterator[tuple[str, dataclasses.Field[Any]]]:
+    """Import the section that a part adds, and yield the full key and the field of each of its settings."""
+    for field in dataclasses.fields(resolve(part_sections()[section])):
+        yield f"{section}.{field.name}", field
 
 
 def value_of(settings: "Settings", key: str) -> Any:

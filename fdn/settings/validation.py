@@ -9,7 +9,6 @@ from fdn.errors import ConfigError
 from fdn.settings.federation import check_link_value
 from fdn.settings.fields import check_field, read_field
 from fdn.values.addresses import parse_advertise, parse_bind, parse_join, parse_listen
-from fdn.values.discovery_sources import parse_source
 from fdn.values.text import unprintable
 
 __all__ = ("check_section", "check_value")
@@ -20,7 +19,7 @@ _TAGS_MAX: Final = 32
 
 
 def check_section(section: Any, prefix: str, skipped: Container[str] = ()) -> None:
-    """Convert and validate every field of a section in place. Nested sections only have their class checked.
+    """Convert and validate a section's given fields in place. Nested sections only have their class checked.
 
     Args:
         section: The dataclass instance.
@@ -33,7 +32,7 @@ def check_section(section: Any, prefix: str, skipped: Container[str] = ()) -> No
     for field in dataclasses.fields(section):
         key = f"{prefix}.{field.name}" if prefix else field.name
         value = getattr(section, field.name)
-        if key in skipped:
+        if key in skipped or value is field.default:
             continue
         if isinstance(field.type, type) and dataclasses.is_dataclass(field.type):
             if not isinstance(value, field.type):
@@ -85,7 +84,9 @@ def _check_grammar(key: str, value: object) -> None:
                 one, _, other = link.partition(":")
                 if one == other or not (_NAME.fullmatch(one) and _NAME.fullmatch(other)):
                     raise ValueError(f'"{link}": expected two names of nodes, as "n1:n2"')
-        case ("discovery.sources", tuple()):
+        case ("discovery.sources", tuple()) if value:
+            from fdn.values.discovery_sources import parse_source
+
             for source in value:
                 try:
                     parse_source(source)

@@ -37,12 +37,11 @@ class _Copy:
         index: The size and the offset of each file, by its path within the package.
     """
 
-    def __init__(self, descriptor: int, index_at: int) -> None:
+    def __init__(self, descriptor: int, index_at: int, index: dict[str, list[int]]) -> None:
         self.descriptor = descriptor
         self.index_at = index_at
+        self.index = index
         self._status = os.fstat(descriptor)
-        index = os.pread(descriptor, self._status.st_size - index_at, index_at)
-        self.index: dict[str, list[int]] = json.loads(index)
 
     def is_open(self) -> bool:
         """Return False if the program has closed the descriptor, as a daemon does after its fork."""
@@ -133,7 +132,8 @@ class PinnedRelease:
 
     def adopt(self, descriptor: int, index_at: int) -> "PinnedRelease":
         """Use the copy of the parent process, and return this finder."""
-        self._copy = _Copy(descriptor, index_at)
+        index = os.pread(descriptor, os.fstat(descriptor).st_size - index_at, index_at)
+        self._copy = _Copy(descriptor, index_at, json.loads(index))
         self._root_source = self._copy.read(_ROOT_FILE)
         return self
 
@@ -188,12 +188,12 @@ def _copy_of(root: str) -> _Copy | None:
         offset = 0
         for file in _files_below(root, ""):
             size = output.write(_content(f"{root}/{file}"))
-            index[file] = size, offset
+            index[file] = [size, offset]
             offset += size
         output.write(json.dumps(index).encode())
         output.flush()
         # The descriptors below 3 are a child's standard streams.
-        return _Copy(fcntl.fcntl(output, fcntl.F_DUPFD_CLOEXEC, 3), offset)
+        return _Copy(fcntl.fcntl(output, fcntl.F_DUPFD_CLOEXEC, 3), offset, index)
 
 
 def _files_below(root: str, folder: str) -> Iterator[str]:

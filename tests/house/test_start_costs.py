@@ -12,9 +12,9 @@ import fdn
 pytestmark = pytest.mark.slow
 
 # Each module costs about 0.6 ms. Before you raise the limit, check whether a plain member runs the new modules.
-MODULES_MAX = 485
-# The standard decorator takes 2 ms a class. Make an internal record a `msgspec.Struct`.
-STANDARD_DATACLASSES_MAX = 150
+MODULES_MAX = 478
+# Each dataclass costs about 1 ms. Make an internal record a `msgspec.Struct`.
+DATACLASSES_MAX = 35
 LOADED_AT_FIRST_USE = (
     "fdn.blobs.content",
     "fdn.blobs.partial_file",
@@ -32,6 +32,7 @@ LOADED_AT_FIRST_USE = (
     "fdn.topologies.client_server.client_server",
     "fdn.topologies.hyparview.hyparview",
     "fdn.topologies.stats",
+    "fdn.values.discovery_sources",
 )
 LOCK_MODULES_MAX = 70
 ONLY_ON_LOG_REPLICAS = (
@@ -84,7 +85,7 @@ async def main():
             it for name in found["start"] if name.startswith("fdn.") for it in vars(sys.modules[name]).values()
             if isinstance(it, type) and it.__module__ == name and dataclasses.is_dataclass(it)
         }
-        found["standard"] = [it.__name__ for it in classes if is_compiled(it)]
+        found["dataclasses"] = [it.__name__ for it in classes]
         node.serve("echo", echo)
         await node.subscribe("numbers", lambda event: None)
         before = set(sys.modules)
@@ -94,9 +95,6 @@ async def main():
         found["messages"] = sorted(sys.modules.keys() - before)
     found["stop"] = sorted(sys.modules.keys() - before)
     print(json.dumps(found))
-
-def is_compiled(cls):
-    return getattr(cls.__repr__, "__wrapped__", cls.__repr__).__code__.co_filename == "<string>"
 
 def echo(number: int) -> int:
     return number
@@ -121,8 +119,16 @@ def test_a_start_loads_few_modules(costs):
 
 
 def test_a_start_compiles_few_dataclasses(costs):
-    assert "ConnectionStats" in costs["standard"]  # `dataclasses.asdict` of `node.stats()` needs it to be one
-    assert len(costs["standard"]) <= STANDARD_DATACLASSES_MAX
+    assert "ConnectionStats" in costs["dataclasses"]  # `dataclasses.asdict` of `node.stats()` needs it to be one
+    assert len(costs["dataclasses"]) <= DATACLASSES_MAX
+
+
+def test_loading_settings_imports_only_the_sections_that_they_name():
+    code = "import sys, fdn.config_file as it; it.load({'tasks.slots': 2}, files=[]); print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", code], text=True, timeout=120).split()
+    assert [it for it in loaded if it.startswith("fdn.services.") and it.endswith(".settings")] == [
+        "fdn.services.tasks.settings"
+    ]
 
 
 def test_a_settled_process_starts_with_few_collections_and_keeps_its_threshold():

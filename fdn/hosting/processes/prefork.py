@@ -32,9 +32,12 @@ MODULES: Final = (
     "fdn.events.delivery.acked_delivery",
     "fdn.hosting.app_loader",
     "fdn.hosting.node_main",
+    "fdn.metrics.settings",
     "fdn.node",
     "fdn.registry.resilience.resilient_caller",
     "fdn.services.blackbox.part",
+    "fdn.services.debug.settings",
+    "fdn.services.traces.settings",
 )
 _DESCRIPTORS_MAX: Final = 8
 
@@ -44,7 +47,6 @@ def _fork_spares(sockets: list[socket.socket]) -> socket.socket:
     with collector_paused():
         for name in MODULES:
             importlib.import_module(name)
-        importlib.import_module("fdn.settings").Settings()  # compiles the methods and checks of every section
         gc.freeze()  # otherwise a node's collector would write to the copy-on-write pages
     while sockets:
         own = sockets.pop()

@@ -33,8 +33,8 @@ def refused(folder: Path, text: str = "", **sources: Any) -> str:
 def test_nothing_given_is_the_defaults(folder: Path) -> None:
     found = load()
     assert found.settings == Settings()
-    assert set(found.origins.values()) == {"default"}
-    assert set(found.origins) == {key for key, _ in setting_fields()}
+    assert {found.origins[key] for key, _ in setting_fields()} == {"default"}
+    assert not found.origins
     assert found.files == ()
 
 

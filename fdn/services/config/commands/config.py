@@ -59,7 +59,7 @@ for _live in (*read_commands.COMMANDS, *write_commands.COMMANDS):
 def show(invocation: Invocation, /, config: Path | None, changed: bool) -> None:
     """List every setting that a node started here would have."""
     loaded = invocation.load(config=config)
-    rows = [_row(key, loaded) for key in loaded.origins]
+    rows = [_row(key, loaded) for key in {**dict(setting_fields()), **loaded.origins}]
     _note_ignored(loaded)
     invocation.emit(
         [row for row in rows if not changed or row["origin"] != "default"],
@@ -142,7 +142,7 @@ def validate(invocation: Invocation, /, file: Path | None) -> None:
     with contextlib.suppress(ConfigError):  # the values file may exist only where the node runs
         for source in live_sections(files, invocation.env).values():
             note(printable(f"note: {source} is not checked; `fdn config drift` checks it against the nodes' classes"))
-    changed = [key for key, origin in loaded.origins.items() if origin != "default"]
+    changed = [key for key in {**dict(setting_fields()), **loaded.origins} if key in loaded.origins]
     row = {"valid": True, "files": [str(path) for path in loaded.files], "set": changed}
     invocation.emit(row, *(Column(key, key) for key in row))
 

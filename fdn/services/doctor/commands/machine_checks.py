@@ -19,6 +19,7 @@ from typing import Final
 
 from fdn.cli.options import DEFAULT_TARGET, Invocation
 from fdn.errors import Error
+from fdn.settings import setting_fields
 from fdn.settings.config_file import load
 from fdn.settings.path_checks import path_checks
 from fdn.transports.channel import Channel
@@ -232,10 +233,9 @@ def _configuration(env: Mapping[str, str]) -> Iterator[CheckResult]:
         yield CheckResult("configuration", Verdict.FAIL, error.message, error.hint or "correct the value that is named")
         return
     read = ", ".join(map(str, loaded.files)) or "no files"
-    given = sum(origin != "default" for origin in loaded.origins.values())
-    yield CheckResult(
-        "configuration", Verdict.OK, f"{read}; {given} of {len(loaded.origins)} settings given, the rest default"
-    )
+    given = len(loaded.origins)
+    known = len({*dict(setting_fields()), *loaded.origins})
+    yield CheckResult("configuration", Verdict.OK, f"{read}; {given} of {known} settings given, the rest default")
     for check in path_checks(loaded.settings):
         # each check maps a setting to its fault, which is empty if there is none
         for key, fault in check().items():
