@@ -78,7 +78,6 @@ class ClientKv(KvMethods[ClientRow, RowList[ClientRow], ClientChange, ClientTxnR
 
     _WAIT_S = 5.0
     _LISTING = RowList
-    _DELETION_NUMBER = "revision"
     _port: ClientPort
 
     def __init__(self, port: ClientPort) -> None:

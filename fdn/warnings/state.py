@@ -12,7 +12,6 @@ __all__ = (
     "BATCH_ACKNOWLEDGED",
     "COUNTER_SHARES_SEQUENCE",
     "DEAD_LETTER_WITHOUT_PAYLOAD",
-    "DELETION_ALWAYS_TRUE",
     "EPHEMERAL_KEY_MADE_PERMANENT",
     "EVENT_ID_REUSED",
     "EVENT_STILL_RUNNING",
@@ -109,12 +108,6 @@ EPHEMERAL_KEY_MADE_PERMANENT: Final = WarningKind(
     "key's owner. `strict` refuses all but another process's `cas`. Another process's `fdn.Add` is not noticed.",
     remedy="let the owner use update, or pass ephemeral= to cas; pass ttl=math.inf for a permanent key",
     is_refused=True,
-)
-DELETION_ALWAYS_TRUE: Final = WarningKind(
-    id="deletion_always_true",
-    harm="A program tests the result of a client's `kv.delete` for truth, and nothing was deleted. "
-    "That result is a revision, so it is always true.",
-    remedy="test the result's .count",
 )
 TXN_ALWAYS_TRUE: Final = WarningKind(
     id="txn_always_true",

@@ -48,7 +48,6 @@ class Kv(KvMethods[KeyValue, RowTuple[KeyValue], KeyChange, TxnResult]):
 
     _WAIT_S = 10.0
     _LISTING = RowTuple
-    _DELETION_NUMBER = "count"
 
     def __init__(self, port: Port, bridge: ConsensusBridge, check: Callable[[], None]) -> None:
         super().__init__(port)

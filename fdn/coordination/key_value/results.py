@@ -1,20 +1,15 @@
 """The result types of `kv.delete` and `kv.list`: an int, tuple, list or dict with further attributes.
 
-Released programs rely on the plain types. So each result compares, prints and encodes as its plain value. A pickle
-holds only that value, so every release can load it.
+Each result compares, prints and encodes as its plain value, and a pickle holds only that value.
 """
 
 import enum
-from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from fdn.values.plain_yaml import represent_as_plain
 from fdn.values.tables import TableList, TableTuple
-from fdn.warnings.state import DELETION_ALWAYS_TRUE
 
 if TYPE_CHECKING:
-    from fdn.warnings.log import WarningLog
-
     _Integer = int
 else:
     _Integer = enum.IntEnum  # msgspec encodes no other subclass of `int`
@@ -25,7 +20,7 @@ T = TypeVar("T")
 
 
 class Deletion(_Integer):
-    """The result of `kv.delete`: an `int` that equals `count` on a node, and `revision` on a client.
+    """The result of `kv.delete`: an `int` that equals `count`.
 
     Attributes:
         count: The number of deleted keys.
@@ -34,23 +29,14 @@ class Deletion(_Integer):
 
     count: int
     revision: int
-    _warnings: "Callable[[], WarningLog]"
 
     @classmethod
-    def _of(cls, number: int, count: int, revision: int, warnings: "Callable[[], WarningLog]") -> Self:
+    def _of(cls, count: int, revision: int) -> Self:
         """Make an instance that is no member of the enumeration, as `enum.IntFlag` does."""
         represent_as_plain(cls, int)
-        made = int.__new__(cls, number)
-        vars(made).update(_value_=number, _name_=str(number), count=count, revision=revision, _warnings=warnings)
+        made = int.__new__(cls, count)
+        vars(made).update(_value_=count, _name_=str(count), count=count, revision=revision)
         return made
-
-    def __bool__(self) -> bool:
-        if self != 0 and not self.count:
-            from fdn.runtime.diagnostics.call_site import call_site
-
-            place = call_site().replace("__bool__", "tested")
-            self._warnings().warn(DELETION_ALWAYS_TRUE, f"kv.delete{place}", "the result is true, but no key existed")
-        return self != 0
 
     def __repr__(self) -> str:
         return int.__repr__(self)

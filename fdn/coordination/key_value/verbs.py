@@ -66,9 +66,8 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
     """The base of `fdn.Kv` and `fdn.ClientKv`."""
 
     _WAIT_S: float  # the longest wait of one poll of a watch
-    # The class of the result of `list`. Each subclass sets these three attributes.
+    # The class of the result of `list`. Each subclass sets these two attributes.
     _LISTING: Callable[[Iterable[Any]], Any]
-    _DELETION_NUMBER: str  # the field of a transaction's result that `delete` returns
 
     def __init__(self, port: "Port") -> None:
         self._port = port
@@ -296,7 +295,7 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
     ) -> Deletion:
         """Delete `key`, or with `prefix` all keys that begin with it.
 
-        The result has `count` and `revision`. As a number, it is the count on a node, and the revision on a client.
+        The result is the number of deleted keys, and has the attributes `count` and `revision`.
         A prefix spares fdn's own keys, unless it begins with `fdn.` or `fdn/`.
 
         Raises:
@@ -310,7 +309,7 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
             result = _oversized_result(error)
         self._ephemeral_keys.pop(key, None)
         count = result["count"]
-        return Deletion._of(result[self._DELETION_NUMBER], count, result["revision"], lambda: self._port.warnings)
+        return Deletion._of(count, result["revision"])
 
     async def cas(
         self,

@@ -43,8 +43,7 @@ async def case_deletions_and_listings_encode_pickle_and_compare(api, scene):
     rows = await api.kv.list(scene.name)
     values = await api.kv.list(scene.name, returns=Point)
     deleted = await api.kv.delete(scene.name, prefix=True)
-    assert deleted == 2 or deleted > revision
-    scene.differs("`kv.delete` returns", "the count" if deleted == 2 else "the revision")
+    assert deleted == 2
     assert json.dumps(deleted) == repr(deleted) == str(int(deleted))
     assert "<table" in rows._repr_html_()
     assert await api.kv.list(scene.name) in ((), [])
@@ -173,8 +172,4 @@ async def case_a_deletion_has_a_count_and_a_revision(api, scene):
     first, second = [await api.kv.delete(scene.name) for _ in range(2)]
     assert (first.count, second.count) == (1, 0)
     assert revision < first.revision <= second.revision
-    with warnings() as warned:
-        assert first
-        assert warned == []
-        is_true = bool(second)
-    assert warned == (["deletion_always_true"] if is_true else [])
+    assert (first, bool(first), second, bool(second)) == (1, True, 0, False)

@@ -18,16 +18,13 @@ faces = pytest.mark.parametrize("is_client", [False, True], ids=["node", "client
 
 @faces
 @virtual
-async def test_a_deletion_counts_and_warns_only_of_a_misleading_truth(is_client, caplog):
+async def test_a_deletion_is_its_count_and_false_if_no_key_existed(is_client):
     async with Cluster(1) as cluster:
         kv = (cluster.client() if is_client else cluster[0]).kv
         revision = await kv.put("k", "")
         first, second = await kv.delete("k"), await kv.delete("k")
         assert [(it.count, it.revision - revision) for it in (first, second)] == [(1, 1), (0, 2)]
-        assert {first, second} == ({revision + 1, revision + 2} if is_client else {1, 0})
-        assert first
-        assert "deletion_always_true" not in caplog.text
-        assert bool(second) == is_client == (f"kv.delete (tested at {__file__}" in caplog.text)
+        assert (first, bool(first), second, bool(second)) == (1, True, 0, False)
 
 
 @faces
@@ -99,7 +96,7 @@ async def test_a_watch_misses_no_change_after_an_empty_or_paged_listing(is_clien
 
 def test_yaml_writes_results_as_their_plain_values():
     yaml = pytest.importorskip("yaml")
-    results = [Deletion._of(3, 3, 9, None), ValueDict(a=1), RowList([1]), RowTuple([2])]
+    results = [Deletion._of(3, 9), ValueDict(a=1), RowList([1]), RowTuple([2])]
     for dump in (yaml.safe_dump, yaml.dump):
         assert dump(results) == dump([3, {"a": 1}, [1], (2,)])
 
