@@ -61,7 +61,7 @@ def test_a_watch_outlasts_an_outage(store, capsys, monkeypatch):
     def changed(revision: int, value: bytes | None) -> dict[str, Any]:
         now = None if value is None else ROW | {"value": value}
         change = {"revision": revision, "key": "color", "now": now}
-        return {"changes": [change], "next": revision + 1, "compacted": 0}
+        return {"changes": [change], "next": revision + 1, "compacted": 0, "nonces": (0, 0)}
 
     since: list[int] = []
     lost = Unreachable("the node was lost", maybe_carried_out=True)
