@@ -17,8 +17,7 @@ Pure: the caller provides the clock. Wire format: `docs/spec/0001-wire.md`, sect
 
 import mmap
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -30,7 +29,10 @@ from fdn.transports.parcel import Body, Buffer, Parcel, resolve_attachments
 from fdn.transports.wire.batch import WIRE_VERSION, decode_batch
 from fdn.transports.wire.envelope import NIL, Envelope
 
-__all__ = ("Assembled", "AssemblyStats", "BufferPool", "Reassembly", "TransferRefusal")
+if TYPE_CHECKING:
+    from fdn.transports.stats import AssemblyStats
+
+__all__ = ("Assembled", "BufferPool", "Reassembly", "TransferRefusal")
 
 # a chunk's body: the transfer's total bytes, the part's index and size, and the offset in that part
 _chunk_decoder = msgspec.msgpack.Decoder(tuple[int, int, int, int])
@@ -43,19 +45,6 @@ _ROUNDED_BYTES: Final = 1024 * 1024
 _SLOW_AGE_S_MIN: Final = 1.0  # a younger transfer never counts as slow
 _SLOW_BYTES_PER_S: Final = 64 * 1024
 _TOTAL_MAX: Final = 1 << 48  # a larger total is malformed, and the sum of such totals would not fit into a CREDIT
-
-
-@dataclass(frozen=True, slots=True)
-class AssemblyStats:
-    """Counters since the start."""
-
-    open: int  # transfers in progress now
-    held_bytes: int  # bytes announced by open transfers, or complete and unhandled
-    whole: int  # messages that were reassembled
-    refused: int  # transfers refused or evicted because of a limit
-    given_up: int  # transfers that the sender abandoned
-    lost: int  # transfers lost with their connection
-    malformed: int  # chunks that violate the specification, or that belong to no transfer
 
 
 class _PartBuffer(Leasable, mmap.mmap):
@@ -265,8 +254,10 @@ class Reassembly:
         self._lost += len(self._incoming)
         self._incoming.clear()
 
-    def stats(self) -> AssemblyStats:
+    def stats(self) -> "AssemblyStats":
         """Return the counters of this connection."""
+        from fdn.transports.stats import AssemblyStats
+
         return AssemblyStats(
             open=len(self._incoming),
             held_bytes=self._held + sum(each.total for each in self._incoming.values()),

@@ -1,11 +1,11 @@
-"""Snapshots of the counters of listeners and of the pool of shared memory.
+"""Snapshots of the counters of listeners, of incoming large messages, and of the pool of shared memory.
 
 The module loads at the first snapshot, because each dataclass would slow a node's start.
 """
 
 from dataclasses import dataclass
 
-__all__ = ("ListenerStats", "PoolStats")
+__all__ = ("AssemblyStats", "ListenerStats", "PoolStats")
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,3 +40,16 @@ class PoolStats:
     staging_bytes: int = 0  # shared memory that this node's connections hold for large messages
     staged: int = 0  # large messages, batches or chunks sent through it
     unstaged: int = 0  # those sent to a node of this host as frames, because staging was full or not set up
+
+
+@dataclass(frozen=True, slots=True)
+class AssemblyStats:
+    """Counters since the start."""
+
+    open: int  # transfers in progress now
+    held_bytes: int  # bytes announced by open transfers, or complete and unhandled
+    whole: int  # messages that were reassembled
+    refused: int  # transfers refused or evicted because of a limit
+    given_up: int  # transfers that the sender abandoned
+    lost: int  # transfers lost with their connection
+    malformed: int  # chunks that violate the specification, or that belong to no transfer

@@ -4,12 +4,13 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from fdn.settings.fields import Seconds, duration, within
+from fdn.settings.section import Section
 
 __all__ = ("MetricsSettings",)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MetricsSettings:
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+class MetricsSettings(Section):
     """`metrics`: what a node measures, and how much of it the node keeps."""
 
     KEY: ClassVar[str] = "metrics"

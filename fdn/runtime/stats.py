@@ -7,8 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from fdn.topologies.stats import PlumtreeStats, RecordsStats, RelayStats, SwimStats, SwitcherStats
-from fdn.transports.reassembly import AssemblyStats
-from fdn.transports.stats import ListenerStats
+from fdn.transports.stats import AssemblyStats, ListenerStats
 from fdn.transports.transport import ConnectionStats
 
 __all__ = (

@@ -9,6 +9,7 @@ from typing import ClassVar, Final
 
 from fdn.errors import ConfigError
 from fdn.settings.fields import Seconds, duration, within
+from fdn.settings.section import Section
 from fdn.settings.validation import check_section
 
 __all__ = (
@@ -26,8 +27,8 @@ _MIB: Final = 1024 * _KIB
 _GIB: Final = 1024 * _MIB
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LinkSettings:
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+class LinkSettings(Section):
     """`links`: connections to peers, one per peer and channel."""
 
     KEY: ClassVar[str] = "links"
@@ -89,8 +90,8 @@ class LinkSettings:
             )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DiscoverySettings:
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+class DiscoverySettings(Section):
     """`discovery`: how this node finds the other nodes of the cluster, for as long as it runs."""
 
     KEY: ClassVar[str] = "discovery"
@@ -123,8 +124,8 @@ class DiscoverySettings:
         return bool(self.sources or self.libcluster_topologies)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OverlaySettings:
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+class OverlaySettings(Section):
     """`overlay`: the links between members when `topology` is not "full-mesh"."""
 
     KEY: ClassVar[str] = "overlay"
@@ -175,8 +176,8 @@ class OverlaySettings:
         return tuple((one, other) for one, _, other in (link.partition(":") for link in self.links))
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RelaySettings:
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+class RelaySettings(Section):
     """`relay`: routing through other members when the direct route is down or much slower."""
 
     KEY: ClassVar[str] = "relay"
@@ -216,8 +217,8 @@ class RelaySettings:
         check_section(self, self.KEY)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ConsensusSettings:
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+class ConsensusSettings(Section):
     """`consensus`: the Raft group. It starts on first use, and costs nothing before."""
 
     KEY: ClassVar[str] = "consensus"
@@ -294,8 +295,8 @@ class ConsensusSettings:
             )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ReplicaSettings:
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+class ReplicaSettings(Section):
     """`replicas`: quorum registers (`node.quorum`) and CRDTs (`node.eventual`). They start on first use."""
 
     KEY: ClassVar[str] = "replicas"
@@ -331,8 +332,8 @@ class ReplicaSettings:
         return self.bytes_max or max(_GIB, os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RegistrySettings:
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+class RegistrySettings(Section):
     """`registry`: announcements and health checks of this node's services."""
 
     KEY: ClassVar[str] = "registry"

@@ -8,6 +8,7 @@ from typing import Any, ClassVar, Final
 
 from fdn.errors import ConfigError
 from fdn.settings.fields import Seconds, check_field, duration, read_field
+from fdn.settings.section import Section
 from fdn.values.addresses import parse_join
 
 __all__ = ("FederationSettings", "check_link_value", "checked_links")
@@ -19,8 +20,8 @@ _PATTERN: Final = re.compile(r"(([^\s.*>]+|\*)\.)*([^\s.*>]+|\*|>)")
 _PATTERNS: Final = ("exports", "imports", "events")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FederationSettings:
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+class FederationSettings(Section):
     """`federation.NAME`: a link to another cluster, which is called NAME here. A node that has one is a gateway.
 
     Raises:

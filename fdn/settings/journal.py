@@ -3,12 +3,13 @@
 from dataclasses import dataclass
 
 from fdn.settings.fields import within
+from fdn.settings.section import Section
 
 __all__ = ("JournalSettings",)
 
 
-@dataclass(frozen=True)
-class JournalSettings:
+@dataclass(frozen=True, eq=False, repr=False)
+class JournalSettings(Section):
     """`journal`: the record of what changed."""
 
     KEY = "journal"

@@ -8,6 +8,7 @@ from typing import ClassVar, Final
 
 from fdn.errors import ConfigError
 from fdn.settings.fields import Seconds, duration, one_of, within
+from fdn.settings.section import Section
 from fdn.settings.validation import check_section
 
 __all__ = ("BlobSettings", "CallSettings", "DataSettings", "DeliverySettings", "EventSettings", "SharedSettings")
@@ -17,8 +18,8 @@ _MIB: Final = 1024 * _KIB
 _GIB: Final = 1024 * _MIB
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DataSettings:
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+class DataSettings(Section):
     """`data`: the plane on the user's event loop, which carries calls, casts and events."""
 
     KEY: ClassVar[str] = "data"
@@ -129,8 +130,8 @@ class DataSettings:
                 )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CallSettings:
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+class CallSettings(Section):
     """`calls`: requests that wait for a reply, and the services that handle them."""
 
     KEY: ClassVar[str] = "calls"
@@ -181,8 +182,8 @@ class CallSettings:
         check_section(self, self.KEY)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EventSettings:
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+class EventSettings(Section):
     """`events`: publish and subscribe."""
 
     KEY: ClassVar[str] = "events"
@@ -229,8 +230,8 @@ class EventSettings:
         check_section(self, self.KEY)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BlobSettings:
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+class BlobSettings(Section):
     """`blobs`: large objects that this node holds, and that other nodes fetch in chunks ("pieces")."""
 
     KEY: ClassVar[str] = "blobs"
@@ -265,8 +266,8 @@ class BlobSettings:
         check_section(self, self.KEY)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DeliverySettings:
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+class DeliverySettings(Section):
     """`delivery`: acknowledged delivery. At-most-once messages, the default, do not use it."""
 
     KEY: ClassVar[str] = "delivery"
@@ -347,8 +348,8 @@ class DeliverySettings:
             )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SharedSettings:
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+class SharedSettings(Section):
     """`shared`: memory that the nodes of one host share, through /dev/shm."""
 
     KEY: ClassVar[str] = "shared"

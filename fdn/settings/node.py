@@ -32,6 +32,7 @@ from fdn.settings.messages import (
     SharedSettings,
 )
 from fdn.settings.policy import Policy
+from fdn.settings.section import Section
 from fdn.settings.streams import StreamSettings, checked_streams
 from fdn.settings.validation import check_section
 from fdn.settings.workers import WorkerSettings
@@ -65,8 +66,8 @@ TABLES: Final[Mapping[str, type[Policy] | type[FederationSettings] | type[Stream
 _TOPOLOGY_UNSET = b"full-mesh".decode()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FactSettings:
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+class FactSettings(Section):
     """`facts`: the stream of what changed (members, links, leader) that programs may follow."""
 
     KEY: ClassVar[str] = "facts"
@@ -78,8 +79,8 @@ class FactSettings:
         check_section(self, self.KEY)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LogSettings:
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+class LogSettings(Section):
     """`log`: what `fdn node run` writes to standard error. The library itself only logs through `logging`."""
 
     KEY: ClassVar[str] = "log"
@@ -94,8 +95,8 @@ class LogSettings:
         check_section(self, self.KEY)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Settings:
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+class Settings(Section):
     """Every setting of one node."""
 
     KEY: ClassVar[str] = ""

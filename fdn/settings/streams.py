@@ -8,6 +8,7 @@ from typing import Any, ClassVar, Final
 
 from fdn.errors import ConfigError
 from fdn.settings.fields import Seconds, duration, within
+from fdn.settings.section import Section
 from fdn.settings.validation import check_section
 
 __all__ = ("StreamSettings", "checked_stream", "checked_streams")
@@ -16,8 +17,8 @@ _NAME: Final = r"[A-Za-z0-9_-]{1,64}"
 _CENTURY_S: Final = 36_500 * 86_400.0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StreamSettings:
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+class StreamSettings(Section):
     """`streams.NAME`: a durable stream. A node's start creates or updates its declared streams, but lowers no limit.
 
     Raises:

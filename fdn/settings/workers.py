@@ -3,13 +3,14 @@
 from dataclasses import dataclass
 
 from fdn.settings.fields import Seconds, duration, one_of
+from fdn.settings.section import Section
 from fdn.settings.validation import check_section
 
 __all__ = ("WorkerSettings",)
 
 
-@dataclass(frozen=True)
-class WorkerSettings:
+@dataclass(frozen=True, eq=False, repr=False)
+class WorkerSettings(Section):
     """`workers`: the worker processes behind `processes=`."""
 
     KEY = "workers"

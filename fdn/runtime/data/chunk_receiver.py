@@ -5,17 +5,21 @@ credit window and memory budget. A message holds its share until its handler has
 over (see `fdn.runtime.data.flow_credit`). Only then does the sender get that credit back.
 """
 
+import dataclasses
 import logging
 from collections.abc import Callable, Mapping
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from fdn.runtime.data.flow_credit import BatchCredit, FlowTicket
 from fdn.runtime.links.sessions import Session
 from fdn.transports.limits import Limits
-from fdn.transports.reassembly import Assembled, AssemblyStats, BufferPool, Reassembly, TransferRefusal
+from fdn.transports.reassembly import Assembled, BufferPool, Reassembly, TransferRefusal
 from fdn.transports.wire.envelope import Envelope, Kind
+
+if TYPE_CHECKING:
+    from fdn.transports.stats import AssemblyStats
 
 __all__ = ("BULK", "ChunkReceiver", "read_bulk_credit")
 
@@ -52,7 +56,7 @@ class ChunkReceiver:
         # The pool calls this when a new transfer does not fit into the memory budget.
         self._pool.free_capacity = self._evict_slow
         self._assemblies: dict[Session, Reassembly] = {}
-        self._closed_stats = AssemblyStats(0, 0, 0, 0, 0, 0, 0)  # the counters of closed connections
+        self._closed_stats: AssemblyStats | None = None  # the counters of closed connections
         self._refusals = 0  # counted to limit the log lines
 
     def on_chunk(self, session: Session, envelope: Envelope) -> None:
@@ -82,7 +86,7 @@ class ChunkReceiver:
         assembly = self._assemblies.pop(session, None)
         if assembly is not None:
             assembly.close()
-            self._closed_stats = _sum(self._closed_stats, assembly.stats(), held=False)
+            self._closed_stats = _sum(self._closed_total(), assembly.stats(), held=False)
 
     def trim(self) -> None:
         """Free the pooled buffers that were not used since the last call. Call it periodically."""
@@ -93,12 +97,17 @@ class ChunkReceiver:
         """The bytes of the buffers that are pooled for later large messages."""
         return self._pool.pooled_bytes
 
-    def stats(self) -> AssemblyStats:
+    def stats(self) -> "AssemblyStats":
         """Return the counters, summed over all connections."""
-        total = self._closed_stats
+        total = self._closed_total()
         for assembly in self._assemblies.values():
             total = _sum(total, assembly.stats(), held=True)
         return total
+
+    def _closed_total(self) -> "AssemblyStats":
+        from fdn.transports.stats import AssemblyStats
+
+        return self._closed_stats or AssemblyStats(0, 0, 0, 0, 0, 0, 0)
 
     def _dispatch(self, session: Session, assembled: Assembled) -> None:
         envelope = assembled.envelope
@@ -170,9 +179,10 @@ def read_bulk_credit(envelope: Envelope) -> tuple[int, int | str] | None:
         return None
 
 
-def _sum(one: AssemblyStats, other: AssemblyStats, held: bool) -> AssemblyStats:
+def _sum(one: "AssemblyStats", other: "AssemblyStats", held: bool) -> "AssemblyStats":
     """Add two sets of counters. The open transfers and held bytes of `other` count only if `held` is true."""
-    return AssemblyStats(
+    return dataclasses.replace(
+        one,
         open=one.open + other.open * held,
         held_bytes=one.held_bytes + other.held_bytes * held,
         whole=one.whole + other.whole,

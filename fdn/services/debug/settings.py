@@ -3,12 +3,13 @@
 from dataclasses import dataclass
 
 from fdn.settings.fields import Seconds, duration, within
+from fdn.settings.section import Section
 
 __all__ = ("DebugSettings",)
 
 
-@dataclass(frozen=True)
-class DebugSettings:
+@dataclass(frozen=True, eq=False, repr=False)
+class DebugSettings(Section):
     """`debug`: the log ring, live calls and the black box."""
 
     KEY = "debug"

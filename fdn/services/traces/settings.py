@@ -3,12 +3,13 @@
 from dataclasses import dataclass
 
 from fdn.settings.fields import Seconds, duration, within
+from fdn.settings.section import Section
 
 __all__ = ("TraceSettings",)
 
 
-@dataclass(frozen=True)
-class TraceSettings:
+@dataclass(frozen=True, eq=False, repr=False)
+class TraceSettings(Section):
     """`traces`: the ring of recent spans, and the traces that are kept after a symptom."""
 
     KEY = "traces"

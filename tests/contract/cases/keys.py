@@ -39,7 +39,7 @@ async def case_values_have_the_wanted_type(api, scene):
 
 async def case_deletions_and_listings_encode_pickle_and_compare(api, scene):
     await api.kv.put(f"{scene.name}/a", Point())
-    revision = await api.kv.put(f"{scene.name}/b", Point())
+    await api.kv.put(f"{scene.name}/b", Point())
     rows = await api.kv.list(scene.name)
     values = await api.kv.list(scene.name, returns=Point)
     deleted = await api.kv.delete(scene.name, prefix=True)

@@ -151,3 +151,16 @@ def test_policies_go_by_names_of_services() -> None:
     for wrong in ({"a b": Policy()}, {"math": 3}, [("math", Policy())]):
         with pytest.raises(ConfigError, match="services"):
             Settings(services=wrong)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("section", SECTIONS.values())
+def test_a_section_compares_hashes_and_prints_as_any_frozen_dataclass(section):
+    fields = dataclasses.fields(section)
+    plain = dataclasses.make_dataclass(section.__name__, [it.name for it in fields], frozen=True)
+    assert repr(section()) == repr(plain(*dataclasses.astuple(section())))
+    assert len({section(), section()}) == 1
+    assert section() != plain(*dataclasses.astuple(section()))
+
+
+def test_settings_differ_if_one_value_does():
+    assert Settings(calls=CallSettings(timeout_s=1)) != Settings() == Settings(calls=CallSettings())
