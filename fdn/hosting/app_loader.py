@@ -4,7 +4,6 @@ import importlib
 import importlib.util
 import logging
 import os
-import pkgutil
 import sys
 import types
 from collections.abc import Callable, Sequence
@@ -184,8 +183,9 @@ def _closest_module(name: str) -> str:
         paths = list(getattr(parent_module, "__path__", ()))
     else:
         paths = [os.getcwd()]
-    there = [module.name for module in pkgutil.iter_modules(paths)]
-    import difflib  # imported late, because only an error needs it
+    import difflib  # imported late, because only an error needs them
+    import pkgutil
 
+    there = [module.name for module in pkgutil.iter_modules(paths)]
     near = difflib.get_close_matches(last, there, n=1, cutoff=0.6)
     return f"{parent}.{near[0]}" if near and parent else near[0] if near else ""

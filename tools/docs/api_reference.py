@@ -219,6 +219,9 @@ def _default(cls: type, name: str, written: ast.expr | None) -> str:
         return repr(dict(value) if hasattr(value, "keys") else value)
     if isinstance(written, ast.Call) and (field := getattr(cls, "__dataclass_fields__", {}).get(name)):
         return repr(field.default_factory() if callable(field.default_factory) else field.default)
+    match written:
+        case ast.Call(func=ast.Attribute(attr="field"), keywords=[ast.keyword(arg="default", value=value), *_]):
+            return ast.unparse(value)  # a Struct's field with another name on the wire
     return "" if written is None else ast.unparse(written)
 
 
