@@ -286,7 +286,7 @@ class ControlPlane:
 
     def set_raft_status(self, raft_status: Standing, *, gossips: bool = True) -> None:
         """Publish this node's role in consensus in its handshakes, and, if `gossips`, in its record."""
-        self._greeter.set_standing(raft_status)
+        self._greeter.set_raft_status(raft_status)
         if gossips:
             self._own.set_raft_status(raft_status)
 

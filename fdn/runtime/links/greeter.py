@@ -104,11 +104,11 @@ class Greeter:
         """Use this identity in later handshakes. It has a new incarnation, or the endpoints after binding."""
         self.identity = identity
 
-    def set_standing(self, standing: Standing) -> None:
+    def set_raft_status(self, status: Standing) -> None:
         """Use this node's knowledge of its cluster in later handshakes."""
-        self.cluster_id = standing.cluster_id
-        self.restored_at = standing.restored_at
-        self.confirmed = standing.confirmed
+        self.cluster_id = status.cluster_id
+        self.restored_at = status.restored_at
+        self.confirmed = status.confirmed
 
     def as_client(self, identity: Identity) -> "Greeter":
         """Return a greeter that dials in the role of a client, so that the listener does not add a member."""
