@@ -85,7 +85,7 @@ class Acquisition(ClientClaimService):
         self.clone = functools.partial(Acquisition, port, **fields)
         # Wakes `wait_lost_steps` when the lease changes.
         self.changed = Signal()
-        # only the blocking client goes on renewing after `close`, as in earlier releases
+        # only the blocking client goes on renewing after `close`
         self.outlives_close = port.blocks
         self._ttl = to_seconds("ttl", fields.pop("ttl"), longest=TTL_S_MAX)
         self._delay = to_seconds("delay", fields.pop("delay", 0.0), longest=TTL_S_MAX, required=True)

@@ -4,7 +4,6 @@
 reads, transactions and long polls.
 """
 
-import functools
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
@@ -127,13 +126,3 @@ class ClientKv(KvMethods[ClientRow, RowList[ClientRow], ClientChange, ClientTxnR
 
 def _entry(row: Mapping[str, Any] | None) -> ClientRow | None:
     return None if row is None else ClientRow(row)
-
-
-def _plain_function(method: Callable[..., Any]) -> Callable[..., Any]:
-    return functools.wraps(method)(lambda *arguments, **options: method(*arguments, **options))
-
-
-# In earlier releases, these methods return coroutines without being coroutine functions. They stay so, because
-# `mock.create_autospec` treats the two differently.
-for _name in ("age", "cas", "delete", "get", "list", "put", "txn", "update", "wait"):
-    setattr(ClientKv, _name, _plain_function(getattr(KvMethods, _name)))

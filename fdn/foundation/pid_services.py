@@ -1,6 +1,6 @@
 """Takes the mesh service of a pid out of load balancing when the pid ends, and frees its name for a successor.
 
-The service is held, and not withdrawn, because a released program may withdraw it before it registers a new pid.
+The service is held, and not withdrawn, because a program may withdraw it before it registers a new pid.
 """
 
 import contextlib

@@ -298,7 +298,7 @@ class RegistryDirectory:
 
     def _no_match(self, target: str, match: str, matching: Sequence[Instance]) -> NotFound:
         if matching:
-            # This is no `Unreachable`, because released programs catch `NotFound` to fall back to another instance.
+            # This is no `Unreachable`, because programs catch `NotFound` to fall back to another instance.
             return NotFound(
                 f"no instance of {target!r} that matches {match!r} takes calls now ({_reasons(matching)})",
                 hint=f"try again; `fdn why {matching[0].service}` shows each",

@@ -247,7 +247,7 @@ def blocking_proxy(method: Callable[Concatenate[Any, Any, _Options], Any]) -> _P
 
 
 def _signature(function: Callable[..., Any]) -> Any:
-    """Return the signature of a blocking form, as earlier releases have published it."""
+    """Return the signature of a blocking form, which names the options that an overload lists."""
     import inspect
     import typing
 

@@ -4,14 +4,13 @@ import msgspec
 import pytest
 
 import fdn
-from fdn.runtime.membership.identity import establish_identity
-from fdn.runtime.membership.version_gate import OLDEST_VERSION
 from fdn.testing import NodeProcess, ProcessCluster, eventually
 from fdn.topologies import records
 from fdn.topologies.swim import messages as swim
 from fdn.transports.wire.batch import decode_batch
 from fdn.transports.wire.envelope import Kind
 from fdn.transports.wire.handshake import Bye, Hello, Welcome
+from tests.doubles.upgrades import leave_unconfirmed
 from tests.interop.conftest import APP, PATIENT
 from tests.interop.elder import FRAMES, Elder
 from tests.interop.peers import PATIENCE_S
@@ -27,10 +26,7 @@ READERS = {
 def unconfirmed():
     """Two nodes in the middle of an upgrade."""
     with ProcessCluster(environment=PATIENT) as cluster:
-        for name in ("n1", "n2"):
-            identity = establish_identity(name, str(cluster.folder / f"{name}.data"))
-            identity.confirm(OLDEST_VERSION)
-            identity.release()
+        leave_unconfirmed(cluster, 2)
         yield cluster(2, app=APP)
 
 

@@ -11,6 +11,7 @@ import fdn
 from fdn.testing import ProcessCluster
 from tests.contract.differences import CLASSES, PAGE
 from tests.contract.stage import RELEASED_CASES
+from tests.doubles.upgrades import leave_unconfirmed
 from tools.benches.against import unpacked
 
 pytestmark = pytest.mark.slow
@@ -33,6 +34,7 @@ def trees():
 @pytest.mark.parametrize(("program", "nodes"), [(VERSION, fdn.__version__), (fdn.__version__, VERSION)])
 def test_all_four_classes_pass_with_nodes_of_the_other_version(trees, program, nodes):
     with ProcessCluster(environment={"PYTHONPATH": str(trees[nodes])}) as cluster:
+        leave_unconfirmed(cluster, 2)
         first, _ = cluster.start(2, app="tests.contract.app:app")
         with first.client() as client:
             assert client.call("shapes.version") == nodes

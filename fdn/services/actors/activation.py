@@ -243,7 +243,7 @@ class Activation:
             self._has_work.set()
 
     def has_applied(self, request_id: str) -> bool:
-        """Return whether an earlier release has already applied the operator's request with this id."""
+        """Return whether an earlier activation has already applied the operator's request with this id."""
         return self._replies.knows(self._as_call(request_id))
 
     def _as_call(self, request_id: str) -> ActorCall:
