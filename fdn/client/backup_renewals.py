@@ -9,7 +9,7 @@ import threading
 from collections.abc import AsyncIterator
 from typing import Any
 
-from fdn.client.client_operations import resolved
+from fdn.client.awaitables import resolved
 from fdn.client.port import ClientPort
 
 __all__ = ("BackupConnection",)

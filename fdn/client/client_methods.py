@@ -10,7 +10,8 @@ import functools
 from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack, cast, overload
 
-from fdn.client.client_operations import node_timeout_s, resolved
+from fdn.client.awaitables import resolved
+from fdn.client.client_operations import node_timeout_s
 from fdn.client.decoded import UNTYPED, Decoded
 from fdn.client.driver import Driver, converter
 from fdn.client.scopes import meta_of, remaining_s, within_deadline

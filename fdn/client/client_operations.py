@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from fdn.client.flow_waits import FlowWaits
     from fdn.warnings.log import WarningLog
 
-__all__ = ("END", "FOREVER", "ClientOperations", "Steps", "node_timeout_s", "resolved")
+__all__ = ("END", "FOREVER", "ClientOperations", "Steps", "node_timeout_s")
 
 T = TypeVar("T")
 Steps: TypeAlias = Generator[Wait, None, T]
@@ -694,8 +694,3 @@ class ClientOperations:
 def node_timeout_s(timeout_s: float) -> float:
     """Return the `timeout_s` field of a system request for which the client waits `timeout_s`."""
     return min(_NODE_FRACTION * timeout_s, _NODE_TIMEOUT_S_MAX)
-
-
-async def resolved(result: Any) -> Any:
-    """Await `result` if it is awaitable, and else return it. Shared code so accepts both clients' methods."""
-    return await result if hasattr(result, "__await__") else result

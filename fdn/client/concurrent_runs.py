@@ -13,8 +13,8 @@ import threading
 from collections.abc import Callable, Hashable
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
+from fdn.client.awaitables import resolved
 from fdn.client.backlog_reports import locator
-from fdn.client.client_operations import resolved
 from fdn.events.handler_options import OrderedBy, field_of, own_subscription_var
 from fdn.events.key_order import KeyOrder
 from fdn.messages.holdups import Holdup

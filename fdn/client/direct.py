@@ -20,7 +20,8 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from fdn.client.addresses import usable_endpoint
-from fdn.client.client_operations import ClientOperations, Steps, resolved
+from fdn.client.awaitables import resolved
+from fdn.client.client_operations import ClientOperations, Steps
 from fdn.client.codec import Meta
 from fdn.client.core import Core
 from fdn.client.pending import Pending

@@ -17,8 +17,8 @@ from contextvars import Context, copy_context
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
+from fdn.client.awaitables import resolved
 from fdn.client.backlog_reports import locator
-from fdn.client.client_operations import resolved
 from fdn.client.scopes import enter
 from fdn.errors import Error
 from fdn.events.handler_options import OrderedBy, own_subscription_var

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from fdn.client.client_operations import resolved
+from fdn.client.awaitables import resolved
 from fdn.errors import ConfigError
 from fdn.values.exception_reports import log_failure
 

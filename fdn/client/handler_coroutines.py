@@ -10,13 +10,13 @@ import functools
 from collections.abc import AsyncGenerator, AsyncIterable, Callable, Generator, Iterable
 from typing import Any, TypeAlias
 
-from fdn.client.client_operations import Steps, resolved
+from fdn.client.awaitables import resolved
+from fdn.client.client_operations import Steps
 from fdn.client.driver import Driver
 from fdn.client.pending import Pending
 from fdn.client.scopes import replied
 from fdn.client.serving import ClientJob
 from fdn.errors import Error, may_have_run
-from fdn.values.exception_reports import summary_of
 
 __all__ = ("Items", "feed", "send_items", "serve_job")
 
@@ -74,6 +74,8 @@ async def feed(client: Driver, pending: Pending, items: Items) -> None:
     except Error as error:
         client._run_now(pending.fail, error)
     except Exception as error:
+        from fdn.values.exception_reports import summary_of  # `traceback` would slow a script's start
+
         failure = Error(f"the items could not be produced: {summary_of(error)}")
         failure.__cause__ = error
         client._run_now(pending.fail, failure)

@@ -8,7 +8,8 @@ import functools
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
-from fdn.client.client_operations import node_timeout_s, resolved
+from fdn.client.awaitables import resolved
+from fdn.client.client_operations import node_timeout_s
 from fdn.client.connection import Phase
 from fdn.errors import Error, NotFound, Unreachable, is_outage
 from fdn.system_requests.port import Port

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Itera
 from types import AsyncGeneratorType, FunctionType
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Protocol, TypeAlias, TypeVar, cast, overload
 
-from fdn.client.client_operations import resolved
+from fdn.client.awaitables import resolved
 from fdn.coordination.locks.with_blocks import BlockPlace, OpenBlocks, block_place
 from fdn.errors import Error
 from fdn.scopes.interrupted_reads import InterruptibleGenerator

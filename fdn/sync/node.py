@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, TypeVar, Unpac
 from fdn import node as async_node
 from fdn.app import App
 from fdn.calls.retry import Retry
-from fdn.client.client_operations import resolved
+from fdn.client.awaitables import resolved
 from fdn.errors import Error
 from fdn.events.handler_options import OrderedBy, SubscribeOptions, check_concurrency, check_latest, limited_handler
 from fdn.events.queue import Gap

@@ -60,6 +60,8 @@ def test_public_names_bring_neither_numpy_nor_the_terminal():
     ("code", "unwanted"),
     [
         ("fdn.Node, fdn.App", "fdn.runtime.control.control_plane fdn.topologies.swim statistics zmq"),
+        ("fdn.sync.Node", "fdn.client.core"),
+        ("fdn.sync.Client", "traceback"),
         ("import fdn.cli", "fdn.settings tempfile"),
         ("import fdn.cli.log_setup, fdn.services.metrics.process", "psutil rich"),
     ],

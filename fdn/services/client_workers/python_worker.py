@@ -18,7 +18,8 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.client.client_operations import END, Steps, resolved
+from fdn.client.awaitables import resolved
+from fdn.client.client_operations import END, Steps
 from fdn.client.serving import ClientJob, ServedName
 from fdn.errors import Cancelled, ConfigError, DeadlineExceeded, Error, from_wire, to_wire
 from fdn.messages.interceptors import FunctionRun

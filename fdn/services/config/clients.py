@@ -6,8 +6,8 @@ import threading
 from collections.abc import Awaitable
 from typing import Any, Final, TypeVar
 
+from fdn.client.awaitables import resolved
 from fdn.client.client_methods import CoordinationDriver
-from fdn.client.client_operations import resolved
 from fdn.client.port import ClientPort
 from fdn.errors import Error, NotFound
 from fdn.services.config.api import ClusterConfig

@@ -7,7 +7,7 @@ import pytest
 
 import fdn
 import fdn.sync
-from fdn.client.client_operations import resolved
+from fdn.client.awaitables import resolved
 from fdn.keys.rules import Rule
 from tests.integration.node.keyed import HARD_TIMEOUT_S, Keys
 

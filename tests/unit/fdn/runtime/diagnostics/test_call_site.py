@@ -1,7 +1,7 @@
 import pytest
 
 import fdn
-from fdn.client.client_operations import resolved
+from fdn.client.awaitables import resolved
 from fdn.testing import Cluster, virtual
 
 USES = {
