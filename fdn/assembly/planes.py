@@ -12,7 +12,6 @@ from fdn.events.delivery.wire_format import HANDLED
 from fdn.runtime.control.data_side import LoopSide
 from fdn.runtime.data.data_plane import DataPlane
 from fdn.runtime.data.flow_credit import FLOWS, PROGRESS
-from fdn.runtime.data.route_driver import RELAY_FEATURE
 from fdn.runtime.data.shared_memory import SHM, NodeSharedMemory
 from fdn.runtime.diagnostics.facts import Fact
 from fdn.runtime.links.greeter import Greeter, fingerprint
@@ -161,5 +160,7 @@ def _zmq_transport(loop: asyncio.AbstractEventLoop, limits: Limits, keys: Keys |
 
 def _control_features(settings: Settings) -> tuple[str, ...]:
     """Return the optional protocol features that the control plane announces in HELLO and WELCOME."""
+    from fdn.runtime.data.route_driver import RELAY_FEATURE
+
     always = ("bulk", "overlay", "direct", "dial_back", HANDOVER)  # members of 0.6.0 test for the first four
     return (*always, RELAY_FEATURE) if settings.relay.enabled else always
