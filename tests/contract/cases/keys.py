@@ -43,7 +43,7 @@ async def case_deletions_and_listings_encode_pickle_and_compare(api, scene):
     rows = await api.kv.list(scene.name)
     values = await api.kv.list(scene.name, returns=Point)
     deleted = await api.kv.delete(scene.name, prefix=True)
-    assert deleted == 2
+    assert deleted.count == 2
     assert json.dumps(deleted) == repr(deleted) == str(int(deleted))
     assert "<table" in rows._repr_html_()
     assert await api.kv.list(scene.name) in ((), [])
@@ -172,4 +172,3 @@ async def case_a_deletion_has_a_count_and_a_revision(api, scene):
     first, second = [await api.kv.delete(scene.name) for _ in range(2)]
     assert (first.count, second.count) == (1, 0)
     assert revision < first.revision <= second.revision
-    assert (first, bool(first), second, bool(second)) == (1, True, 0, False)

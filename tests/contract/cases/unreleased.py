@@ -62,3 +62,9 @@ async def case_call_all_returns_each_instances_reply_or_error(api, scene):
             await api.call_all(target, payload, **options)
     await resolved(api.serve(scene.name, lambda: "own"))
     assert await api.call_all(scene.name) == {api.id if scene.is_client else api.node_name: "own"}
+
+
+async def case_a_deletion_equals_its_count(api, scene):
+    await api.kv.put(scene.name, "1")
+    first, second = [await api.kv.delete(scene.name) for _ in range(2)]
+    assert (first, bool(first), second, bool(second)) == (1, True, 0, False)

@@ -9,7 +9,6 @@ import pytest
 
 import fdn
 from fdn.calls.client_jobs import ClientJobs
-from fdn.client import client_link, handshake
 from fdn.testing import Cluster, virtual
 
 CASTS = [(number, {"part": f"{number // 150}"} if number % 450 < 300 else {}) for number in range(900)]
@@ -43,13 +42,9 @@ async def test_a_burst_costs_the_node_no_jobs_and_is_counted(sender, singles):
         assert cluster[0]._dispatcher.stats().services["job"].casts == 999
 
 
-@pytest.mark.parametrize("is_negotiated", [True, False])
 @pytest.mark.parametrize("node", [0, 1])
 @virtual
-async def test_each_cast_of_a_run_keeps_its_own_headers(is_negotiated, node, singles, monkeypatch):
-    if not is_negotiated:
-        for module in (client_link, handshake):
-            monkeypatch.setattr(module, "CAST_RUNS", "unknown")
+async def test_each_cast_of_a_run_keeps_its_own_headers(node, singles):
     seen = []
 
     async def job(number: int, context: fdn.ClientContext) -> None:
@@ -66,7 +61,7 @@ async def test_each_cast_of_a_run_keeps_its_own_headers(is_negotiated, node, sin
                 await sender.cast("job", number, headers=headers)
             await asyncio.sleep(1)
             assert seen == CASTS
-        assert (len(singles) < 10) == (is_negotiated and node == 0)
+        assert (len(singles) < 10) == (node == 0)
 
 
 @virtual

@@ -1,6 +1,7 @@
 """A cluster that exists only for commands: what each node would answer, by endpoint."""
 
 import contextlib
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
@@ -37,7 +38,12 @@ class FakeCluster:
         self.answers: dict[str, Callable[[dict[str, Any], Any], Any]] = {
             "fdn.node.ping": lambda me, payload: None,
             "fdn.node.members": lambda me, payload: [row | {"me": row["node"] == me["node"]} for row in self.members],
-            "fdn.node.info": lambda me, payload: {"node": me["node"], "name": me["name"], "cluster": "fdn"},
+            "fdn.node.info": lambda me, payload: {
+                "node": me["node"],
+                "name": me["name"],
+                "cluster": "fdn",
+                "time": time.time(),
+            },
             "fdn.node.stats": lambda me, payload: {"unsent": 0},
         }
         self.asked: list[tuple[str, str, Any]] = []

@@ -43,12 +43,12 @@ def test_a_string_without_quotes_is_explained() -> None:
         read_body("hello")
 
 
-def test_items_are_read_one_by_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "items").write_text('1\n\n{"a": 2}\noops\n')
-    items = items_of(str(tmp_path / "items"))
-    assert [next(items), next(items)] == [1, {"a": 2}]
+def test_a_file_of_items_is_checked_before_its_first_item(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (file := tmp_path / "items").write_text('1\n\n{"a": 2}\n')
+    assert list(items_of(str(file))) == [1, {"a": 2}]
+    file.write_text(f"{file.read_text()}oops\n")
     with pytest.raises(click.BadParameter, match="line 4"):
-        next(items)
+        next(items_of(str(file)))
     monkeypatch.setattr("sys.stdin", Input(b"[1]\n"))
     assert list(items_of("-")) == [[1]]
     with pytest.raises(click.BadParameter, match="cannot be read"):

@@ -5,7 +5,7 @@ import collections
 
 import pytest
 
-from fdn.client import client_link, handshake
+from fdn.client import connection, handshake
 from fdn.testing import Cluster, virtual
 
 EVENTS = [(number, {"part": f"{number // 30}"} if number % 90 < 60 else {}) for number in range(180)]
@@ -20,8 +20,8 @@ async def publish_all(client):
 @virtual
 async def test_each_event_of_a_run_keeps_its_own_headers(is_negotiated, monkeypatch):
     if not is_negotiated:
-        for module in (client_link, handshake):
-            monkeypatch.setattr(module, "HEADER_RUNS", "unknown")
+        features = [it for it in handshake.client_features(reconnects=True, has_keys=False) if it != "header_runs"]
+        monkeypatch.setattr(connection, "client_features", lambda **_: features)
     async with Cluster(2) as cluster, cluster.client(0) as sender, cluster.client(0) as near, cluster.client(1) as far:
         subscriptions = [await it.subscribe("a") for it in (near, far, *cluster)]
         for _ in range(2):  # the first burst teaches the node its route
