@@ -5,7 +5,7 @@ import logging
 import os
 from collections.abc import Iterator, Sequence
 
-from fdn.cli.log_setup import configuring_after
+from fdn.cli.log_setup import yielding_to_basic_config
 from fdn.hosting.node_settings import check_late_variables
 from fdn.settings.config_file import LoadedSettings
 
@@ -20,9 +20,11 @@ def importing_apps(names: Sequence[str], loaded: LoadedSettings) -> Iterator[Non
     for package in packages:
         package.setLevel(level)
     environment = dict(os.environ)
-    with configuring_after(loaded.settings.log, forces_format=loaded.origins["log.format"] != "default"):
+    with yielding_to_basic_config(loaded.settings.log, forces_format=loaded.origins["log.format"] != "default"):
         root_level = logging.root.level
         yield
+    for package in packages:
+        package.disabled = False  # `dictConfig` disables each logger that exists, and fdn has created this one
     # An app that lowers the root logger's level wants its own debug lines, unless the operator has chosen a level.
     if logging.root.level < min(level, root_level) and loaded.origins["log.level"] == "default":
         for package in packages:

@@ -7,16 +7,14 @@ runs, so an application keeps its own logging configuration.
 import contextlib
 import logging
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import TextIO
 
-from fdn.hosting.log_format import LineFormatter
+from fdn.hosting.log_format import LineFormatter, adopt_handler
 from fdn.runtime.diagnostics.log_limit import LogLimit
 from fdn.settings import LogSettings
-from fdn.values.process_hooks import ProcessHooks
-from fdn.values.redaction import redacted
 
-__all__ = ("configure", "configuring_after")
+__all__ = ("configure", "yielding_to_basic_config")
 
 
 def configure(settings: LogSettings, stream: TextIO | None = None, color: bool | None = None) -> None:
@@ -41,64 +39,45 @@ def configure(settings: LogSettings, stream: TextIO | None = None, color: bool |
 
 
 @contextlib.contextmanager
-def configuring_after(settings: LogSettings, *, forces_format: bool) -> Iterator[None]:
-    """Call `configure`, but let the block configure the root logger first. Its lines come out as later ones do.
+def yielding_to_basic_config(settings: LogSettings, *, forces_format: bool) -> Iterator[None]:
+    """Call `configure`, but let `logging.basicConfig` in the block replace fdn's handler, or add a file.
 
     Args:
         forces_format: Whether the format of `settings` also replaces a format string of the block.
     """
     configure(settings)
     root = logging.getLogger()
-    own = root.handlers.pop()  # any handler there would disable `logging.basicConfig`
+    (own,) = root.handlers
+    was_seen_empty = False
 
-    def adopt_handlers() -> bool:
-        """Adapt the block's handlers, and return whether one of them replaces fdn's."""
-        for handler in root.handlers:
-            _adopt(handler, settings, forces_format=forces_format)
-        return any(map(_replaces_own, root.handlers))
+    class Handlers(list[logging.Handler]):
+        """The root logger's handlers. `basicConfig` acts only at the length 0, so the length leaves fdn's handler out.
 
-    def handle(call_handlers: Callable[..., None], logger: logging.Logger, record: logging.LogRecord) -> None:
-        needs_own = not adopt_handlers() and _reaches_root(logger)
-        if logger.hasHandlers() or not needs_own:  # without a handler, Python would print the line too
-            call_handlers(logger, record)
-        if needs_own:
-            own.handle(record)
+        That handler stays in the list, so a program that filters the existing handlers, or tests for one, finds it.
+        """
 
-    hooks = ProcessHooks()
-    hooks.wrap_method(logging.Logger, "callHandlers", handle)
+        def __len__(self) -> int:
+            nonlocal was_seen_empty
+            count = sum(it is not own for it in self)
+            was_seen_empty |= not count
+            return count
+
+        def __bool__(self) -> bool:
+            return super().__len__() > 0
+
+        def copy(self) -> "Handlers":  # from Python 3.14, `removeHandler` replaces the list by its copy
+            return Handlers(self[:])
+
+        def append(self, handler: logging.Handler) -> None:
+            super().append(handler)
+            if was_seen_empty and not handler.name:  # `dictConfig` names its handlers, and they stay as they are
+                adopt_handler(handler, settings, forces_format=forces_format)
+                handler.filters += [it for it in own.filters if not isinstance(it, LogLimit)]
+                if own in self and not isinstance(handler, logging.FileHandler):
+                    self.remove(own)
+
+    root.handlers = Handlers([own])
     try:
         yield
     finally:
-        hooks.release()
-        if not adopt_handlers():
-            root.addHandler(own)
-
-
-class _RedactingFormatter(logging.Formatter):
-    def __init__(self, inner: logging.Formatter) -> None:
-        super().__init__()
-        self._inner = inner
-
-    def format(self, record: logging.LogRecord) -> str:
-        return redacted(self._inner.format(record))
-
-
-def _adopt(handler: logging.Handler, settings: LogSettings, *, forces_format: bool) -> None:
-    """Give fdn's rate limit and redaction to a handler such as that of `logging.basicConfig`."""
-    formatter = handler.formatter
-    if handler.name or not isinstance(handler, logging.StreamHandler) or type(formatter) is not logging.Formatter:
-        return
-    handler.addFilter(LogLimit())
-    if handler.stream in (sys.stdout, sys.stderr) and (forces_format or formatter._fmt == logging.BASIC_FORMAT):
-        handler.setFormatter(LineFormatter(is_json=settings.format == "json", is_colored=handler.stream.isatty()))
-    else:
-        handler.setFormatter(_RedactingFormatter(formatter))
-
-
-def _replaces_own(handler: logging.Handler) -> bool:
-    """Return whether a handler may be the console's. `dictConfig` sets its name, and `basicConfig` its formatter."""
-    return bool(handler.name or (handler.formatter and not isinstance(handler, logging.FileHandler)))
-
-
-def _reaches_root(logger: logging.Logger) -> bool:
-    return logger.parent is None or (logger.propagate and _reaches_root(logger.parent))
+        root.handlers = root.handlers[:]

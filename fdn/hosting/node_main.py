@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any, Final
 from fdn.errors import Error
 from fdn.hosting.data_folders import DEFAULT_ROOT, check_no_data_is_hidden, default_folder
 from fdn.hosting.init_process import leave_pid_1
-from fdn.hosting.log_format import LineFormatter
+from fdn.hosting.log_format import LineFormatter, adopt_handler
 from fdn.hosting.node_settings import load_with_arguments
 from fdn.hosting.process_tuning import settle_process
 from fdn.hosting.restarts import RESTART_STATUS, RESTARTERS, ProcessRestarter
@@ -154,7 +154,9 @@ def run(*apps: "App", settings: Settings | None = None, **arguments: Any) -> Non
 
 
 def _configure_logging(settings: LogSettings) -> None:
-    """Log to standard error, unless the program has configured logging."""
+    """Log to standard error, unless the program has configured logging. The handlers of `basicConfig` redact."""
+    for configured in (it for it in logging.root.handlers if not it.name):  # `dictConfig` names its handlers
+        adopt_handler(configured, settings, forces_format=settings.format == "json")
     handler = logging.StreamHandler()
     handler.addFilter(LogLimit())
     if settings.format == "json":

@@ -5,6 +5,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
+import fdn
 from fdn.errors import Error, NotFound, Unreachable
 
 __all__ = ("FakeCluster", "member")
@@ -16,6 +17,7 @@ def member(name: str, port: int, **changes: Any) -> dict[str, Any]:
         "node": f"{name}-0123456789abcdef",
         "name": name,
         "status": "alive",
+        "version": fdn.__version__,
         "incarnation": [1, 0],
         "endpoints": {"coordination": f"tcp://127.0.0.1:{port}"},
         "tags": {},

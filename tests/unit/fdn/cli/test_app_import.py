@@ -11,7 +11,8 @@ import pytest
 
 from fdn.cli.app_import import importing_apps
 from fdn.errors import ConfigError
-from fdn.settings import config_file
+from fdn.hosting.node_main import _configure_logging
+from fdn.settings import LogSettings, config_file
 
 
 @pytest.fixture
@@ -32,6 +33,12 @@ def importing(monkeypatch, tmp_path):
 class Console(logging.Handler):
     def emit(self, record):
         print("console", record.getMessage().split()[0], file=sys.stderr)
+
+
+def alarm():
+    handler = Console(logging.CRITICAL)
+    handler.setFormatter(logging.Formatter())
+    return handler
 
 
 def configure_by_dict():
@@ -58,11 +65,15 @@ AS_JSON = r'\{{"event": "{} .*\}}'
         (lambda: logging.basicConfig(filename="app.log"), {}, OF_FDN),
         (lambda: logging.basicConfig(handlers=[Console()]), {}, "console {}"),
         (lambda: logging.root.addHandler(logging.NullHandler()), {}, OF_FDN),
+        (lambda: logging.root.addHandler(alarm()), {}, OF_FDN),
+        (lambda: logging.root.handlers or logging.root.addHandler(Console()), {}, OF_FDN),
+        (lambda: logging.root.hasHandlers() or logging.root.addHandler(Console()), {}, OF_FDN),
+        (lambda: setattr(logging.root, "handlers", [Console()]), {}, "console {}"),
         (configure_by_dict, {}, "console {}"),
     ],
 )
 def test_each_line_comes_once_and_redacted_during_and_after_the_import(importing, capsys, set_up, variables, line):
-    log, before = logging.getLogger("imported_shop"), logging.Logger.callHandlers
+    log = logging.getLogger("imported_shop")
     with importing(**variables):
         set_up()
         log.info("during postgres://ann:hunter2@db")
@@ -70,7 +81,37 @@ def test_each_line_comes_once_and_redacted_during_and_after_the_import(importing
     text = "".join(capsys.readouterr())
     assert re.fullmatch(f"{line.format('during')}\n{line.format('after')}\n", text)
     assert "hunter2" not in text
-    assert logging.Logger.callHandlers is before
+    assert type(logging.root.handlers) is list
+
+
+@pytest.mark.parametrize("options", [None, {}, {"filename": "app.log"}])
+def test_a_filter_on_the_existing_handlers_holds(importing, capsys, options):
+    with importing():
+        for handler in logging.root.handlers:
+            handler.addFilter(lambda record: "card" not in record.msg)
+        if options is not None:
+            logging.basicConfig(**options)
+    for line in ("card 4111", "paid"):
+        logging.getLogger("imported_shop").warning(line)
+    for text in [capsys.readouterr().err, *(it.read_text() for it in Path().glob("app.log"))]:
+        assert re.findall("4111|paid", text) == ["paid"]
+
+
+def test_a_field_with_a_secret_is_redacted(importing, capsys):
+    with importing():
+        fields = {"password": "my hunter2", "db": {"url": "postgres://ann:hunter2@db"}, "key": "orders/1"}
+        logging.getLogger("imported_shop").info("login", extra=fields)
+    assert re.findall("hunter2|orders/1", capsys.readouterr().err) == ["orders/1"]
+
+
+@pytest.mark.parametrize("options", [{}, {"format": "own %(message)s"}, {"filename": "app.log"}])
+def test_app_run_redacts_the_handler_of_basic_config(importing, capsys, options):
+    logging.root.handlers.clear()
+    logging.basicConfig(**options)
+    _configure_logging(LogSettings())
+    logging.getLogger("imported_shop").warning("postgres://ann:hunter2@db")
+    text = capsys.readouterr().err + "".join(it.read_text() for it in Path().glob("app.log"))
+    assert re.findall("hunter2|postgres", text) == ["postgres"]
 
 
 def test_a_file_of_basic_config_gets_the_later_lines_and_the_earlier_ones_are_not_lost(importing, capsys, monkeypatch):
