@@ -235,6 +235,8 @@ class Node(
             await self._assemble(self._identity, self._stop_soon)
             if self._identity.is_restart:
                 await self._begin_restart(self._identity)
+            if self._access is not None:
+                self._access.record_set()
             self._consensus.note_purpose(has_app=bool(self._apps), has_default_folder=self._has_default_folder)
             self._closers += [self._close_pools, self._lifespans.leave]
             # Without lifespans, the declarations need not wait, and are added before the join.

@@ -91,13 +91,13 @@ class AccessControl:
         self._logged_refusals = PeerLogSuppressor()
 
         def on_changed(difference: str) -> None:
-            self._record_set()
+            self.record_set()
             on_keys(difference)
 
         self.keyring.on_changed = on_changed
-        self._record_set()
 
-    def _record_set(self) -> None:
+    def record_set(self) -> None:
+        """Note in the audit log which keys and rules are in force."""
         if self._audit is not None:
             self._audit.record_set(self.keyring.authorized)
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -12,6 +13,7 @@ import fdn
 from fdn import sync
 from fdn.hosting.processes.launcher import launch
 from fdn.settings import DiscoverySettings
+from fdn.testing import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -46,6 +48,10 @@ def run(checkout, tmp_path):
             return process, process.stdout.readline().strip()
 
         yield start
+
+
+def version_problem(node):
+    return next(it.raft_status.problems.get("version") for it in node.members() if it.me)
 
 
 def files_of(folder):
@@ -102,6 +108,38 @@ def test_a_seed_waits_for_older_members_and_starts_when_all_have_stopped(run, tm
     with sync.Node(data_dir=str(tmp_path / "n1"), bind=endpoint) as node:
         assert node.kv.get("n2", timeout=60).value == b"kept"
     assert run("0.6.0", "n1")[1].startswith("tcp://")
+
+
+def test_a_seed_without_its_data_founds_nothing_beside_older_members(run):
+    seed, endpoint = run("0.5.0", "n1")
+    member, _ = run("0.5.0", "n2", join=[endpoint])
+    seed.close()
+    with sync.Node(name="n1", data_dir=":temp:", bind=endpoint) as node:
+        assert re.search(REMEDY, eventually("n2 dials", lambda: version_problem(node)))
+        with pytest.raises(fdn.NoQuorum, match=REMEDY):
+            node.kv.put("key", "value", timeout=1)
+        member.close()
+        node.kv.put("key", "value", timeout=60)
+        assert not version_problem(node)
+
+
+def test_a_seed_that_has_missed_the_confirmation_reports_why_it_is_alone(run):
+    with sync.Node(name="n1") as node:
+        later = run(LATER, "n2")[1]
+        with pytest.raises(fdn.VersionMismatch):
+            node.join(later)
+        assert f"install fdn {LATER}" in eventually("it reports", lambda: version_problem(node))
+
+
+def test_a_backup_of_a_later_version_is_refused(run, tmp_path):
+    def command(*words):
+        return subprocess.run([sys.executable, "-m", "fdn", *words], capture_output=True, text=True, check=False)
+
+    file = str(tmp_path / "backup")
+    assert command("backup", file, "--join", run(LATER, "n1")[1], "--timeout", "60s").returncode == 0
+    with sync.Node(data_dir=":temp:") as node:
+        assert f"fdn {LATER} has made this backup" in command("restore", file, "--join", node.endpoint).stderr
+        assert node.kv.get("n1") is None
 
 
 def test_a_node_refuses_the_data_of_a_later_confirmed_version(run, tmp_path):

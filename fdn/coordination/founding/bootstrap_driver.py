@@ -25,6 +25,7 @@ __all__ = ("BootstrapDriver",)
 
 _RIVALS_MAX: Final = 8
 _RIVAL_TTL_S: Final = 30.0  # since the last refusal; a running rival redials every few seconds
+_WRONG_VERSION_TTL_S: Final = 10.0  # since the last refusal
 _TEXT_MAX: Final = 64  # characters of a rival's name or id
 _Rival = tuple[str, str, int]  # a node's name, its cluster id, and the time of that cluster's restore
 
@@ -34,7 +35,7 @@ class BootstrapDriver:
 
     Args:
         on_changed: Called when `may_bootstrap` or the backed candidacy has changed.
-        report: Called with the description of two groups that have met, and with "" once no rival remains.
+        report: Called with a problem's kind and its description, and with "" once that problem has ended.
         seeds: Returns the node that replied at each address of `join` and of discovery.
     """
 
@@ -44,7 +45,7 @@ class BootstrapDriver:
         identity: NodeIdentity,
         loop: asyncio.AbstractEventLoop,
         on_changed: Callable[[], None],
-        report: Callable[[str], None],
+        report: Callable[[str, str], None],
         # By default there are no addresses. None means that discovery has no result yet.
         seeds: Callable[[], Mapping[str, str] | None] = dict,
     ) -> None:
@@ -62,6 +63,8 @@ class BootstrapDriver:
         self._exit_stack = contextlib.ExitStack()
         # For each rival, the timer that forgets it.
         self._rivals: dict[_Rival, asyncio.TimerHandle] = {}
+        self._wrong_version = ""  # the reason of a recent refusal for a version
+        self._wrong_version_timer: asyncio.TimerHandle | None = None
 
     def start(self, members: Mapping[str, Member]) -> None:
         """Mark this node as a joiner, and find out whether it is a seed. Call it once the node listens."""
@@ -75,7 +78,7 @@ class BootstrapDriver:
     def close(self) -> None:
         """Release marks and timers. Idempotent."""
         self._exit_stack.close()
-        cancel(*self._rivals.values())
+        cancel(*self._rivals.values(), self._wrong_version_timer)
 
     @property
     def may_bootstrap(self) -> bool:
@@ -85,6 +88,8 @@ class BootstrapDriver:
     def decide(self) -> BootstrapDecision:
         """Apply the bootstrap rule to the current view."""
         cluster_id, members = self._identity.cluster_id, self._members
+        if self._wrong_version and not cluster_id:  # the refused node may belong to this cluster's group
+            return BootstrapDecision(f"it has not begun: {self._wrong_version}", backs=self._identity.backs)
         is_due = self._endpoint and self.may_bootstrap and not cluster_id
         joiners = joiners_of(self._settings.cluster, self._endpoint, members) if is_due else {}
         return self._rule.decide(cluster_id, members, joiners, self._loop.time(), self._identity.backs, self._seeds())
@@ -122,13 +127,23 @@ class BootstrapDriver:
         else:
             known.cancel()
 
+    def on_wrong_version(self, reason: str) -> None:
+        """Report that this node and another cannot meet because of their versions. No group begins meanwhile."""
+        cancel(self._wrong_version_timer)
+        self._wrong_version_timer = self._loop.call_later(_WRONG_VERSION_TTL_S, self._set_wrong_version, "")
+        self._set_wrong_version(self._wrong_version or reason)
+
+    def _set_wrong_version(self, reason: str) -> None:
+        self._wrong_version = reason
+        self._report("version", reason)
+
     def _forget(self, rival: _Rival) -> None:
         self._rivals.pop(rival).cancel()
         self._report_rivals()
 
     def _report_rivals(self) -> None:
         if not self._rivals:
-            self._report("")
+            self._report("two_groups", "")
             return
         from fdn.coordination.founding.split_brain import describe_groups  # imported late, because rivals are rare
 
@@ -137,7 +152,7 @@ class BootstrapDriver:
         for name, cluster_id, restored_at in self._rivals:
             groups.setdefault(cluster_id, set()).add(name)
             restores[cluster_id] = max(restores.get(cluster_id, 0), restored_at)
-        self._report(describe_groups(groups, restores))
+        self._report("two_groups", describe_groups(groups, restores))
 
     def _names_in_group(self) -> set[str]:
         return {

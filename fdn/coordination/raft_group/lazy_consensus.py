@@ -85,7 +85,7 @@ class LazyConsensus:
             identity,
             loop,
             lambda: self.set_raft_status(*self._last_status),
-            lambda text: self.report("two_groups", text),
+            self.report,
             control.seeds,
         )
         self._loop = loop
@@ -117,6 +117,7 @@ class LazyConsensus:
     def start(self) -> None:
         """Gossip this node's Raft status, and follow the views of the control plane."""
         self.control.links.watch_rivals(self.bootstrap.on_rival)
+        self.control.links.watch_versions(self.bootstrap.on_wrong_version)
         self.bootstrap.start(self.control.view().members)
         self.set_raft_status()
         # From here on, the control plane calls `on_message`, `on_lost` and `on_view`.

@@ -189,6 +189,10 @@ class ControlLinks:
         """Report name and cluster id of each node whose handshake fails because it has another cluster id."""
         self._greeter.on_rival = on_rival
 
+    def watch_versions(self, on_wrong_version: Callable[[str], None]) -> None:
+        """Report the reason of each handshake that fails because either node's version is too old."""
+        self._greeter.on_wrong_version = on_wrong_version
+
     def use_return_paths(self) -> None:
         """Offer and use `ReturnPaths` from now on. Idempotent."""
         if not self._returns.is_on:
@@ -618,6 +622,8 @@ class ControlLinks:
             self._owner.on_links_changed()
         if refused.code == RefusedCode.ID_TAKEN:
             self._owner.on_id_taken(refused)
+        if refused.code == RefusedCode.NO_COMMON_VERSION:
+            self._greeter.on_wrong_version(refused.reason)
         if refused.cluster_id:
             self._greeter.on_rival(refused.name, refused.cluster_id, refused.restored_at)
         if not link.peer:

@@ -61,7 +61,7 @@ class Greeter:
     Attributes:
         cluster_id: See `Hello`. A peer with another id is refused.
         confirmed: The cluster's confirmed version. A node of an older version is refused.
-        on_older_node: Called with the reason whenever a node is refused for its version.
+        on_wrong_version: Called with the reason whenever this node or a peer is refused for its version.
         on_rival: Called with the name, cluster id and `restored_at` of a node that belongs to another consensus group.
     """
 
@@ -85,7 +85,7 @@ class Greeter:
         self.restored_at = 0  # see `Hello`
         self.store = ""  # see `Welcome`
         self.confirmed = ""
-        self.on_older_node: Callable[[str], None] = lambda reason: None
+        self.on_wrong_version: Callable[[str], None] = lambda reason: None
         self._role = Role.NODE
         self._frame_bytes_max = frame_bytes_max
         self._body_bytes_max = body_bytes_max
@@ -121,7 +121,7 @@ class Greeter:
         version = announced_version(greeting.release, greeting.features)
         if not (reason := version_refusal(greeting.identity.name, version, self.confirmed)):
             return None
-        self.on_older_node(reason)
+        self.on_wrong_version(reason)
         return Refused(RefusedCode.NO_COMMON_VERSION, reason)
 
     def has_feature(self, feature: str) -> bool:

@@ -179,7 +179,7 @@ def _refusal(endpoint: str, refused: Refused, has_key: bool, cluster_id: str, da
         case RefusedCode.WRONG_CLUSTER:
             return ConfigError(message, hint="correct `cluster`, or join nodes of this cluster")
         case RefusedCode.NO_COMMON_VERSION:
-            return VersionMismatch(message, hint="`fdn members -o wide` shows each member's version")
+            return VersionMismatch(message, hint="upgrade the older side")
         case RefusedCode.NAME_TAKEN:
             return Conflict(message, hint=_NAME_HINT)
         case RefusedCode.DENIED if not has_key:

@@ -72,13 +72,13 @@ class VersionProbe:
         dial = functools.partial(self._make_link, channel=Channel.COORDINATION, peer="", kept=False, greeter=greeter)
         links = [dial(endpoint=coordination_endpoint(seed), owner=self) for seed in seeds[:_SEEDS_MAX]]
         self._unanswered = set(links)
-        self._greeter.on_older_node = self._refuse
+        self._greeter.on_wrong_version = self._refuse
         try:
             for link in links:
                 link.open()
             await done_within(_LISTEN_S if is_thorough else _WAIT_S, self._ended.wait())
         finally:
-            self._greeter.on_older_node = lambda reason: None
+            self._greeter.on_wrong_version = lambda reason: None
             for link in links:
                 link.close("checked" if link.connection is not None else "")
         if self._refusal:

@@ -5,17 +5,18 @@ import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, cast
+from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
 import click
 
 from fdn.cli.confirmation import confirm
-from fdn.cli.connection import connected, send_request
+from fdn.cli.connection import connected, members_of, send_request
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import note
 from fdn.coordination.backup import PERMISSIONS
-from fdn.errors import Error
+from fdn.errors import Error, VersionMismatch
+from fdn.runtime.membership.version_gate import is_older
 from fdn.runtime.parts.backup_hooks import KEYS
 from fdn.services.backup.backup_restore import selected
 from fdn.services.backup.commands import backup_io
@@ -66,6 +67,7 @@ def command(
         manifest = backup_io.verified(reader, passphrase, patterns)
         items = [it for it in selected(manifest.items, patterns) if it.name != PERMISSIONS or it.name in patterns]
         with connected(invocation) as client:
+            _check_version(manifest.version, members_of(client))
             if replace and not dry_run:
                 at = backup_io.format_utc(manifest.at)
                 confirm(f"Replace data with its state of {at}? Only a backup of the present state undoes that.", yes)
@@ -127,6 +129,16 @@ class _SpooledPipe:
     def seek(self, offset: int) -> None:
         self._source = self._spool
         self._spool.seek(offset)
+
+
+def _check_version(version: str, members: list[dict[str, Any]]) -> None:
+    """Refuse a backup of a later version than a living member's, which may not read all of its data."""
+    for member in members:
+        if member["status"] in ("alive", "suspect") and member["version"] and is_older(member["version"], version):
+            raise VersionMismatch(
+                f"fdn {version} has made this backup, and node {member['name']} runs fdn {member['version']}",
+                hint=f"upgrade every node to fdn {version}, or restore a backup of fdn {member['version']}",
+            )
 
 
 def _transfer(client: "Client", request: BeginRestore, reader: BackupReader, passphrase: bytes, size: int) -> list[str]:

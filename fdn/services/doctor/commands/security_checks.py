@@ -19,6 +19,7 @@ from fdn.keys.audit import check as verify
 from fdn.keys.authorized import Authorized, AuthorizedKey, utc
 from fdn.keys.key_files import read_authorized, read_key
 from fdn.keys.rules import EVERYTHING
+from fdn.runtime.membership.identity import stored_name
 from fdn.services.doctor.commands.machine_checks import CheckResult, Verdict
 from fdn.settings import Settings
 from fdn.settings.fields import TEMPORARY
@@ -91,6 +92,10 @@ def _data_folder(folder: Path) -> CheckResult:
         mode = exposed_mode(folder.stat())
     except OSError:
         return CheckResult(name, Verdict.OK, f"{folder} is not there yet")
+    try:
+        stored_name(str(folder))
+    except Error as error:
+        return CheckResult(name, Verdict.FAIL, error.message, error.hint)
     if mode & 0o077:
         what = "can be read by others, and with it all that the cluster has agreed on"
         return CheckResult(name, Verdict.WARN, f"{folder} {what}", f"chmod 700 {folder}")
