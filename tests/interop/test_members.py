@@ -91,6 +91,6 @@ def test_a_record_matches_the_specification() -> None:
         *("1.2", ("cpu",)),
     )
     assert (interest.pattern, interest.queue) == ("orders.*", "billing")
-    assert second.raft_status is not None
-    assert (second.state, second.lag_ms, second.raft_status.role) == ("stalled", 700, "voter")
+    assert second.standing is not None
+    assert (second.state, second.lag_ms, second.standing.role) == ("stalled", 700, "voter")
     assert third == NodeRecord()

@@ -53,6 +53,7 @@ async def test_ever_new_names_cannot_flood_the_audit_log(key_file: str, tmp_path
 async def test_changes_are_recorded_also_when_made_in_a_file(key_file: str, tmp_path: Path):
     settings = Settings(key_file=key_file, audit_file=str(tmp_path / "audit.log"))
     access = AccessControl(settings, asyncio.get_running_loop(), lambda fact: None, lambda: 0.0)
+    access.record_set()
     folder = KeyFolder(Path(key_file).parent)
     for _ in range(2):
         folder.authorize(AuthorizedKey("client", "shop", b"\2" * 32))
