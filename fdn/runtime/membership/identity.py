@@ -61,7 +61,7 @@ class NodeIdentity(msgspec.Struct):
         aside: Whether the node was told to hold no Raft log.
         folder: The data directory, or None.
         is_temporary: Whether the data directory is removed when the node stops.
-        is_restart: Whether the data directory held an identity before this boot.
+        is_restart: Whether a node has run on the data directory before this boot.
         endpoint: The coordination endpoint of the last start; empty if unknown.
         confirmed: The oldest version of fdn that must be able to read the stores; empty while that is unknown.
         oldest_running: The oldest version among the living members. It stands in for an unknown `confirmed`.
@@ -329,7 +329,7 @@ def _renew(directory: Path, name: str, cluster: str, lock_fd: int) -> NodeIdenti
                     hint="keep that name; to start afresh, move the directory aside, or name another data_dir",
                 )
         identity.generation += 1
-        identity.is_restart = True
+        identity.is_restart = identity.generation > 1
         if identity.has_log and not (directory / LOG_FOLDER).exists():
             # The node has lost its Raft log, and with it the record of its votes. It may vote again only under a new
             # id.

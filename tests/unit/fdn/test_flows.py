@@ -7,9 +7,9 @@ import logging
 import pytest
 
 import fdn
-from fdn.client import client_link, handshake
 from fdn.settings import DataSettings
 from fdn.testing import Cluster, until, virtual
+from tests.doubles.plain_clients import omit_feature
 
 PLACES = ("local", "remote")
 PADDING = bytes(200_000)
@@ -45,9 +45,8 @@ async def sender_at(cluster, kind, monkeypatch):
     if kind == "member":
         yield cluster[0]
         return
-    if kind == "released client":
-        for module in (client_link, handshake):
-            monkeypatch.setattr(module, "FLOWS", "unknown")
+    if kind == "plain client":
+        omit_feature(monkeypatch, "flows")
     async with cluster.client(0) as client:
         yield client
 
@@ -112,7 +111,7 @@ async def test_small_events_with_ever_new_subjects_share_the_flow_of_their_subsc
             assert hung.numbers == list(range(accepted))
 
 
-@pytest.mark.parametrize("kind", ["client", "released client"])
+@pytest.mark.parametrize("kind", ["client", "plain client"])
 @virtual
 async def test_a_full_node_does_not_delay_the_same_events_for_other_nodes(kind, monkeypatch):
     async with Cluster(3) as cluster:
@@ -130,11 +129,11 @@ async def test_a_full_node_does_not_delay_the_same_events_for_other_nodes(kind, 
 
 @pytest.mark.parametrize("verb", ["cast", "publish"])
 @virtual
-async def test_a_released_client_gets_the_capacity_of_a_flow_and_then_back_pressure(verb, monkeypatch):
+async def test_a_plain_client_gets_the_capacity_of_a_flow_and_then_back_pressure(verb, monkeypatch):
     async with Cluster(2) as cluster:
         hung = Receiver(hangs=True)
         await hung.attach(cluster[1], verb, "ticks")
-        async with sender_at(cluster, "released client", monkeypatch) as client:
+        async with sender_at(cluster, "plain client", monkeypatch) as client:
             accepted = await flood(getattr(client, verb), "ticks")
             hung.go.set()
             await until(lambda: len(hung.numbers) == accepted)

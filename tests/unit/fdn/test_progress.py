@@ -7,11 +7,11 @@ import contextlib
 import pytest
 
 import fdn
-from fdn.client import client_link, handshake
 from fdn.messages.received_reports import Reports
 from fdn.settings import CallSettings, DataSettings, DeliverySettings, EventSettings
 from fdn.testing import Cluster, until, virtual
 from fdn.values.progress import NO_REPORT
+from tests.doubles.plain_clients import omit_feature
 
 DOCUMENT = bytes(500_000)
 SMALL_WINDOW = DataSettings(client_window_bytes=2_000_000)
@@ -200,8 +200,7 @@ async def test_a_client_that_iterates_slowly_shows_its_progress():
 @pytest.mark.parametrize(("sender", "options"), [("n0", {}), ("n1", {}), ("c0", {}), ("n1", ACKNOWLEDGED)], ids=str)
 @virtual
 async def test_small_casts_wait_for_a_client_whose_queue_is_short(sender, options, monkeypatch):
-    for module in (client_link, handshake):
-        monkeypatch.setattr(module, "PROGRESS", "unknown")
+    omit_feature(monkeypatch, "progress")
     monkeypatch.setattr("fdn.client.serving.WAITING_MAX", 1024)
     async with Cluster(2, warnings_off=("delivery_ends_early",)) as cluster:
         await attach(cluster.client(0), "cast", "work", worker := Worker(1000))

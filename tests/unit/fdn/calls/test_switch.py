@@ -9,10 +9,11 @@ from typing import Any
 import pytest
 
 import fdn
-from fdn.client import client_link, connection
+from fdn.client import connection
 from fdn.client.codec import Kind
 from fdn.scopes.context import current_scope
 from fdn.testing import Cluster, virtual
+from tests.doubles.plain_clients import send_no_runs
 from tests.unit.fdn.calls.streaming import no_streams_left
 
 PLACES = ("its node", "another node", "a client of its node", "a client of another node")
@@ -170,7 +171,7 @@ async def test_an_error_a_trace_and_headers_pass(place):
 @virtual
 async def test_events_keep_their_order_and_headers_with_and_without_runs(place, has_runs, monkeypatch):
     if not has_runs:
-        monkeypatch.setattr(client_link, "RUNS", {"data": "unknown", "events": "unknown"})
+        send_no_runs(monkeypatch)
     sent = [(f"a.{it // 70 % 2}", it, {"h": "1"} if it % 100 == 50 else {}) for it in range(700)]
     async with scene(place, echo) as (client, side, _):
         events = await side.subscribe("a.*")
@@ -188,8 +189,8 @@ async def test_events_keep_their_order_and_headers_with_and_without_runs(place, 
 )
 @virtual
 async def test_a_burst_of_casts_waits_for_a_handler_that_suspends(has_runs, count, handler_s, stall_s, monkeypatch):
-    if not has_runs:  # as a released client, which never pauses its reading
-        monkeypatch.setattr(client_link, "RUNS", {"data": "unknown", "events": "unknown"})
+    if not has_runs:  # as a plain client, which never pauses its reading
+        send_no_runs(monkeypatch)
         monkeypatch.setattr("fdn.client.core_jobs._READ_PAUSE_MESSAGES", 10**9)
     seen = []
 

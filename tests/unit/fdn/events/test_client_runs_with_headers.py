@@ -5,8 +5,8 @@ import collections
 
 import pytest
 
-from fdn.client import connection, handshake
 from fdn.testing import Cluster, virtual
+from tests.doubles.plain_clients import omit_feature
 
 EVENTS = [(number, {"part": f"{number // 30}"} if number % 90 < 60 else {}) for number in range(180)]
 
@@ -20,8 +20,7 @@ async def publish_all(client):
 @virtual
 async def test_each_event_of_a_run_keeps_its_own_headers(is_negotiated, monkeypatch):
     if not is_negotiated:
-        features = [it for it in handshake.client_features(reconnects=True, has_keys=False) if it != "header_runs"]
-        monkeypatch.setattr(connection, "client_features", lambda **_: features)
+        omit_feature(monkeypatch, "header_runs")
     async with Cluster(2) as cluster, cluster.client(0) as sender, cluster.client(0) as near, cluster.client(1) as far:
         subscriptions = [await it.subscribe("a") for it in (near, far, *cluster)]
         for _ in range(2):  # the first burst teaches the node its route
