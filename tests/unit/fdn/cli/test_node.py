@@ -13,7 +13,7 @@ from fdn.node import Node
 
 @pytest.fixture(autouse=True)
 def _put_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fdn.cli.app_import.configuring_after", lambda *_, **__: contextlib.nullcontext())
+    monkeypatch.setattr("fdn.cli.app_import.yielding_to_basic_config", lambda *_, **__: contextlib.nullcontext())
     monkeypatch.setattr("fdn.hosting.process_tuning.settle_process", lambda: None)
     monkeypatch.setattr(sys, "path", list(sys.path))
     monkeypatch.setattr(sys, "modules", dict(sys.modules))

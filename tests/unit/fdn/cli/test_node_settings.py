@@ -27,7 +27,7 @@ def nodes(monkeypatch, tmp_path):
     monkeypatch.setattr(node_main, "run_node", lambda node, **hooks: started.append(node) or 0)
     monkeypatch.setattr(node_main, "settle_process", lambda: None)
     monkeypatch.setattr("fdn.hosting.process_tuning.settle_process", lambda: None)
-    monkeypatch.setattr("fdn.cli.app_import.configuring_after", lambda *_, **__: contextlib.nullcontext())
+    monkeypatch.setattr("fdn.cli.app_import.yielding_to_basic_config", lambda *_, **__: contextlib.nullcontext())
     monkeypatch.setattr("gc.freeze", lambda: None)
     monkeypatch.setattr("logging.basicConfig", lambda **options: None)
     Path("empty_app.py").write_text("import fdn\napp = fdn.App()\n")

@@ -99,7 +99,7 @@ async def test_a_seed_that_sends_no_members_is_not_a_cluster():
     ("code", "error", "hint"),
     [
         (RefusedCode.WRONG_CLUSTER, ConfigError, "correct `cluster`"),
-        (RefusedCode.NO_COMMON_VERSION, VersionMismatch, "version"),
+        (RefusedCode.NO_COMMON_VERSION, VersionMismatch, "upgrade"),
         (RefusedCode.WRONG_CHANNEL, ConfigError, "base port"),
         (RefusedCode.MALFORMED, Unreachable, "try another node"),
         ("of_a_later_version", Unreachable, "try another node"),
