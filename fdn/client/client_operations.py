@@ -254,7 +254,7 @@ class ClientOperations:
             if failover.found or not was_found:
                 return False
             yield from self.back_off(min(_REJOIN_S, (deadline_at - self._clock()) / 2))
-        return not self.closed
+        return not self.closed and self._clock() < deadline_at
 
     def wait_for_reply(self, pending: Pending) -> Steps[Any]:
         """Wait for a pending call's reply, and return its payload. Raise its error, or `DeadlineExceeded`."""
