@@ -105,8 +105,10 @@ def test_our_codec_refuses_it(vector: dict[str, Any]):
 def test_handshake_bodies_are_read_and_written_as_structs(vector: dict[str, Any]):
     [envelope], _ = decode_batch(bytes.fromhex(vector["hex"]))
     struct = msgspec.msgpack.decode(envelope.body, type=STRUCTS[Kind(envelope.kind)])
-    # msgspec gives a struct of over 15 fields the longer header of a map, whichever fields it omits.
-    assert msgpack.packb(msgpack.unpackb(msgspec.msgpack.encode(struct))) == bytes(envelope.body)
+    expected = bytes(envelope.body)
+    if len(struct.__struct_fields__) > 15:  # msgspec then writes a map 16, whichever fields it omits
+        expected = bytes((0xDE, 0, expected[0] - 0x80)) + expected[1:]
+    assert msgspec.msgpack.encode(struct) == expected
 
 
 def test_the_client_hello_matches_the_specification():
