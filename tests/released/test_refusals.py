@@ -12,6 +12,7 @@ import pytest
 import fdn
 from fdn import sync
 from fdn.hosting.processes.launcher import launch
+from fdn.services.doctor.commands.security_checks import _data_folder
 from fdn.settings import DiscoverySettings
 from fdn.testing import eventually
 
@@ -145,6 +146,7 @@ def test_a_backup_of_a_later_version_is_refused(run, tmp_path):
 def test_a_node_refuses_the_data_of_a_later_confirmed_version(run, tmp_path):
     run(LATER, "n1")[0].close()
     assert_refused(tmp_path / "n1", f"holds data of fdn {LATER}")
+    assert f"holds data of fdn {LATER}" in str(_data_folder(tmp_path / "n1"))  # the check of `fdn doctor`
 
 
 def test_the_last_release_opens_the_data_until_the_confirmation(run, tmp_path):

@@ -97,6 +97,13 @@ def test_a_filter_on_the_existing_handlers_holds(importing, capsys, options):
         assert re.findall("4111|paid", text) == ["paid"]
 
 
+def test_dict_config_does_not_disable_the_logger_that_fdn_has_made_for_the_app(importing, monkeypatch):
+    monkeypatch.setattr(logging.root.manager, "loggerDict", {})  # spares the loggers of other tests
+    with importing():
+        logging.config.dictConfig({"version": 1})
+    assert logging.getLogger("imported_shop").isEnabledFor(logging.INFO)
+
+
 def test_a_field_with_a_secret_is_redacted(importing, capsys):
     with importing():
         fields = {"password": "my hunter2", "db": {"url": "postgres://ann:hunter2@db"}, "key": "orders/1"}
