@@ -33,8 +33,8 @@ __all__ = ("PlaneFactory", "TransportFactory", "connect_planes")
 
 TransportFactory = Callable[[asyncio.AbstractEventLoop, Limits, Keys | None], Transport]
 
-# What the data plane announces in HELLO and WELCOME. Clients and members of 0.6.0 test for these. This node tests only
-# its clients, for the features that have a constant.
+# The data plane announces these features in HELLO and WELCOME, because clients and members of 0.6.0 test for them.
+# This node tests only its clients, for the features that have a constant.
 _DATA_FEATURES: Final = (
     *(ATTACHMENTS, CHUNKS, FLOWS, PROGRESS, HANDLED, HANDOVER, CAST_RUNS, EVENT_RUNS, HEADER_RUNS),
     *("zlib", "sent", "runs", "member_event_runs", "drains", "detours", "wide_stripes", "batch_trace"),
