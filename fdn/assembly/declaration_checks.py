@@ -15,7 +15,7 @@ from fdn.errors import ConfigError
 from fdn.events.handler_options import key_function
 from fdn.handlers.injection import inject, injectable_parameters
 from fdn.handlers.services import Service
-from fdn.messages.payloads import signature_of
+from fdn.messages.binding import signature_of
 from fdn.parts import PARTS, resolve
 from fdn.runner.run_hooks import node_classes
 from fdn.scopes.context import Context

@@ -10,7 +10,7 @@ math = node.proxy(Math, "math")
 assert await math.add(2, 3) == 5
 ```
 
-A method's payload has the form that `fdn.messages.payloads.Signature` reads: nothing, the value of the only argument,
+A method's payload has the form that `fdn.messages.binding.Signature` reads: nothing, the value of the only argument,
 or a map of several arguments by name. Several arguments form a list instead if the Protocol makes them positional-only
 with `/`.
 """

@@ -13,7 +13,7 @@ from fdn.errors import ConfigError
 from fdn.values.durations import Duration
 
 if TYPE_CHECKING:
-    from fdn.messages.payloads import Signature
+    from fdn.messages.binding import Signature
     from fdn.warnings.kinds import Warn
 
 __all__ = (

@@ -16,8 +16,8 @@ from fdn.events.event_runs import RUN_EVENTS_MIN, SharedRun
 from fdn.events.queue import COPIED_BYTES_MAX, EventQueue
 from fdn.handlers.inline_runs import run_inline
 from fdn.handlers.worker_tasks import CastRun, WorkerTasks, WorkItem
+from fdn.messages.binding import Signature
 from fdn.messages.message_metrics import MeterTable, RunTimer
-from fdn.messages.payloads import Signature
 from fdn.runtime.data.data_plane import Ticket
 from fdn.scopes.process_exits import from_signal
 from fdn.values.unset_marks import has_json_mark, may_have_json_marks

@@ -38,12 +38,13 @@ from fdn.handlers.handler_retries import run_with_retries
 from fdn.handlers.inline_runs import run_observed
 from fdn.handlers.jobs import scope_of
 from fdn.handlers.worker_tasks import WorkerTasks
+from fdn.messages.binding import signature_of
 from fdn.messages.delivery_receipt import attempt_of
 from fdn.messages.holdups import Holdup
 from fdn.messages.interceptors import Dispatch, Incoming
 from fdn.messages.message_metrics import Recorder
 from fdn.messages.observers import Activity, Observer, observe_instant
-from fdn.messages.payloads import DECODE_ERRORS, PLAIN, is_async_handler, signature_of, validation_error
+from fdn.messages.payloads import DECODE_ERRORS, PLAIN, is_async_handler, validation_error
 from fdn.runtime.data.data_plane import Ticket
 from fdn.scopes.background import start_task
 from fdn.scopes.context import Context, Scope, scope_var

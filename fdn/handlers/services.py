@@ -28,9 +28,10 @@ from fdn.handlers.callees import callees_var
 from fdn.handlers.injection import Construction
 from fdn.handlers.service_counts import ServiceCounts
 from fdn.handlers.worker_tasks import WorkerTasks
+from fdn.messages.binding import Signature, signature_of
 from fdn.messages.conflation import Series
 from fdn.messages.offers import Offer, Variant
-from fdn.messages.payloads import Signature, is_async_handler, signature_of
+from fdn.messages.payloads import is_async_handler
 from fdn.messages.retries_argument import valid_retries
 from fdn.runner.call_admission import CallAdmission
 from fdn.runner.function_runner import Runner

@@ -17,9 +17,10 @@ from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event, Subscription
 from fdn.handlers.injection import inject
 from fdn.handlers.pool_options import subscription_pool_limits
+from fdn.messages.binding import signature_of
 from fdn.messages.interceptors import Outgoing, compose_one_way, compose_send
 from fdn.messages.observers import observed, observed_eagerly
-from fdn.messages.payloads import PLAIN, decoder_for, signature_of
+from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.messages.published import Published
 from fdn.messages.subject_matching import valid_event_id
 from fdn.runner.ownership import current_owner

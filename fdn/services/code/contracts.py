@@ -14,7 +14,7 @@ import msgspec
 
 from fdn.declarations import AppContents
 from fdn.handlers.injection import inject
-from fdn.messages.payloads import signature_of
+from fdn.messages.binding import signature_of
 from fdn.runtime.diagnostics.loaded_code import module_name
 from fdn.services.code.shapes import ANY, ShapeField, WireShape, shape_of_type
 from fdn.values import annotations

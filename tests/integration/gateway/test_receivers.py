@@ -11,8 +11,9 @@ import pytest
 import fdn
 import fdn.sync
 from fdn.events.handler_runs import HandlerRuns
+from fdn.messages.binding import signature_of
 from fdn.messages.json_forms.json_schema import TypeDescriber
-from fdn.messages.payloads import decode, decoder_of, signature_of
+from fdn.messages.payloads import decode, decoder_of
 from fdn.testing import eventually
 from fdn.values.unset_marks import has_json_mark, with_json_mark, without_marks
 from tests.integration.gateway.conftest import PATIENCE_S, Gateway

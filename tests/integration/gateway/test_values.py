@@ -9,8 +9,9 @@ import pydantic
 import pytest
 
 import fdn
+from fdn.messages.binding import signature_of
 from fdn.messages.json_forms.json_schema import TypeDescriber
-from fdn.messages.payloads import decode, decoder_of, encode, received_form, signature_of
+from fdn.messages.payloads import decode, decoder_of, encode, received_form
 from fdn.services.tasks.decisions import task_assignment
 from fdn.testing import Cluster, virtual
 from tools.sim.values import play_seeds

@@ -21,9 +21,10 @@ from pydantic import AfterValidator, BaseModel, Field, PlainSerializer
 import fdn
 from fdn.cli.call_payloads import items_of
 from fdn.events.patterns.pattern_file import named_sentence
+from fdn.messages.binding import signature_of
 from fdn.messages.encoding import encode_inline
 from fdn.messages.json_forms.json_schema import TypeDescriber
-from fdn.messages.payloads import decode, decoder_of, encode, received_form, signature_of
+from fdn.messages.payloads import decode, decoder_of, encode, received_form
 from fdn.services.actors.state_codec import LoadedState, StateCodec
 from fdn.services.gateway import bodies
 from fdn.services.tasks.commands.argument_lines import read_argument_lines

@@ -19,8 +19,9 @@ import msgspec
 
 from fdn.cli.connection import send_request
 from fdn.errors import BadRequest, Conflict, Denied, Error, NotFound
+from fdn.messages.binding import signature_of
 from fdn.messages.encoding import encode_inline
-from fdn.messages.payloads import PLAIN, decode, signature_of
+from fdn.messages.payloads import PLAIN, decode
 from fdn.services.actors.requests import ReadActorStates, SavedStates
 from fdn.services.code.breaks.findings import BuildBreak, BuildReport
 from fdn.services.code.breaks.handler_contracts import moved_argument, payload_mismatches, renamed_field

@@ -4,9 +4,10 @@ import inspect
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from fdn.messages.binding import signature_of
 from fdn.messages.interceptors import Incoming
 from fdn.messages.observers import begin, end
-from fdn.messages.payloads import PLAIN, decoder_for, signature_of
+from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.scopes.context import Context, Scope, received_scope, scope_var
 from fdn.services.log.records import StoredEvent
 from fdn.services.streams.consumers.event import decode_event, traced_meta

@@ -5,7 +5,8 @@ import pytest
 
 from fdn.errors import ConfigError
 from fdn.handlers.injection import inject
-from fdn.messages.payloads import encode, received_form, signature_of
+from fdn.messages.binding import signature_of
+from fdn.messages.payloads import encode, received_form
 from fdn.scopes.context import Context
 
 

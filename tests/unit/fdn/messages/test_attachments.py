@@ -9,7 +9,8 @@ import pytest
 
 from fdn.errors import BadRequest
 from fdn.messages.attachments import TooLarge, encode_hook, on_ext, pack, unpack
-from fdn.messages.payloads import decode, decoder_of, encode, open_parcel, received_form, signature_of
+from fdn.messages.binding import signature_of
+from fdn.messages.payloads import decode, decoder_of, encode, open_parcel, received_form
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, EXT_ARRAY, EXT_BUFFER, Parcel
 
 BIG = bytes(range(256)) * 256

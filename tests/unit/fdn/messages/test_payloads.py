@@ -9,15 +9,8 @@ import msgspec
 import pytest
 
 from fdn.errors import BadRequest, ConfigError
-from fdn.messages.payloads import (
-    Signature,
-    decode,
-    encode,
-    is_async_handler,
-    received_form,
-    signature_of,
-    validation_error,
-)
+from fdn.messages.binding import Signature, signature_of
+from fdn.messages.payloads import decode, encode, is_async_handler, received_form, validation_error
 from fdn.scopes.context import Context
 
 
