@@ -1,9 +1,10 @@
 """The binder: from the body of a message to the arguments of its handler, on nodes and on clients."""
 
+import contextlib
 import functools
 import inspect
 import typing
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Collection, Mapping
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Collection, Iterator, Mapping
 from typing import Any
 
 import msgspec
@@ -20,7 +21,7 @@ from fdn.values import annotations
 from fdn.values.imported_modules import after_autoreload
 from fdn.warnings.kinds import Warn
 
-__all__ = ("Signature", "signature_of")
+__all__ = ("Signature", "handler_hints", "signature_of")
 
 # splits a body into its arguments, still encoded
 _arguments_decoder = msgspec.msgpack.Decoder(dict[Any, msgspec.Raw] | list[msgspec.Raw])
@@ -157,31 +158,52 @@ class Signature:
 
 
 def signature_of(
-    name: str, function: Callable[..., Any], *, strict: bool = True, checks: bool = True, warn: Warn = warn_in_process
+    name: str,
+    function: Callable[..., Any],
+    *,
+    strict: bool = True,
+    checks: bool = True,
+    warn: Warn = warn_in_process,
+    hints: Mapping[str, Any] | None = None,
 ) -> Signature:
     """Read a handler's parameters and annotations (a bound method's `self` is not among them).
 
     Without `strict`, the caller decides what follows from `Signature.config_error`.
+    `hints` replaces the handler's annotations. The caller must then follow `%autoreload` itself.
 
     Raises:
         ConfigError: It takes `*args` or `**kwargs`, or an annotation names a type that cannot be decoded.
     """
+    with _refusing(name):
+        kinds = handler_hints(name, function) if hints is None else hints
+        signature = Signature(name, annotations.signature(function).parameters, kinds, checks, warn)
+    if strict and signature.config_error is not None:
+        raise signature.config_error
+    if hints is None:
+        after_autoreload(
+            signature, lambda it, _: it.adopt(signature_of(name, function, strict=strict, checks=checks, warn=warn))
+        )
+    return signature
+
+
+def handler_hints(name: str, function: Callable[..., Any]) -> dict[str, Any]:
+    """Return a handler's annotations, with their `msgspec.Meta`. Raise `ConfigError` if one cannot be evaluated."""
+    with _refusing(name):
+        hints = annotations.hints_of(_annotated(function))
+        if hints or annotations.is_function(function) or hasattr(function, "__annotations__"):
+            return hints
+        parameters = inspect.signature(function, eval_str=True).parameters.values()  # Python 3.14
+        return {each.name: each.annotation for each in parameters if each.annotation is not each.empty}
+
+
+@contextlib.contextmanager
+def _refusing(name: str) -> Iterator[None]:
     try:
-        hints = annotations.hints_of(_annotated(function))  # with their `msgspec.Meta`
-        if not (hints or annotations.is_function(function) or hasattr(function, "__annotations__")):  # Python 3.14
-            parameters = inspect.signature(function, eval_str=True).parameters.values()
-            hints = {each.name: each.annotation for each in parameters if each.annotation is not each.empty}
-        signature = Signature(name, annotations.signature(function).parameters, hints, checks, warn)
-    except (TypeError, NameError) as error:
+        yield
+    except (TypeError, NameError, ValueError) as error:  # a ValueError is that of a built-in without a signature
         raise ConfigError(
             f"handler {name} cannot be served: {error}", hint="pass a function with types that MessagePack can hold"
         ) from error
-    if strict and signature.config_error is not None:
-        raise signature.config_error
-    after_autoreload(
-        signature, lambda it, _: it.adopt(signature_of(name, function, strict=strict, checks=checks, warn=warn))
-    )
-    return signature
 
 
 def _annotated(handler: Any) -> Any:
