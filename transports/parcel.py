@@ -41,6 +41,8 @@ ATTACHED_BYTES_MIN: Final = 64 * 1024
 EXT_BUFFER: Final = 1
 EXT_ARRAY: Final = 2
 EXT_BODY: Final = 3
+_EXT_NOTED: Final = 5  # it holds a note and a body, which may name attachments
+_EXT_32: Final = 0xC9  # the only format of a noted value
 
 Buffer = bytes | memoryview
 
@@ -153,9 +155,7 @@ class Parcel:
             unwrapped = self.unwrapped()
             if not isinstance(unwrapped, Parcel):
                 return unwrapped.copy()
-            take = attachment_taker(unwrapped.attachments)
-            decoder = msgspec.msgpack.Decoder(ext_hook=lambda code, data: _inline_extension(code, data, take))
-            return msgspec.Raw(_encoder.encode(decoder.decode(unwrapped.body)))
+            return msgspec.Raw(_inlined(unwrapped.body, attachment_taker(unwrapped.attachments)))
         except _UNREADABLE as error:
             raise LocalProtocolError(f"a payload with attachments cannot be put into one piece: {error}") from error
 
@@ -254,7 +254,15 @@ def resolve_attachments(envelopes: Sequence[Envelope], attachments: Sequence[Buf
     return valid, len(envelopes) - len(valid)
 
 
+def _inlined(packed: Any, take: Callable[[int], Buffer]) -> bytes:
+    value = msgspec.msgpack.decode(packed, ext_hook=lambda code, data: _inline_extension(code, data, take))
+    return _encoder.encode(value)
+
+
 def _inline_extension(code: int, data: memoryview, take: Callable[[int], Buffer]) -> Any:
+    if code == _EXT_NOTED:
+        inner = _inlined(data, take)
+        return msgspec.Raw(b"%c%b%c%b" % (_EXT_32, len(inner).to_bytes(4), code, inner))
     if code == EXT_BUFFER:
         return bytes(take(index_of(data)))
     if code == EXT_ARRAY:

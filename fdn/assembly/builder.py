@@ -336,6 +336,7 @@ class Assembly:
         from fdn.registry.balancing.load_balancer import LoadBalancer
 
         settings = self.settings
+        self._data.links.may_note = node_identity.may_note
         self._dispatcher = Dispatcher(
             node_identity.name,
             node_identity.node,
@@ -344,6 +345,7 @@ class Assembly:
             (settings.calls.stream_window_items, settings.calls.stream_window_bytes),
             self._loop,
             self._recorder,
+            node_identity.may_note,
             self._interceptors,
             self._observer,
         )

@@ -44,8 +44,7 @@ from fdn.handlers.worker_tasks import yield_to_loop
 from fdn.messages.borrowed_sends import send_borrowed, send_with_options
 from fdn.messages.completed_future import completed_future
 from fdn.messages.observers import begin, end, report_fault
-from fdn.messages.payload_samples import PayloadSamples
-from fdn.messages.payloads import DECODE_ERRORS, encode, open_parcel, validation_error
+from fdn.messages.payloads import DECODE_ERRORS, encode, encode_value, open_parcel, validation_error
 from fdn.messages.route_directory import Directory, Route
 from fdn.messages.send_deadline import send_deadline
 from fdn.messages.timing_wheel import TICKS_PER_S
@@ -105,11 +104,11 @@ class Caller(PendingCalls):
         "_routes",
         "_run",
         "_run_route",
-        "_samples",
         "_sent",
         "_small_bytes",
         "_timeout_s",
         "limited",
+        "may_note",
         "observer",
     )
 
@@ -131,9 +130,8 @@ class Caller(PendingCalls):
         self.allowances = self._connector.allowances
         self.limited = self.allowances.by_node
         self.service_of = directory.service_of
-        # `_samples` inspects payloads for warnings. `_backlogs` sheds calls early, and is empty unless a node refuses
-        # calls.
-        self._samples = PayloadSamples()
+        self.may_note = links.may_note
+        # `_backlogs` sheds calls early, and is empty unless a node refuses calls.
         self._backlogs = CallBacklogs()
         self._directory = directory
         self.check_ready = directory.check_ready
@@ -189,7 +187,7 @@ class Caller(PendingCalls):
         body = payload
         if type(payload) is not bytes:
             try:
-                body = encode(payload)
+                body = encode_value(payload, self.may_note)
             except BadRequest as unsendable:
                 return self._refuse_cast(target, unsendable)
         scope = get_scope()
@@ -243,7 +241,8 @@ class Caller(PendingCalls):
             longest = max(map(len, payloads))
         rest = iter(payloads)
         for payload in rest:
-            if run.free_bytes and run is self._run and run.add(payload if type(payload) is bytes else encode(payload)):
+            is_open = run.free_bytes and run is self._run
+            if is_open and run.add(payload if type(payload) is bytes else encode_value(payload, self.may_note)):
                 continue
             await cast(target, payload)
             is_ours = self._run_route is self._routes.get(target) and get_scope() is None
@@ -594,9 +593,7 @@ class Caller(PendingCalls):
         Raises:
             BadRequest: The payload cannot be encoded, or is too large.
         """
-        body = encode(payload)
-        if body is not payload and target not in self._samples.settled:
-            self._samples.inspect(target, payload, self.recorder.warnings.warn)
+        body = encode(payload) if target.startswith("fdn.") else encode_value(payload, self.may_note)
         if body is not None and len(body) > self._body_bytes_max:
             raise self._too_large(target, len(body))
         return body

@@ -15,6 +15,7 @@ import msgpack
 from fdn.client.unpacking import unpack
 from fdn.values.arrays import rebuild
 from fdn.values.dtypes import is_extended
+from fdn.values.type_notes import EXT_NOTED
 
 __all__ = ("FEATURE", "insert_attachments", "on_ext")
 
@@ -26,13 +27,17 @@ _EXTENSION_BYTES: Final = 4
 
 
 def on_ext(code: int, data: bytes) -> Any:
-    """Decode an inline array, as the `ext_hook` of every received value.
+    """Decode an inline array or a noted value, as the `ext_hook` of every received value.
 
     Any other extension, and an array that cannot be rebuilt, stays a `msgpack.ExtType`.
 
     Raises:
         ValueError: An array of text or of structures is malformed.
     """
+    if code == EXT_NOTED:
+        from fdn.messages.restorers import read_noted  # loads msgspec, which a script with plain values never needs
+
+        return read_noted(data, lambda code, inner: on_ext(code, bytes(inner)))
     if code == _ARRAY:
         try:
             match msgpack.unpackb(data):

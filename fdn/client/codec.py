@@ -128,11 +128,11 @@ class Encoded(bytes):
     """A result of `encode`, which stands for its payload."""
 
 
-def encode(value: Any) -> bytes:
-    """Encode a value as the body of an envelope.
+def encode(value: Any, may_note: Callable[[], bool] | None = None, kind: Any = Any, is_result: bool = False) -> bytes:
+    """Encode a value as the body of an envelope. A user's value has the arguments of `payloads.encode_value`.
 
     Raises:
-        BadRequest: MessagePack cannot represent the value.
+        BadRequest: MessagePack cannot represent the value, or a user's value cannot arrive equal.
     """
     if type(value) is bytes and len(value) < _SHORT_BYTES_MAX:  # faster than a packer
         return _SHORT_HEADS[len(value)] + value
@@ -140,12 +140,12 @@ def encode(value: Any) -> bytes:
         if type(value) is bytes and len(value) >= 1 << 16:  # a packer would copy it twice
             return b"\xc6" + len(value).to_bytes(4) + value  # MessagePack's bin 32
         try:
-            packed = _packed(value)
+            packed = _packed(value, may_note, kind, is_result)
         # The value holds a buffer that is not contiguous.
         except BufferError:
             from fdn.messages.attachments import contiguous
 
-            packed = _packed(contiguous(value))
+            packed = _packed(contiguous(value), may_note, kind, is_result)
         # Each level of nesting takes at least one byte, so a shorter value cannot be too deep.
         if len(packed) > _DEPTH_MAX and not isinstance(value, (bytes, str)) and not is_array(value):
             check_depth(packed)
@@ -422,19 +422,21 @@ class _NotPlain(Exception):
 _idle_packer: Final[list[Any]] = []
 
 
-def _packed(value: Any) -> bytes:
+def _packed(value: Any, may_note: Callable[[], bool] | None, kind: Any, is_result: bool) -> bytes:
     try:
         packer = _idle_packer.pop()
     except IndexError:
-        packer = msgpack.Packer(default=_plain, datetime=True, strict_types=True)
+        packer = msgpack.Packer(default=_plain, strict_types=True)
     try:
         packed: bytes = packer.pack(value)
     except _NotPlain:
         if type(value) is Encoded:
             return bytes(value)
-        from fdn.messages.encoding import encode_inline  # loads msgspec, which a script with plain values never needs
+        from fdn.messages import payloads  # loads msgspec, which a script with plain values never needs
 
-        return encode_inline(value)
+        if may_note is None:
+            return payloads.encode_inline(value)
+        return payloads.packed_value(value, may_note, kind, is_result)
     if len(packed) < _REUSE_BYTES_MAX and not _idle_packer:
         _idle_packer.append(packer)
     return packed
@@ -444,7 +446,7 @@ def _plain(value: Any) -> list[Any] | dict[Any, Any]:
     """Convert a value that msgpack's `strict_types` refuses, or raise `_NotPlain` for the node's encoder."""
     if type(value) is tuple:
         return list(value)
-    if isinstance(value, dict):
+    if isinstance(value, dict) and not hasattr(value, "todense"):  # the node's encoder refuses a sparse matrix
         return dict(value.items())  # a subclass, such as Django's `QueryDict`, may store other values than it shows
     if type(value) is int:
         raise OverflowError("an integer is outside -2**63 to 2**64 - 1; send it as text")

@@ -122,6 +122,7 @@ class Core(CoreJobs, ConnectionListener):
             listener=self,
             emit=self._effects.append,
         )
+        self.may_note = self.connection.known_cluster.may_note
         self._send_queues = {name: link.send_queue for name, link in self.connection.links.items()}
         # By id, the calls and acknowledged events that await a reply, whether sent or still queued.
         self._calls: dict[int, Pending] = {}

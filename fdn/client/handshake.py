@@ -12,6 +12,7 @@ from fdn.client.codec import Kind, batch, encode, envelope
 from fdn.errors import ConfigError, Denied, Error, Unreachable, VersionMismatch
 from fdn.values.dtypes import FEATURE as DTYPES
 from fdn.values.transit_time import CLOCK, clock_ms
+from fdn.values.type_notes import NOTES
 
 __all__ = (
     "client_features",
@@ -32,7 +33,7 @@ _HANDOVER: Final = "handover"
 def client_features(*, reconnects: bool, has_keys: bool) -> list[str]:
     """Return the features that a client lists in its HELLO."""
     features = [FEATURE, CHUNKS, "paced_replies", DTYPES, "handled", "begun", "marks", "flows", "progress"]
-    features += "event_runs", "header_runs", "cast_runs"
+    features += "event_runs", "header_runs", "cast_runs", NOTES
     if reconnects:
         features.append(_HANDOVER)
     if has_keys:

@@ -33,6 +33,7 @@ class KnownCluster:
         self.store = ""
         self.is_store_confirmed = False
         self._warn = warn
+        self._confirmed = ""
         self._id = ""
         self._avoids_until = math.inf  # infinite while the client avoids no node
 
@@ -56,11 +57,18 @@ class KnownCluster:
 
     def on_welcome(self, welcome: Mapping[str, Any]) -> None:
         """Record the ids that the client's node reports. They are empty before it knows of a consensus group."""
+        self._confirmed = str(welcome.get("confirmed") or "")
         self.on_store(welcome.get("store"))
         self.is_store_confirmed = self.store == welcome.get("cluster_id")
         if cluster_id := welcome.get("cluster_id"):
             self._id = str(cluster_id)
             self._avoids_until = math.inf
+
+    def may_note(self) -> bool:
+        """Return whether every node of the cluster reads the type notes of values."""
+        from fdn.runtime.membership.version_gate import has_format  # imported late: plain values never ask
+
+        return has_format(self._confirmed, "type_notes")
 
     def on_store(self, store: object) -> None:
         """Record a store id from a WELCOME or from the notice `fdn.store`."""

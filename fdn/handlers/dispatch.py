@@ -125,6 +125,7 @@ class Dispatcher(QueuedJobs):
         stream_window: Window,
         loop: asyncio.AbstractEventLoop,
         recorder: Recorder,
+        may_note: Callable[[], bool],
         interceptors: Sequence[Interceptor] = (),
         observer: Observer | None = None,
     ) -> None:
@@ -137,7 +138,7 @@ class Dispatcher(QueuedJobs):
         self.workers_of = self._workers.get
         # the removals of services that another service has replaced
         self._replaced_closings: set[asyncio.Task[None]] = set()
-        results = ResultEncoder(node, body_bytes_max, loop, self._methods)
+        results = ResultEncoder(node, body_bytes_max, loop, self._methods, may_note)
         runner = JobRunner(node_name, results, interceptors, loop, observer, node_id=node)
         super().__init__(node_name, default_timeout_s, stream_window, loop, recorder, results, runner, observer)
         self._run_inline = runner.run_inline

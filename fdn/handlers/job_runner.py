@@ -21,7 +21,7 @@ from fdn.messages.conflation import Series
 from fdn.messages.delivery_receipt import attempt_of
 from fdn.messages.interceptors import Dispatch, FunctionRun, Incoming, Interceptor, compose_dispatch
 from fdn.messages.observers import Activity, Observer, end, report_fault
-from fdn.messages.payloads import DECODE_ERRORS, decode, encode, validation_error
+from fdn.messages.payloads import DECODE_ERRORS, decode, encode_value, validation_error
 from fdn.metrics.error_share import is_handler_fault
 from fdn.runner.call_admission import admission_refusal
 from fdn.runner.run_limits import RunLimits
@@ -211,7 +211,7 @@ class JobRunner:
         context = self.context(job.origin.peer, job.envelope, scope)
 
         def handler(body: Any) -> Coroutine[Any, Any, Any]:
-            job.envelope.body = encode(body)  # an interceptor may have changed it
+            job.envelope.body = encode_value(body, self._results.may_note)  # an interceptor may have changed it
             return relay(job)
 
         incoming = Incoming(job.envelope.to, (job.envelope.body,), job.is_call, context, handler)

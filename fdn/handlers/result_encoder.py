@@ -1,7 +1,7 @@
 """Converts a handler's result or exception into the body of a reply, or into a log line."""
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from msgspec import Raw
@@ -9,7 +9,7 @@ from msgspec import Raw
 from fdn.errors import BadRequest, Cancelled, Error, Overloaded, to_wire
 from fdn.handlers.services import Method
 from fdn.messages.failure_log import FailureLog
-from fdn.messages.payloads import encode
+from fdn.messages.payloads import encode, encode_value
 from fdn.metrics.error_share import blame_handler
 from fdn.transports.buffer_ownership import owned_parcel
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, Parcel
@@ -24,15 +24,22 @@ class ResultEncoder:
         node: This node's id, for errors.
         body_bytes_max: The size limit of an encoded result.
         methods: The served methods by target, to count failures per service.
+        may_note: Returns whether every member reads the type notes of values.
 
     Attributes:
         failed: The number of handlers that raised something other than an `fdn.Error`, plus the failed casts.
     """
 
     def __init__(
-        self, node: str, body_bytes_max: int, loop: asyncio.AbstractEventLoop, methods: Mapping[str, Method]
+        self,
+        node: str,
+        body_bytes_max: int,
+        loop: asyncio.AbstractEventLoop,
+        methods: Mapping[str, Method],
+        may_note: Callable[[], bool],
     ) -> None:
         self._methods = methods
+        self.may_note = may_note
         self.failed = 0
         self._node = node
         self._body_bytes_max = body_bytes_max
@@ -52,7 +59,7 @@ class ResultEncoder:
         if (type(result) is bytes or type(result) is Raw) and len(result) < self.plain_bytes:
             return result
         try:
-            body = encode(result)
+            body = encode_value(result, self.may_note, Any, True)
             if body is not None and len(body) > self._body_bytes_max:
                 raise BadRequest(
                     f"a result of {len(body)} bytes exceeds data.body_bytes_max={self._body_bytes_max}",

@@ -19,13 +19,12 @@ import msgspec
 from fdn.messages.blob import Blob
 from fdn.messages.blob_reference import EXT_BLOB, pack_reference, unpack_reference
 from fdn.messages.encoding import array_ext, to_encodable
-from fdn.messages.model_decoder import BUILTINS
-from fdn.messages.pydantic_models import load_marked
 from fdn.messages.type_descriptions import describe, types_in
 from fdn.messages.unset_fields import is_model_instance
 from fdn.transports.buffer_ownership import can_change
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, EXT_ARRAY, EXT_BUFFER, Buffer, Parcel, attachment_taker, index_of
 from fdn.values.arrays import is_array, rebuild
+from fdn.values.type_notes import EXT_NOTED
 
 __all__ = ("TooLarge", "contiguous", "encode_hook", "on_ext", "on_ext_writable", "pack", "unpack", "with_own_buffers")
 
@@ -94,25 +93,20 @@ def unpack(parcel: Parcel, decoder: "msgspec.msgpack.Decoder[T]") -> T:
         if code == EXT_BUFFER:
             part = take(index_of(data))
             return memoryview(part).toreadonly() if wants_views else bytes(part)
-        return on_ext(code, data, take)
+        return _read_noted(data, on_part) if code == EXT_NOTED else on_ext(code, data, take)
 
-    value = msgspec.msgpack.Decoder(ext_hook=on_part).decode(parcel.body)
-    if kind is Any:
-        return value  # type: ignore[no-any-return]
-    # A `CompletingDecoder` for pydantic's classes first restores aliases and the marks of unset fields.
-    if (models := getattr(decoder, "models", None)) is not None:
-        models.prepare(parcel.body, value)
-    converted: T = msgspec.convert(value, kind, builtin_types=BUILTINS, dec_hook=load_marked)
-    complete: Callable[[T], T] | None = getattr(decoder, "complete", None)  # of a `CompletingDecoder`
-    return converted if complete is None else complete(converted)
+    decode = msgspec.msgpack.Decoder(ext_hook=on_part).decode
+    return decode(parcel.body) if kind is Any else decoder.decode_with(decode, parcel.body)  # type: ignore[attr-defined, no-any-return]
 
 
 def on_ext(code: int, data: memoryview, take: Callable[[int], Buffer] = _NOTHING) -> Any:
-    """The `ext_hook` of all payload decoders: decode arrays and blobs, and keep users' extension types as `Ext`.
+    """The `ext_hook` of all payload decoders: decode arrays, blobs and noted values. Others stay an `Ext`.
 
     Raises:
         ValueError: The extension is an invalid array or blob reference, or names a missing attachment.
     """
+    if code == EXT_NOTED:
+        return _read_noted(data, on_ext)
     if code == EXT_ARRAY:
         match _plain.decode(data):
             case [dtype, shape, order, bytes(inside)]:
@@ -129,9 +123,15 @@ def on_ext(code: int, data: memoryview, take: Callable[[int], Buffer] = _NOTHING
 
 def on_ext_writable(code: int, data: memoryview) -> Any:
     """Do `on_ext` for data that its reader owns: each array is a writable copy."""
-    value = on_ext(code, data)
+    value = _read_noted(data, on_ext_writable) if code == EXT_NOTED else on_ext(code, data)
     # "K" keeps the array's memory layout.
     return value.copy("K") if code == EXT_ARRAY else value
+
+
+def _read_noted(data: memoryview, ext_hook: Callable[[int, memoryview], Any]) -> Any:
+    import fdn.messages.restorers  # imported late: many programs send only plain values
+
+    return fdn.messages.restorers.read_noted(data, ext_hook)
 
 
 def contiguous(value: Any) -> Any:

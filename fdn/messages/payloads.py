@@ -14,12 +14,17 @@ import msgspec
 from fdn.errors import BadRequest
 from fdn.messages.attachments import TooLarge, encode_hook, on_ext, pack, unpack
 from fdn.messages.decodability import HINT, undecodable_class
+from fdn.messages.encoding import encode_inline
+from fdn.messages.plain_values import plain_packed
 from fdn.messages.post_decode import completing
 from fdn.messages.pydantic_models import decodable, load_model
+from fdn.messages.typed_decoder import TypedDecoder
+from fdn.messages.value_notes import Unfit, describer_of, note_of, result_note_of
 from fdn.transports.buffer_ownership import owned_parcel
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, Body, Parcel
 from fdn.transports.wire.envelope import NIL, Envelope
 from fdn.values.imported_modules import clear_after_autoreload
+from fdn.values.type_notes import with_note
 
 __all__ = (
     "DECODE_ERRORS",
@@ -29,8 +34,11 @@ __all__ = (
     "decoder_for",
     "decoder_of",
     "encode",
+    "encode_inline",
+    "encode_value",
     "is_async_handler",
     "open_parcel",
+    "packed_value",
     "prepare_local_delivery",
     "received_form",
     "validation_error",
@@ -74,6 +82,48 @@ def encode(value: object) -> Any:
     return body if len(body) < ATTACHED_BYTES_MIN else _encode_parts(value)
 
 
+def encode_value(value: Any, may_note: Callable[[], bool], kind: Any = Any, is_result: bool = False) -> Any:
+    """Do `encode` for a user's value, which arrives equal or is refused.
+
+    Args:
+        may_note: Returns whether every node reads notes. It is asked only for a value that has one.
+        kind: The receiver's annotation, if the sender knows it.
+        is_result: Whether the value is the result of work that is done. Its Python reader then gets the refusal, so
+            that the gateway can still show the declared fields.
+
+    Raises:
+        BadRequest: The value cannot be encoded, or cannot arrive equal.
+    """
+    cls: Any = type(value)
+    if cls is bytes and len(value) < ATTACHED_BYTES_MIN:
+        return value
+    if (cls is dict or cls is list) and cls not in _bulky and (packed := plain_packed(value)) is not None:
+        return msgspec.Raw(packed)
+    if kind is Any and describer_of(cls, True) is None:
+        return encode(value)
+    try:
+        note = result_note_of(value, kind) if is_result else note_of(value, kind)
+    except _UNENCODABLE as error:
+        raise _unsendable(value, error) from error
+    body = encode(value)
+    if note is None or not may_note():
+        return body
+    if type(body) is Parcel:
+        return Parcel(msgspec.Raw(with_note(body.body, note)), body.attachments)
+    return msgspec.Raw(with_note(body, note))
+
+
+def packed_value(value: object, may_note: Callable[[], bool], kind: Any = Any, is_result: bool = False) -> bytes:
+    """Do `encode_value` into one buffer, without attachments.
+
+    Raises:
+        TypeError, ValueError, OverflowError, RecursionError: The value cannot be encoded, or cannot arrive equal.
+    """
+    note = result_note_of(value, kind) if is_result else note_of(value, kind)
+    packed = encode_inline(value)
+    return packed if note is None or not may_note() else with_note(packed, note)
+
+
 def _encode_parts(value: object) -> Any:
     kind = type(value)
     try:
@@ -89,6 +139,8 @@ def _encode_parts(value: object) -> Any:
 
 
 def _unsendable(value: object, error: Exception) -> BadRequest:
+    if isinstance(error, Unfit):
+        return BadRequest(f"{type(value).__name__} cannot be sent: {error.finding}", hint=error.remedy)
     advice = "; send a larger integer as text" if isinstance(error, OverflowError) else ""
     return BadRequest(
         f"{type(value).__name__} cannot be sent: {error}{advice}",
@@ -169,8 +221,12 @@ def open_parcel(parcel: Parcel, decoder: "msgspec.msgpack.Decoder[Any]") -> Any:
         raise ValueError(str(error)) from error
 
 
-def decoder_of(kind: Any, *, checks: bool = False) -> "msgspec.msgpack.Decoder[Any]":
-    """Return a decoder for payloads of this type. `checks` adds pydantic's constraints outside a model, for new input.
+def decoder_of(kind: Any, *, checks: bool = False, selects: bool = False) -> "msgspec.msgpack.Decoder[Any]":
+    """Return a decoder for payloads of this type.
+
+    Args:
+        checks: Whether to add pydantic's constraints outside a model, for new input.
+        selects: Whether the type may drop the fields of a subclass, as a subscriber's annotation does.
 
     Raises:
         TypeError: The type cannot be decoded.
@@ -178,11 +234,28 @@ def decoder_of(kind: Any, *, checks: bool = False) -> "msgspec.msgpack.Decoder[A
     if kind is Any:
         return PLAIN
     decoder = msgspec.msgpack.Decoder(decodable(kind), ext_hook=on_ext, dec_hook=load_model)
-    return completing(decoder, checks=checks, reads_json_forms=True)
+    if kind is msgspec.Raw:
+        return decoder
+    inner = completing(decoder, checks=checks, reads_json_forms=True)
+    part_decoder = functools.partial(_part_decoder, checks=checks, selects=selects)
+    return TypedDecoder(kind, inner, PLAIN, part_decoder, selects)  # type: ignore[return-value]
+
+
+def _part_decoder(kind: Any, **options: bool) -> "msgspec.msgpack.Decoder[Any]":
+    try:
+        return _cached_decoder(kind, **options)
+    except TypeError:  # its metadata is not hashable
+        return decoder_of(kind, **options)
 
 
 @functools.lru_cache(maxsize=1024)
-def decoder_for(returns: Any, *, checks: bool = False) -> "msgspec.msgpack.Decoder[Any]":
+def _cached_decoder(kind: Any, **options: bool) -> "msgspec.msgpack.Decoder[Any]":
+    clear_after_autoreload(_cached_decoder)
+    return decoder_of(kind, **options)
+
+
+@functools.lru_cache(maxsize=1024)
+def decoder_for(returns: Any, *, checks: bool = False, selects: bool = False) -> "msgspec.msgpack.Decoder[Any]":
     """Return the cached decoder for the type that a caller passes as `returns=`.
 
     Raises:
@@ -192,7 +265,7 @@ def decoder_for(returns: Any, *, checks: bool = False) -> "msgspec.msgpack.Decod
     try:
         if (foreign := undecodable_class(returns)) is not None:
             raise TypeError(f"fdn cannot decode the class {foreign.__qualname__}")
-        return decoder_of(returns, checks=checks)
+        return decoder_of(returns, checks=checks, selects=selects)
     except TypeError as error:
         raise BadRequest(f"returns={returns!r}: {error}", hint=HINT) from error
 

@@ -42,6 +42,7 @@ __all__ = (
     "load_marked",
     "load_model",
     "load_stored",
+    "model_dump",
     "reads_own_aliases",
     "reveal_secrets",
     "schemas_in",
@@ -103,15 +104,20 @@ def dump_model(model: Any, *, for_json: bool = False) -> Any:
     Raises:
         ValueError: A serializer of the model has failed.
     """
-    try:
-        dump = model.model_dump(by_alias=_reads_own_aliases(model.__class__), round_trip=True)
-    except ValueError as error:  # pydantic quotes the exception of a serializer, and each sender quotes this one
-        raise ValueError(redacted(str(error))) from error
+    dump = model_dump(model)
     if not for_json:
         return reveal_secrets(dump, model, True)
     return sys.modules["pydantic_core"].to_jsonable_python(
         reveal_secrets(dump), bytes_mode=model.model_config.get("ser_json_bytes", "utf8")
     )
+
+
+def model_dump(model: Any) -> Any:
+    """Return pydantic's dump of a model, with the keys that travel. A serializer's failure raises `ValueError`."""
+    try:
+        return model.model_dump(by_alias=_reads_own_aliases(model.__class__), round_trip=True)
+    except ValueError as error:  # pydantic quotes the exception of a serializer, and each sender quotes this one
+        raise ValueError(redacted(str(error))) from error
 
 
 def load_model(kind: Any, value: Any) -> Any:

@@ -26,7 +26,7 @@ from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event
 from fdn.handlers.thread_construction import blocks_loop
 from fdn.messages.blob import Blob, Progress
-from fdn.messages.payloads import encode, wire_size
+from fdn.messages.payloads import encode_value, wire_size
 from fdn.messages.retries_argument import subscription_retries
 from fdn.parts import resolve
 from fdn.registry.check import CheckSpec
@@ -526,7 +526,8 @@ class Node(BlockingNodeVerbs):
         return self._node._state == "running"
 
     def _snapshot(self, payload: Any) -> tuple[Any, int]:
-        body = encode(payload)
+        identity = self._node._identity
+        body = encode_value(payload, lambda: identity is not None and identity.may_note())
         return owned_parcel(body) if type(body) is Parcel else body, wire_size(body)
 
     @functools.cached_property

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
+from fdn.values.type_notes import may_have_notes, without_notes
 from fdn.values.unset_marks import TEXT_MARK
 
 __all__ = ("MASK", "masked", "with_secret_marks")
@@ -33,7 +34,7 @@ def with_secret_marks(secret: Any) -> Any:
 
 
 def masked(packed: Any, depth: int = 0) -> Any:
-    """Return MessagePack in which `MASK` replaces each marked secret.
+    """Return MessagePack without notes, in which `MASK` replaces each marked secret.
 
     Args:
         packed: One encoded value, in any buffer.
@@ -42,6 +43,8 @@ def masked(packed: Any, depth: int = 0) -> Any:
     Raises:
         ValueError: The value has a mark, and is invalid.
     """
+    if may_have_notes(packed):
+        packed = without_notes(packed)
     if not TEXT_MARK.search(packed):
         return packed
     import msgpack

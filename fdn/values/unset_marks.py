@@ -17,11 +17,13 @@ A third mark names a secret; see `fdn.values.secret_marks`.
 Apply `without_marks` before computing a digest of the bytes, so that it equals the digest of an older release.
 """
 
-import functools
 import re
 import sys
 from collections.abc import Iterator
 from typing import Any, Final
+
+from fdn.values.tokens import sized_tokens
+from fdn.values.type_notes import without_notes
 
 __all__ = (
     "SCALARS",
@@ -43,18 +45,6 @@ __all__ = (
 SCALARS: Final = frozenset((type(None), bool, int, float, str, bytes))  # the plain types that contain no other values
 _MARK: Final = b"\xdb\x00\x00\x00"  # the type byte of str 32, and the three high bytes of a length below 256
 _MARK_BYTES: Final = 5  # with the low byte of the length
-# The tokens that state their length, by first byte: the size of that length, and of the token's whole head.
-_SIZED_TOKENS: Final = {
-    0xC4: (1, 2),  # bin
-    0xC5: (2, 3),
-    0xC6: (4, 5),
-    0xC7: (1, 3),  # ext
-    0xC8: (2, 4),
-    0xC9: (4, 6),
-    0xD9: (1, 2),  # str
-    0xDA: (2, 3),
-    0xDB: (4, 5),
-}
 # The shorter formats of str 32, array 32 and map 32: the first byte of the format that holds its length in that byte,
 # the mask of that length, and the size of the length in the other formats, by their first byte.
 _HEADS: Final = {0xDB: (0xA0, 0x1F, {0xD9: 1, 0xDA: 2}), 0xDD: (0x90, 0x0F, {0xDC: 2}), 0xDF: (0x80, 0x0F, {0xDE: 2})}
@@ -204,7 +194,8 @@ def _without_json_mark(packed: bytes) -> bytes:
 
 
 def without_marks(packed: bytes) -> bytes:
-    """Return MessagePack with each marked token in its shortest format. Invalid MessagePack stays invalid."""
+    """Return MessagePack without notes, and with each marked token in its shortest format. Invalid data stays so."""
+    packed = without_notes(packed)
     if has_json_mark(packed) and len(packed) >= _MARK_BYTES:
         packed = _without_json_mark(packed)
     if not TEXT_MARK.search(packed):
@@ -235,42 +226,10 @@ def _marked_texts(packed: bytes) -> Iterator[tuple[int, int]]:
 
     The bytes of a mark can also be part of a number or of `bytes`.
 
-    MessagePack is a flat sequence of tokens, in which a container is only its header. A pattern skips the short tokens,
-    so Python takes a step only for a token that states its length.
-
     Raises:
         ValueError: A token is invalid or incomplete.
     """
-    skip, start = _short_tokens().match, 0
-    while (run := skip(packed, start)) and (start := run.end()) < len(packed):
-        if packed[start] not in _SIZED_TOKENS:
-            raise ValueError("an invalid token")
-        length_bytes, head_bytes = _SIZED_TOKENS[packed[start]]
-        end = start + head_bytes + int.from_bytes(packed[start + 1 : start + 1 + length_bytes])
-        if end > len(packed):
-            raise ValueError("an incomplete token")
-        if TEXT_MARK.match(packed, start):
-            yield start, end
-        start = end
-
-
-@functools.cache
-def _short_tokens() -> re.Pattern[bytes]:
-    """Return the pattern of a run of tokens whose first byte implies their size."""
-    first_bytes = {  # by the number of bytes that follow: numbers, fixed extensions, and heads of containers
-        8: rb"\xcb\xcf\xd3",
-        0: rb"\x00-\x9f\xc0\xc2\xc3\xe0-\xff",
-        1: rb"\xcc\xd0",
-        2: rb"\xcd\xd1\xd4\xdc\xde",
-        3: rb"\xd5",
-        4: rb"\xca\xce\xd2\xdd\xdf",
-        5: rb"\xd6",
-        9: rb"\xd7",
-        17: rb"\xd8",
-    }
-    tokens = [b"[%s].{%d}" % (first, size) for size, first in first_bytes.items()]
-    tokens += [rb"\x%x.{%d}" % (0xA0 + size, size) for size in range(32)]  # short texts
-    return re.compile(b"(?:%s)*+" % b"|".join(tokens), re.DOTALL)
+    return (it for it in sized_tokens(packed) if TEXT_MARK.match(packed, it[0]))
 
 
 def _reader_of(packed: bytes) -> Any:

@@ -359,7 +359,7 @@ class NodeEventMethods(PoolOwner):
                 ordered_by=ordered_by,
                 retries=0 if retries is None else retries,
                 latest=latest,
-                decoder=PLAIN if payload is None else decoder_for(payload),  # type: ignore[arg-type]
+                decoder=PLAIN if payload is None else decoder_for(payload, selects=True),  # type: ignore[arg-type]
             )
         note_on_node(self, f"the subscription to {pattern}", given_handler, subscription, lambda it: not it.closed)
         if (owner := current_owner()) is not None:

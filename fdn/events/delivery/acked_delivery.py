@@ -54,7 +54,7 @@ from fdn.events.pubsub import Events
 from fdn.handlers.dispatch import Dispatcher
 from fdn.handlers.worker_tasks import yield_to_loop
 from fdn.messages.node_allowances import NodeAllowances
-from fdn.messages.payloads import encode
+from fdn.messages.payloads import encode_value
 from fdn.messages.published import Published
 from fdn.messages.route_directory import Directory
 from fdn.messages.send_deadline import extended, send_deadline, timeout_at
@@ -133,6 +133,7 @@ class AckedDelivery:
         self._events = events
         self._silent = events.silent.by_node
         self._senders = links.senders
+        self._may_note = links.may_note
         self._loop = loop
         self._receivers_max = bounds.receivers_max
         self._timeout_s = settings.calls.timeout_s
@@ -234,7 +235,7 @@ class AckedDelivery:
         # an invalid subject raises first
         if self._events.publisher.route(subject).is_stored or guarantees.id is not None:
             is_new = await self._events.gate.store(
-                subject, payload := encode(payload), guarantees.key or None, guarantees.id
+                subject, payload := encode_value(payload, self._may_note), guarantees.key or None, guarantees.id
             )
             # at-least-once sends a duplicate again: the first attempt may have been stored and not delivered
             if is_new is False and guarantees.identified:
@@ -488,7 +489,7 @@ class AckedDelivery:
 
         Return it with the loop time at which the caller's wait ends.
         """
-        body = encode(payload)
+        body = encode_value(payload, self._may_note)
         if body is not None and len(body) > self._body_bytes_max:
             raise BadRequest(
                 f"payload of {len(body)} bytes for {to!r} exceeds data.body_bytes_max={self._body_bytes_max}",

@@ -73,6 +73,7 @@ class DataLinks:
         on_events_link_open: Called with a node id and the connection when lane 0 of its `events` link has opened.
         on_events_link_forgotten: Called with a node id when `forget` closes an open `events` link.
         patterns_of: Returns the subscribed patterns that match a subject, by node.
+        may_note: Returns whether every member reads the type notes of values.
         service_of: Returns the service that a target belongs to.
         on_peer_lost: Called with a node id and a reason when the calls in flight to that node can get no reply any
             more.
@@ -133,6 +134,7 @@ class DataLinks:
         self.on_refused: Callable[[str, Envelope, Error], None] = lambda node, envelope, error: None
         # By default, a target is its own service.
         self.service_of: Callable[[str], str] = str
+        self.may_note: Callable[[], bool] = bool
         self.patterns_of: Callable[[str], Mapping[str, Sequence[str]]] = lambda subject: {}
         self.staging: StagingBudget | None = None
         self.lender: Callable[[str], Lender | None] = lambda peer: None

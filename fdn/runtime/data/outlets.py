@@ -21,6 +21,7 @@ from fdn.transports.wire.envelope import Envelope
 from fdn.values.backoff import Backoff
 from fdn.values.dtypes import FEATURE as DTYPES
 from fdn.values.dtypes import find_extended, is_extended
+from fdn.values.type_notes import NOTES, may_have_notes, without_notes
 
 __all__ = ("ClientOutlet", "LinkOutlet", "Outlet", "does_not_fit_frame", "needs_dtypes", "send_to_client")
 
@@ -177,12 +178,23 @@ def needs_dtypes(body: Any) -> bool:
     return any(found)
 
 
+def _without_notes(envelope: Envelope) -> Envelope:
+    body = envelope.body
+    packed = body.body if type(body) is Parcel else body
+    if type(packed) is not msgspec.Raw or not may_have_notes(packed):
+        return envelope
+    plain = msgspec.Raw(without_notes(packed))
+    return msgspec.structs.replace(envelope, body=Parcel(plain, body.attachments) if type(body) is Parcel else plain)
+
+
 def send_to_client(listener: Listener, source: bytes, features: Collection[str], envelope: Envelope) -> bool:
     """Send an envelope on a client's connection, in a form that the client supports. See `Listener.send`.
 
     Raises:
         BadRequest: The envelope is too large for a client, or holds an array that this client cannot read.
     """
+    if NOTES not in features:
+        envelope = _without_notes(envelope)
     if DTYPES not in features and needs_dtypes(envelope.body):  # the client would return it as an unknown extension
         raise BadRequest(
             "a client cannot read an array of text or of structures",

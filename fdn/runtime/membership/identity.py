@@ -100,6 +100,10 @@ class NodeIdentity(msgspec.Struct):
         """Return whether this node may store or send a format, because every member that may run reads it."""
         return has_format(self.confirmed or self.oldest_running, name)
 
+    def may_note(self) -> bool:
+        """Return whether users' values may carry type notes."""
+        return self.may_write("type_notes")
+
     @property
     def has_copies(self) -> bool:
         """Whether the data directory holds leaderless data."""

@@ -1,0 +1,142 @@
+"""The decoder of an annotation. A plain body takes msgspec's one pass, and a noted one is restored first."""
+
+import typing
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+
+from fdn.messages.expectations import expectation_of
+from fdn.messages.model_decoder import BUILTINS
+from fdn.messages.pydantic_models import load_marked
+from fdn.values.type_notes import (
+    EXT_NOTED,
+    Note,
+    NoteKind,
+    is_noted,
+    may_have_notes,
+    read_note,
+    split_packed_note,
+    with_note,
+    without_notes,
+)
+
+if TYPE_CHECKING:
+    from fdn.messages.restorers import Reader, Restorer
+
+__all__ = ("TypedDecoder",)
+
+_split_array: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+_split_data: Final = msgspec.msgpack.Decoder(tuple[bytes, msgspec.Raw]).decode
+
+
+class TypedDecoder:
+    """Wraps the decoder of plain bodies, whose other attributes it passes on.
+
+    Args:
+        plain: The decoder without an annotation.
+        decoder_of: Returns the decoder, with equal options, of an annotation within `annotation`.
+        selects: Whether the annotation may drop the fields of a subclass.
+    """
+
+    def __init__(
+        self, annotation: Any, inner: Any, plain: Any, decoder_of: Callable[[Any], Any], selects: bool
+    ) -> None:
+        vars(self).update({key: it for key, it in getattr(inner, "__dict__", {}).items() if key != "decode"})
+        self.type = inner.type
+        self._annotation = annotation
+        self._inner = inner
+        self._decode = inner.decode
+        self._decode_plain = plain.decode
+        self._decoder_of = decoder_of
+        self._selects = selects
+        self._reader: Reader | None = None
+        # msgspec hands a noted value to a model as it would to `Any`, so no refusal reveals the note.
+        self._has_models = getattr(inner, "models", None) is not None
+
+    def decode(self, data: Any) -> Any:
+        """Return the typed value.
+
+        Raises:
+            ValueError, RecursionError: The data does not match the type.
+        """
+        if is_noted(data):
+            return self._decode_noted(data)
+        if self._has_models and may_have_notes(data):
+            return self._decode_nested(data)
+        try:
+            return self._decode(data)
+        except msgspec.ValidationError:
+            if not may_have_notes(data):
+                raise
+        return self._decode_nested(data)
+
+    def decode_with(self, decode_plain: Callable[[Any], Any], data: Any) -> Any:
+        """Do `decode` for a body whose extensions `decode_plain` resolves."""
+        restore = None
+        if may_have_notes(data) and is_noted(data := _with_outermost_note(data)):
+            note, data = split_packed_note(data)
+            restore = self._restorer(note)
+        return self.convert(decode_plain(data), data, restore)
+
+    def convert(self, plain: Any, packed: Any = b"", restore: "Restorer | None" = None) -> Any:
+        """Convert a plain value to the type. `packed` is its encoding, which has the marks of unset fields."""
+        if (models := getattr(self, "models", None)) is not None:
+            models.prepare(packed, plain)
+        if restore is not None:
+            plain = restore(plain)
+        value = msgspec.convert(plain, self.type, builtin_types=BUILTINS, dec_hook=load_marked)
+        complete = getattr(self, "complete", None)
+        return value if complete is None else complete(value)
+
+    def _decode_noted(self, data: Any) -> Any:
+        note, body = split_packed_note(data)
+        if (restore := self._restorer(note)) is None:
+            return self._decode(body)
+        return self.convert(self._decode_plain(body), body, restore)
+
+    def _decode_nested(self, data: Any) -> Any:
+        if typing.get_origin(self._annotation) is list:  # such as a run of messages
+            return [*map(self._decoder_of(*typing.get_args(self._annotation)).decode, _split_array(data))]
+        data = _with_outermost_note(data)
+        return self._decode_noted(data) if is_noted(data) else self._decode(data)
+
+    def _restorer(self, packed_note: bytes) -> "Restorer | None":
+        if self._reader is None:
+            from fdn.messages.restorers import Reader  # imported late: many programs send only plain values
+
+            self._reader = Reader(expectation_of(self._annotation), self._convert_part, self._selects)
+        return self._reader.restorer(packed_note)
+
+    def _convert_part(self, plain: Any, annotation: Any) -> Any:
+        return plain if annotation is Any else self._decoder_of(annotation).convert(plain)
+
+
+class _Noted(NamedTuple):
+    note: Note
+
+
+def _with_outermost_note(data: Any) -> Any:
+    """Return a value whose noted parts have become one outermost note."""
+    note = None if is_noted(data) else _gathered_note(_decode_keeping_notes(data))
+    return with_note(without_notes(data), note) if note else data
+
+
+def _keep_note(code: int, data: memoryview) -> Any:
+    if code != EXT_NOTED:
+        return None
+    return _Noted(read_note(_split_data(data)[0]))
+
+
+def _gathered_note(value: Any) -> Note:
+    if type(value) is _Noted:
+        return value.note
+    if type(value) is dict and not all(type(it) is str for it in value):
+        values = _gathered_note([*value.values()])
+        return values and (NoteKind.ENTRIES, None, None, values)
+    parts = value.items() if type(value) is dict else enumerate(value) if type(value) is list else ()
+    notes = [it for place, part in parts if (note := _gathered_note(part)) for it in (place, note)]
+    return (NoteKind.PLACES, None, *notes) if notes else None
+
+
+_decode_keeping_notes: Final = msgspec.msgpack.Decoder(ext_hook=_keep_note).decode

@@ -1,0 +1,256 @@
+"""The sender's half of the codec: it writes the note of a value, or refuses a value that cannot arrive equal.
+
+`fdn.values.type_notes` has the form of the notes. Each class has a *describer*, which returns the note of its values. A
+record's describer trusts the annotations of plain fields, so a class with only such fields costs nothing.
+"""
+
+import datetime
+import decimal
+import enum
+import functools
+import itertools
+import pathlib
+import uuid
+import zoneinfo
+from collections.abc import Callable, Collection
+from typing import Any, Final, TypeAlias
+
+from fdn.messages.expectations import (
+    ANYTHING,
+    Expectation,
+    class_of,
+    expectation_of,
+    fields_of,
+    has_post_init,
+    is_record,
+)
+from fdn.messages.pydantic_models import is_model, model_dump
+from fdn.values.arrays import plain_scalar
+from fdn.values.imported_modules import clear_after_autoreload
+from fdn.values.type_notes import Note, NoteKind, TextKind
+from fdn.values.unset_marks import SCALARS
+
+__all__ = ("Unfit", "describer_of", "note_of", "result_note_of")
+
+_Describer: TypeAlias = Callable[[Any, Expectation], Note]
+
+_TEXTS: Final[dict[type, int]] = {
+    decimal.Decimal: TextKind.DECIMAL,
+    uuid.UUID: TextKind.UUID,
+    datetime.date: TextKind.DATE,
+    datetime.timedelta: TextKind.TIMEDELTA,
+    pathlib.Path: TextKind.PATH,
+    pathlib.PurePosixPath: TextKind.POSIX_PATH,
+    pathlib.PureWindowsPath: TextKind.WINDOWS_PATH,
+}
+_TEXT: Final = frozenset((str,))
+_PLACES: Final = (NoteKind.PLACES, None)
+
+
+class Unfit(ValueError):
+    """A part of a value cannot arrive equal. Each container adds its step to `path`."""
+
+    path = ""
+
+    def __init__(self, reason: str, remedy: str) -> None:
+        super().__init__(reason, remedy)
+        self.remedy = remedy
+
+    def __str__(self) -> str:
+        return f"{self.finding}; {self.remedy}"
+
+    @property
+    def finding(self) -> str:
+        """The reason, with the path."""
+        return f"{self.args[0]} - at `${self.path}`"
+
+    def add_step(self, place: Any) -> None:
+        """Put a field's name, a key or an index before the path."""
+        self.path = (f".{place:.100}" if isinstance(place, str) else f"[{place!r:.100}]") + self.path
+
+
+def note_of(value: Any, kind: Any = Any) -> Note:
+    """Return the note of a value, or None if it needs none. `kind` is the receiver's annotation, if it is known.
+
+    Raises:
+        Unfit: The value cannot arrive equal.
+        TypeError, ValueError, RecursionError: The value cannot be encoded.
+    """
+    return _note_of(value, expectation_of(kind))
+
+
+def result_note_of(value: Any, kind: Any = Any) -> Note:
+    """Do `note_of`, but return a refusal as a note, which makes each Python reader raise it."""
+    try:
+        return note_of(value, kind)
+    except Unfit as unfit:
+        return NoteKind.UNFIT, None, str(unfit)
+
+
+def _note_of(value: Any, expected: Expectation) -> Note:
+    cls: Any = type(value)
+    describe = describer_of(cls, expected is ANYTHING)
+    return describe and describe(value, expected)
+
+
+@functools.lru_cache(maxsize=2048)
+def describer_of(cls: Any, is_open: bool) -> _Describer | None:
+    """Return the describer of a class, or None if its values need none. `is_open` means that no class is expected."""
+    clear_after_autoreload(describer_of)
+    if cls in SCALARS:
+        return None
+    if issubclass(cls, enum.Enum):
+        return lambda value, expected: _note_of(value.value, ANYTHING)
+    if cls is datetime.datetime:
+        return _describe_datetime
+    if cls is datetime.time:
+        return _describe_time
+    if issubclass(cls, dict):
+        return _refuse_sparse if hasattr(cls, "todense") else _describe_map
+    if issubclass(cls, list | tuple):
+        return _describe_array
+    if issubclass(cls, set | frozenset):
+        return _describe_set
+    if is_record(cls):
+        return _record_describer(cls, is_open)
+    if hasattr(cls, "dtype") or hasattr(cls, "to_numpy"):
+        return lambda value, expected: _note_of(plain_scalar(value), ANYTHING)
+    if issubclass(cls, datetime.datetime):
+        return _describe_datetime
+    text = next((note for base, note in _TEXTS.items() if issubclass(cls, base)), None)
+    return (lambda value, expected: text) if text else None
+
+
+def _describe_datetime(value: datetime.datetime, expected: Expectation) -> Note:
+    if (zone := value.tzinfo) is datetime.UTC:
+        return None
+    if zone is None or (offset := zone.utcoffset(value)) is None:
+        return TextKind.DATETIME
+    if not datetime.MINYEAR < value.year < datetime.MAXYEAR:
+        try:
+            value.astimezone(datetime.UTC)
+        except OverflowError:
+            raise Unfit("a datetime lies outside the years 1 to 9999 in UTC", "give it the zone UTC") from None
+    return NoteKind.ZONE, None, offset.total_seconds(), (zone.key or "") if isinstance(zone, zoneinfo.ZoneInfo) else ""
+
+
+def _describe_time(value: datetime.time, expected: Expectation) -> Note:
+    if value.tzinfo is not None and ((offset := value.utcoffset()) is None or offset % datetime.timedelta(minutes=1)):
+        raise Unfit(f"a time keeps only an offset of whole minutes, not the zone {value.tzinfo}", "send a datetime")
+    return TextKind.TIME
+
+
+def _refuse_sparse(value: Any, expected: Expectation) -> Note:
+    raise Unfit(f"a {type(value).__name__} would lose its shape", "send value.toarray(), or its coordinates and shape")
+
+
+def _describe_array(items: Collection[Any], expected: Expectation) -> Note:
+    if SCALARS.issuperset(map(type, items)):
+        return None
+    notes: list[Note] = []
+    each = None if expected.has_positions else expected.at(None)
+    try:
+        for item in items:
+            notes.append(_note_of(item, each or expected.at(len(notes))))  # its length is the index
+    except Unfit as unfit:
+        unfit.add_step(len(notes))
+        raise
+    return _array_note(notes)
+
+
+def _array_note(notes: list[Note]) -> Note:
+    if not any(notes):
+        return None
+    if notes.count(notes[0]) == len(notes):
+        return NoteKind.EACH, notes[0]
+    return (*_PLACES, *itertools.chain.from_iterable(it for it in enumerate(notes) if it[1]))
+
+
+def _describe_set(items: Collection[Any], expected: Expectation) -> Note:
+    return NoteKind.SET if isinstance(items, set) else NoteKind.FROZENSET, _describe_array(items, expected)
+
+
+def _describe_map(value: dict[Any, Any], expected: Expectation) -> Note:
+    has_text_keys = _TEXT.issuperset(map(type, value))
+    notes: list[Any] = []
+    try:
+        for key, item in dict.items(value):  # the entries that msgspec sees in a subclass
+            note = None if type(item) in SCALARS else _note_of(item, expected.at(key))
+            if not has_text_keys:
+                notes.append(note)
+            elif note:
+                notes += key, note
+    except Unfit as unfit:
+        unfit.add_step(key)
+        raise
+    if has_text_keys:
+        return (*_PLACES, *notes) if notes else None
+    keys, values = _describe_array([*dict.keys(value)], expected.keys), _array_note(notes)
+    return (NoteKind.ENTRIES, None, keys, values) if keys or values else None
+
+
+def _record_describer(cls: Any, is_open: bool) -> _Describer | None:
+    fields = {it.name: (it.place, expectation_of(it.annotation)) for it in fields_of(cls)}
+    inspected = [(name, place, inner) for name, (place, inner) in fields.items() if not inner.is_plain]
+    own_class, added = class_of(cls), _added_places(cls)
+    is_finished = has_post_init(cls)
+    describe_model = _model_describer(cls, bool(inspected)) if is_model(cls) else None
+    if is_open and not (inspected or added or is_finished or describe_model):
+        return None
+
+    def describe(record: Any, expected: Expectation) -> Note:
+        is_named = own_class in expected.classes
+        if not (is_named or expected.is_open or expected.takes_subclasses):
+            _refuse_subclass(cls, expected)
+        notes: tuple[Any, ...] = ()
+        try:
+            for name, place, inner in inspected:
+                item = getattr(record, name, None)
+                if note := _TEXTS.get(type(item)) or _note_of(item, inner):
+                    notes += place, note
+        except Unfit as unfit:
+            unfit.add_step(name)
+            raise
+        note = describe_model(record, expected) if describe_model else _PLACES + notes if notes else None
+        if added and not is_named:
+            note = NoteKind.SUBCLASS, note, added
+        return (NoteKind.FINISHED, note) if is_finished else note
+
+    return describe
+
+
+def _refuse_subclass(cls: type, expected: Expectation) -> None:
+    if base := next((it for it in expected.records if issubclass(cls, it)), None):
+        raise Unfit(
+            f"a {cls.__name__} would arrive as its base {base.__name__}",
+            f"name {cls.__name__} in the annotation, or send a {base.__name__}",
+        )
+
+
+def _added_places(cls: Any) -> tuple[Any, ...]:
+    """Return the places of the fields that a class adds to its nearest base with other fields, if any."""
+    fields = fields_of(cls)
+    for base in filter(is_record, cls.__mro__[1:]):
+        inherited = {it.name for it in fields_of(base)}
+        if inherited and (added := tuple(it.place for it in fields if it.name not in inherited)):
+            return added
+    return ()
+
+
+def _model_describer(cls: Any, has_typed_fields: bool) -> _Describer | None:
+    """Describe a model by its dump, which has the keys and the values that travel."""
+    from fdn.messages.model_round_trip import has_hooks, require_round_trip
+
+    is_checked = has_hooks(cls)
+    if not (has_typed_fields or is_checked or cls.__pydantic_root_model__ or cls.model_config.get("extra") == "allow"):
+        return None
+
+    def describe(model: Any, expected: Expectation) -> Note:
+        if cls.__pydantic_root_model__:
+            note_of(model.root, cls.model_fields["root"].annotation)  # only for its refusals
+        note = _note_of(model_dump(model), ANYTHING)
+        if is_checked:
+            require_round_trip(model, note)
+        return note
+
+    return describe

@@ -1,0 +1,168 @@
+"""The wire form of a *noted value*: a plain MessagePack body, with a *note* on the types that it has lost.
+
+A noted value is an extension whose data is `[note, body]` (`docs/spec/0001-wire.md`, section 4.25). It may stand
+wherever a value may. A reader without notes gets the body alone.
+
+A note describes a shape, and holds no value, so equal shapes share their encoded note. It is None, a `TextKind`, or a
+tuple that begins with a `NoteKind`.
+"""
+
+import functools
+import re
+from collections.abc import Iterator
+from typing import Any, Final, TypeAlias
+
+from fdn.values.tokens import sized_tokens
+
+__all__ = (
+    "EXT_NOTED",
+    "NOTES",
+    "SHARED_NOTE_BYTES_MAX",
+    "Note",
+    "NoteKind",
+    "TextKind",
+    "always_note",
+    "is_noted",
+    "may_have_notes",
+    "read_note",
+    "split_note",
+    "split_packed_note",
+    "with_note",
+    "without_notes",
+)
+
+Note: TypeAlias = Any
+
+EXT_NOTED: Final = 5
+NOTES: Final = "notes"  # the feature of a client that reads noted values
+SHARED_NOTE_BYTES_MAX: Final = 512  # a longer note describes one large value, so no cache keeps it
+_HEAD_BYTES: Final = 7  # ext 32, its length, its type, and the head of an array of two
+_LENGTH_BYTES: Final = {0xC4: 1, 0xC5: 2, 0xC6: 4}  # by the first byte of a bin
+
+is_noted: Final = re.compile(rb"\xc9....\x05\x92[\xc4-\xc6]", re.DOTALL).match
+may_have_notes: Final = re.compile(rb"\x05\x92[\xc4-\xc6]").search  # some numbers and bytes cause false positives
+
+
+class TextKind:
+    """The notes of the values that travel as text."""
+
+    DECIMAL: Final = 1
+    UUID: Final = 2
+    DATE: Final = 3
+    TIME: Final = 4
+    DATETIME: Final = 5  # without a zone
+    TIMEDELTA: Final = 6
+    PATH: Final = 7
+    POSIX_PATH: Final = 8
+    WINDOWS_PATH: Final = 9
+
+
+class NoteKind:
+    """The first item of the other notes. For an unknown kind, a reader applies the second item."""
+
+    EACH: Final = 16  # (kind, the note of each item of an array)
+    PLACES: Final = 17  # (kind, None, an index or a text key, its note, ...)
+    ENTRIES: Final = 18  # (kind, None, the note of the array of a map's keys, that of the array of its values)
+    SET: Final = 19  # (kind, the note of the array)
+    FROZENSET: Final = 20
+    ZONE: Final = 21  # (kind, None, the offset in seconds or None, the zone's name or "")
+    FINISHED: Final = 22  # (kind, the record's note): its `__post_init__` has run
+    SUBCLASS: Final = 23  # (kind, the record's note, the places of the fields that its class adds to its base)
+    UNFIT: Final = 24  # (kind, None, the reason): no Python reader gets this result equal
+
+
+def always_note() -> bool:
+    """The gate of a sender without a cluster, whose node removes the notes that the cluster cannot read."""
+    return True
+
+
+def with_note(packed: Any, note: Note) -> bytes:
+    """Return the MessagePack of a noted value, for a body in any buffer."""
+    head = _heads.get(note) or _head_of(note)
+    return b"\xc9%b%b%b" % ((len(head) + len(packed) - 1).to_bytes(4), head, packed)
+
+
+def split_note(packed: Any) -> tuple[Note, Any]:
+    """Return the outermost note of a value, or None, and its body.
+
+    Raises:
+        ValueError: The note is invalid.
+    """
+    if not is_noted(packed):
+        return None, packed
+    note, body = split_packed_note(packed)
+    return read_note(note), body
+
+
+def split_packed_note(packed: Any) -> tuple[bytes, memoryview]:
+    """Return the encoded note and the body of a value that `is_noted`."""
+    view = memoryview(packed)
+    start = _HEAD_BYTES + 1 + _LENGTH_BYTES[view[_HEAD_BYTES]]
+    end = start + int.from_bytes(view[_HEAD_BYTES + 1 : start])
+    return view[start:end].tobytes(), view[end:]
+
+
+def read_note(packed: bytes) -> Note:
+    """Decode a note.
+
+    Raises:
+        ValueError: It is not MessagePack.
+    """
+    return _msgpack().unpackb(packed, use_list=False)
+
+
+def without_notes(packed: Any) -> bytes:
+    """Return MessagePack with each noted value replaced by its body. Invalid MessagePack is returned unchanged."""
+    data = bytes(packed)
+    if not may_have_notes(data):
+        return data
+    try:
+        return b"".join(_bodies(memoryview(data)))
+    except (ValueError, RecursionError):
+        return data
+
+
+def _bodies(packed: memoryview) -> Iterator[memoryview]:
+    done = 0
+    for start, end in sized_tokens(packed):
+        if is_noted(packed, start, end):
+            yield packed[done:start]
+            body = split_packed_note(packed[start:end])[1]
+            _require_one_value(body)
+            yield from _bodies(body) if may_have_notes(body) else (body,)
+            done = end
+    yield packed[done:]
+
+
+def _require_one_value(body: memoryview) -> None:
+    """Raise `ValueError` for a body that would corrupt the other messages of its batch."""
+    msgpack = _msgpack()
+    reader = msgpack.Unpacker(None, read_size=max(len(body), 1), max_buffer_size=max(len(body), 1))
+    reader.feed(body)
+    try:
+        reader.skip()
+    except msgpack.UnpackException as error:
+        raise ValueError("an incomplete body") from error
+    if reader.tell() != len(body):
+        raise ValueError("bytes follow the body")
+
+
+_HEADS_MAX: Final = 1024
+_heads: dict[Note, bytes] = {}  # by note: the bytes between the length of its extension and its body
+
+
+def _head_of(note: Note) -> bytes:
+    pack = _msgpack().packb
+    head: bytes = b"\x05\x92" + pack(pack(note))
+    if len(head) <= SHARED_NOTE_BYTES_MAX:
+        if len(_heads) >= _HEADS_MAX:
+            _heads.clear()
+        _heads[note] = head
+    return head
+
+
+@functools.cache
+def _msgpack() -> Any:
+    import msgpack  # imported late: a node with plain values never needs it
+
+    return msgpack
