@@ -13,6 +13,7 @@ from fdn.client.client_operations import node_timeout_s
 from fdn.client.connection import Phase
 from fdn.errors import Error, NotFound, Unreachable, is_outage
 from fdn.system_requests.port import Port
+from fdn.values.durations import Duration
 
 if TYPE_CHECKING:
     from fdn.client.client_methods import CoordinationDriver
@@ -43,6 +44,13 @@ class ClientPort(Port):
         reply = await resolved(client.call(target, payload, returns=returns, timeout=timeout_s))
         await self._confirm_store(timeout_s)  # the call may have waited for another node
         return reply
+
+    async def may_note(self, timeout: Duration | None = None) -> bool:
+        core, operations = self.client._core, self.client._operations
+        if not core.may_note() and core.connection.phase is not Phase.READY:
+            connecting = operations.wait_sendable("coordination", operations.deadline_at(timeout))
+            await resolved(self.client._run_steps(connecting))
+        return core.may_note()
 
     async def _confirm_store(self, timeout_s: float | None) -> None:
         """Raise if a new cluster has replaced the client's. A node cannot tell a call of an actor from other calls."""

@@ -8,6 +8,7 @@ from typing import Any
 
 from fdn.sync.blocking import Run
 from fdn.system_requests.typed import Port
+from fdn.values.durations import Duration
 
 __all__ = ("BlockingPort",)
 
@@ -18,12 +19,18 @@ class BlockingPort(Port):
     def __init__(self, run: Run, port: Port) -> None:
         super().__init__(port.warnings)
         self._run, self._port = run, port
+        self._may_note = False
 
     async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
         return self._run(lambda: self._port.send(name, payload, timeout_s))
 
     async def call(self, target: str, payload: Any, returns: Any, timeout_s: float | None = None) -> Any:
         return self._run(lambda: self._port.call(target, payload, returns, timeout_s))
+
+    async def may_note(self, timeout: Duration | None = None) -> bool:
+        # A confirmation is final, so later calls need no round trip.
+        self._may_note = self._may_note or self._run(lambda: self._port.may_note(timeout))
+        return self._may_note
 
     async def sleep(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251

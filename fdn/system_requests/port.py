@@ -75,6 +75,10 @@ class Port(RetryClock):
         handle: A = self._handles[key] if key in self._handles else self._handles.setdefault(key, make(self))
         return handle
 
+    async def may_note(self, timeout: Duration | None = None) -> bool:
+        """Return whether every node reads the type notes of values. A client first connects, within `timeout`."""
+        return False
+
     async def send_request(self, request: "Request[A]", timeout: Duration | None = None) -> A:
         """Send a typed request, and return its reply. A `timeout` of None uses the API variant's default."""
         timeout_s = to_seconds("timeout", timeout)

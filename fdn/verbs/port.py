@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from fdn.errors import DeadlineExceeded
 from fdn.parts import typed_request
 from fdn.system_requests.typed import Port, plain
+from fdn.values.durations import Duration
 
 if TYPE_CHECKING:
     from fdn.assembly.builder import Assembly
@@ -46,6 +47,10 @@ class NodePort(Port):
     async def call(self, target: str, payload: Any, returns: Any, timeout_s: float | None = None) -> Any:
         node: Any = self._node  # a `Node`, which cannot be imported from this layer
         return await node.call(target, payload, returns=returns, timeout=timeout_s)
+
+    async def may_note(self, timeout: Duration | None = None) -> bool:
+        identity = self._node._identity
+        return identity is not None and identity.may_note()
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
