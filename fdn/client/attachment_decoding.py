@@ -12,18 +12,16 @@ from typing import Any, Final
 
 import msgpack
 
-from fdn.client.unpacking import unpack
 from fdn.values.arrays import rebuild
 from fdn.values.dtypes import is_extended
 from fdn.values.type_notes import EXT_NOTED
 
-__all__ = ("FEATURE", "insert_attachments", "on_ext")
+__all__ = ("BODY", "FEATURE", "index_of", "insert_attachments", "on_ext")
 
 FEATURE: Final = "attachments"
 _BUFFER: Final = 1
 _ARRAY: Final = 2
-_BODY: Final = 3
-_EXTENSION_BYTES: Final = 4
+BODY: Final = 3  # the extension that stands for a whole body
 
 
 def on_ext(code: int, data: bytes) -> Any:
@@ -51,39 +49,21 @@ def on_ext(code: int, data: bytes) -> Any:
     return msgpack.ExtType(code, data)
 
 
-def insert_attachments(body: Any, indexes: Any, frames: Sequence[bytes]) -> tuple[Any, int]:
-    """Replace the references in a body with their attachments.
-
-    Args:
-        body: The unpacked body.
-        indexes: The positions of this envelope's attachments in `frames`, from its meta.
-        frames: All attachments of the batch.
-
-    Returns:
-        The body, and the bytes of its attachments.
+def insert_attachments(value: Any, attachments: Sequence[bytes]) -> Any:
+    """Replace the references in a decoded value with their attachments.
 
     Raises:
         ValueError: An attachment is missing, or is referenced twice.
     """
-    if not isinstance(indexes, list) or len(set(map(repr, indexes))) != len(indexes):
-        raise ValueError("an invalid list of attachments")
-    if not all(type(index) is int and 0 <= index < len(frames) for index in indexes):
-        raise ValueError("an attachment that did not come")
-    unused: dict[int, bytes] = {at: frames[index] for at, index in enumerate(indexes)}
-    size = sum(map(len, unused.values()))
-    if isinstance(body, msgpack.ExtType) and body.code == _BODY:
-        packed = unused.pop(_index(body.data), None)
-        if packed is None:
-            raise ValueError("a body that did not come")
-        body = unpack(packed, on_ext)
-        size -= _EXTENSION_BYTES  # the sender has counted the body without the extension that stands for it
-    return _fill(body, unused), size
+    return _fill(value, dict(enumerate(attachments)))
 
 
 def _fill(value: Any, unused: dict[int, bytes]) -> Any:
     if isinstance(value, msgpack.ExtType):
+        if value.code == BODY:
+            raise ValueError("a body that did not come")
         if value.code == _BUFFER:
-            return _take(_index(value.data), unused)
+            return _take(index_of(value.data), unused)
         if value.code == _ARRAY:
             match msgpack.unpackb(value.data):
                 case [dtype, shape, order, int(index)]:
@@ -96,7 +76,8 @@ def _fill(value: Any, unused: dict[int, bytes]) -> Any:
     return value
 
 
-def _index(data: bytes) -> int:
+def index_of(data: bytes) -> int:
+    """Return the index of the attachment that an extension names."""
     if len(data) != 2:
         raise ValueError(f"an index of {len(data)} octets; expected 2")
     return int.from_bytes(data, "big")

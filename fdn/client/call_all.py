@@ -1,8 +1,9 @@
 """A client's `call_all`. The connected node calls the instances, and streams their results: spec 0001, section 4.7."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
+from fdn.client.bodies import Body, Decode, plain
 from fdn.client.client_operations import END, Steps
 from fdn.client.codec import valid_target
 from fdn.client.pending import ReplyStream
@@ -13,7 +14,7 @@ from fdn.values.durations import Duration
 if TYPE_CHECKING:
     from fdn.client.driver import Driver
 
-__all__ = ("call_all", "converted")
+__all__ = ("call_all", "decoded")
 
 _LAST_RESULTS_S: Final = 2.0  # the time beyond the timeout in which the node's last results must arrive
 
@@ -25,8 +26,8 @@ def call_all(
     timeout: Duration | None,
     headers: Mapping[str, str] | None,
     send_options: Mapping[int, Any],
-) -> Steps[dict[str, Any]]:
-    """Return each instance's reply or error, sorted by the instance's name."""
+) -> Steps[dict[str, Body | Error]]:
+    """Return the body of each instance's reply, or its error, sorted by the instance's name."""
     valid_target(target)
     operations = client._operations
     ends_at = operations.deadline_at(timeout)
@@ -46,16 +47,16 @@ def call_all(
     results = {}
     try:
         while (reply := (yield from operations.next_item(stream, left_s + _LAST_RESULTS_S))) is not END:
-            name, error = yield from operations.next_item(stream, left_s + _LAST_RESULTS_S)
+            name, error = plain((yield from operations.next_item(stream, left_s + _LAST_RESULTS_S)))
             results[name] = reply if error is None else from_wire(error)
     finally:
         client._core.forget(stream)
     return dict(sorted(results.items()))
 
 
-def converted(result: Any, convert: Callable[[Any], Any]) -> Any:
-    """Return a reply in the wanted type, or the error of its conversion. An error stays as it is."""
+def decoded(result: Body | Error, decode: Decode) -> Any:
+    """Return a reply in the wanted type, or the error of its decoding. An error stays as it is."""
     try:
-        return result if isinstance(result, Error) else convert(result)
+        return result if isinstance(result, Error) else decode(result)
     except BadRequest as invalid:
         return invalid

@@ -11,6 +11,7 @@ from typing import Any, Final, Protocol
 
 import msgpack
 
+from fdn.client.bodies import NIL
 from fdn.client.codec import Kind, Meta, ReceivedEnvelope, batch, decode, envelope
 from fdn.errors import BadRequest
 
@@ -23,7 +24,6 @@ CHUNK_BYTES: Final = 1024 * 1024
 _FIRST_ATTACHMENT: Final = {Meta.ATTACHMENTS: [0]}
 # A MessagePack extension of type 3: the body is the attachment with index 0.
 _BODY_IS_ATTACHED: Final = b"\xd5\x03\x00\x00"
-_NIL: Final = b"\xc0"
 
 Frames = tuple[bytes, memoryview]  # a batch and its attachment
 
@@ -111,7 +111,7 @@ class ChunkWriter:
 
     def abort(self) -> bytes:
         """Return the frame that aborts the transfer."""
-        return self._close(_NIL)
+        return self._close(NIL)
 
     def _close(self, body: bytes) -> bytes:
         self.offset = 0
@@ -125,21 +125,17 @@ class ChunkReader:
         # by the number of an open transfer, its chunks and their attachments
         self._open: dict[int, tuple[list[ReceivedEnvelope], list[bytes]]] = {}
 
-    def on_batch(
-        self, envelopes: Sequence[ReceivedEnvelope], attachments: Sequence[bytes], measures: bool = False
-    ) -> list[ReceivedEnvelope]:
+    def on_batch(self, envelopes: Sequence[ReceivedEnvelope], attachments: Sequence[bytes]) -> list[ReceivedEnvelope]:
         """Take a batch of one transfer. Return the message that it completes, or nothing."""
         number = envelopes[0].id
         chunks, data = self._open.setdefault(number, ([], []))
         chunks += envelopes
         data += attachments
         # Only the end of a transfer has no attachment.
-        return _reassembled(*self._open.pop(number), measures) if len(envelopes) > len(attachments) else []
+        return _reassembled(*self._open.pop(number)) if len(envelopes) > len(attachments) else []
 
 
-def _reassembled(
-    chunks: Sequence[ReceivedEnvelope], attachments: Sequence[bytes], measures: bool
-) -> list[ReceivedEnvelope]:
+def _reassembled(chunks: Sequence[ReceivedEnvelope], attachments: Sequence[bytes]) -> list[ReceivedEnvelope]:
     """Return the message of a whole transfer, or nothing if the transfer is aborted or malformed."""
     *data_chunks, end = chunks
     parts: dict[int, list[bytes]] = {}
@@ -149,7 +145,7 @@ def _reassembled(
                 parts.setdefault(part, []).append(data)
     if type(end.body) is not bytes or not len(data_chunks) == len(attachments) == sum(map(len, parts.values())):
         return []
-    return decode(batch([end.body]), [b"".join(each) for each in parts.values()], measures)
+    return decode(batch([end.body]), [b"".join(each) for each in parts.values()])
 
 
 def _count(value: object) -> int:

@@ -34,7 +34,7 @@ from fdn.client.client_sockets import ClientSockets
 from fdn.client.connection import Phase
 from fdn.client.core import CancelJob, StartJob
 from fdn.client.decoded import UNTYPED, Decoded
-from fdn.client.driver import converter
+from fdn.client.driver import decode_as
 from fdn.client.handler_coroutines import feed
 from fdn.client.pending import Pending
 from fdn.client.scopes import enter, meta_of, replied, within_deadline
@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
     from fdn.calls.retry import Retry
+    from fdn.client.bodies import Body
     from fdn.client.client_lock import Acquisition, ClientClaim
     from fdn.client.direct import ClientAccess
     from fdn.client.handlers import Handler
@@ -277,15 +278,15 @@ class Client(ClientMethods):
             DeadlineExceeded: No reply came in time. The handler is cancelled.
             Unreachable: The connection was lost. `facts["maybe_carried_out"]` is true if the call had been sent.
         """
-        convert: Callable[[Any], Decoded] | None = None if returns is None else converter(returns)
+        decode: Callable[[Body], Decoded] = decode_as(returns)
         send_options = meta_of(self, target, headers, key, priority, match)
         if channel == "data":
             timeout = within_deadline(target, timeout, self._operations.timeout_s)
             # `_direct` is None without `direct=True`. Only a call without routing options or retries may bypass the
             # node.
             if (direct := self._direct) and items is None and key is None and not (retry or priority or match):
-                result: Decoded = await direct.call(target, payload, timeout, headers, send_options)
-                return result if convert is None else convert(result)
+                result = await direct.call(target, payload, timeout, headers, send_options)
+                return decode(result)
         if items is None:
             if self._checked_on != get_ident():
                 self._bind()
@@ -295,10 +296,9 @@ class Client(ClientMethods):
             # The fast path. After a failure, the general operation takes over the attempt `begun`, and raises or
             # retries.
             if begun is not None and await self._wait_for_success(begun):
-                result = begun.result()
-                return result if convert is None else convert(result)
+                return decode(begun.result())
             result = await self._run_steps(
-                self._operations.call(
+                self._operations.call_encoded(
                     target,
                     payload,
                     timeout=timeout,
@@ -309,14 +309,14 @@ class Client(ClientMethods):
                     begun=begun,
                 )
             )
-            return result if convert is None else convert(result)
+            return decode(result)
         pending = await self._run_steps(
             self._open_streaming_call(target, payload, timeout, headers, retry, channel, send_options)
         )
         feeding = self._feed(pending, items)
         try:
             result = await self._run_steps(self._operations.wait_for_reply(pending))
-            return result if convert is None else convert(result)
+            return decode(result)
         finally:
             await end_task(feeding)
             self._forget(pending)
@@ -706,7 +706,7 @@ class Client(ClientMethods):
         return raised_by_handler(error)
 
     def _request_items(self, job: ClientJob) -> AsyncIterator[Any]:
-        """Return the items of a job's request stream."""
+        """Return the bodies of a job's request stream."""
         from fdn.client.handlers import RequestReader
 
         has_failed = False

@@ -174,7 +174,7 @@ class ClientLink:
             self.send_queue.put(QueuedEnvelope(Kind.ERROR, "", message.number, encode(body)))
         elif message.kind == Kind.ITEM:
             self.send_queue.put(QueuedEnvelope(Kind.CANCEL, "", message.number))
-        return ReceivedEnvelope(Kind.CANCEL if is_reply else Kind.ERROR, "", message.number, 0, {}, body, 0)
+        return ReceivedEnvelope(Kind.CANCEL if is_reply else Kind.ERROR, "", message.number, 0, {}, body)
 
     def end(self) -> None:
         """Reset the link after its socket has closed."""

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack, cast, overload
 from fdn.client.awaitables import resolved
 from fdn.client.client_operations import node_timeout_s
 from fdn.client.decoded import UNTYPED, Decoded
-from fdn.client.driver import Driver, converter
+from fdn.client.driver import Driver, decode_as
 from fdn.client.scopes import meta_of, remaining_s, within_deadline
 from fdn.client.shared_methods import SharedCoordinationMethods
 from fdn.errors import ConfigError, Error
@@ -199,15 +199,14 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             BadRequest: An argument or the payload is invalid.
             Unreachable: The connection was lost. Any of the handlers may have run.
         """
-        from fdn.client.call_all import call_all, converted
+        from fdn.client.call_all import call_all, decoded
         from fdn.values.raw_values import refuse_empty
 
         refuse_empty(match=match)
-        convert = None if returns is None else converter(returns)
+        decode = decode_as(returns)
         timeout = within_deadline(target, timeout, self._operations.timeout_s)
         steps = call_all(self, target, payload, timeout, headers, meta_of(self, target, headers, None, 0, match))
-        results: dict[str, Any] = await self._await_steps(steps)
-        return results if convert is None else {name: converted(it, convert) for name, it in results.items()}
+        return {name: decoded(it, decode) for name, it in (await self._await_steps(steps)).items()}
 
     def stream(
         self,
@@ -246,7 +245,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             send_options=meta_of(self, target, headers, key, priority, match),
             total_timeout_s=remaining_s(target),
         )
-        return self._STREAM(self, opening, items, timeout, None if returns is None else converter(returns), target)
+        return self._STREAM(self, opening, items, timeout, decode_as(returns), target)
 
     async def cast_many(self, target: str, payloads: Iterable[Any]) -> None:
         """Cast each payload in order, as a loop over `cast` would. A list or tuple leaves in batches.
@@ -363,10 +362,8 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             self._note_handler(f"the subscription to {pattern}", handler, subscription, lambda it: not it.closed)
             return cast("DurableSubscription[Any]", subscription)
         check_concurrency(handler, concurrency, ordered_by)
-        if ordered_by is not None:  # the events that wait for their keys have a bound in bytes
-            self._core.connection.measures_bodies = True
         retries = subscription_retries(retries, handler)
-        convert = None if payload is None else converter(payload)
+        decode = decode_as(payload)
         notify: Callable[[], object] = bool
         if on_gap is not None:
             from fdn.client.gap_notices import GapNotices
@@ -377,7 +374,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         self._note_handler(
             f"the subscription to {pattern}", handler, inbox, lambda it: not (it.closed or it.is_draining)
         )
-        return self._SUBSCRIPTION(self, inbox, handler, retries, convert, **concurrency_options)
+        return self._SUBSCRIPTION(self, inbox, handler, retries, decode, **concurrency_options)
 
     async def drain(self) -> None:
         """End all services, workers and subscriptions without loss. Return when their handlers have finished.

@@ -20,6 +20,7 @@ import functools
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
+from fdn.client.bodies import Body, plain
 from fdn.client.call_retries import CallRetries
 from fdn.client.client_link import ClientLink
 from fdn.client.codec import Encoded, Meta, encode, headers_of, valid_target
@@ -160,7 +161,7 @@ class ClientOperations:
     ) -> Pending | None:
         """Queue a call without retries, if that needs no wait. Otherwise return None.
 
-        This fast path avoids the generators of `call`. Unless the call succeeds, pass the result to `call` as `begun`.
+        This fast path avoids the generators. Unless the call succeeds, pass the result to `call_encoded` as `begun`.
         """
         if channel not in CHANNELS or not self.can_send_now(channel, target) or Meta.MATCH in send_options:
             return None
@@ -174,7 +175,11 @@ class ClientOperations:
         core.call(pending, body, headers=headers and headers_of(headers), send_options=send_options)
         return pending
 
-    def call(
+    def call(self, target: str, payload: Any, **options: Any) -> Steps[Any]:
+        """Act as `call_encoded`, but return the reply as plain values."""
+        return plain((yield from self.call_encoded(target, payload, **options)))
+
+    def call_encoded(
         self,
         target: str,
         payload: Any,
@@ -185,8 +190,8 @@ class ClientOperations:
         channel: str,
         send_options: Mapping[int, Any] | None = None,
         begun: Pending | None = None,
-    ) -> Steps[Any]:
-        """Make a call with its retries, and return its single reply. `begun` is a first attempt from `begin_call`."""
+    ) -> Steps[Body]:
+        """Make a call with its retries, and return its reply's body. `begun` is a first attempt from `begin_call`."""
         valid_target(target)
         if channel not in CHANNELS:
             raise BadRequest(f"channel={channel!r}", hint=f"expected one of {', '.join(CHANNELS)}")
@@ -256,8 +261,8 @@ class ClientOperations:
             yield from self.back_off(min(_REJOIN_S, (deadline_at - self._clock()) / 2))
         return not self.closed and self._clock() < deadline_at
 
-    def wait_for_reply(self, pending: Pending) -> Steps[Any]:
-        """Wait for a pending call's reply, and return its payload. Raise its error, or `DeadlineExceeded`."""
+    def wait_for_reply(self, pending: Pending) -> Steps[Body]:
+        """Wait for a pending call's reply, and return its body. Raise its error, or `DeadlineExceeded`."""
         while not pending.over:
             if self._clock() >= pending.deadline_at:
                 known = "whether it was carried out is not known" if pending.sent else "it was not sent"
@@ -341,7 +346,7 @@ class ClientOperations:
         return pending
 
     def next_item(self, stream: ReplyStream, timeout: Duration | None) -> Steps[Any]:
-        """Return the next item of a reply stream, or `END`."""
+        """Return the body of the next item of a reply stream, or `END`."""
         silent_at = self.deadline_at(timeout)
         while not len(stream.reply):
             if stream.over:
@@ -521,7 +526,7 @@ class ClientOperations:
             raise service.error
 
     def next_request(self, job: ClientJob) -> Steps[Any]:
-        """Return the next item of a job's request stream, or `END`."""
+        """Return the body of the next item of a job's request stream, or `END`."""
         assert job.request is not None
         self.core.begin_items(job)
         while not len(job.request):

@@ -6,15 +6,16 @@ msgpack packs plain values, which have only one encoding. Every other value goes
 imports msgspec.
 """
 
-import itertools
+import operator
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from fdn.client.attachment_decoding import insert_attachments, on_ext
+from fdn.client.attachment_decoding import on_ext
+from fdn.client.bodies import NIL, Run, plain, with_attachments
 from fdn.client.unpacking import UNDECODABLE, elements, unpack
-from fdn.errors import BadRequest
+from fdn.errors import BadRequest, to_wire
 from fdn.values.arrays import is_array, plain_integer
 
 __all__ = (
@@ -50,8 +51,8 @@ _REUSE_BYTES_MAX: Final = 64 * 1024  # a packer keeps the buffer of its largest 
 _SHORT_BYTES_MAX: Final = 256  # the size limit of MessagePack's bin 8
 # The bin 8 header for each size.
 _SHORT_HEADS: Final = [b"\xc4%c" % size for size in range(_SHORT_BYTES_MAX)]
+_kind_of: Final = operator.itemgetter(0)
 _new_tuple: Final = tuple.__new__  # a third of the cost of a named tuple's own constructor
-_COLUMNS_MIN: Final = 8  # a smaller batch is checked faster one envelope at a time
 # The MessagePack header of an array with six elements.
 _ENVELOPE_OF_SIX: Final = b"\x96"
 
@@ -59,8 +60,6 @@ _ENVELOPE_OF_SIX: Final = b"\x96"
 class Kind:
     """The envelope kinds of section 4.1. They are plain integers, because an enum is slow to compare."""
 
-    # never on the wire: replaces an envelope whose body failed to decode; its body is (kind, reason)
-    UNDECODABLE: Final = -1
     HELLO: Final = 1
     WELCOME: Final = 2
     REFUSED: Final = 3
@@ -81,6 +80,10 @@ class Kind:
     CORE: Final = 18
     RUN: Final = 21
     HANDLED: Final = 22
+
+
+# The kinds whose body is a payload or a result, which only its receiver can decode.
+_PAYLOAD_KINDS: Final = frozenset((Kind.CALL, Kind.REPLY, Kind.ITEM, Kind.CAST, Kind.EVENT, Kind.ACK))
 
 
 class Meta:
@@ -112,7 +115,7 @@ class ReceivedEnvelope(NamedTuple):
     """One decoded envelope.
 
     Attributes:
-        size: The size of the body on the wire, in bytes, or 0 if `decode` has not measured it.
+        body: A `Body` for a CALL, REPLY, ITEM, CAST, EVENT or ACK, and a `Run` for a RUN. Otherwise plain values.
     """
 
     kind: int
@@ -121,7 +124,6 @@ class ReceivedEnvelope(NamedTuple):
     deadline_ms: int
     meta: Mapping[int, Any]
     body: Any
-    size: int
 
 
 class Encoded(bytes):
@@ -192,27 +194,17 @@ def array(values: Sequence[bytes], prefix: bytes = b"") -> bytes:
     return b"".join((prefix, header, *values))
 
 
-def decode(frame: bytes, attachments: Sequence[bytes] = (), measures: bool = False) -> list[ReceivedEnvelope]:
-    """Decode a frame with its attachments. An undecodable value affects only its own envelope. Never raises.
-
-    Each ITEM gets its `size`, for the window of its stream. With `measures`, every envelope gets it.
-    """
+def decode(frame: bytes, attachments: Sequence[bytes] = ()) -> list[ReceivedEnvelope]:
+    """Split a frame into its envelopes, whose payloads stay encoded. Omit the malformed envelopes. Never raises."""
     if frame[:1] != _VERSION_OCTET:
         return []
     try:
-        found = unpack(memoryview(frame)[1:], on_ext)
-        if not isinstance(found, list):
-            return []
-        if len(found) >= _COLUMNS_MIN and not (attachments or measures) and (regular := _received_by_columns(found)):
-            return regular
-        has_items = Kind.ITEM in [each[0] for each in found if type(each) is list and each]
-        # Measuring takes a second pass over the frame.
-        sizes = _body_sizes(frame) if has_items or measures else (0,) * len(found)
+        found = _split_regular(frame)
     except UNDECODABLE:
-        received = _decode_singly(memoryview(frame)[1:])
-    else:
-        received = [one for each, size in zip(found, sizes, strict=True) if (one := _received(each, size))]
-    return received if not attachments else [_with_attachments(each, attachments) for each in received]
+        found = _split_singly(frame)
+    if attachments or not _PAYLOAD_KINDS.issuperset(map(_kind_of, found)):
+        return [one for each in found if (one := _with_body(each, attachments))]
+    return found
 
 
 def valid_target(target: object) -> None:
@@ -309,108 +301,61 @@ def check_depth(packed: bytes) -> None:
         raise ValueError(f"it is nested more than {_DEPTH_MAX} levels deep") from None
 
 
-def _decode_singly(packed: memoryview) -> list[ReceivedEnvelope]:
-    """Decode a batch one envelope at a time. This is the slow path for a frame with an undecodable value."""
+def _split_regular(frame: bytes) -> list[ReceivedEnvelope]:
+    """Split a frame as a node writes it, in one pass. Raise one of `UNDECODABLE` for any other frame."""
+    unpacker = msgpack.Unpacker(None, max_buffer_size=len(frame), strict_map_key=False, timestamp=3)
+    unpacker.feed(frame)
+    read_count, read, skip, tell = unpacker.read_array_header, unpacker.unpack, unpacker.skip, unpacker.tell
+    skip()  # the version
+    found = []
+    for _ in range(read_count()):
+        fields = read_count()
+        kind, to, number, deadline_ms, meta = read(), read(), read(), read(), read()
+        start = tell()
+        skip()
+        if fields != 6 or type(to) is not str or not type(kind) is type(number) is type(deadline_ms) is int:
+            raise ValueError("an irregular envelope")
+        meta = meta if type(meta) is dict else {}
+        found.append(_new_tuple(ReceivedEnvelope, (kind, to, number, deadline_ms, meta, frame[start : tell()])))
+    if tell() != len(frame):
+        raise ValueError("bytes follow the batch")
+    return found
+
+
+def _split_singly(frame: bytes) -> list[ReceivedEnvelope]:
+    """Split a frame whose envelopes may be malformed, have other numbers of fields, or be nested deeply."""
     try:
-        return [one for each in elements(packed) for part in _split_run(each) if (one := _decode_envelope(part))]
+        return [one for each in elements(frame[1:]) if (one := _split_envelope(each))]
     except UNDECODABLE:
         return []  # the frame is not a MessagePack array
 
 
-def _split_run(packed: memoryview) -> list[memoryview]:
-    """Split a RUN into its CASTs or EVENTs, so that an undecodable one does not lose the others.
-
-    Any other envelope is returned unchanged.
-    """
-    if packed[:2] != _ENVELOPE_OF_SIX + bytes((Kind.RUN,)):
-        return [packed]
-    _, to, number, *shared, bodies = elements(packed)
-    # Events have the id of their subscription, and casts the id 0.
-    kind = Kind.CAST if bytes(number) == b"\x00" else Kind.EVENT
-    head = b"".join((_ENVELOPE_OF_SIX, bytes((kind,)), to, number, *shared))
-    return [memoryview(head + body) for body in elements(bodies)]
-
-
-def _decode_envelope(packed: memoryview) -> ReceivedEnvelope | None:
-    fields: list[Any] = []
+def _split_envelope(packed: bytes) -> ReceivedEnvelope | None:
     try:
-        encoded = elements(packed)[:6]
-        for field in encoded:
-            fields.append(unpack(field, on_ext))  # noqa: PERF401  # the fields before a failure are needed
-    except UNDECODABLE as error:
-        # `kind`, `to` and `id` suffice to report the failure to the envelope's receiver.
-        head = _received(fields, 0) if len(fields) >= 3 else None
-        return head and _undecodable(head, error)
-    return _received(fields, len(encoded[5]) if len(encoded) == 6 else 0)
-
-
-def _undecodable(received: ReceivedEnvelope, error: BaseException) -> ReceivedEnvelope:
-    reason = "it is nested too deeply" if isinstance(error, msgpack.StackError) else str(error) or repr(error)
-    return received._replace(kind=Kind.UNDECODABLE, body=(received.kind, reason))
-
-
-def _received(fields: Any, size: int) -> ReceivedEnvelope | None:
-    """Build an envelope from its decoded fields, or return None if they are malformed."""
-    if not isinstance(fields, list):
+        *head, body = (elements(packed) + [NIL] * 6)[:6]
+        kind, to, number, deadline_ms, meta = (unpack(field, on_ext) for field in head)
+    except UNDECODABLE:
         return None
-    kind, to, number, deadline_ms, meta, body = fields if len(fields) == 6 else (fields + [None] * 6)[:6]
-    if type(kind) is not int or kind < 0 or type(number or 0) is not int or type(deadline_ms or 0) is not int:
+    if type(kind) is not int or type(number or 0) is not int or type(deadline_ms or 0) is not int:
         return None
     to = to if type(to) is str else ""
-    meta = meta if type(meta) is dict else {}
-    return _new_tuple(ReceivedEnvelope, (kind, to, number or 0, deadline_ms or 0, meta, body, size))
+    return ReceivedEnvelope(kind, to, number or 0, deadline_ms or 0, meta if type(meta) is dict else {}, body)
 
 
-def _received_by_columns(found: list[Any]) -> list[ReceivedEnvelope] | None:
-    """Build the envelopes of a batch, or return None if it has an ITEM, or an envelope that `_received` must mend.
-
-    Each check covers one field of all envelopes, so that its loop runs in C.
-    """
-    if {*map(type, found)} != {list} or {*map(len, found)} != {6}:
-        return None
-    kinds, targets, numbers, deadlines_ms, metas, bodies = zip(*found, strict=True)
-    if {*map(type, kinds + numbers + deadlines_ms)} != {int} or {*map(type, targets)} != {str}:
-        return None
-    if min(kinds) < 0 or Kind.ITEM in kinds:
-        return None
-    maps = [meta if type(meta) is dict else {} for meta in metas]
-    # The last field is `size`, which is not measured here.
-    rows = zip(kinds, targets, numbers, deadlines_ms, maps, bodies, itertools.repeat(0))
-    return list(map(_new_tuple, itertools.repeat(ReceivedEnvelope), rows))
-
-
-def _with_attachments(received: ReceivedEnvelope, attachments: Sequence[bytes]) -> ReceivedEnvelope:
-    """Put an envelope's attachments into its body."""
-    if Meta.ATTACHMENTS not in received.meta or received.kind in (Kind.UNDECODABLE, Kind.CHUNK):
+def _with_body(received: ReceivedEnvelope, attachments: Sequence[bytes]) -> ReceivedEnvelope | None:
+    """Give an envelope the form of body that its kind has. Return None if the body is invalid."""
+    kind, to, number, deadline_ms, meta, body = received
+    if attachments and Meta.ATTACHMENTS in meta and kind not in (Kind.CHUNK, Kind.RUN):
+        body = with_attachments(body, meta[Meta.ATTACHMENTS], attachments)
+    elif kind in _PAYLOAD_KINDS:
         return received
     try:
-        body, size = insert_attachments(received.body, received.meta[Meta.ATTACHMENTS], attachments)
-    except (*UNDECODABLE, ImportError) as error:
-        return _undecodable(received, error)
-    # A size of 0 means that the envelope is not measured, and stays 0.
-    return received._replace(body=body, size=received.size + size if received.size else 0)
-
-
-def _body_sizes(frame: bytes) -> list[int]:
-    """Return the encoded size of each envelope's body.
-
-    A stream's window counts the bytes as they were sent, and encoding a body again could give another size.
-    """
-    unpacker = msgpack.Unpacker(None, max_buffer_size=len(frame))
-    unpacker.feed(memoryview(frame)[1:])
-    sizes = []
-    for _ in range(unpacker.read_array_header()):
-        fields = unpacker.read_array_header()
-        # The body is the sixth field. An envelope may have fewer fields, or more.
-        for _ in range(min(fields, 5)):
-            unpacker.skip()
-        start = unpacker.tell()
-        if fields > 5:
-            unpacker.skip()
-        sizes.append(unpacker.tell() - start)
-        for _ in range(fields - 6):
-            unpacker.skip()
-    return sizes
+        body = body if kind in _PAYLOAD_KINDS else Run(body) if kind == Kind.RUN else plain(body)
+    except (BadRequest, ValueError) as error:
+        if kind not in (Kind.ERROR, Kind.END):
+            return None
+        body = to_wire(error)  # the call or stream has failed in any case
+    return _new_tuple(ReceivedEnvelope, (kind, to, number, deadline_ms, meta, body))
 
 
 class _NotPlain(Exception):

@@ -178,7 +178,6 @@ class ClientConnection:
         connected: The number of successful connections.
         received: The number of received envelopes.
         failed_rounds: The number of failed rounds.
-        measures_bodies: Whether every received envelope gets its `size`, which costs a second pass over each frame.
         fallback_cluster: The name to try if the first nodes refuse the cluster's name, or empty.
         on_node_keys: Takes the node's reports of the cluster's node keys. None for a client without keys.
         changed: Fires when a channel becomes ready or is lost, and when a round has failed.
@@ -206,7 +205,6 @@ class ClientConnection:
         self.received = 0
         self.failed_rounds = 0
         self.changed = Signal()
-        self.measures_bodies = False
         self.fallback_cluster = ""
         self.known_cluster = KnownCluster(lambda text: emit(LogNotice(text, is_warning=True)))
         self.on_node_keys: Callable[[object], None] | None = None
@@ -294,7 +292,6 @@ class ClientConnection:
         prefix = f"{self._epoch} "
         former = self._make_secondary(listener, prefix.__add__)
         former.phase, former.node, former.endpoint = Phase.READY, self.node, self.endpoint
-        former.measures_bodies = self.measures_bodies
         for name, link in list(self.links.items()):
             if link.ready:
                 former.links[name] = link
@@ -353,9 +350,9 @@ class ClientConnection:
     def on_frame(self, channel: str, frame: bytes, now: float, attachments: Sequence[bytes] = ()) -> None:
         """Decode a received frame, handle its connection-level envelopes, and pass the others to the listener."""
         link = self.links[channel]
-        envelopes = decode(frame, attachments, self.measures_bodies)
+        envelopes = decode(frame, attachments)
         if envelopes and envelopes[0].kind == Kind.CHUNK:
-            envelopes = link.chunk_reader.on_batch(envelopes, attachments, self.measures_bodies)
+            envelopes = link.chunk_reader.on_batch(envelopes, attachments)
         self.received += len(envelopes)
         if link.is_dormant and self.phase is Phase.READY:
             link.is_dormant = False

@@ -22,11 +22,12 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.client.addresses import SeedAddresses
+from fdn.client.bodies import Body
 from fdn.client.client_link import MOVED, ClientLink
 from fdn.client.client_send_queue import QueuedEnvelope
 from fdn.client.codec import TO_CALLEE, Kind, Meta, ReceivedEnvelope, encode, meta_of
 from fdn.client.connection import ClientConnection, ConnectionEffect, ConnectionListener
-from fdn.client.core_jobs import TO_CALLER, CoreJobs, refuse
+from fdn.client.core_jobs import TO_CALLER, CoreJobs
 from fdn.client.core_notices import CLOSED, TOO_SLOW, UNSUBSCRIBED, CoreNotices
 from fdn.client.inbox import Inbox, event_of
 from fdn.client.moves import ClientMoves
@@ -36,7 +37,6 @@ from fdn.client.pending import Confirmation, Pending, ReplyStream
 from fdn.client.receivers import ReceiverTable, closed_meanwhile
 from fdn.client.serving import CancelJob, ServedName, StartJob
 from fdn.errors import (
-    BadRequest,
     Denied,
     Error,
     Overloaded,
@@ -377,9 +377,9 @@ class Core(CoreJobs, ConnectionListener):
             body = encode(None if error is None else to_wire(error))
             self.link_of(pending).send_queue.put(QueuedEnvelope(Kind.END, TO_CALLEE, pending.number, body))
 
-    def take_item(self, stream: ReplyStream) -> Any:
+    def take_item(self, stream: ReplyStream) -> Body:
         """Take the oldest item of a reply stream, and send new credit if it is due. There must be an item."""
-        item = stream.reply.take()
+        item: Body = stream.reply.take()
         granted = stream.reply.grant()
         if granted is not None and not stream.over:
             self.link_of(stream).send_queue.put(QueuedEnvelope(Kind.CREDIT, TO_CALLER, stream.number, encode(granted)))
@@ -544,7 +544,7 @@ class Core(CoreJobs, ConnectionListener):
         match received.kind:
             case Kind.CALL | Kind.CAST if channel == "data":
                 self._on_call(link, received, now)
-            case Kind.RUN if channel == "data" and not received.id and isinstance(received.body, list):
+            case Kind.RUN if channel == "data" and not received.id:
                 self._on_cast_run(link, received, now)
             case Kind.ACK if channel == "events" and received.id in self._calls:
                 self._calls.pop(received.id).finish(received.body)
@@ -588,17 +588,15 @@ class Core(CoreJobs, ConnectionListener):
             case Kind.CORE if received.to == MOVED and channel == "events" and received.body != 0:
                 dropped = f"has dropped {received.body}" if type(received.body) is int else "may have dropped"
                 self.overtaken = f"the former node {dropped} waiting event(s), because newer ones would overtake them"
-            case Kind.UNDECODABLE:
-                self._on_undecodable(link, received, now)
 
     def _on_events(self, link: ClientLink, inbox: Inbox, received: ReceivedEnvelope, now: float) -> None:
         if link is self.connection.links["events"]:
-            inbox.arrived += len(received.body) if received.kind == Kind.RUN and type(received.body) is list else 1
+            inbox.arrived += len(received.body) if received.kind == Kind.RUN else 1
         if inbox.is_discarding:
             self.receivers.discard_events(inbox, received, CLOSED)
             return
         if received.kind == Kind.EVENT:
-            event = event_of(received)
+            event = event_of(received, inbox.decodes_on_arrival)
             is_repeated = Meta.STAMP in received.meta and inbox.is_repeated(received)
             if is_repeated or (received.deadline_ms and self._drop_if_expired(link, inbox, received, now)):
                 if event.missed:
@@ -608,10 +606,8 @@ class Core(CoreJobs, ConnectionListener):
                 inbox.number_event(event, link)
             # `put` returns False if it had to drop the oldest event.
             count, dropped = 1, 0 if inbox.put(event) else inbox.dropped_last
-        elif isinstance(received.body, list):
-            count, dropped = len(received.body), inbox.put_run(received)
         else:
-            return
+            count, dropped = len(received.body), inbox.put_run(received)
         if dropped:
             self.drops.report("event", inbox.pattern, TOO_SLOW, dropped)
         if inbox.needs_pause:
@@ -628,26 +624,6 @@ class Core(CoreJobs, ConnectionListener):
         if received.to == MARK and isinstance(self.receivers.get(received.id), ServedName):
             # Handlers may run while the socket is read, so stop reading until the mark is sent.
             self.reads_paused_until = max(self.reads_paused_until, now)
-
-    def _on_undecodable(self, link: ClientLink, received: ReceivedEnvelope, now: float) -> None:
-        """Fail the one call or stream that the value belongs to; count and log an event or cast."""
-        kind, reason = received.body
-        error = BadRequest(f"the client cannot decode a value: {reason}", hint="send it as plain values or as bytes")
-        if kind == Kind.CALL:
-            refuse(link, received.id, error)
-        elif kind in (Kind.REPLY, Kind.ERROR, Kind.ITEM, Kind.END):
-            is_request = received.to == TO_CALLEE
-            if kind == Kind.ITEM and not is_request and received.id in self._calls:
-                link.send_queue.put(QueuedEnvelope(Kind.CANCEL, "", received.id))
-            failed = received._replace(kind=Kind.END if is_request else Kind.ERROR, body=to_wire(error))
-            self._route(link, failed, now)
-        else:
-            self.notices.warn_once(f"dropped a message for {received.to!r}: {error.message}")
-            if kind == Kind.EVENT and received.id in self._inboxes:
-                self._inboxes[received.id].arrived += link is self.connection.links["events"]
-                self._inboxes[received.id].skip(received.meta.get(Meta.MISSED))
-            elif kind == Kind.CAST and received.to in self._services:
-                self._services[received.to].dropped += 1
 
     def _on_denied(self, error: Error) -> None:
         """Keep the node's refusal of a cast or event for the next flush, because no caller waits for it.

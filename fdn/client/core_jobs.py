@@ -210,7 +210,7 @@ class CoreJobs:
         """Start or queue the casts of a RUN. If the service cannot take them together, handle each as a CAST."""
         service = self._services.get(run.to)
         if service is None or not service.admit_run(run, link, now):
-            for body in run.body:
+            for body in run.body.bodies():
                 self._on_call(link, run._replace(kind=Kind.CAST, body=body), now)
             return
         if service.chains_casts and service.queued == len(run.body) and (first := service.next_job(now)):
@@ -237,7 +237,7 @@ class CoreJobs:
             return
         if received.kind == Kind.END:
             job.request.end(None if received.body is None else from_wire(received.body))
-        elif not job.request.ended and not job.request.put(received.body, received.size):
+        elif not job.request.ended and not job.request.put(received.body, len(received.body)):
             refuse(job.link, job.number, BadRequest(f"more items for {job.service.name} than were asked for"))
             self._cancel_job(job.link.jobs.pop(job.number))
         job.signal.fire()

@@ -151,7 +151,7 @@ class DirectCalls:
     async def call(
         self, target: Any, payload: Any, timeout: Duration | None, headers: Any, send_options: Mapping[int, Any]
     ) -> Any:
-        """Make a call without retries: directly if possible, and otherwise through the client's node."""
+        """Make a call without retries, directly if possible, or else through the client's node. Return the body."""
         access = self._access
         access.check_process()
         now, casts = access.clock(), access.core.casts
@@ -166,7 +166,7 @@ class DirectCalls:
             # The client's node gets the remaining time, but at least a millisecond.
             timeout_s = max(timeout_s - (access.clock() - now), min(timeout_s, 0.001))
         result = await access.run(
-            access.operations.call(
+            access.operations.call_encoded(
                 target,
                 payload,
                 timeout=timeout_s,

@@ -12,6 +12,7 @@ import weakref
 from collections.abc import Callable, Collection, Coroutine, Iterable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from fdn.client.bodies import Decode, plain
 from fdn.client.client_operations import ClientOperations, Steps
 from fdn.client.client_reference import ClientReference
 from fdn.client.client_stops import ClientStops
@@ -43,7 +44,7 @@ if TYPE_CHECKING:
     from fdn.client.direct import ClientAccess, DirectCalls
     from fdn.warnings.log import WarningLog
 
-__all__ = ("DROPPED_POLL_S", "Driver", "converter")
+__all__ = ("DROPPED_POLL_S", "Driver", "decode_as")
 
 _T = TypeVar("_T")
 # Precedes each check whether a dropped client is idle. Other finalizers of the same collection may still use it.
@@ -320,7 +321,8 @@ class Driver:
                 functools.partial(with_thread_time_limit, concurrency=concurrency) if self._BLOCKS else with_time_limit
             )
             function = limit(what, function, seconds)
-        handler = Handler(name, function, self._warnings)
+        core = self._core
+        handler = Handler(name, function, lambda: core.node)
         if self._BLOCKS and handler.is_async:
             raise ConfigError(f"handler {name} is an `async def`", hint="serve it with fdn.Client, or make it a `def`")
         if not self._BLOCKS and handler.takes_items and not handler.may_suspend:
@@ -436,17 +438,17 @@ def _after_fork() -> None:
 os.register_at_fork(after_in_child=_after_fork)
 
 
-def converter(kind: Any) -> Callable[[Any], Any]:
-    """Return the function that converts plain values to the type given as `returns=` or `payload=`."""
-    return _converter_maker()(kind)
+def decode_as(kind: Any) -> Decode:
+    """Return the function that decodes a body as the type in `returns=`. None is no type."""
+    return plain if kind is None else _typed().decode_as(kind)
 
 
 @functools.cache
-def _converter_maker() -> Callable[[Any], Callable[[Any], Any]]:
+def _typed() -> Any:
     """Import msgspec at the first use. An import statement would cost a microsecond in every call."""
-    from fdn.client.typed import converter_for
+    from fdn.client import typed
 
-    return converter_for
+    return typed
 
 
 def _keys_of(path: str) -> "ClientKeys":

@@ -17,6 +17,7 @@ Wire format: `docs/spec/0001-wire.md`, section 6.4.
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
+from fdn.client.bodies import plain_or_none
 from fdn.client.client_link import ClientLink
 from fdn.client.client_send_queue import QueuedEnvelope
 from fdn.client.codec import Kind, Meta, ReceivedEnvelope, encode
@@ -233,7 +234,7 @@ class FormerNode(ConnectionListener):
     def _advance_fence(self, link: ClientLink, is_late: bool) -> None:
         ping, fence = self._pings[link], self._fences[link]
         if ping.over and ping.error is None:
-            fence.on_report(ping.result() if link.send_queue.has_one_way else {})
+            fence.on_report(plain_or_none(ping.result()) if link.send_queue.has_one_way else {})
         if fence.is_lifted:
             self._lift(link, self._fences.pop(link))
         elif ping.over or (is_late and ping.sent):

@@ -1,36 +1,32 @@
-"""Binds the payload of a call to the parameters of a client's handler.
+"""A function that a client serves. The node's binder gives it its arguments.
 
-The client imports this module on first use, because `inspect` and `typing` import slowly.
+The client imports this module on first use, because the binder needs msgspec.
 """
 
 import collections.abc
 import inspect
 import typing
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
-from typing import Any, NamedTuple
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from typing import Any, Final, NamedTuple
 
-from fdn.client.plain_types import checker_for, classes_of, is_plain
+from fdn.client.codec import Meta
 from fdn.client.serving import ClientJob
+from fdn.client.typed import decode_with, node_body
 from fdn.errors import BadRequest, ConfigError
+from fdn.messages.binding import handler_hints, signature_of
+from fdn.messages.delivery_receipt import attempt_of
 from fdn.metrics.error_share import blame_caller
-from fdn.values import annotations
+from fdn.scopes.context import Context, Scope, get_scope
 from fdn.values.imported_modules import after_autoreload
-from fdn.warnings.log import WarningLog
-from fdn.warnings.messages import WRONG_PLAIN_TYPE
 
-__all__ = ("ClientContext", "Handler", "RequestReader")
+__all__ = ("ClientContext", "Handler", "RequestReader", "context_of", "node_hint")
 
-_STREAMS = (
-    collections.abc.AsyncIterator,
-    collections.abc.AsyncIterable,
-    collections.abc.Iterator,
-    collections.abc.Iterable,
-)
-_VARIADIC = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
+_BLOCKING_STREAMS: Final = (collections.abc.Iterator, collections.abc.Iterable)
+_NO_SCOPE: Final = Scope()
 
 
 class ClientContext(NamedTuple):
-    """The context of a call to a client's handler. Annotate a parameter with this class to receive it.
+    """A short form of `fdn.Context` for a client's handler. Annotate a parameter with this class to receive it.
 
     Attributes:
         target: The name that was called.
@@ -68,20 +64,12 @@ class RequestReader:
 class Handler:
     """A function that a client serves, with the result of inspecting its signature.
 
-    The payload binds by the number of parameters:
+    It takes its arguments as on a node. It may also take a `ClientContext`, and its request stream as an `Iterator[T]`.
 
-    - Without a parameter, the payload must be nil.
-    - A single parameter receives the whole payload.
-    - Several parameters receive a map by name, or a list by position.
-
-    Two kinds of parameter do not count. One annotated `ClientContext` receives the context. One annotated `Iterator[T]`
-    or `AsyncIterator[T]` receives the caller's request stream.
-
-    A parameter whose annotation is not plain, such as a Struct, a pydantic model or a UUID, is decoded as on a node. A
-    plain value of the wrong type is reported to `warnings`.
+    Args:
+        client_id: Returns the id of the serving client, which a fork changes.
 
     Attributes:
-        function: The user's function, which takes each parameter by keyword.
         takes_items: Whether the function takes a request stream.
         is_async: Whether the function is an `async def`, with or without `yield`.
         wraps_async: Whether the function is a decorator's wrapper around an `async def`, and so may return a coroutine.
@@ -90,25 +78,18 @@ class Handler:
         may_suspend: Whether the function's result may be a coroutine or an async generator.
 
     Raises:
-        ConfigError: The function takes `*args`, `**kwargs` or two streams, or an annotation cannot be resolved.
+        ConfigError: The function takes `*args`, `**kwargs` or two streams, or an annotation cannot be decoded.
     """
 
-    def __init__(self, name: str, function: Callable[..., Any], warnings: WarningLog | None = None) -> None:
-        try:
-            parameters = annotations.signature(function).parameters
-            hints = annotations.hints_of(_annotated(function), include_extras=False)
-        except (TypeError, ValueError, NameError) as error:
-            raise ConfigError(f"handler {name} cannot be served: {error}", hint="serve a function") from error
-        streams = [each for each in parameters if _is_stream(hints.get(each))]
-        contexts = [each for each in parameters if hints.get(each) is ClientContext]
-        taken = [each for key, each in parameters.items() if key not in streams and key not in contexts]
-        if len(streams) > 1 or any(each.kind in _VARIADIC for each in taken):
-            raise ConfigError(
-                f"handler {name}{annotations.signature(function)} cannot be served",
-                hint="expected named parameters, and one stream at most",
-            )
-        self.function = _taking_keywords(function, parameters.values())
-        self.takes_items = bool(streams)
+    def __init__(self, name: str, function: Callable[..., Any], client_id: Callable[[], str] = str) -> None:
+        if not callable(function):
+            raise ConfigError(f"handler {name} cannot be served: {function!r} is no function", hint="serve a function")
+        hints = handler_hints(name, function)
+        self._signature = signature = signature_of(name, function, hints={k: node_hint(it) for k, it in hints.items()})
+        self._function = signature.adapt(function)
+        self._client_id = client_id
+        self._takes_short_context = hints.get(signature.context_name or "") is ClientContext
+        self.takes_items = signature.stream_name is not None
         called = _annotated(function)
         self.is_generator = inspect.isgeneratorfunction(called) or inspect.isasyncgenfunction(called)
         self.is_async = inspect.iscoroutinefunction(called) or inspect.isasyncgenfunction(called)
@@ -116,28 +97,7 @@ class Handler:
         self.wraps_async = inspect.iscoroutinefunction(inner)
         self.wraps_generator = inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner)
         self.may_suspend = self.is_async or self.wraps_async or inspect.isasyncgenfunction(inner)
-        self._name = name
-        self._stream = streams[0] if streams else None
-        self._contexts = contexts
-        self._names = [each.name for each in taken]
-        # the fast path: a handler with exactly one parameter
-        self._sole_parameter = self._names[0] if len(parameters) == len(taken) == 1 else ""
-        self._required = [each.name for each in taken if each.default is inspect.Parameter.empty]
-        self._converters: dict[str, Callable[[Any], Any]] = {}
-        full_hints = annotations.hints_of(called)  # these hints keep their `Annotated` constraints
-        kinds = {each: full_hints.get(each, Any) for each in self._names}
-        # For a stream, the type to convert to is that of its items.
-        kinds |= {each: next(iter(typing.get_args(hints[each])), Any) for each in streams}
-        if typed := {each: kind for each, kind in kinds.items() if not is_plain(kind)}:
-            from fdn.client.typed import converters_for
-
-            warn = warnings.warn_or_refuse if warnings else None
-            self._converters = converters_for(name, typed, [*self._required, *streams], warn)
-        for each, kind in kinds.items():
-            # A plain type is only checked. `object` among its classes means that every value fits.
-            if warnings is not None and each not in typed and object not in classes_of(kind):
-                self._converters[each] = _checking(name, parameters[each], kind, warnings)
-        after_autoreload(self, lambda it, _: vars(it).update(vars(Handler(name, function, warnings))))
+        after_autoreload(self, lambda it, _: vars(it).update(vars(Handler(name, function, client_id))))
 
     def call(self, job: ClientJob, items: Any) -> Any:
         """Call the function for a job, and return its result: a value, a coroutine or a generator.
@@ -147,50 +107,54 @@ class Handler:
         Raises:
             BadRequest: The payload does not match the parameters.
         """
-        if self._sole_parameter and job.payload is not None:
-            convert = self._converters.get(self._sole_parameter)
-            return self.function(**{self._sole_parameter: job.payload if convert is None else convert(job.payload)})
-        arguments = self._arguments(job.payload)
-        for name, convert in self._converters.items():
-            if name in arguments:
-                arguments[name] = convert(arguments[name])
-            elif name == self._stream:
-                items = _converted(items, convert)
-        if self._stream is not None:
-            arguments[self._stream] = items
-        for each in self._contexts:
-            arguments[each] = ClientContext(job.service.name, job.caller, job.headers, job.deadline_at)
-        return self.function(**arguments)
+        signature = self._signature
+        arguments = signature.arguments(node_body(job.body))
+        injected: dict[str, Any] = {}
+        if signature.stream_name is not None:
+            injected[signature.stream_name] = _decoded(items, signature.stream_decoder)
+        if signature.context_name is not None:
+            injected[signature.context_name] = self._context(job)
+        return self._function(*arguments, **injected)
 
-    def _arguments(self, payload: Any) -> dict[str, Any]:
-        match self._names, payload:
-            case [], None:
-                return {}
-            case [], _:
-                raise BadRequest(f"{self._name} takes no payload", hint="call it without one")
-            case [name], _:
-                # Without a payload, a parameter that has a default keeps it.
-                return {} if payload is None and not self._required else {name: payload}
-            case names, list() if len(payload) <= len(names):
-                found = dict(zip(names, payload, strict=False))
-            case names, dict() if payload.keys() <= set(names):
-                found = dict(payload)
-            case _:
-                raise self._arguments_error()
-        if not found.keys() >= set(self._required):
-            raise self._arguments_error()
-        return found
-
-    def _arguments_error(self) -> BadRequest:
-        return BadRequest(f"{self._name} takes {', '.join(self._names)}", hint="send a map by name, or a list in order")
+    def _context(self, job: ClientJob) -> Context | ClientContext:
+        if self._takes_short_context:
+            return ClientContext(job.service.name, job.caller, job.headers, job.deadline_at)
+        key = job.meta.get(Meta.PARTITION_KEY)
+        return context_of(self._client_id(), job.caller, job.service.name, attempt_of(job.meta), key=key)
 
 
-def _converted(items: Any, convert: Callable[[Any], Any]) -> Any:
-    """Return a request stream whose items are converted as the handler reads them."""
+def context_of(client_id: str, caller: str, target: str, attempt: int, **fields: Any) -> Context:
+    """Return the context of the message in whose scope a client's handler runs."""
+    scope = get_scope() or _NO_SCOPE
+    return Context(
+        node=client_id,
+        node_id=client_id,
+        caller=caller,
+        target=target,
+        trace_id=scope.trace_id.hex(),
+        span_id=scope.span_id.hex(),
+        parent_id=scope.parent_id.hex(),
+        deadline_at=scope.deadline_at,
+        headers=scope.headers or {},
+        redelivered=attempt > 1,
+        attempt=attempt,
+        **fields,
+    )
+
+
+def node_hint(hint: Any) -> Any:
+    """Return the annotation that a node's handler has in place of one that only a client knows."""
+    if hint in _BLOCKING_STREAMS or typing.get_origin(hint) in _BLOCKING_STREAMS:
+        return AsyncIterator[next(iter(typing.get_args(hint)), Any)]  # type: ignore[misc]
+    return Context if hint is ClientContext else hint
+
+
+def _decoded(items: Any, decoder: Any) -> Any:
+    """Return a request stream whose items are decoded as the handler reads them."""
 
     def read(item: Any) -> Any:
         try:
-            return convert(item)
+            return decode_with(decoder, item)
         except BadRequest as error:
             blame_caller(error)
             raise
@@ -201,33 +165,7 @@ def _converted(items: Any, convert: Callable[[Any], Any]) -> Any:
     return RequestReader(read_next) if isinstance(items, AsyncIterator) else map(read, items)
 
 
-def _checking(name: str, parameter: inspect.Parameter, kind: Any, warnings: WarningLog) -> Callable[[Any], Any]:
-    """Return a converter that changes no value, and reports a value of another type than `kind`."""
-    classes, fit = classes_of(kind), checker_for(kind)
-
-    def check(value: Any) -> Any:
-        # `fit` takes a sequence of values, and returns whether they fit `kind`.
-        if not isinstance(value, classes) and value is not parameter.default and not fit((value,)):
-            detail = f"the received {type(value).__name__} does not fit {inspect.formatannotation(kind)}"
-            warnings.warn_or_refuse(WRONG_PLAIN_TYPE, f"parameter {parameter.name} of handler {name}", detail)
-        return value
-
-    return check
-
-
 def _annotated(function: Callable[..., Any]) -> Callable[..., Any]:
     """Return the callable that carries the annotations: the function itself, or an object's `__call__`."""
     is_direct = inspect.isroutine(function) or inspect.isclass(function)
     return function if is_direct else getattr(function, "__call__", function)  # noqa: B004
-
-
-def _is_stream(hint: Any) -> bool:
-    return hint in _STREAMS or typing.get_origin(hint) in _STREAMS
-
-
-def _taking_keywords(function: Callable[..., Any], parameters: Iterable[inspect.Parameter]) -> Callable[..., Any]:
-    """Return `function`, wrapped if necessary to take its positional-only parameters by keyword."""
-    positional = [each for each in parameters if each.kind is each.POSITIONAL_ONLY]
-    if not positional:
-        return function
-    return lambda **named: function(*[named.pop(each.name, each.default) for each in positional], **named)

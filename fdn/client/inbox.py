@@ -16,17 +16,18 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple
 
 from fdn.client.backlog_reports import BacklogReports
+from fdn.client.bodies import Body, plain
 from fdn.client.codec import Meta, ReceivedEnvelope
 from fdn.client.decoded import Decoded
 from fdn.client.signals import Signal
-from fdn.errors import Error, from_wire
+from fdn.errors import BadRequest, Error, from_wire
 from fdn.messages.conflation import LATEST, Series, series_of
 
 if TYPE_CHECKING:
     from fdn.client.client_link import ClientLink
     from fdn.client.shared_inbox import SharedInbox
 
-__all__ = ("ClientEvent", "Inbox", "event_of", "events_of")
+__all__ = ("ClientEvent", "EncodedEvent", "Inbox", "event_of", "events_of")
 
 _WAITING_MAX: Final = 8192
 _DRAINING_MAX: Final = 262_144  # the capacity of a draining iterator. Half of it holds a node's default backlog.
@@ -66,7 +67,7 @@ class ClientEvent(_EventFields[Decoded]):
     _number = 0  # the sequence number for HANDLED; 0 if the node expects no report
     _dedup_id = b""  # identifies an effectively-once event of a queue group
     _series: Series | None = None
-    _size = 0  # the size of the payload on the wire, if the connection measures it
+    _body: Body = b""  # the encoded payload, if the subscription may need it again
     _trace_meta: Mapping[int, Any] = types.MappingProxyType({})  # the envelope's meta, if it holds a trace or headers
 
     @property
@@ -86,33 +87,49 @@ class ClientEvent(_EventFields[Decoded]):
         vars(event).update(vars(self))
         return event
 
-    def _retried(self) -> "ClientEvent":
-        event = self._copy_with(redelivered=True)
-        event.attempt += 1
+
+class EncodedEvent(ClientEvent[Any]):
+    """A queued event whose `payload` is still a `Body`. Several subscriptions may share it."""
+
+    def with_payload(self, payload: Any) -> ClientEvent:
+        """Return the event for one reader, who may change it."""
+        subject, _, origin, missed, headers, redelivered = self
+        # For speed, `tuple.__new__` bypasses the named tuple's constructor.
+        event = tuple.__new__(ClientEvent, (subject, payload, origin, missed, {**headers}, redelivered))
+        if attributes := self.__dict__:
+            event.__dict__.update(attributes)
         return event
 
 
-def event_of(received: ReceivedEnvelope) -> ClientEvent:
-    """Convert an EVENT envelope to a `ClientEvent`. Malformed meta values are ignored."""
+def _payload_of(body: Body, decodes: bool) -> tuple[type[ClientEvent], Any]:
+    """Return the class and the payload of an event. An undecodable one stays encoded, so that its reader reports it."""
+    try:
+        return (ClientEvent, plain(body)) if decodes else (EncodedEvent, body)
+    except BadRequest:
+        return EncodedEvent, body
+
+
+def event_of(received: ReceivedEnvelope, decodes: bool = False) -> ClientEvent:
+    """Convert an EVENT envelope to an event, with plain values if `decodes`. Malformed meta values are ignored."""
     meta = received.meta
     origin, missed, headers = meta.get(Meta.ORIGIN), meta.get(Meta.MISSED), meta.get(Meta.HEADERS)
     earlier_attempts = meta.get(Meta.ATTEMPT)
-    event = ClientEvent(
+    made, payload = _payload_of(received.body, decodes)
+    fields = (
         received.to,
-        received.body,
+        payload,
         origin if isinstance(origin, str) else "",
         missed if isinstance(missed, int) else 0,
         headers if isinstance(headers, dict) else {},
         bool(earlier_attempts),
     )
+    event = tuple.__new__(made, fields)
     if earlier_attempts and isinstance(earlier_attempts, int):
         event.attempt += earlier_attempts
     if Meta.SEQUENCE in meta and isinstance(number := meta[Meta.SEQUENCE], int):
         event._number = number
         if isinstance(dedup_id := meta.get(Meta.DEDUP_ID), bytes):
             event._dedup_id = dedup_id
-    if received.size:
-        event._size = received.size
     if headers or Meta.TRACE in meta:
         event._trace_meta = meta
     # An at-least-once event is never replaced.
@@ -121,19 +138,19 @@ def event_of(received: ReceivedEnvelope) -> ClientEvent:
     return event
 
 
-def events_of(received: ReceivedEnvelope) -> list[ClientEvent]:
-    """Convert a RUN envelope to its events."""
+def events_of(received: ReceivedEnvelope, decodes: bool = False) -> list[ClientEvent]:
+    """Convert a RUN envelope to its events. With `decodes`, one call decodes all their payloads, if it can."""
+    made, payloads = _payload_of(received.body.packed, decodes)
+    if made is EncodedEvent:
+        payloads = received.body.bodies()
     shared = event_of(received)
     # For speed, `tuple.__new__` bypasses the named tuple's constructor.
     subject, origin, headers, new = received.to, shared.origin, shared.headers, tuple.__new__
     # In the order of `_EventFields`: `missed` is 0, and `redelivered` is False.
-    events = [new(ClientEvent, (subject, payload, origin, 0, {**headers}, False)) for payload in received.body]
+    events = [new(made, (subject, payload, origin, 0, {**headers}, False)) for payload in payloads]
     if headers:
         for event in events:
             event._trace_meta = received.meta
-    if received.size:
-        for event in events:
-            event._size = received.size // len(events)
     return events
 
 
@@ -175,7 +192,7 @@ class Inbox:
         is_handling: Returns whether the handler runs, other than in the calling task or thread.
         capacity: The most unread events.
         shared: The node's subscription, if this inbox is one of its readers.
-        unshare: For such a reader, returns its own copy of an event.
+        decodes_on_arrival: Whether the reader needs each payload only once, and as plain values.
     """
 
     channel = "events"
@@ -221,7 +238,7 @@ class Inbox:
         self._stamps: collections.OrderedDict[tuple[str, object], int] = collections.OrderedDict()
         self.has_new_stamps = False
         self.capacity = _WAITING_MAX
-        self.unshare: Callable[[ClientEvent], ClientEvent] | None = None
+        self.decodes_on_arrival = False
 
     def __len__(self) -> int:
         """Return the number of unread events."""
@@ -462,9 +479,9 @@ class Inbox:
             self._is_in_gap = not self.confirmed
             self.on_gap()
 
-    def skip(self, missed: Any) -> None:
-        """Count an undecodable event, and the `missed` events before it."""
-        self._missed = _sum(self._missed, 1, missed if isinstance(missed, int) else 0)
+    def skip(self, missed: int) -> None:
+        """Count a dropped event, and the `missed` events before it."""
+        self._missed = _sum(self._missed, 1, missed)
         self.on_gap()
 
     def skip_taken(self, event: ClientEvent) -> None:
@@ -510,7 +527,7 @@ class Inbox:
 
     def put_run(self, received: ReceivedEnvelope) -> int:
         """Queue the events of a RUN envelope. Return the number of older events that the full queue has dropped."""
-        return self.put_plain(events_of(received))
+        return self.put_plain(events_of(received, self.decodes_on_arrival))
 
     def put_plain(self, events: list[ClientEvent]) -> int:
         """Queue the events from `events_of`. Return the number of older events that the full queue has dropped."""
@@ -540,13 +557,13 @@ class Inbox:
         # Without placeholders and marks, `_pop` has nothing to add to `popleft`.
         event = self._pop() if self._newest or self.backlog else self._waiting.popleft()
         self.unreported = event._number
-        return event if self.unshare is None else self.unshare(event)
+        return event
 
     def take(self) -> ClientEvent:
         """Take the oldest event. There must be one."""
         event = self._pop()
         self.unreported = event._number
-        return event if self.unshare is None else self.unshare(event)
+        return event
 
     def _pop(self) -> ClientEvent:
         event = self._waiting.popleft()

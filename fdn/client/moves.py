@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.client.addresses import usable_endpoint
+from fdn.client.bodies import plain_or_none
 from fdn.client.codec import encode
 from fdn.client.connection import Phase
 from fdn.client.pending import Pending
@@ -179,7 +180,7 @@ class ClientMoves:
 
     def _on_members(self, request: Pending, now: float) -> None:
         if request.over and request.error is None:
-            members = request.result()
+            members = plain_or_none(request.result())
             connection = self._core.connection
             connection.addresses.on_members(members)
             if isinstance(members, list):

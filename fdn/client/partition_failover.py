@@ -18,6 +18,7 @@ Wire format: `docs/spec/0001-wire.md`, section 5, "Partitions".
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from fdn.client.bodies import plain_or_none
 from fdn.client.client_link import ClientLink
 from fdn.client.client_send_queue import QueuedEnvelope
 from fdn.client.codec import Kind, Meta, ReceivedEnvelope, encode
@@ -167,7 +168,7 @@ class PartitionFailover(ConnectionListener):
         """Compare the member's side with the side of the client's node."""
         if received.kind not in (Kind.REPLY, Kind.ERROR) or self._own_side is None:
             return
-        own, other = self._own_side, _side_of(received.body)
+        own, other = self._own_side, _side_of(plain_or_none(received.body)) if received.kind == Kind.REPLY else None
         # A member that has lost the client's node belongs to its cluster, and confirms the partition.
         if other is None or self._core.connection.node.get("node") not in other.lost:
             self._try_next(now)
@@ -213,7 +214,7 @@ class PartitionFailover(ConnectionListener):
         if not has_reply:
             self._decide("", now)
             return
-        self._own_side = _side_of(request.result())
+        self._own_side = _side_of(plain_or_none(request.result()))
         if self._own_side is None or not self._own_side.is_cut_off:
             self.reset()
         elif self._core.serves:  # the node's side may depend on this client

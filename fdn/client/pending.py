@@ -5,6 +5,7 @@ Wire format: `docs/spec/0001-wire.md`, sections 4.3 and 4.6.
 
 from typing import TYPE_CHECKING, Any, Final
 
+from fdn.client.bodies import NIL, Body
 from fdn.client.client_send_queue import PING, QueuedEnvelope
 from fdn.client.codec import Kind, ReceivedEnvelope
 from fdn.client.signals import Signal
@@ -51,7 +52,7 @@ class Pending:
         self.over = False
         self.signal = Signal()
         self.outgoing: QueuedEnvelope | None = None
-        self._value: Any = None
+        self._body: Body = NIL
         self.error: Error | None = None
 
     @property
@@ -65,15 +66,15 @@ class Pending:
         """Note that the request has left the send queue."""
         self.sent = True
 
-    def result(self) -> Any:
-        """Return the reply's payload.
+    def result(self) -> Body:
+        """Return the reply's body.
 
         Raises:
             Error: The handler, the cluster or the client has failed the call.
         """
         if self.error is not None:
             raise self.error
-        return self._value
+        return self._body
 
     def on_reply(self, received: ReceivedEnvelope) -> bool:
         """Handle a REPLY, ERROR, ITEM or END. Return whether the core must send CANCEL."""
@@ -88,10 +89,10 @@ class Pending:
                     return received.kind == Kind.ITEM
         return False
 
-    def finish(self, value: Any) -> None:
+    def finish(self, body: Body) -> None:
         """End the call with a result."""
         if not self.over:
-            self._value = value
+            self._body = body
             self.over = True
             self.signal.fire()
 
@@ -120,9 +121,9 @@ class Confirmation(Pending):
         super().on_sent()
         self._covers = self._queue.one_way_sent
 
-    def finish(self, value: Any) -> None:
+    def finish(self, body: Body) -> None:
         self._queue.one_way_settled = max(self._queue.one_way_settled, self._covers)
-        super().finish(value)
+        super().finish(body)
 
 
 class ReplyStream(Pending):
@@ -143,7 +144,7 @@ class ReplyStream(Pending):
             return False
         match received.kind:
             case Kind.ITEM:
-                if not self.reply.put(received.body, received.size):
+                if not self.reply.put(received.body, len(received.body)):
                     self.fail(
                         BadRequest(
                             f"{self.target} sends more items than asked for", hint="report this as a bug in the sender"

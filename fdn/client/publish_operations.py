@@ -16,6 +16,7 @@ import functools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
+from fdn.client.bodies import plain
 from fdn.client.call_retries import RETRY_BACKOFF_S
 from fdn.client.client_operations import ClientOperations, Steps, node_timeout_s
 from fdn.client.codec import Meta, encode, headers_of
@@ -301,7 +302,7 @@ class PublishOperations:
                         link, pending, self._operations.current_progress_timeout_s()
                     )
                     deadline_at = pending.deadline_at
-                receipt = yield from self._operations.wait_for_reply(pending)
+                receipt = plain((yield from self._operations.wait_for_reply(pending)))
                 # After a retry, "duplicate" is unknown: the stream may have the id from this call's first attempt.
                 return (receipt[0], None, *receipt[2:]) if sent and receipt and receipt[1] else receipt
             except Error as error:

@@ -7,6 +7,7 @@ A receiver outlives connections, so each new connection repeats its SUBSCRIBE. W
 from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from fdn.client.bodies import plain_or_none
 from fdn.client.client_link import ClientLink
 from fdn.client.client_send_queue import QueuedEnvelope
 from fdn.client.codec import TO_CALLEE, Kind, Meta, ReceivedEnvelope, encode
@@ -145,7 +146,7 @@ class ReceiverTable:
     def discard_events(self, inbox: Inbox, received: ReceivedEnvelope, reason: str) -> None:
         """Count the events of an envelope that no reader will get. The node gives at-least-once events back."""
         if received.kind == Kind.RUN:
-            self._notices.count_discarded(inbox, len(received.body) if isinstance(received.body, list) else 0, reason)
+            self._notices.count_discarded(inbox, len(received.body), reason)
         elif Meta.SEQUENCE not in received.meta:
             is_repeated = inbox.is_repeated(received)
             self._notices.count_discarded(inbox, not is_repeated, reason)
@@ -207,7 +208,7 @@ class ReceiverTable:
 
     def end_drain(self, receiver: Inbox | ServedName, now: float) -> None:
         """Act as if the current node had sent the END of a drain, behind the messages of the former nodes."""
-        end = ReceivedEnvelope(Kind.END, "", receiver.number, 0, {}, None, 0)
+        end = ReceivedEnvelope(Kind.END, "", receiver.number, 0, {}, None)
         self._on_envelope(self._connection.links[receiver.channel], end, now)
 
     def discard_backlogs(self) -> list[Inbox]:
@@ -296,7 +297,7 @@ class ReceiverTable:
         elif received.kind == Kind.REPLY and isinstance(receiver, Inbox):
             for reader in receiver.readers if receiver.arrived else ():
                 reader.on_resent()
-            receiver.on_confirmed(received.body)
+            receiver.on_confirmed(plain_or_none(received.body))
         elif received.kind == Kind.REPLY and isinstance(receiver, ServedName):
             receiver.on_confirmed()
             link = self._connection.links["data"]
@@ -370,7 +371,7 @@ class ReceiverTable:
 
     def holder_of(self, link: ClientLink, received: ReceivedEnvelope) -> "HeldMessages | None":
         """Return the held messages behind which an envelope belongs, or None."""
-        kind = received.body[0] if received.kind == Kind.UNDECODABLE else received.kind
+        kind = received.kind
         if link.name == "data" and kind in (Kind.CALL, Kind.CAST, Kind.RUN):
             service = self.services.get(received.to)
             return None if service is None else self.held.get(service.number)

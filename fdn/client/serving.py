@@ -10,6 +10,7 @@ from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from fdn.client.backlog_reports import BacklogReports
+from fdn.client.bodies import Body
 from fdn.client.codec import Meta, ReceivedEnvelope, pair_of
 from fdn.client.pending import WINDOW_BYTES, WINDOW_ITEMS
 from fdn.client.scopes import enter
@@ -41,7 +42,7 @@ class ClientJob:
 
     Attributes:
         number: The node's request id; 0 for a CAST.
-        payload: The handler's argument, as plain values.
+        body: The encoded arguments of the handler.
         meta: The envelope's meta, which holds the trace.
         deadline_at: The deadline of the caller, or 0.0.
         request: The caller's request stream, or None.
@@ -62,7 +63,7 @@ class ClientJob:
         self.service = service
         self.number = received.id
         self.link = link
-        self.payload = received.body
+        self.body: Body = received.body
         self.meta = meta
         self.deadline_at = now + received.deadline_ms / 1000 if received.deadline_ms else 0.0
         streams = meta.get(Meta.REQUEST_STREAM) is True
@@ -289,7 +290,7 @@ class ServedName:
         if LATEST in job.meta and not job.number:
             job.series = series_of(job.caller, self.name, job.meta)
         if job.series is not None and (older := self._queued_by_series.get(job.series)) is not None:
-            older.payload = job.payload
+            older.body = job.body
             older.meta = job.meta
             older.deadline_at = job.deadline_at
             self.superseded += 1
@@ -305,17 +306,17 @@ class ServedName:
         """Queue a job for each cast of a RUN. Return False, without effect, if the queue would become half full."""
         if self.takes_items or run.deadline_ms or len(self._waiting) + len(run.body) >= WAITING_MAX // 2:
             return False
-        for payload in run.body:
+        for body in run.body.bodies():
             job = ClientJob(self, run, link, now)
-            job.payload = payload
+            job.body = body
             self._waiting.append(job)
         return True
 
     def take_cast(self, job: ClientJob) -> bool:
-        """Give a job the payload of the next waiting cast, if that belongs to the same RUN. Otherwise return False."""
+        """Give a job the body of the next waiting cast, if that belongs to the same RUN. Otherwise return False."""
         if not self._waiting or self._waiting[0].meta is not job.meta:
             return False
-        job.payload = self._waiting.popleft().payload
+        job.body = self._waiting.popleft().body
         if self.backlog:
             self.backlog.on_taken()
         return True

@@ -12,7 +12,6 @@ period*, in which it paces the marks, and the node makes the publishers wait. Th
 which would drop events for all readers.
 """
 
-import copy
 import functools
 from collections.abc import Callable, Collection
 from typing import Any, Final
@@ -31,7 +30,6 @@ _RELIABLE_MAX: Final = 131_072  # the capacity of a reader's queue with at-least
 # Both are shorter than the node's limits in `fdn.events.client_subscriptions`.
 _STALL_GRACE_S: Final = 1.5  # how long the marks wait for a reader that passes none
 _BURST_GRACE_S: Final = 28.0  # how long the marks wait for a reader that passes some, but does not catch up
-_IMMUTABLE: Final = frozenset({type(None), bool, int, float, str, bytes, memoryview})
 
 
 class _Grace:
@@ -133,7 +131,6 @@ class SharedInbox(Inbox):
         """Pass all further events to a reader."""
         self._readers[reader] = None
         reader.shared = self
-        reader.unshare = _own_copy
         reader.backlog.return_mark = functools.partial(self._on_passed, reader)
         if self.confirmed and not reader.confirmed:
             reader.on_confirmed(list(self.unaware))
@@ -300,29 +297,3 @@ def _reads(reader: Inbox) -> int:
 
 def _is_read(reader: Inbox) -> bool:
     return reader.has_handler or _reads(reader) > 0
-
-
-def _own_copy(event: ClientEvent) -> ClientEvent:
-    """Return an event that its reader may change."""
-    subject, payload, origin, missed, headers, redelivered = event
-    if type(payload) not in _IMMUTABLE:
-        payload = _deep_copy(payload)
-    # For speed, `tuple.__new__` bypasses the named tuple's constructor.
-    own = tuple.__new__(ClientEvent, (subject, payload, origin, missed, {**headers}, redelivered))
-    if attributes := event.__dict__:
-        own.__dict__.update(attributes)
-    return own
-
-
-def _deep_copy(payload: Any) -> Any:
-    """Copy a payload in a loop, because it may be too deep for recursion."""
-    root = [payload]
-    containers: list[Any] = [root]
-    for container in containers:
-        for key, value in container.items() if type(container) is dict else enumerate(container):
-            if type(value) in (dict, list):
-                container[key] = value.copy()
-                containers.append(container[key])
-            elif type(value) not in _IMMUTABLE:
-                container[key] = copy.deepcopy(value)
-    return root[0]

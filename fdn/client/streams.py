@@ -21,10 +21,11 @@ from collections.abc import AsyncIterable, Callable, Coroutine, Iterable, Mappin
 from typing import TYPE_CHECKING, Any, Final, Generic
 
 from fdn.client.backlog_reports import locator
+from fdn.client.bodies import Body, Decode, plain
 from fdn.client.client_operations import END, FOREVER, Steps
 from fdn.client.decoded import Decoded
 from fdn.client.event_reader import EventReader
-from fdn.client.inbox import ClientEvent, Inbox
+from fdn.client.inbox import ClientEvent, EncodedEvent, Inbox
 from fdn.client.pending import Pending, ReplyStream
 from fdn.client.serving import ServedName
 from fdn.errors import BadRequest, Cancelled
@@ -148,12 +149,12 @@ class ClientStream(Generic[Decoded]):
         opening: Steps[Pending],
         items: Iterable[Any] | AsyncIterable[Any] | None,
         timeout: Duration | None,
-        convert: Callable[[Any], Decoded] | None = None,
+        decode: Callable[[Body], Decoded] = plain,
         target: str = "",
     ) -> None:
         self.target = target
         self._client = client
-        self._convert = convert
+        self._decode = decode
         # The operation that sends the call; None once `_begin` has started it.
         self._opening: Steps[Pending] | None = opening
         self._items = items
@@ -185,22 +186,18 @@ class ClientStream(Generic[Decoded]):
             if self._is_cut_short:
                 raise Cancelled(f"an earlier read has aborted the stream of {self.target}", hint="begin it again")
             raise StopAsyncIteration
-        if len(stream.reply) and self._convert is None:
-            item: Decoded = client._run_now(client._core.take_item, stream)
-            return item
         try:
-            item = await client._await_steps(client._operations.next_item(stream, self._timeout))
-            if self._convert is not None and item is not END:
-                return self._convert(item)
+            if len(stream.reply):
+                return self._decode(client._run_now(client._core.take_item, stream))
+            if (body := await client._await_steps(client._operations.next_item(stream, self._timeout))) is not END:
+                return self._decode(body)
         except BaseException as error:
             await self.aclose()
             # Set after `aclose`, which resets the flag. The handler's own error is the stream's regular end.
             self._is_cut_short = error is not stream.reply.error
             raise
-        if item is END:
-            await self.aclose()
-            raise StopAsyncIteration
-        return item
+        await self.aclose()
+        raise StopAsyncIteration
 
     @property
     def one(self) -> bool:
@@ -234,7 +231,7 @@ class ClientStream(Generic[Decoded]):
 
 
 class BaseSubscription(EventReader[ClientEvent[Decoded]]):
-    """The logic that the subscriptions of both clients share: reading, converting and reporting events."""
+    """The logic that the subscriptions of both clients share: reading, decoding and reporting events."""
 
     _reader: Any  # the task or thread that has read last; falsy before the first read
 
@@ -244,7 +241,7 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
         inbox: Inbox,
         handler: Callable[[ClientEvent], Any] | None,
         retries: int = 0,
-        convert: Callable[[Any], Any] | None = None,
+        decode: Decode = plain,
         *,
         concurrency: int = 1,
         ordered_by: OrderedBy | None = None,
@@ -252,8 +249,11 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
         self.pattern = inbox.pattern
         self.queue = inbox.queue
         self._client = client
-        self._convert = convert
+        self._decode = decode
         self._inbox = inbox
+        # A retry decodes its event again, and an event that waits for its key counts with its size.
+        self._keeps_bodies = bool(retries) or ordered_by is not None
+        inbox.decodes_on_arrival = decode is plain and not self._keeps_bodies
         if not client._BLOCKS:  # a blocking client sends after each step
             inbox.backlog.on_returned = client._push
         if handler is not None:
@@ -339,25 +339,27 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
         while isinstance(event := (yield from client._operations.next_event(inbox, until)), ClientEvent):
             if inbox.skip_duplicate(event):
                 client._core.receivers.report_handled(inbox)
-            elif (typed := self._convert_payload(event)) is not None:
-                return typed
+            elif (decoded := self._decoded(event)) is not None:
+                return decoded
         # after a drain, the node keeps the subscription until now, to receive the last reports
         if event is END and not inbox.has_handler and not inbox.is_discarding:
             client._core.receivers.unsubscribe(inbox)
         return None
 
-    def _convert_payload(self, event: ClientEvent | None) -> ClientEvent | None:
-        """Return the event with its payload converted. If the conversion fails, log and report it, and return None."""
-        if event is None or self._convert is None:
+    def _decoded(self, event: ClientEvent | None) -> ClientEvent | None:
+        """Return the event with its payload decoded. If the decoding fails, log and report it, and return None."""
+        if type(event) is not EncodedEvent:
             return event
         try:
-            payload = self._convert(event.payload)
+            decoded = event.with_payload(self._decode(event.payload))
         except BadRequest as error:
             self._client._core.notices.warn(f"dropped an event of {event.subject}: {error.message}")
             self._inbox.skip_taken(event)
             self._client._core.receivers.report_handled(self._inbox)
             return None
-        return event if payload is event.payload else event._copy_with(payload=payload)
+        if self._keeps_bodies:
+            decoded._body = event.payload
+        return decoded
 
     def _unsubscribe(self) -> None:
         self._client._run_soon(self._client._core.receivers.unsubscribe, self._inbox)
@@ -369,10 +371,12 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
         return event._series
 
     def _size_of(self, event: ClientEvent) -> int:
-        return event._size
+        return len(event._body)
 
     def _retried(self, event: ClientEvent) -> ClientEvent:
-        return event._retried()
+        retried = event._copy_with(payload=self._decode(event._body), redelivered=True)
+        retried.attempt += 1
+        return retried
 
 
 class ClientSubscription(BaseSubscription[Decoded]):
@@ -448,13 +452,11 @@ class ClientSubscription(BaseSubscription[Decoded]):
         if self._inbox.unreported:
             self.mark_handled()
         # The fast path takes a queued event. Without one, `_read_steps` waits.
-        return self._convert_payload(self._inbox.take_if_any()) or await self._client._await_steps(
-            self._read_steps(timeout_s)
-        )
+        return self._decoded(self._inbox.take_if_any()) or await self._client._await_steps(self._read_steps(timeout_s))
 
     def _fast_reader(self) -> Callable[[], ClientEvent | None]:
         take = self._inbox.take_if_any
-        return take if self._convert is None else lambda: self._convert_payload(take())
+        return lambda: event if type(event := take()) is ClientEvent else self._decoded(event)
 
     async def _sleep(self, seconds: float) -> None:
         await load_asyncio().sleep(seconds)

@@ -17,7 +17,7 @@ from fdn.client.client_operations import END, Steps
 from fdn.client.codec import headers_of
 from fdn.client.core import StartJob
 from fdn.client.decoded import UNTYPED, Decoded
-from fdn.client.driver import converter
+from fdn.client.driver import decode_as
 from fdn.client.handler_coroutines import Items, feed, send_items, serve_job
 from fdn.client.pending import Pending
 from fdn.client.scopes import enter, meta_of, within_deadline
@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
     from fdn.calls.retry import Retry
+    from fdn.client.bodies import Body
     from fdn.client.client_lock import Acquisition
     from fdn.face_types import BlockingClientVerbs
     from fdn.messages.published import Published
@@ -131,16 +132,16 @@ class Client(BlockingDriver, BlockingClientVerbs):
         returns: TypeForm[Decoded] = UNTYPED,
     ) -> Decoded:
         """Blocking form of `fdn.Client.call`: call a service anywhere in the cluster, and return the result."""
-        convert: Callable[[Any], Decoded] | None = None if returns is None else converter(returns)
+        decode: Callable[[Body], Decoded] = decode_as(returns)
         send_options = meta_of(self, target, headers, key, priority, match)
         if channel == "data":
             timeout = within_deadline(target, timeout, self._operations.timeout_s)
             if (direct := self._direct) and items is None and key is None and not (retry or priority or match):
-                result: Decoded = run_at_once(lambda: direct.call(target, payload, timeout, headers, send_options))
-                return result if convert is None else convert(result)
+                result = run_at_once(lambda: direct.call(target, payload, timeout, headers, send_options))
+                return decode(result)
         if items is None:
             result = self._run_steps(
-                self._operations.call(
+                self._operations.call_encoded(
                     target,
                     payload,
                     timeout=timeout,
@@ -150,13 +151,13 @@ class Client(BlockingDriver, BlockingClientVerbs):
                     send_options=send_options,
                 )
             )
-            return result if convert is None else convert(result)
+            return decode(result)
         opening = self._open_streaming_call(target, payload, timeout, headers, retry, channel, send_options)
         pending = self._run_steps(opening)
         try:
             run_at_once(lambda: send_items(self, pending, items))
             result = self._run_steps(self._operations.wait_for_reply(pending))
-            return result if convert is None else convert(result)
+            return decode(result)
         finally:
             self._forget(pending)
 

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
 from fdn.client import streams
+from fdn.client.bodies import Body, plain
 from fdn.client.client_operations import FOREVER, Steps
 from fdn.client.decoded import Decoded
 from fdn.client.inbox import ClientEvent
@@ -77,11 +78,11 @@ class ClientStream(BlockingStream[Decoded]):
         opening: Steps[Pending],
         items: Iterable[Any] | None,
         timeout: Duration | None,
-        convert: Callable[[Any], Decoded] | None = None,
+        decode: Callable[[Body], Decoded] = plain,
         target: str = "",
     ) -> None:
         self.target = target
-        stream = streams.ClientStream(client, opening, items, timeout, convert, target)
+        stream = streams.ClientStream(client, opening, items, timeout, decode, target)
         super().__init__(stream, run_at_once, run_at_once)
 
     def __repr__(self) -> str:

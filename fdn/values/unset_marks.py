@@ -9,8 +9,7 @@ would refuse it. A mark therefore changes only how a key is represented, and nev
   receiver thus gets a plain dict of plain keys.
 
 A second mark of that kind says that a whole value comes from JSON, so that its bytes may be base64 text. The value's
-outermost text, array or map then has the 32-bit format. In a client's decoded value, the first key of each map is
-another particular `str` object.
+outermost text, array or map then has the 32-bit format.
 
 A third mark names a secret; see `fdn.values.secret_marks`.
 
@@ -29,10 +28,8 @@ __all__ = (
     "SCALARS",
     "TEXT_MARK",
     "UnsetKey",
-    "copy_json_marks",
     "copy_marks",
     "has_json_mark",
-    "is_from_json",
     "is_long_text",
     "is_unset",
     "may_have_json_marks",
@@ -54,8 +51,6 @@ _BUFFER_BYTES: Final = 16 * 1024
 # reusable unpackers, at most one for each thread; creating one costs more than reading a small model
 _idle_readers: list[Any] = []
 _keys: dict[str, str] = {}  # by key: the one `str` object that marks this key as unset
-_json_keys: dict[str, str] = {}  # by key: the one `str` object that marks this key's map as coming from JSON
-_BODY_DEPTH_MAX: Final = 3  # the arrays around a body: a batch, an envelope and a run
 
 may_have_marks: Final = re.compile(_MARK).search  # some numbers and bytes cause false positives
 _JSON_MARK: Final = re.compile(rb"[\xdb\xdd\xdf]\x00\x00")  # str 32, array 32 or map 32, with a length below 65,536
@@ -105,7 +100,7 @@ def copy_marks(packed: Any, value: Any) -> None:
                 raise ValueError("a map repeats a key")
             entries = {}
             for key, inner in item.items():
-                entries[_marked_key(_keys, key) if data.startswith(_MARK, reader.tell() - start) else key] = inner
+                entries[_marked_key(key) if data.startswith(_MARK, reader.tell() - start) else key] = inner
                 reader.skip()
                 mark_keys(inner)
             item.clear()
@@ -124,47 +119,6 @@ def copy_marks(packed: Any, value: Any) -> None:
     # reuse the reader only if it has consumed all its input, and that input was small
     if reader.tell() - start == len(data) <= _BUFFER_BYTES:
         _idle_readers.append(reader)
-
-
-def copy_json_marks(packed: Any, value: Any) -> None:
-    """Copy the JSON marks of the bodies in a frame to its decoded form `value`, in place."""
-    data = bytes(packed)
-    reader = _reader_of(data)
-    start = reader.tell()
-
-    def mark_bodies(item: Any, depth: int) -> None:
-        if has_json_mark(data, reader.tell() - start):
-            _mark_maps(item)
-        elif type(item) is list and depth < _BODY_DEPTH_MAX and not _CONTAINERS.isdisjoint(map(type, item)):
-            reader.read_array_header()
-            for inner in item:
-                mark_bodies(inner, depth + 1)
-            return
-        reader.skip()
-
-    mark_bodies(value, 0)
-    if len(data) <= _BUFFER_BYTES:
-        _idle_readers.append(reader)
-
-
-def _mark_maps(value: Any) -> None:
-    waiting = [value]
-    while waiting:
-        if type(item := waiting.pop()) is list:
-            waiting += item
-        elif type(item) is dict and item:
-            (first, inner), *others = item.items()
-            item.clear()  # an assignment would keep the old key object
-            item.update([(_marked_key(_json_keys, first) if type(first) is str else first, inner), *others])
-            waiting += item.values()
-
-
-def is_from_json(value: Any) -> bool:
-    """Return whether `copy_json_marks` has marked a decoded map, or a map in a decoded array."""
-    if type(value) is list:
-        return bool(_json_keys) and any(map(is_from_json, value))
-    first = next(iter(value), None) if type(value) is dict else None
-    return type(first) is str and _json_keys.get(first) is first
 
 
 def with_unset_keys(value: Any) -> Any:
@@ -243,11 +197,11 @@ def _reader_of(packed: bytes) -> Any:
     return reader
 
 
-def _marked_key(keys: dict[str, str], name: str) -> str:
-    """Return the `str` object that marks `name`, from the table `keys`.
+def _marked_key(name: str) -> str:
+    """Return the `str` object that marks `name`.
 
     No decoder can return that object: `join` creates a new one, and a different, equal object is interned.
     """
-    if len(keys) >= _KEYS_MAX:
-        keys.clear()
-    return keys.get(name) or (name and keys.setdefault(sys.intern(name), "".join((name, ""))))
+    if len(_keys) >= _KEYS_MAX:
+        _keys.clear()
+    return _keys.get(name) or (name and _keys.setdefault(sys.intern(name), "".join((name, ""))))

@@ -22,7 +22,6 @@ __all__ = (
     "PUBLISHED_WHILE_CUT_OFF",
     "RATE_MAX_EXCEEDED",
     "UNKNOWN_ARGUMENT",
-    "WRONG_PLAIN_TYPE",
 )
 
 UNKNOWN_ARGUMENT: Final = WarningKind(
@@ -97,13 +96,6 @@ BLOCK_LOSES_CONTEXT: Final = WarningKind(
     "copy of the context. FastAPI runs a plain `def` dependency in that way, so the block misses the endpoint. "
     "An async generator loses its block if each read is a task, or if it is read in turn with another such generator.",
     remedy="open the block around the sending code, without a `yield` inside, or write a dependency as `async def`",
-)
-WRONG_PLAIN_TYPE: Final = WarningKind(
-    id="wrong_plain_type",
-    harm="A client's handler runs with a value that contradicts a plain annotation, such as text for an `int`. "
-    "A node refuses such a request.",
-    remedy="correct the caller's value, or widen the annotation",
-    is_refused=True,
 )
 HEADERS_NOT_FORWARDED: Final = WarningKind(
     id="headers_not_forwarded",

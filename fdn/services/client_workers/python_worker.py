@@ -19,6 +19,7 @@ from typing import Any, Final
 import msgspec
 
 from fdn.client.awaitables import resolved
+from fdn.client.bodies import plain
 from fdn.client.client_operations import END, Steps
 from fdn.client.serving import ClientJob, ServedName
 from fdn.errors import Cancelled, ConfigError, DeadlineExceeded, Error, from_wire, to_wire
@@ -117,7 +118,7 @@ class TaskWorker(ServedName):
 
     async def _run(self, job: ClientJob) -> msgspec.Raw | None:
         client, definition = self._client, self._definition
-        body = job.payload if job.request is None else await self._read_chunks(job)
+        body = plain(job.body) if job.request is None else await self._read_chunks(job)
         await self._confirm(job)
         await self._confirm(job)  # the loop may have been blocked during the first request
         try:
@@ -197,7 +198,7 @@ class TaskWorker(ServedName):
         """Reassemble and decode a request that arrives in chunks."""
         client, joined = self._client, bytearray()
         while (chunk := await resolved(client._run_steps(client._operations.next_request(job)))) is not END:
-            joined += chunk
+            joined += plain(chunk)
         return msgspec.msgpack.decode(joined)
 
     def _supply(

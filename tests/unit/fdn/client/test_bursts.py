@@ -1,12 +1,11 @@
 """Runs, the line for room, and the brake."""
 
-import msgpack
 import pytest
 
 from fdn.client.client_send_queue import ClientSendQueue, ConnectionCredit
-from fdn.client.codec import Kind, decode
+from fdn.client.codec import Kind
 from fdn.errors import Overloaded, to_wire
-from tests.unit.fdn.client.virtual import Running, World
+from tests.unit.fdn.client.virtual import Running, World, decode_whole
 
 
 def test_a_run_outlasts_its_connection_and_costs_credit_for_each_message():
@@ -15,18 +14,13 @@ def test_a_run_outlasts_its_connection_and_costs_credit_for_each_message():
         outbox.put_plain(Kind.CAST, to, bytes([number]))
     outbox.on_lost()
     assert len(outbox) == 4
-    assert [(it.to, it.body) for it in decode(outbox.next_batch(credit, 0) or b"")] == [
+    assert [(it.to, it.body) for it in decode_whole(outbox.next_batch(credit, 0) or b"")] == [
         ("a", [0, 1]),
         ("b", 2),
         ("a", 3),
     ]
     assert credit.spent
     assert len(outbox) == 0
-
-
-def test_an_undecodable_event_costs_no_other_of_its_run():
-    frame = b"\x01" + msgpack.packb([[Kind.RUN, "a", 7, 0, None, [1, "zz", 3]]]).replace(b"zz", b"\xff\xff")
-    assert [(it.kind, it.id) for it in decode(frame)] == [(Kind.EVENT, 7), (Kind.UNDECODABLE, 7), (Kind.EVENT, 7)]
 
 
 def burst(size: int) -> tuple[World, list[Running]]:

@@ -9,9 +9,10 @@ import pytest
 import fdn
 from fdn.client.chunks import SizeLimits
 from fdn.client.client_send_queue import ClientSendQueue, ConnectionCredit, QueuedEnvelope
-from fdn.client.codec import Kind, decode, encode
+from fdn.client.codec import Kind, encode
 from fdn.settings import DataSettings
 from fdn.testing import Cluster, virtual
+from tests.unit.fdn.client.virtual import decode_whole
 
 SMALL_FRAMES = DataSettings(frame_bytes_max=256 * 1024, body_bytes_max=4_000_000, bulk_window_bytes=2**20)
 FRAME = bytes(range(250)) * 4000
@@ -81,7 +82,7 @@ def test_a_node_that_states_no_limit_takes_16_mib_in_one_frame():
 def drained(outbox: ClientSendQueue, credit: ConnectionCredit) -> list[object]:
     """The size of each chunk, and the body of each other envelope."""
     frames = iter(lambda: outbox.next_batch(credit, 0.0), None)
-    return [len(each[1]) if isinstance(each, tuple) else decode(each)[0].body for each in frames]
+    return [len(each[1]) if isinstance(each, tuple) else decode_whole(each)[0].body for each in frames]
 
 
 def test_chunks_keep_within_the_credit_and_the_window_and_hold_their_capacity():

@@ -191,7 +191,7 @@ def test_a_client_serves_its_handlers(node: FakeNode):
                 "data", *([ITEM, "request", 20, 0, None, n] for n in range(5)), [END, "request", 20, 0, None, None]
             )
             assert (await hears(node, "data", REPLY, 3))[5] == 10
-            node.say("data", [CALL, "upper", 30, 0, None, None])
+            node.say("data", [CALL, "lower", 30, 0, None, None])
             assert (await hears(node, "data", ERROR))[5]["traceback"]
             node.say("data", [CALL, "stuck", 31, 0, None, None])
             while not services["stuck"].running:  # noqa: ASYNC110 - it tells nobody

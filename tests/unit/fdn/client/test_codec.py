@@ -18,6 +18,7 @@ from fdn.client.codec import (
     pair_of,
 )
 from fdn.errors import BadRequest
+from tests.unit.fdn.client.virtual import decode_whole
 
 
 def frame(*envelopes: Any) -> bytes:
@@ -36,13 +37,13 @@ def test_encoded_values_are_readable_by_msgpack():
 @pytest.mark.parametrize("count", [1, 15, 16, 512])
 def test_batches_of_every_size(count: int):
     written = batch([envelope(11, "x", n, 0, None, encode(n)) for n in range(count)])
-    assert [received.body for received in decode(written)] == list(range(count))
+    assert [received.body for received in decode_whole(written)] == list(range(count))
 
 
 def test_reading_fills_in_what_was_left_out_and_passes_over_what_is_more():
     assert decode(frame([6], [6, "a", 3, 4, {1: 2}, "body", "more", "still more"])) == [
-        ReceivedEnvelope(6, "", 0, 0, {}, None, 0),
-        ReceivedEnvelope(6, "a", 3, 4, {1: 2}, "body", 0),
+        ReceivedEnvelope(6, "", 0, 0, {}, b"\xc0"),
+        ReceivedEnvelope(6, "a", 3, 4, {1: 2}, encode("body")),
     ]
 
 
@@ -53,7 +54,6 @@ def test_reading_fills_in_what_was_left_out_and_passes_over_what_is_more():
         [6, "a", 1, 2, "no map", 0],
         [6, "a", 1, 2, None],
         [6, "a", 1, 2, None, 0, "more"],
-        [Kind.ITEM, "", 1, 0, None, "measured"],
         [-1, "a", 1, 2, None, 0],
         [True, "a", 1, 2, None, 0],
         [6, None, 1, 2, None, 0],
@@ -63,21 +63,21 @@ def test_reading_fills_in_what_was_left_out_and_passes_over_what_is_more():
         7,
     ],
 )
-def test_a_large_batch_decodes_by_the_rules_of_a_small_one(odd: Any, monkeypatch):
-    envelopes = [[5, "x", number, 9, None, number] for number in range(20)]
-    envelopes.insert(7, odd)
-    decoded = decode(frame(*envelopes))
-    monkeypatch.setattr("fdn.client.codec._COLUMNS_MIN", 100)
-    assert len(decoded) >= 20
-    assert decoded == decode(frame(*envelopes))
+def test_an_odd_envelope_changes_no_other_of_its_batch(odd: Any):
+    regular = [[5, "x", number, 9, None, number] for number in range(3)]
+    assert decode(frame(*regular, odd, *regular)) == [
+        *decode(frame(*regular)),
+        *decode(frame(odd)),
+        *decode(frame(*regular)),
+    ]
 
 
-def test_an_item_reports_its_size_in_octets():
+def test_a_body_keeps_the_bytes_that_were_sent():
     long = b"\xdb\x00\x00\x00\x01x"  # a str32 of one character, which nobody would write that is in their right mind
     item = b"\x96\x08\xa0\x01\x00\xc0" + long
     other = msgpack.packb([8, "", 1, 0, None, [1, 2, 3], "more"])
     found = decode(b"\x01\x93" + item + other + msgpack.packb([8]))
-    assert [(received.body, received.size) for received in found] == [("x", 6), ([1, 2, 3], 4), (None, 0)]
+    assert [received.body for received in found] == [long, b"\x93\x01\x02\x03", b"\xc0"]
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_one_envelope_that_cannot_be_read_does_not_take_its_neighbours_with_it()
 
 
 def test_strange_fields_count_as_left_out():
-    assert decode(frame([6, 5, 1, 0, "meta"])) == [ReceivedEnvelope(6, "", 1, 0, {}, None, 0)]
+    assert decode(frame([6, 5, 1, 0, "meta"])) == [ReceivedEnvelope(6, "", 1, 0, {}, b"\xc0")]
 
 
 def test_plain_values_dataclasses_and_structs():
@@ -115,7 +115,7 @@ def test_plain_values_dataclasses_and_structs():
 
     now = datetime.datetime(2026, 1, 2, tzinfo=datetime.UTC)
     for value, plain in [(Point(1), {"x": 1}), (Order(Point(2)), {"at": {"x": 2}}), (now, now), ((1, b"x"), [1, b"x"])]:
-        [received] = decode(batch([envelope(Kind.REPLY, "", 1, 0, None, encode(value))]))
+        [received] = decode_whole(batch([envelope(Kind.REPLY, "", 1, 0, None, encode(value))]))
         assert received.body == plain
 
 

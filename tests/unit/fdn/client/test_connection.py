@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 import fdn
-from fdn.client.codec import Kind
+from fdn.client.codec import Kind, encode
 from fdn.client.connection import CloseSocket, LogNotice, OpenSocket, Phase
 from fdn.client.pending import Pending
 from tests.unit.fdn.client.virtual import ENDPOINTS, World, welcome
@@ -296,7 +296,7 @@ def test_after_a_goodbye_on_one_channel_replies_on_another_get_a_grace_period():
     world.hear("data", (Kind.REPLY, "", 1, 0, None, "in time"))
     assert world.core.next_deadline() == world.now + 0.25
     world.pass_time(0.25)
-    assert calls[0].result() == "in time"
+    assert calls[0].result() == encode("in time")
     assert "is stopping before it answered x" in str(calls[1].error)
     assert ("coordination", "tcp://n2:1") in world.dialled()
 

@@ -6,6 +6,7 @@ import msgpack
 import pytest
 
 import fdn
+from fdn.client.bodies import plain
 from fdn.client.codec import Kind, Meta, ReceivedEnvelope, decode, encode
 from fdn.client.connection import CloseSocket, LogNotice, OpenSocket
 from fdn.client.core import CancelJob, StartJob
@@ -72,7 +73,7 @@ def test_many_calls_at_once_on_one_connection(world: World):
     calls = [pending(world) for _ in range(3)]
     assert [each.id for each in world.sent("data")] == [call.number for call in calls]
     world.hear("data", *((Kind.REPLY, "", call.number, 0, None, n) for n, call in reversed(list(enumerate(calls)))))
-    assert [call.result() for call in calls] == [0, 1, 2]
+    assert [plain(call.result()) for call in calls] == [0, 1, 2]
 
 
 def test_a_call_carries_its_deadline_headers_and_streams(world: World):
@@ -110,7 +111,7 @@ def test_a_stream_is_granted_more_as_it_is_read(world: World):
     some = stream(world)
     world.sent("data")
     world.hear("data", *((Kind.ITEM, "", some.number, 0, None, n) for n in range(256)))
-    assert [world.core.take_item(some) for _ in range(127)] == list(range(127))
+    assert [plain(world.core.take_item(some)) for _ in range(127)] == list(range(127))
     assert world.sent("data") == []
     world.core.take_item(some)
     [credit] = world.sent("data")
@@ -190,7 +191,7 @@ def test_subscriptions_and_services_are_made_again(world: World):
     assert offered.to == "x"
     assert offered.body == {"version": "2", "capabilities": ["cpu", "gpu"], "concurrency": 64}
     world.hear("events", (Kind.EVENT, "a.b", box.number, 0, {7: "n2-1"}, 5))
-    assert box.take() == ("a.b", 5, "n2-1", -1, {}, False)
+    assert box.take() == ("a.b", encode(5), "n2-1", -1, {}, False)
 
 
 def test_events_that_may_be_lost_are_remembered(world: World):
@@ -259,7 +260,7 @@ def test_events_go_where_they_belong(world: World):
         world.core.receivers.subscribe(box)
     world.hear("events", (Kind.EVENT, "a", boxes[1].number, 0, {14: 2, 17: 3}, 1), (Kind.EVENT, "a", 7, 0, None, 2))
     assert [len(box) for box in boxes] == [0, 1]
-    assert boxes[1].take() == ("a", 1, "", 3, {}, True)
+    assert boxes[1].take() == ("a", encode(1), "", 3, {}, True)
     world.hear("events", (Kind.ERROR, "", boxes[0].number, 0, None, {"code": "overloaded", "message": "too slow"}))
     assert isinstance(boxes[0].error, fdn.Overloaded)
     world.sent("events")
@@ -283,7 +284,7 @@ def test_a_call_is_run_and_gets_a_reply(world: World):
     service = serve(world)
     call_in(world, 5, body={"a": 1}, meta={7: "n2-1", 11: {"h": "1"}})
     [job] = jobs(world)
-    assert (job.payload, job.caller, job.headers, service.running) == ({"a": 1}, "n2-1", {"h": "1"}, 1)
+    assert (plain(job.body), job.caller, job.headers, service.running) == ({"a": 1}, "n2-1", {"h": "1"}, 1)
     world.core.reply(job, 7, world.now)
     world.core.fail(job, ValueError("late"), world.now)
     assert [(each.kind, each.id, each.body) for each in world.sent("data")] == [(Kind.REPLY, 5, 7)]
@@ -372,7 +373,7 @@ def test_a_request_stream_is_granted_when_the_handler_is_ready(world: World):
     assert (credit.kind, credit.to, credit.id, credit.body) == (Kind.CREDIT, "request", 5, [256, 1024 * 1024])
     world.hear("data", *((Kind.ITEM, "request", 5, 0, None, n) for n in range(128)), (Kind.END, "request", 5))
     assert job.request is not None
-    assert [world.core.take_request(job) for _ in range(128)] == list(range(128))
+    assert [plain(world.core.take_request(job)) for _ in range(128)] == list(range(128))
     assert job.request.ended
 
 
@@ -437,7 +438,7 @@ def test_closing_fails_what_waits_and_can_be_used_again(world: World):
     again = pending(world)
     world.sent("data")
     world.hear("data", (Kind.REPLY, "", again.number, 0, None, 1))
-    assert again.result() == 1
+    assert again.result() == encode(1)
 
 
 # -- a node that drains
@@ -480,7 +481,7 @@ def test_a_client_dials_the_next_node_at_once_and_leaves_the_former_one_with_its
     assert serve_as_former(world) == [], "nothing new begins there"
     assert not world.hung()
     serve_as_former(world, (Kind.REPLY, "", first.number, 0, None, 1))
-    assert first.result() == 1
+    assert first.result() == encode(1)
     farewells = world.effects(CloseSocket)
     assert {effect.channel.split()[-1] for effect in farewells} == {"coordination", "data", "events"}
     assert all(effect.bye_frame for effect in farewells), "it says goodbye"

@@ -3,14 +3,14 @@ from typing import Any
 
 import pytest
 
-from fdn.client.codec import ReceivedEnvelope
+from fdn.client.codec import ReceivedEnvelope, encode
 from fdn.client.handlers import ClientContext, Handler
 from fdn.client.serving import ClientJob, ServedName
 from fdn.errors import BadRequest, ConfigError
 
 
 def call(function: Any, payload: Any = None, items: Any = None, **meta: Any) -> Any:
-    received = ReceivedEnvelope(5, "x", 1, 0, {7: "n1-1", 11: {"h": "1"}}, payload, 0)
+    received = ReceivedEnvelope(5, "x", 1, 0, {7: "n1-1", 11: {"h": "1"}}, encode(payload))
     return Handler("x", function).call(ClientJob(ServedName("x", 1), received, 1, 0.0), items)
 
 
@@ -38,7 +38,7 @@ def test_no_one_and_several_parameters():
     ],
 )
 def test_payloads_that_do_not_fit(function: Any, payload: Any):
-    with pytest.raises(BadRequest, match="takes"):
+    with pytest.raises(BadRequest, match=r"takes|does not fit"):
         call(function, payload)
 
 
@@ -76,7 +76,7 @@ def test_items_are_passed_to_handlers_that_declare_them():
         return "read"
 
     assert Handler("x", total).takes_items
-    assert call(total, 1, iter([2, 3])) == 6
+    assert call(total, 1, map(encode, [2, 3])) == 6
     assert Handler("x", method_total).takes_items
     assert not Handler("x", lambda items: 1).takes_items
 

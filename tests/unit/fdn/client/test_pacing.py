@@ -14,6 +14,7 @@ from fdn.transports.limits import Limits
 from fdn.transports.parcel import Parcel
 from fdn.transports.reply_batching import ListenerSender, SendOutcome
 from fdn.transports.wire.envelope import Envelope
+from tests.unit.fdn.client.virtual import opened
 
 VALUE = bytes(range(250)) * 40_000
 LARGE = encode(VALUE)
@@ -50,7 +51,7 @@ class Path:
         if self.outcome is SendOutcome.SENT:
             envelopes = decode(frame, attachments := [*map(bytes, attachments)])
             is_chunk = envelopes[0].kind == Kind.CHUNK
-            self.arrived += self._reader.on_batch(envelopes, attachments) if is_chunk else envelopes
+            self.arrived += map(opened, self._reader.on_batch(envelopes, attachments) if is_chunk else envelopes)
         return self.outcome
 
     def queue(self, *messages, welcome=WELCOME):

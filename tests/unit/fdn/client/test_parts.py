@@ -7,8 +7,10 @@ import msgpack
 import numpy
 import pytest
 
-from fdn.client.attachment_decoding import insert_attachments, on_ext
-from fdn.client.codec import Kind, decode, encode
+from fdn.client.attachment_decoding import on_ext
+from fdn.client.bodies import Attached, plain
+from fdn.client.codec import decode, encode
+from fdn.errors import BadRequest
 from fdn.values.arrays import describe
 
 VECTORS = json.loads((Path(__file__).parents[3] / "interop" / "vectors.json").read_text(encoding="utf-8"))
@@ -34,7 +36,7 @@ def value(meaning: Any) -> Any:
     return meaning
 
 
-def plain(body: Any) -> Any:
+def listed(body: Any) -> Any:
     return body.tolist() if isinstance(body, numpy.ndarray) else body
 
 
@@ -42,18 +44,20 @@ def plain(body: Any) -> Any:
 def test_the_specifications_valid_vectors_are_read(vector: dict[str, Any]):
     frame, *attachments = (bytes.fromhex(digits) for digits in vector["frames"])
     [received] = decode(frame, attachments)
-    assert plain(received.body) == value(vector["value"])
+    assert listed(plain(received.body)) == value(vector["value"])
 
 
 @pytest.mark.parametrize("vector", BAD)
 def test_the_specifications_invalid_vectors_are_dropped(vector: dict[str, Any]):
     frame, *attachments = (bytes.fromhex(digits) for digits in vector["frames"])
-    assert [each.kind for each in decode(frame, attachments)] == [Kind.UNDECODABLE]
+    [received] = decode(frame, attachments)
+    with pytest.raises(BadRequest, match="cannot decode"):
+        plain(received.body)
 
 
 def test_an_item_weighs_what_came_beside_it_too():
     frame = b"\x01" + msgpack.packb([[8, "", 7, 0, {6: [0]}, Ext(1, b"\0\0")], [8, "", 7, 0, None, b"ab"]])
-    assert [received.size for received in decode(frame, [bytes(100)])] == [104, 4]
+    assert [len(received.body) for received in decode(frame, [bytes(100)])] == [104, 4]
 
 
 @pytest.mark.parametrize("dtype", ["<f8", ">i2", "|b1", "<c16", "<M8[s]"])
@@ -95,12 +99,11 @@ def test_a_value_that_is_not_an_array_is_unchanged(data: bytes):
     ],
 )
 def test_a_body_cannot_take_what_is_not_there_or_take_it_twice(body: Any):
-    with pytest.raises(ValueError, match=r".+"):
-        insert_attachments(body, [0], [b"abcd"])
+    with pytest.raises(BadRequest, match="cannot decode"):
+        plain(Attached(msgpack.packb(body), [b"abcd"]))
 
 
 def test_an_array_lies_over_what_came():
     dtype, shape, order, octets = describe(numpy.arange(3.0))
-    body, size = insert_attachments(Ext(2, msgpack.packb([dtype, shape, order, 0])), [0], [bytes(octets)])
+    body = plain(Attached(msgpack.packb(Ext(2, msgpack.packb([dtype, shape, order, 0]))), [bytes(octets)]))
     assert body.tolist() == [0.0, 1.0, 2.0]
-    assert size == 24

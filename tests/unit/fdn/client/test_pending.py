@@ -3,12 +3,13 @@ from typing import Any
 import pytest
 
 import fdn
-from fdn.client.codec import Kind, ReceivedEnvelope
+from fdn.client.bodies import plain
+from fdn.client.codec import Kind, ReceivedEnvelope, encode
 from fdn.client.pending import WINDOW_ITEMS, Pending, ReplyStream
 
 
-def received(kind: int, body: Any = None, size: int = 1) -> ReceivedEnvelope:
-    return ReceivedEnvelope(kind, "", 1, 0, {}, body, size)
+def received(kind: int, body: Any = None) -> ReceivedEnvelope:
+    return ReceivedEnvelope(kind, "", 1, 0, {}, encode(body) if kind in (Kind.REPLY, Kind.ITEM) else body)
 
 
 def pending() -> Pending:
@@ -20,7 +21,7 @@ def stream() -> ReplyStream:
 
 
 def items(of: ReplyStream) -> list[Any]:
-    return [of.reply.take() for _ in range(len(of.reply))]
+    return [plain(of.reply.take()) for _ in range(len(of.reply))]
 
 
 def test_the_first_reply_settles_a_call():
@@ -29,7 +30,7 @@ def test_the_first_reply_settles_a_call():
     assert not call.on_reply(received(Kind.REPLY, 5))
     call.on_reply(received(Kind.REPLY, 6))
     call.fail(fdn.Error("late"))
-    assert (call.over, call.result(), woken) == (True, 5, [1])
+    assert (call.over, plain(call.result()), woken) == (True, 5, [1])
 
 
 def test_an_error():
@@ -63,7 +64,7 @@ def test_items_and_the_end():
 
 def test_a_single_reply_is_a_stream_of_one_item():
     some = stream()
-    some.on_reply(received(Kind.REPLY, 5, size=0))
+    some.on_reply(received(Kind.REPLY, 5))
     assert (some.over, items(some)) == (True, [5])
 
 

@@ -11,7 +11,7 @@ from fdn.errors import ConfigError, Error
 def received(number: int = 1, deadline_ms: int = 0, **meta: Any) -> ReceivedEnvelope:
     keys = {"origin": 7, "headers": 11, "window": 18, "streams": 19}
     return ReceivedEnvelope(
-        Kind.CALL, "x", number, deadline_ms, {keys[name]: value for name, value in meta.items()}, "body", 0
+        Kind.CALL, "x", number, deadline_ms, {keys[name]: value for name, value in meta.items()}, b"body"
     )
 
 
@@ -22,7 +22,7 @@ def job(service: ServedName, number: int = 1, **settings: Any) -> ClientJob:
 def test_a_job_reflects_its_call():
     service = ServedName("x", 1)
     some = job(service, 5, deadline_ms=2500, origin="n1-1", headers={"a": "b"}, window=[1, 100], streams=True)
-    assert (some.number, some.payload, some.caller, some.headers) == (5, "body", "n1-1", {"a": "b"})
+    assert (some.number, some.body, some.caller, some.headers) == (5, b"body", "n1-1", {"a": "b"})
     assert some.deadline_at == 102.5
     assert some.request is not None
     some.reply.sent(5)

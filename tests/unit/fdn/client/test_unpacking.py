@@ -6,9 +6,9 @@ import msgpack
 import pytest
 
 import fdn
-from fdn.client.codec import Kind, batch, decode, encode, encode_send_options, envelope
-from fdn.client.connection import LogNotice
-from fdn.client.inbox import Inbox
+from fdn.client.bodies import plain
+from fdn.client.codec import Kind, array, batch, encode, encode_send_options, envelope
+from fdn.testing import Cluster, virtual
 from tests.unit.fdn.client.test_core import pending, stream
 from tests.unit.fdn.client.virtual import World
 
@@ -33,28 +33,36 @@ def world():
 
 def test_tuple_keys_arrive_as_tuples():
     value = [{(1, (2, "b")): [3]}]
-    assert decode(frame((Kind.REPLY, 1, encode(value))))[0].body == value
+    assert plain(encode(value)) == value
 
 
 @pytest.mark.parametrize("bad", BAD.values(), ids=BAD)
 def test_an_undecodable_value_spoils_only_itself(world, bad):
-    spoilt, good, items, inbox = pending(world), pending(world), stream(world), Inbox("x", "", 7, None)
-    world.core.receivers.subscribe(inbox)
-    world.sent("data")
+    spoilt, failed, good, items = pending(world), pending(world), pending(world), stream(world)
     data = frame(
         (Kind.REPLY, spoilt.number, bad),
+        (Kind.ERROR, failed.number, bad),
+        (Kind.CORE, 0, bad),
         (Kind.ITEM, items.number, b"\x01"),
-        (Kind.ITEM, items.number, bad),
-        (Kind.CALL, 9, bad),
         (Kind.REPLY, good.number, b"\x02"),
     )
     world.core.on_frame("data", data, world.now)
-    assert (good.result(), items.reply.take()) == (2, 1)
-    assert all("cannot decode" in str(error) for error in (spoilt.error, items.reply.error))
-    assert [(each.kind, each.id) for each in world.sent("data")] == [(Kind.CANCEL, items.number), (Kind.ERROR, 9)]
-    world.core.on_frame("events", frame(*((Kind.EVENT, 7, body) for body in (b"\x01", bad, bad, b"\x02"))), world.now)
-    assert [(event.payload, event.missed) for event in (inbox.take(), inbox.take())] == [(1, 0), (2, 2)]
-    assert len(world.effects(LogNotice)) == 1
+    assert (plain(good.result()), plain(items.reply.take())) == (2, 1)
+    for call in spoilt, failed:
+        with pytest.raises(fdn.BadRequest, match="cannot decode"):
+            plain(call.result())
+
+
+@pytest.mark.parametrize("is_run", [False, True])
+@pytest.mark.parametrize("bad", BAD.values(), ids=BAD)
+@virtual
+async def test_an_undecodable_event_costs_no_other(bad, is_run, caplog):
+    async with Cluster(1) as cluster, cluster.client() as client, await client.subscribe("x") as events:
+        number, bodies = events._inbox.number, (b"\x01", bad, bad, b"\x02")
+        envelopes = [(Kind.RUN, number, array(bodies))] if is_run else [(Kind.EVENT, number, it) for it in bodies]
+        client._core.on_frame("events", frame(*envelopes), client._clock())
+        assert [(it.payload, it.missed) for it in (await anext(events), await anext(events))] == [(1, 0), (2, 2)]
+    assert "cannot decode" in caplog.text
 
 
 @pytest.mark.parametrize(

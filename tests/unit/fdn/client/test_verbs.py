@@ -6,7 +6,7 @@ import pytest
 
 import fdn
 from fdn.client.client_operations import END
-from fdn.client.codec import Kind, Meta, ReceivedEnvelope
+from fdn.client.codec import Kind, Meta, ReceivedEnvelope, encode
 from fdn.client.connection import LogNotice
 from fdn.client.core import StartJob
 from fdn.client.pending import ReplyStream
@@ -244,8 +244,8 @@ def test_items_until_the_end(world: World):
     world.hear(
         "data", (Kind.ITEM, "", call.id, 0, None, 1), (Kind.ITEM, "", call.id, 0, None, 2), (Kind.END, "", call.id)
     )
-    assert first.value() == 1
-    assert world.run(world.verbs.next_item(stream, None)).value() == 2
+    assert first.value() == encode(1)
+    assert world.run(world.verbs.next_item(stream, None)).value() == encode(2)
     assert world.run(world.verbs.next_item(stream, None)).value() is END
 
 
@@ -256,7 +256,7 @@ def test_the_longest_silence(world: World):
         read = world.run(world.verbs.next_item(stream, 2.0))
         world.pass_time(1.5)
         world.hear("data", (Kind.ITEM, "", call.id, 0, None, number))
-        assert read.value() == number
+        assert read.value() == encode(number)
     silent = world.run(world.verbs.next_item(stream, 2.0))
     world.pass_time(2.0)
     with pytest.raises(fdn.DeadlineExceeded, match="no item in 2 s"):
@@ -268,7 +268,7 @@ def test_a_stream_fails_behind_what_came(world: World):
     call = only(world.sent("data"))
     world.hear("data", (Kind.ITEM, "", call.id, 0, None, 1))
     world.lose("data")
-    assert world.run(world.verbs.next_item(stream, None)).value() == 1
+    assert world.run(world.verbs.next_item(stream, None)).value() == encode(1)
     with pytest.raises(fdn.Unreachable, match="was lost"):
         world.run(world.verbs.next_item(stream, None)).value()
     assert isinstance(stream, ReplyStream)
@@ -284,9 +284,9 @@ def test_items_of_the_caller_keep_to_the_window(world: World):
     assert put.value() is True
     second = world.run(world.verbs.put_item(call, 2))
     assert second.waits
-    answer(world, ReceivedEnvelope(0, "", number, 0, {}, None, 0), "enough")
+    answer(world, ReceivedEnvelope(0, "", number, 0, {}, None), "enough")
     assert second.value() is False
-    assert world.run(world.verbs.wait_for_reply(call)).value() == "enough"
+    assert world.run(world.verbs.wait_for_reply(call)).value() == encode("enough")
     assert world.run(world.verbs.put_item(call, 3)).value() is False
 
 
@@ -312,7 +312,7 @@ def test_subscribing_waits_for_the_node(world: World):
     world.hear("events", (Kind.EVENT, "a.b", sent.id, 0, None, 1), (Kind.REPLY, "", sent.id, 0, None, ["n3"]))
     inbox = wanted.value()
     assert inbox.unaware == ("n3",)
-    assert world.run(world.verbs.next_event(inbox, world.now)).value().payload == 1
+    assert world.run(world.verbs.next_event(inbox, world.now)).value().payload == encode(1)
     read = world.run(world.verbs.next_event(inbox, world.now + 1.0))
     assert read.waits
     world.pass_time(1.0)
@@ -345,7 +345,7 @@ def test_events_that_came_are_read_before_the_error(world: World):
     world.hear("events", (Kind.REPLY, "", number, 0, None, []), (Kind.EVENT, "a.b", number, 0, None, 1))
     world.hear("events", (Kind.ERROR, "", number, 0, None, {"code": "overloaded", "message": "too slow"}))
     inbox = wanted.value()
-    assert world.run(world.verbs.next_event(inbox, world.now)).value().payload == 1
+    assert world.run(world.verbs.next_event(inbox, world.now)).value().payload == encode(1)
     with pytest.raises(fdn.Overloaded):
         world.run(world.verbs.next_event(inbox, world.now)).value()
 
@@ -490,7 +490,7 @@ def test_a_handler_reads_items_and_yields_items(world: World):
     assert only(world.sent("data")).to == "request"
     assert read.waits
     world.hear("data", (Kind.ITEM, "request", 5, 0, None, "a"))
-    assert read.value() == "a"
+    assert read.value() == encode("a")
     assert world.run(world.verbs.put_reply(run.job, "A")).value() is True
     second = world.run(world.verbs.put_reply(run.job, "B"))
     assert second.waits

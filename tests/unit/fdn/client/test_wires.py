@@ -79,7 +79,7 @@ def test_calls_there_and_back(hand: Hand):
     hand.connect()
     calls = [hand.call(number) for number in range(2000)]
     hand.pump_until(lambda: all(call.over for call in calls))
-    assert [call.result() for call in calls] == list(range(2000))
+    assert [call.result() for call in calls] == [*map(encode, range(2000))]
 
 
 def test_a_push_sends_without_waiting_for_a_descriptor(hand: Hand, node: FakeNode):
@@ -96,7 +96,7 @@ def test_data_received_before_the_end_is_read_before_the_end_is_reported(hand: H
     node.hears("data", 5)
     node.close(linger_ms=5000)
     hand.pump_until(lambda: call.over)
-    assert call.result() == "answer me"
+    assert call.result() == encode("answer me")
     hand.pump_until(lambda: hand.core.connection.phase.name == "IDLE")
     assert hand.watched == set()
 

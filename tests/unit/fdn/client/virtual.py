@@ -6,6 +6,7 @@ from typing import Any
 
 import msgpack
 
+from fdn.client.bodies import Body, Run, plain
 from fdn.client.client_operations import ClientOperations
 from fdn.client.client_stops import ClientStops
 from fdn.client.codec import ReceivedEnvelope, decode
@@ -15,7 +16,7 @@ from fdn.client.publish_operations import PublishOperations
 from fdn.client.signals import Wait
 from tests.unit.fdn.client.fake_node import FEATURES
 
-__all__ = ("Running", "World", "welcome")
+__all__ = ("Running", "World", "decode_whole", "opened", "welcome")
 
 
 ENDPOINTS = {"coordination": "tcp://n1:1", "data": "tcp://n1:3", "events": "tcp://n1:4"}
@@ -28,6 +29,17 @@ def welcome(
     who = {"node": "n1-1", "name": "n1", "endpoints": endpoints or ENDPOINTS} | identity
     body = {"version": 1, "cluster": "fdn", "identity": who, "epoch": 1, "credit": credit, "features": FEATURES}
     return 2, "", 0, 0, None, body
+
+
+def decode_whole(frame: bytes) -> list[ReceivedEnvelope]:
+    """Return the envelopes of a frame, with their payloads as plain values."""
+    return [*map(opened, decode(frame))]
+
+
+def opened(received: ReceivedEnvelope) -> ReceivedEnvelope:
+    """Return an envelope with its payload as plain values."""
+    body = received.body.packed if isinstance(received.body, Run) else received.body
+    return received._replace(body=plain(body)) if isinstance(body, Body) else received
 
 
 class World:
@@ -70,7 +82,7 @@ class World:
     def sent(self, channel: str) -> list[ReceivedEnvelope]:
         """What goes out on a channel now."""
         frames = iter(lambda: self.links[channel].next_frame(self.now), None)
-        return [each for frame in frames for each in decode(frame)]
+        return [each for frame in frames for each in decode_whole(frame)]
 
     def hear(self, channel: str, *envelopes: Any) -> None:
         """These come in, as one batch."""

@@ -11,7 +11,7 @@ import pydantic
 import pytest
 
 import fdn
-from fdn.client import codec
+from fdn.client import bodies
 from fdn.messages.encoding import encode_inline
 from fdn.services.actors.state_codec import StateCodec
 from fdn.testing import Cluster, virtual
@@ -148,9 +148,8 @@ async def test_an_older_subscriber_misses_only_the_events_that_it_cannot_read(mo
 
 def test_a_client_reports_a_broken_description():
     broken = encode_inline(rows(1)).replace(b"<i4", b"|O8")
-    [received] = codec.decode(codec.batch([codec.envelope(codec.Kind.REPLY, "", 1, 0, None, broken)]))
-    assert received.kind == codec.Kind.UNDECODABLE
-    assert "|O8" in received.body[1]
+    with pytest.raises(fdn.BadRequest, match=r"\|O8"):
+        bodies.plain(broken)
 
 
 class Hidden(pydantic.BaseModel, arbitrary_types_allowed=True):
