@@ -363,7 +363,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             return cast("DurableSubscription[Any]", subscription)
         check_concurrency(handler, concurrency, ordered_by)
         retries = subscription_retries(retries, handler)
-        decode = decode_as(payload)
+        decode = decode_as(payload, selects=True)
         notify: Callable[[], object] = bool
         if on_gap is not None:
             from fdn.client.gap_notices import GapNotices

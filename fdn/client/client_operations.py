@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 from fdn.client.bodies import Body, plain
 from fdn.client.call_retries import CallRetries
 from fdn.client.client_link import ClientLink
-from fdn.client.codec import Encoded, Meta, encode, headers_of, valid_target
+from fdn.client.codec import Meta, encode, headers_of, valid_target
 from fdn.client.connection import CHANNELS, Phase
 from fdn.client.core import Core
 from fdn.client.inbox import ClientEvent, Inbox
@@ -40,10 +40,10 @@ from fdn.errors import (
     Unreachable,
     retry_needs_s,
 )
-from fdn.messages.payload_samples import PayloadSamples
 from fdn.messages.subject_matching import valid_pattern, valid_queue, warn_of_mqtt
 from fdn.metrics.error_share import blame_caller, blame_handler
 from fdn.values.durations import NO_LIMIT_S, Duration, to_seconds
+from fdn.values.type_notes import always_note, is_noted, without_notes
 
 if TYPE_CHECKING:
     from fdn.client.flow_waits import FlowWaits
@@ -97,8 +97,6 @@ class ClientOperations:
         self._is_strict = is_strict
         self._warnings_off = warnings_off
         self.write_warning: Callable[[str], object] | None = None  # takes the warnings in place of their logger
-        # Inspects the first payloads to each target for lossy values. After that, the target is `settled`.
-        self._samples = PayloadSamples()
         self.core = core
         self.timeout_s = timeout_s
         self.progress_timeout_s = 0.0
@@ -129,9 +127,13 @@ class ClientOperations:
         """Return `progress_timeout_s`, or 0 if the running code has a deadline."""
         return 0.0 if has_deadline() else self.progress_timeout_s
 
-    def _warn(self, kind: Any, place: str, detail: str) -> None:
-        """Log a warning. Passing this method as a callback does not yet import the warning log."""
-        self.warnings.warn(kind, place, detail)
+    def body_of(self, target: str, payload: Any) -> bytes:
+        """Encode a payload before the wait for a connection. Afterwards, pass the body through `readable`."""
+        return encode(payload, None if target.startswith("fdn.") else always_note)
+
+    def readable(self, body: bytes) -> bytes:
+        """Return a body without its type notes if a node may not read them. Only a connected client knows that."""
+        return without_notes(body) if is_noted(body) and not self.core.may_note() else body
 
     def connect(self, wait: Duration = 0.0) -> Steps[None]:
         """Wait until the handshake with a node has succeeded. Dial unreachable seeds again for the time `wait`."""
@@ -166,9 +168,8 @@ class ClientOperations:
         if channel not in CHANNELS or not self.can_send_now(channel, target) or Meta.MATCH in send_options:
             return None
         valid_target(target)
-        if target not in self._samples.settled:
-            self._samples.inspect(target, payload, self._warn)
-        body, core = encode(payload), self.core
+        core = self.core
+        body = encode(payload, None if target.startswith("fdn.") else core.may_note)
         pending = Pending(target, channel, core.new_number(), self.deadline_at(timeout))
         # With this count, `call` can tell whether the client has moved since the attempt began.
         pending.moves = core.failover.moves
@@ -195,9 +196,7 @@ class ClientOperations:
         valid_target(target)
         if channel not in CHANNELS:
             raise BadRequest(f"channel={channel!r}", hint=f"expected one of {', '.join(CHANNELS)}")
-        if target not in self._samples.settled:
-            self._samples.inspect(target, payload, self._warn)
-        body = begun.outgoing.body if begun and begun.outgoing else encode(payload)
+        body = begun.outgoing.body if begun and begun.outgoing else self.body_of(target, payload)
         headers = headers_of(headers)
         deadline_at = begun.deadline_at if begun else self.deadline_at(timeout)
         if channel == "coordination" and send_options and Meta.MATCH in send_options:
@@ -210,7 +209,8 @@ class ClientOperations:
                 if pending is None:
                     link = yield from self.wait_sendable(channel, deadline_at, target)
                     pending = Pending(target, link.name, self.core.new_number(), deadline_at)
-                    self.core.call(pending, body, headers=headers, send_options=retries.with_retries_left(send_options))
+                    options = retries.with_retries_left(send_options)
+                    self.core.call(pending, self.readable(body), headers=headers, send_options=options)
                 try:
                     return (yield from self.wait_for_reply(pending))
                 finally:
@@ -285,9 +285,8 @@ class ClientOperations:
         if not self.can_send_now("data", target) or Meta.MATCH in send_options:
             return False
         valid_target(target)
-        if target not in self._samples.settled:
-            self._samples.inspect(target, payload, self._warn)
-        self.core.cast(target, encode(payload), headers and headers_of(headers), send_options)
+        body = encode(payload, None if target.startswith("fdn.") else self.core.may_note)
+        self.core.cast(target, body, headers and headers_of(headers), send_options)
         return True
 
     def cast(
@@ -299,11 +298,9 @@ class ClientOperations:
     ) -> Steps[None]:
         """Queue a cast, after waiting for the connection and for space in the send queue."""
         valid_target(target)
-        if target not in self._samples.settled and type(payload) is not Encoded:
-            self._samples.inspect(target, payload, self._warn)
-        body, headers = encode(payload), headers_of(headers)
+        body, headers = self.body_of(target, payload), headers_of(headers)
         yield from self.wait_sendable_one_way("data", target)
-        self.core.cast(target, body, headers, send_options)
+        self.core.cast(target, self.readable(body), headers, send_options)
 
     def cast_each(self, target: str, payloads: Iterable[Any], send_options: Mapping[int, Any]) -> Steps[None]:
         """Queue a cast for each payload. The driver sends when the queue is full, and at the end."""
@@ -330,7 +327,7 @@ class ClientOperations:
         `total_timeout_s` is the time limit of a whole reply stream, in seconds; None sets no limit.
         """
         valid_target(target)
-        body, headers = encode(payload), headers_of(headers)
+        body, headers = self.body_of(target, payload), headers_of(headers)
         deadline_at = self.deadline_at(timeout)
         yield from self.wait_sendable("data", deadline_at, target)
         made = ReplyStream if streams_reply else Pending
@@ -342,7 +339,9 @@ class ClientOperations:
                 **(send_options or {}),
                 Meta.REPLY_MS: int(1000 * min(self.timeout_of(timeout), NO_LIMIT_S)),
             }
-        self.core.call(pending, body, headers=headers, streams=streams_request, send_options=send_options)
+        self.core.call(
+            pending, self.readable(body), headers=headers, streams=streams_request, send_options=send_options
+        )
         return pending
 
     def next_item(self, stream: ReplyStream, timeout: Duration | None) -> Steps[Any]:
@@ -374,7 +373,7 @@ class ClientOperations:
 
         Return False if the call has ended, or its deadline has passed.
         """
-        body = encode(value)
+        body = encode(value, None if pending.target.startswith("fdn.") else self.core.may_note)
         send_queue = self.core.link_of(pending).send_queue
         while not pending.over and not (pending.request.may_send and not send_queue.full):
             if self._clock() >= pending.deadline_at:
@@ -541,7 +540,7 @@ class ClientOperations:
         """Send one item of a reply stream, after waiting for credit. Return False if the job is over."""
         send_queue = job.link.send_queue
         try:
-            send_queue.check_size(body := encode(value))
+            send_queue.check_size(body := encode(value, self.core.may_note, is_result=True))
         except Error as error:
             blame_handler(error)
             raise

@@ -52,6 +52,7 @@ class CoreJobs:
     _effects: list[ConnectionEffect | StartJob | CancelJob]
     _services: dict[str, ServedName]
     _backlogged_count: int
+    may_note: Callable[[], bool]
     confirm: Callable[[ClientLink], Confirmation]
 
     # -- called by the driver
@@ -81,7 +82,7 @@ class CoreJobs:
             self._finish_job(job, Kind.REPLY, b"", now)
             return
         try:
-            body = encode(value)
+            body = encode(value, self.may_note, is_result=True)
             job.link.send_queue.check_size(body)
         except BadRequest as error:
             self.fail(job, blame_handler(error), now)

@@ -438,9 +438,9 @@ def _after_fork() -> None:
 os.register_at_fork(after_in_child=_after_fork)
 
 
-def decode_as(kind: Any) -> Decode:
-    """Return the function that decodes a body as the type in `returns=`. None is no type."""
-    return plain if kind is None else _typed().decode_as(kind)
+def decode_as(kind: Any, *, selects: bool = False) -> Decode:
+    """Return the function that decodes a body as the type in `returns=` or `payload=`. None is no type."""
+    return plain if kind is None else _typed().decode_as(kind, selects)
 
 
 @functools.cache

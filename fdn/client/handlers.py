@@ -108,7 +108,11 @@ class Handler:
             BadRequest: The payload does not match the parameters.
         """
         signature = self._signature
-        arguments = signature.arguments(node_body(job.body))
+        try:
+            arguments = signature.arguments(node_body(job.body))
+        except BadRequest:
+            job.service.dropped += not job.number  # counts only casts
+            raise
         injected: dict[str, Any] = {}
         if signature.stream_name is not None:
             injected[signature.stream_name] = _decoded(items, signature.stream_decoder)

@@ -25,6 +25,7 @@ from fdn.client.signals import Wait
 from fdn.errors import BadRequest, Error, NotFound, Unreachable, may_have_run
 from fdn.messages.published import Published
 from fdn.messages.subject_matching import PatternTrie, valid_event_id, valid_subject
+from fdn.values.type_notes import always_note
 
 __all__ = ("PublishOperations",)
 
@@ -64,7 +65,7 @@ class PublishOperations:
             return False
         if self._stored_as_of != core.stream_changes or self._is_stored(subject):
             return False
-        body = encode(payload)
+        body = encode(payload, core.may_note)
         if headers and headers != self._checked_headers:
             self._checked_headers = {**headers_of(headers)}
         core.publish(subject, body, headers and self._checked_headers, send_options)
@@ -83,9 +84,10 @@ class PublishOperations:
         A caller that may repeat the event passes `retry_id`, by which that stream deduplicates it.
         """
         valid_subject(subject)
-        body, headers = encode(payload), headers_of(headers)
+        body, headers = encode(payload, always_note), headers_of(headers)
         if not self._operations.can_send_now("events", subject):
             yield from self._operations.wait_sendable_one_way("events", subject)
+        body = self._operations.readable(body)
         if (
             not self._core.stream_changes
             # No id and no redelivery. None means that no stream stores the subject.
@@ -123,7 +125,7 @@ class PublishOperations:
         if timeout_s:
             pending.deadline_at = self._clock() + timeout_s
         meta = {**send_options, Meta.DEDUP_ID: retry_id or self._id_of(pending)}
-        self._send_event(pending, encode(payload), None, meta, False)
+        self._send_event(pending, encode(payload, self._core.may_note), None, meta, False)
         return pending
 
     def finish_storing(self, pending: Pending, send_options: Mapping[int, Any]) -> Steps[None]:
@@ -157,7 +159,7 @@ class PublishOperations:
         if delivery == _DELIVERIES[0] and id is None:
             yield from self.publish(subject, payload, headers, send_options)
             return None
-        body, headers = encode(payload), headers_of(headers)
+        body, headers = encode(payload, always_note), headers_of(headers)
         # every node gets the same origin and sequence number, so that a duplicate is recognised
         if delivery == _DELIVERIES[2]:
             # A number from 1 to 2**63 - 1.
@@ -166,6 +168,7 @@ class PublishOperations:
         yield from self._operations.wait_unfenced("events", subject)
         deadline_at = self._operations.deadline_at(None)
         yield from self._operations.wait_sendable("events", deadline_at, subject, is_one_way=True, is_acknowledged=True)
+        body = self._operations.readable(body)
         if (
             self._operations.current_progress_timeout_s()
         ):  # the wait for the receiver leaves the acknowledgement its time

@@ -19,9 +19,9 @@ from fdn.values.tables import TableTuple
 __all__ = ("decode_as", "decode_with", "make_proxy", "members_of", "node_body", "parse_match")
 
 
-def decode_as(kind: Any, **options: bool) -> Decode:
-    """Return a function that decodes a body as `kind`, as on a node. `options` are those of `decoder_for`."""
-    return functools.partial(decode_with, decoder_for(kind, **options))
+def decode_as(kind: Any, selects: bool) -> Decode:
+    """Return a function that decodes a body as `kind`, as on a node. `selects` is that of `decoder_for`."""
+    return functools.partial(decode_with, decoder_for(kind, selects=selects))
 
 
 def decode_with(decoder: "msgspec.msgpack.Decoder[Any]", body: Body) -> Any:

@@ -39,6 +39,7 @@ from fdn.sync.deferred_sends import LOGGING_DEADLOCK, POLL_S, DeferredSends
 from fdn.sync.io_thread import ClientIoThread, WatchedDescriptors
 from fdn.sync.log_queue import LogQueue
 from fdn.values.monotonic_clock import monotonic
+from fdn.values.type_notes import always_note
 
 if TYPE_CHECKING:
     from fdn.client.direct import DirectCalls
@@ -300,7 +301,7 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
         return connection.phase is Phase.READY or (connection.phase is not Phase.IDLE and not connection.fails_fast)
 
     def _snapshot(self, payload: Any) -> tuple[Any, int]:
-        body = encode(payload)
+        body = encode(payload, always_note)
         return Encoded(body), len(body)
 
     def _pass_interrupted_sender(self) -> None:

@@ -3,13 +3,13 @@
 import contextvars
 import inspect
 from asyncio import sleep
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 
 import pytest
 
 import fdn
 from tests.contract.app import Point, Shapes
-from tests.contract.forms import PATIENCE_S, Inbox, resolved, warnings
+from tests.contract.forms import PATIENCE_S, Inbox, resolved
 
 
 async def case_members_are_listed(api, scene):
@@ -120,12 +120,8 @@ async def case_a_served_function_answers(api, scene):
     cents, headers = await api.call(scene.name, 50, headers={"tenant": "a"})
     assert cents == 100
     scene.differs("A call in a handler forwards the incoming headers", headers == {"tenant": "a"})
-    refused = False
-    try:
+    with pytest.raises(fdn.BadRequest):
         await api.call(scene.name, "fifty")
-    except fdn.BadRequest:
-        refused = True
-    scene.differs("A service refuses a value of the wrong plain type", refused)
 
 
 async def case_many_casts_arrive(api, scene):
@@ -157,17 +153,6 @@ async def case_handlers_run_at_once_keep_the_order_of_a_key_and_drain(api, scene
     await subscription.drain()
     assert sorted(ended, key=lambda it: it[0]) == ["a1", "a2", "b1"]
     assert subscription.pending == 0
-
-
-async def case_a_wrong_plain_type_is_refused_or_warned_of(api, scene):
-    async def twice(cents: int):
-        return 2 * cents
-
-    await resolved(api.serve(scene.name, twice))
-    result = None
-    with warnings() as warned, suppress(fdn.BadRequest):
-        result = await api.call(scene.name, "fifty")
-    assert (result, warned) == (("fiftyfifty", ["wrong_plain_type"]) if scene.is_client else (None, []))
 
 
 async def case_each_message_begins_in_a_clean_context(api, scene):

@@ -171,13 +171,6 @@ async def validator_result_unused(face, cluster):
     await face.submit(take, code="A")
 
 
-async def wrong_plain_type(face, cluster):
-    async def scale(factor: float, limit: int = None) -> None: ...  # noqa: RUF013
-
-    await cluster.client().serve("scale", scale)
-    await face.call("scale", [1, None])
-
-
 @pytest.mark.parametrize("is_client", [False, True])
 @pytest.mark.parametrize("kind", [it.id for area in AREAS for it in kinds_of(area) if it.is_refused])
 @virtual

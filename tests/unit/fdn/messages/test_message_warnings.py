@@ -6,7 +6,6 @@ import contextvars
 import functools
 import threading
 from collections.abc import AsyncIterator
-from typing import Any, Literal
 
 import pytest
 
@@ -147,32 +146,6 @@ async def test_a_block_whose_steps_run_in_copies_of_the_context(caplog):
         with reported(caplog, "block_loses_context"):
             interleave(lambda generator: contextvars.copy_context().run(next, generator, None))
             assert "dependency" in caplog.text
-
-
-@STRICT
-@virtual
-async def test_a_wrong_plain_type_for_a_clients_handler(strict, caplog):
-    cases = [
-        (int, 50, "secret"),
-        (float, 1, None),
-        (str | None, None, b"secret"),
-        (list[int], [1], [1, "secret"]),
-        (dict[str, list[float]] | None, {"a": [1.5]}, {"a": ["secret"]}),
-        (list[int] | list[str], ["a"], [1, "secret"]),
-        (dict[str, Any], {"a": None}, []),
-        (Literal["a", "b"], "a", 1),
-    ]
-    async with Cluster(1) as cluster, cluster.client(strict=strict) as client:
-        for number, (kind, right, wrong) in enumerate(cases):
-
-            def echo(value, limit=None):
-                return value
-
-            echo.__annotations__ = {"value": kind, "limit": int}
-            await client.serve(f"echo{number}", echo)
-            assert await client.call(f"echo{number}", [right, None]) == right
-            with reported(caplog, "wrong_plain_type", strict):
-                assert await client.call(f"echo{number}", [wrong]) == wrong
 
 
 @pytest.mark.parametrize("verb", ["call", "cast", "publish"])
