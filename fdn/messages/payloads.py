@@ -19,7 +19,7 @@ from fdn.messages.plain_values import plain_packed
 from fdn.messages.post_decode import completing
 from fdn.messages.pydantic_models import decodable, load_model
 from fdn.messages.typed_decoder import TypedDecoder
-from fdn.messages.value_notes import Unfit, describer_of, note_of, result_note_of
+from fdn.messages.value_notes import Unfit, describer_of, note_of
 from fdn.transports.buffer_ownership import owned_parcel
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, Body, Parcel
 from fdn.transports.wire.envelope import NIL, Envelope
@@ -102,7 +102,7 @@ def encode_value(value: Any, may_note: Callable[[], bool], kind: Any = Any, is_r
     if kind is Any and describer_of(cls, True) is None:
         return encode(value)
     try:
-        note = result_note_of(value, kind) if is_result else note_of(value, kind)
+        note = note_of(value, kind, is_result)
     except _UNENCODABLE as error:
         raise _unsendable(value, error) from error
     body = encode(value)
@@ -119,7 +119,7 @@ def packed_value(value: object, may_note: Callable[[], bool], kind: Any = Any, i
     Raises:
         TypeError, ValueError, OverflowError, RecursionError: The value cannot be encoded, or cannot arrive equal.
     """
-    note = result_note_of(value, kind) if is_result else note_of(value, kind)
+    note = note_of(value, kind, is_result)
     packed = encode_inline(value)
     return packed if note is None or not may_note() else with_note(packed, note)
 

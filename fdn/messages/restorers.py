@@ -20,7 +20,7 @@ from fdn.messages.expectations import ANYTHING, Expectation, class_of, fields_of
 from fdn.messages.value_notes import Unfit
 from fdn.values.type_notes import SHARED_NOTE_BYTES_MAX, Note, NoteKind, TextKind, read_note
 
-__all__ = ("Reader", "Restorer", "read_noted")
+__all__ = ("Reader", "Reading", "Restorer", "read_noted")
 
 Restorer: TypeAlias = Callable[[Any], Any]
 
@@ -45,6 +45,18 @@ class _Context(NamedTuple):
     selects: bool
 
 
+class Reading(NamedTuple):
+    """The effect of one note under one annotation.
+
+    Attributes:
+        restore: The restorer of the plain value; None if the annotation restores everything.
+        set_zones: A quicker alternative, which takes the typed value; or None.
+    """
+
+    restore: Restorer | None
+    set_zones: Restorer | None
+
+
 class Reader:
     """Applies notes for one annotation.
 
@@ -56,23 +68,25 @@ class Reader:
     def __init__(self, expected: Expectation, convert: Callable[[Any, Any], Any], selects: bool) -> None:
         self._expected = expected
         self._context = _Context(convert, selects)
-        self._known: dict[bytes, Restorer | None] = {}
+        self._known: dict[bytes, Reading] = {}
 
-    def restorer(self, packed_note: bytes) -> Restorer | None:
-        """Return the restorer of an encoded note, or None if the annotation restores everything.
+    def reading(self, packed_note: bytes) -> Reading:
+        """Return how to apply an encoded note.
 
         This method and the restorer raise `ValueError` for an invalid note, and for a value that must be refused.
         """
-        if packed_note in self._known:
-            return self._known[packed_note]
-        compile_note = _guarded(lambda note: _restorer(note, self._expected, self._context))
-        restore = compile_note(read_note(packed_note))
-        restore = restore and _guarded(restore)
-        if len(packed_note) <= SHARED_NOTE_BYTES_MAX:
-            if len(self._known) >= _RESTORERS_MAX:
-                self._known.clear()
-            self._known[packed_note] = restore
-        return restore
+        if (reading := self._known.get(packed_note)) is None:
+            reading = _guarded(self._compile)(read_note(packed_note))
+            if len(packed_note) <= SHARED_NOTE_BYTES_MAX:
+                if len(self._known) >= _RESTORERS_MAX:
+                    self._known.clear()
+                self._known[packed_note] = reading
+        return reading
+
+    def _compile(self, note: Note) -> Reading:
+        if (restore := _restorer(note, self._expected, self._context)) is None:
+            return Reading(None, None)
+        return Reading(_guarded(restore), _zone_setter(note, self._expected))
 
 
 def read_noted(data: Any, ext_hook: Callable[[int, Any], Any]) -> Any:
@@ -83,7 +97,7 @@ def read_noted(data: Any, ext_hook: Callable[[int, Any], Any]) -> Any:
     """
     match msgspec.msgpack.decode(data, ext_hook=ext_hook):
         case [bytes(note), value]:
-            restore = _UNTYPED.restorer(note)
+            restore = _UNTYPED.reading(note).restore
             return restore(value) if restore else value
     raise ValueError("a noted value is not a note and a body")
 
@@ -135,6 +149,30 @@ def _text_restorer(cls: Any, expected: Expectation) -> Restorer | None:
     if cls is None or not _is_left_open(cls, expected):
         return None
     return cls if cls is decimal.Decimal or issubclass(cls, pathlib.PurePath) else lambda it: msgspec.convert(it, cls)
+
+
+def _zone_setter(note: Note, expected: Expectation) -> Restorer | None:
+    """Return a function that gives a decoded Struct its zones; None if the note has another effect."""
+    match expected.members, note:
+        case [cls], (NoteKind.PLACES, None, *parts) if isinstance(cls, msgspec.StructMeta) and not has_post_init(cls):
+            names = {it.place: it.name for it in expected.fields}
+        case _:
+            return None
+    zones = []
+    for place, part in zip(parts[::2], parts[1::2], strict=True):
+        inner = expected.at(place)
+        if inner.classes - {type(None)} == {datetime.datetime} and type(part) is tuple and part[0] == NoteKind.ZONE:
+            zones.append((names[place], _zone_restorer(*part[2:])))
+        elif type(part) is not int or _text_restorer(_TEXT_CLASSES.get(part), inner):
+            return None
+
+    def set_zones(record: Any) -> Any:
+        for name, restore in zones:
+            if (value := getattr(record, name)) and value.tzinfo:
+                msgspec.structs.force_setattr(record, name, restore(value))
+        return record
+
+    return set_zones
 
 
 def _zone_restorer(offset_s: float, name: str) -> Restorer:

@@ -1,5 +1,6 @@
 """The decoder of an annotation. A plain body takes msgspec's one pass, and a noted one is restored first."""
 
+import functools
 import typing
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -50,7 +51,6 @@ class TypedDecoder:
         self._decode_plain = plain.decode
         self._decoder_of = decoder_of
         self._selects = selects
-        self._reader: Reader | None = None
         # msgspec hands a noted value to a model as it would to `Any`, so no refusal reveals the note.
         self._has_models = getattr(inner, "models", None) is not None
 
@@ -76,7 +76,7 @@ class TypedDecoder:
         restore = None
         if may_have_notes(data) and is_noted(data := _with_outermost_note(data)):
             note, data = split_packed_note(data)
-            restore = self._restorer(note)
+            restore = self._reader.reading(note).restore
         return self.convert(decode_plain(data), data, restore)
 
     def convert(self, plain: Any, packed: Any = b"", restore: "Restorer | None" = None) -> Any:
@@ -91,8 +91,11 @@ class TypedDecoder:
 
     def _decode_noted(self, data: Any) -> Any:
         note, body = split_packed_note(data)
-        if (restore := self._restorer(note)) is None:
+        restore, set_zones = self._reader.reading(note)
+        if restore is None:
             return self._decode(body)
+        if set_zones is not None and type(self._inner) is msgspec.msgpack.Decoder:  # no validator must see the zones
+            return set_zones(self._decode(body))
         return self.convert(self._decode_plain(body), body, restore)
 
     def _decode_nested(self, data: Any) -> Any:
@@ -101,12 +104,11 @@ class TypedDecoder:
         data = _with_outermost_note(data)
         return self._decode_noted(data) if is_noted(data) else self._decode(data)
 
-    def _restorer(self, packed_note: bytes) -> "Restorer | None":
-        if self._reader is None:
-            from fdn.messages.restorers import Reader  # imported late: many programs send only plain values
+    @functools.cached_property
+    def _reader(self) -> "Reader":
+        from fdn.messages.restorers import Reader  # imported late: many programs send only plain values
 
-            self._reader = Reader(expectation_of(self._annotation), self._convert_part, self._selects)
-        return self._reader.restorer(packed_note)
+        return Reader(expectation_of(self._annotation), self._convert_part, self._selects)
 
     def _convert_part(self, plain: Any, annotation: Any) -> Any:
         return plain if annotation is Any else self._decoder_of(annotation).convert(plain)

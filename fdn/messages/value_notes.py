@@ -30,7 +30,7 @@ from fdn.values.imported_modules import clear_after_autoreload
 from fdn.values.type_notes import Note, NoteKind, TextKind
 from fdn.values.unset_marks import SCALARS
 
-__all__ = ("Unfit", "describer_of", "note_of", "result_note_of")
+__all__ = ("Unfit", "describer_of", "note_of")
 
 _Describer: TypeAlias = Callable[[Any, Expectation], Note]
 
@@ -69,21 +69,22 @@ class Unfit(ValueError):
         self.path = (f".{place:.100}" if isinstance(place, str) else f"[{place!r:.100}]") + self.path
 
 
-def note_of(value: Any, kind: Any = Any) -> Note:
-    """Return the note of a value, or None if it needs none. `kind` is the receiver's annotation, if it is known.
+def note_of(value: Any, kind: Any = Any, is_result: bool = False) -> Note:
+    """Return the note of a value, or None if it needs none.
+
+    Args:
+        kind: The receiver's annotation, if it is known.
+        is_result: Whether to return a refusal as a note, which makes each Python reader raise it.
 
     Raises:
         Unfit: The value cannot arrive equal.
         TypeError, ValueError, RecursionError: The value cannot be encoded.
     """
-    return _note_of(value, expectation_of(kind))
-
-
-def result_note_of(value: Any, kind: Any = Any) -> Note:
-    """Do `note_of`, but return a refusal as a note, which makes each Python reader raise it."""
     try:
-        return note_of(value, kind)
+        return _note_of(value, ANYTHING if kind is Any else expectation_of(kind))
     except Unfit as unfit:
+        if not is_result:
+            raise
         return NoteKind.UNFIT, None, str(unfit)
 
 
@@ -101,10 +102,8 @@ def describer_of(cls: Any, is_open: bool) -> _Describer | None:
         return None
     if issubclass(cls, enum.Enum):
         return lambda value, expected: _note_of(value.value, ANYTHING)
-    if cls is datetime.datetime:
-        return _describe_datetime
-    if cls is datetime.time:
-        return _describe_time
+    if cls in _LEAVES:
+        return _LEAVES[cls]
     if issubclass(cls, dict):
         return _refuse_sparse if hasattr(cls, "todense") else _describe_map
     if issubclass(cls, list | tuple):
@@ -206,7 +205,7 @@ def _record_describer(cls: Any, is_open: bool) -> _Describer | None:
         try:
             for name, place, inner in inspected:
                 item = getattr(record, name, None)
-                if note := _TEXTS.get(type(item)) or _note_of(item, inner):
+                if note := _TEXTS.get(type(item)) or _LEAVES.get(type(item), _note_of)(item, inner):
                     notes += place, note
         except Unfit as unfit:
             unfit.add_step(name)
@@ -254,3 +253,6 @@ def _model_describer(cls: Any, has_typed_fields: bool) -> _Describer | None:
         return note
 
     return describe
+
+
+_LEAVES: Final[dict[type, _Describer]] = {datetime.datetime: _describe_datetime, datetime.time: _describe_time}

@@ -9,6 +9,7 @@ tuple that begins with a `NoteKind`.
 
 import functools
 import re
+import struct
 from collections.abc import Iterator
 from typing import Any, Final, TypeAlias
 
@@ -38,6 +39,7 @@ NOTES: Final = "notes"  # the feature of a client that reads noted values
 SHARED_NOTE_BYTES_MAX: Final = 512  # a longer note describes one large value, so no cache keeps it
 _HEAD_BYTES: Final = 7  # ext 32, its length, its type, and the head of an array of two
 _LENGTH_BYTES: Final = {0xC4: 1, 0xC5: 2, 0xC6: 4}  # by the first byte of a bin
+_pack_ext_32: Final = struct.Struct(">BI").pack
 
 is_noted: Final = re.compile(rb"\xc9....\x05\x92[\xc4-\xc6]", re.DOTALL).match
 may_have_notes: Final = re.compile(rb"\x05\x92[\xc4-\xc6]").search  # some numbers and bytes cause false positives
@@ -79,7 +81,7 @@ def always_note() -> bool:
 def with_note(packed: Any, note: Note) -> bytes:
     """Return the MessagePack of a noted value, for a body in any buffer."""
     head = _heads.get(note) or _head_of(note)
-    return b"\xc9%b%b%b" % ((len(head) + len(packed) - 1).to_bytes(4), head, packed)
+    return b"".join((_pack_ext_32(0xC9, len(head) + len(packed) - 1), head, packed))  # the length omits the type
 
 
 def split_note(packed: Any) -> tuple[Note, Any]:
@@ -98,7 +100,7 @@ def split_packed_note(packed: Any) -> tuple[bytes, memoryview]:
     """Return the encoded note and the body of a value that `is_noted`."""
     view = memoryview(packed)
     start = _HEAD_BYTES + 1 + _LENGTH_BYTES[view[_HEAD_BYTES]]
-    end = start + int.from_bytes(view[_HEAD_BYTES + 1 : start])
+    end = start + (view[start - 1] if start == _HEAD_BYTES + 2 else int.from_bytes(view[_HEAD_BYTES + 1 : start]))
     return view[start:end].tobytes(), view[end:]
 
 

@@ -51,6 +51,7 @@ def is_older(version: str, other: str) -> bool:
     return version_key(version) < version_key(other)
 
 
+@functools.lru_cache(maxsize=64)
 def has_format(version: str, name: Format) -> bool:
     """Return whether a version reads and writes a format."""
     return not is_older(version, _SINCE[name])

@@ -119,6 +119,8 @@ class Plain(msgspec.Struct):
     ("value", "kind"),
     [
         (Row(Decimal(1), FEBRUARY, {"id": uuid.UUID(int=1), "tags": {"a"}}), Row),
+        (Row(Decimal(1), FEBRUARY), Row),
+        (Long(dt.datetime(2030, 7, 1, tzinfo=OSLO)), Long),
         ([Short("a", Decimal(1)), Long(FEBRUARY)], list[Short | Long]),
         (Box(Decimal(1)), Box),
         (Box(FEBRUARY), Box[dt.datetime]),
