@@ -191,8 +191,8 @@ RUNS = {
     "soaks.upgrade": (
         {kind: {"acknowledged": 1} for kind in ones("calls keys sets registers jobs tasks workflows actors")}
         | ones("client_calls restarts")
-        | zeros("lost stored_twice doubled failed_calls"),
-        {"jobs.acknowledged": 0, "client_calls": 0, "lost": 1, "doubled": 1, "failed_calls": 1},
+        | zeros("lost stored_twice doubled failed_calls wrong_values untried_values"),
+        {"jobs.acknowledged": 0, "client_calls": 0, "lost": 1, "doubled": 1, "failed_calls": 1, "wrong_values": 1},
     ),
     "soaks.witness": ({"rows": [{"writes": 9}], "lost": 0}, {"rows": [], "rows.0.writes": 0, "lost": 1}),
     "benches.against": (

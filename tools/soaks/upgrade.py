@@ -3,8 +3,10 @@
 `fdn upgrade run` drives every restart, and each node keeps its command. Three nodes make calls, write keys, a CRDT and
 registers, work off a job queue, publish to a stream with a consumer group, submit tasks and workflows, and call busy
 actors that set alarms. A client calls with `retry`.
+The nodes, a client of each version, and all carriers also exchange typed values; see `tools.soaks.upgrade_values`.
 Two clients serve one name, and move when their nodes restart. Between the restarts, the status must be `mixed`.
-Across each direction, workflows wait for a signal, and an actor's call is repeated under its id. The configuration gets
+Across each direction, workflows wait for a signal, and an actor's call is repeated under its id. So is work with typed
+values, also across the confirmation. The configuration gets
 a release after each direction. The last upgrade is confirmed, and followed by one more restart.
 Then all processes are killed and started, and each acknowledged write must be there.
 A second cluster, with keys, then rotates each of them under traffic.
@@ -18,6 +20,7 @@ import collections
 import contextlib
 import json
 import shutil
+import sys
 import threading
 import time
 from collections.abc import Iterator, Sequence
@@ -25,6 +28,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import fdn
+from fdn.hosting.processes.launcher import launch
 from fdn.hosting.processes.ports import free_port
 from fdn.runtime.membership.identity import IDENTITY_FILE
 from fdn.sync import Client
@@ -34,12 +38,16 @@ from tools.benches.against import unpacked
 from tools.runs import NONE, SOME, RunParser, Targets, report, say
 from tools.soaks.key_rotation import KeyRotation
 from tools.soaks.upgrade_app import BOOKS, NODES, Book, book_of, effects, order
+from tools.soaks.upgrade_values import STORED, Tally, delayed, once, staged, typed
 
 __all__ = ("run", "verdict")
 
 _ROOT: Final = Path(__file__).parents[2]
 _WRITES: Final = ("keys", "sets", "registers")  # no handler runs for these kinds of traffic
 _KINDS: Final = (*_WRITES, "calls", "jobs", "tasks", "workflows", "actors")  # a cluster with a stream also has `events`
+_VALUE_SENDERS: Final = ("values", "former_client", "current_client")
+_VALUE_EXITS: Final = ("reply", "event", "result", "workflow", "actor's result")  # at which a client gets values
+_VALUE_CARRIERS: Final = (*_VALUE_EXITS, "call", "task", "step", "actor")
 _DISKLESS: Final = {"none": (), "some": NODES[1:], "all": NODES}
 _ORDERS: Final = 4  # that begin to wait before each direction; half of them wait until the end
 _WAIT_S: Final = 90.0
@@ -52,6 +60,8 @@ verdict: Final = Targets(
     {
         **{f"{kind}.acknowledged": SOME for kind in _KINDS},
         "client_calls": SOME,
+        "wrong_values": NONE,
+        "untried_values": NONE,
         "restarts": SOME,
         "lost": NONE,
         "stored_twice": NONE,
@@ -62,7 +72,7 @@ verdict: Final = Targets(
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Run the soak and print its figures. Returns 1 for a loss, anything stored or done twice, or a failed call."""
+    """Run the soak and print its figures. Returns 1 for a loss, a double, a wrong value, or a failed call."""
     parser = RunParser("soak upgrade", __doc__)
     parser.option("--against", "97aa6bf83", "the commit of the former version")
     parser.option("--seconds", 2.0, "that health is watched after each restart")
@@ -101,7 +111,7 @@ def _nodes(cluster: ProcessCluster, diskless: Sequence[str]) -> Iterator[None]:
                 cluster=cluster.name,
                 bind=endpoint,
                 app="upgrade_app:app",
-                arguments=("--config", "shared.toml"),
+                arguments=("upgrade_values:app", "--config", "shared.toml"),
                 has_data_dir=name not in diskless,
             )
             cluster.nodes.append(NodeProcess(name, plan, lambda _: endpoints))
@@ -130,7 +140,8 @@ class _Rollout:
 
     def run(self, founder: Path | None) -> dict[str, Any]:
         cluster = self._cluster
-        shutil.copy(Path(__file__).with_name("upgrade_app.py"), cluster.folder)
+        for module in ("upgrade_app.py", "upgrade_values.py"):
+            shutil.copy(Path(__file__).with_name(module), cluster.folder)
         (pause := cluster.folder / "pause").touch()
         settings = "expect = 3\n"
         if self._has_disks:
@@ -151,20 +162,20 @@ class _Rollout:
         states = [self._state()]
         former = states[0].split()[0]
         forth, back = ("new", fdn.__version__), ("old", former)
-        with self._serving(), self._calling():
+        with self._serving(), self._calling(), self._sending_values():
             for tree, version in (forth, back, forth) if self._has_disks else (forth,):
-                with self._waiting_across():
+                with self._waiting_across(), self._repeating_values():
                     self._roll(tree, "--to", version)
                 states.append(self._state())
-            with self._waiting_across():
-                self._command("upgrade", "confirm", "--yes")
+            with self._waiting_across(), self._repeating_values():
+                self._confirm()
                 self._roll("new", "--node", cluster[0].name)
+            pause.touch()
         states.append(self._state())
         upgraded = [f"{former} confirmed", f"{fdn.__version__} unconfirmed"] * (2 if self._has_disks else 1)
         if founder:
             upgraded[0] = f"{former} unconfirmed"
         assert states == [*upgraded, f"{fdn.__version__} confirmed"], f"the versions changed otherwise: {states}"
-        pause.touch()
         self._finish_work()
         say("soak: all processes are killed, and start again")
         for node in cluster.nodes:
@@ -241,6 +252,77 @@ class _Rollout:
         self._wake(names[: _ORDERS // 2])
         self._waiting += names[_ORDERS // 2 :]
 
+    @contextlib.contextmanager
+    def _sending_values(self) -> Iterator[None]:
+        """Run a client of each version. The block must pause the traffic at its end."""
+        cluster, clients = self._cluster, {}
+        with contextlib.ExitStack() as stack:
+            for kind, tree in (("former", "old"), ("current", "new")):
+                command = [
+                    sys.executable,
+                    "upgrade_values.py",
+                    kind,
+                    cluster.name,
+                    *(it.endpoint for it in cluster.nodes),
+                ]
+                environment = cluster.environment | {"PYTHONPATH": self._trees[tree]}
+                log = cluster.folder / f"{kind}_client.log"
+                clients[log] = stack.enter_context(launch(command, log=log, cwd=cluster.folder, env=environment))
+            yield
+            for log, client in clients.items():
+                assert client.wait(_WAIT_S) == 0, f"a client has failed: {log.read_text('utf-8')}"
+
+    @contextlib.contextmanager
+    def _repeating_values(self) -> Iterator[None]:
+        """Store work with a small and a large typed value, and repeat it after the block. `_tally` finds a double."""
+
+        def send(name: str) -> tuple[str, ...]:
+            value = typed(name)
+            with self._client(self._cluster[0]) as client:  # it encodes its first value before it has connected
+                runs = (
+                    client.submit(delayed, value, after="1h"),
+                    client.submit(once, value, id=name),
+                    client.submit(staged, name, id=name),
+                )
+                client.actor(Tally.enter, "all", id=name, timeout=_WAIT_S)(value)
+                if self._has_disks:
+                    client.publish(STORED, value, id=name)
+                return tuple(it.id for it in runs)
+
+        ids = {name: send(name) for name in (f"early-{self._restarts}-{number}" for number in range(2))}
+        steps = {f"{name}/keyed step" for name in ids}
+        eventually("the workflows with values wait", lambda: steps <= {*self._lines("values.ran")}, _WAIT_S)
+        yield
+        with self._client(self._cluster[0]) as client:
+            for name, (waiting, *_) in ids.items():
+                assert send(name) == ids[name], f"the repeated submissions of {name} have not merged"
+                client.tasks.run(delayed, waiting).retry()
+                client.tasks.run(staged, name).signal("go", typed(name))
+                for task, id in ((delayed, waiting), (staged, name)):
+                    client.tasks.run(task, id).result(timeout=_WAIT_S)
+
+    def _confirm(self) -> None:
+        """Confirm the upgrade, and wait until the connected senders have sent values that must arrive equal."""
+        cluster = self._cluster
+        (cluster.folder / "confirming").touch()
+        self._command("upgrade", "confirm", "--yes")
+        files = [cluster.folder / f"{name}.data" / IDENTITY_FILE for name in NODES if self._has_disks]
+        eventually(
+            "each node knows of the confirmation",
+            lambda: all(json.loads(it.read_bytes())["confirmed"] == fdn.__version__ for it in files),
+            _WAIT_S,
+        )
+        time.sleep(self._traffic_s)  # for the nodes' notice to their clients
+        (cluster.folder / "confirmed").touch()
+        eventually(
+            "the nodes and the client send equal values",
+            lambda: all(
+                any(name.startswith("late") for name in self._lines(f"{it}.acknowledged"))
+                for it in ("values", "current_client")
+            ),
+            _WAIT_S,
+        )
+
     def _wake(self, names: Sequence[str]) -> None:
         with self._cluster[0].client() as client:
             for name in names:
@@ -274,7 +356,7 @@ class _Rollout:
         self._restarts += 1
 
     def _check_traffic(self, node: NodeProcess) -> None:
-        before = {kind: len(self._lines(f"{kind}.acknowledged")) for kind in self._kinds}
+        before = {kind: len(self._lines(f"{kind}.acknowledged")) for kind in (*self._kinds, *_VALUE_SENDERS)}
         self._command("config", "set", f"rollout.step={self._restarts}")
         with node.client() as client:
             assert client.call("prices", "tea") == len("tea"), "the service of the clients has answered wrongly"
@@ -336,12 +418,15 @@ class _Rollout:
                 "registers": {name for name in acknowledged["registers"] if registers.read(name) is not None},
             }
             tasks = {info.id for info in client.tasks.list(limit=None)}
-            stored = [event.payload for event in client.replay("orders.>")] if self._has_disks else []
+            stored = [event.payload for event in client.replay("orders.new")] if self._has_disks else []
+            stored += [event.payload["name"] for event in client.replay(STORED)] if self._has_disks else []
+            tallied = client.actor(Tally.entries, "all")()
             books = [client.actor(Book.entries, key)() for key in BOOKS]
         entered, rung = [it for book in books for it in book.entered], [it for book in books for it in book.rung]
         steps = self._lines("workflows.done")
         doubled = [it for kind in ("tasks", "actors") for it in _repeated(self._lines(f"{kind}.done"))]
         doubled += _repeated(entered) + _repeated(rung) + _repeated(steps)
+        doubled += _repeated(tallied) + _repeated(self._lines("values.ran"))
         doubled += [step for step in steps if step not in effects(step.split("/")[0])]
         lost = {it: acknowledged[it] - found[it] if it in _WRITES else self._undone(it) for it in self._kinds}
         for kind in ("tasks", "workflows"):
@@ -354,7 +439,16 @@ class _Rollout:
             for kind, names in acknowledged.items()
         }
         totals = {"lost": sum(map(len, lost.values())), "stored_twice": len(_repeated(stored)), "doubled": len(doubled)}
-        return totals | figures | {"doubles": doubled[:5]}
+        return totals | figures | {"doubles": doubled[:5]} | self._tally_values()
+
+    def _tally_values(self) -> dict[str, Any]:
+        durable = ("durable",) * self._has_disks
+        wanted = {f"{form} {it}" for form in ("plain", "equal") for it in (*_VALUE_CARRIERS, *durable)}
+        wanted |= {f"former {it}" for it in (*_VALUE_EXITS, *durable)}
+        seen, wrong = self._lines("values.seen"), self._lines("values.wrong")
+        untried = sorted(wanted.difference(seen))
+        counts = {"right_values": len(seen), "wrong_values": len(wrong), "untried_values": len(untried)}
+        return counts | {"value_faults": [*wrong[:5], *untried]}
 
 
 def _repeated(names: Sequence[str]) -> list[str]:
