@@ -31,6 +31,7 @@ from fdn.settings import Settings
 from fdn.transports.errors import LocalProtocolError
 from fdn.transports.parcel import Body, Parcel
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+from fdn.values.type_notes import NOTES, without_notes
 
 __all__ = (
     "ClientWorker",
@@ -102,6 +103,7 @@ class RemoteWorker:
         peer: The client's id, as the access rules know it.
         start: Runs a coroutine until the node stops.
         rule: The action and subject for which the client must stay authorized, or None.
+        reads_notes: Whether it reads type notes.
         is_leaving: Whether it accepts no further run.
         is_blocked: Whether it accepts no run for now.
         running: The number of runs to which it has not replied.
@@ -116,6 +118,7 @@ class RemoteWorker:
         self.peer = peer
         self.start = start
         self.rule: tuple[str, str] | None = None
+        self.reads_notes = True
         self.is_leaving = self.is_blocked = False
         self.running = 0
         self.abandoned: dict[object, float] = {}
@@ -195,6 +198,7 @@ class ClientWorker(RemoteWorker):
     ) -> None:
         super().__init__(name, session.peer, workers.start)
         self.session = session
+        self.reads_notes = not session.is_client_without(NOTES)
         self.number = number
         self._workers = workers
         self._liveness = liveness
@@ -207,7 +211,8 @@ class ClientWorker(RemoteWorker):
         call: OpenCall | None = None
         try:
             body = run.body | {"announce": True} if self._liveness.has_begun_feature else run.body
-            call = await self._open(_encode(body), run.timeout_s)
+            packed = _encode(body)  # a large one travels as bins, which the connection's exit does not look into
+            call = await self._open(packed if self.reads_notes else without_notes(packed), run.timeout_s)
             call.on_progress = run.on_progress
             self._expect_notice(call, run)
             return await join_chunks(call.received, run.result_bytes_max, run.chunks)

@@ -312,7 +312,8 @@ class Gateway:
                 self._refusal = body.copy(), type(error).__name__
                 self._refusal_ends_at = self._now() + _BURST_S
             return False
-        if not session.listener.send(session.source, Envelope(Kind.ERROR, "", envelope.id, 0, None, body)):
+        refusal = Envelope(Kind.ERROR, "", envelope.id, 0, None, body)
+        if not send_to_client(session.listener, session.source, session.hello.features, refusal):
             return False
         if self._meters is not None:
             meter = self._meters[envelope.to]
@@ -662,7 +663,7 @@ class Gateway:
         try:
             async with asyncio.timeout(timeout_s):
                 part = await self._load("client_workers")
-                return await part.handle_on_data(forwarded.origin.peer, envelope, forwarded.incoming, sender)
+                return await part.handle_on_data(forwarded.origin, envelope, forwarded.incoming, sender)
         except TimeoutError:
             raise DeadlineExceeded(f"{envelope.to} has not ended within {timeout_s:g} s") from None
 

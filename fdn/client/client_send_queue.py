@@ -13,6 +13,8 @@ overtakes nothing. A message that shares an *order key* with that queue follows 
 
 A message with `latest=` waits at the head while that window is full, because nothing can replace it in a socket.
 
+Type notes are removed here if the node does not accept them. So a sender may encode a value before it knows the node.
+
 Senders that find the queue full wait in FIFO order. Free space wakes only as many senders as it can hold, because
 waking all would make a burst's cost quadratic in its size. A woken sender keeps its turn until the queue is full again.
 Otherwise several busy senders would need one turn, and one batch, for each message.
@@ -32,6 +34,7 @@ from fdn.client.codec import TO_CALLEE, Kind, Meta, array, batch, envelope
 from fdn.client.signals import Signal
 from fdn.errors import Error, Overloaded
 from fdn.messages.conflation import LATEST, Series, series_of
+from fdn.values.type_notes import may_have_notes, without_notes
 
 __all__ = ("PING", "ClientSendQueue", "ConnectionCredit", "QueuedEnvelope")
 
@@ -128,6 +131,19 @@ class QueuedEnvelope:
         """Return the milliseconds until the deadline, or 0 without one."""
         # 0 on the wire means no deadline, so less than a millisecond becomes 1.
         return int((self.deadline_at - now) * 1000) or 1 if self.deadline_at else 0
+
+    def remove_notes(self) -> int:
+        """Remove the type notes from the bodies, and return the number of removed bytes."""
+        if not any(map(may_have_notes, self.run)):
+            return 0
+        size = sum(map(len, self.run))
+        self.run = [without_notes(body) for body in self.run]
+        if self.kind == Kind.CALL and self.to.startswith(_SYSTEM):
+            from fdn.system_requests.typed import request_without_notes  # imported late: it loads msgspec
+
+            self.run = [request_without_notes(self.to, self.run[0])]
+        self.body = self.run[0]
+        return size - sum(map(len, self.run))
 
     def order_keys(self) -> list[Hashable]:
         """Return the keys of this message. Messages that share a key leave in order.
@@ -236,6 +252,7 @@ class ClientSendQueue:
         self.sample_window: Callable[[float], PathWindow | None] | None = None
         self.sample_latest_window: Callable[[float], PathWindow | None] | None = None
         self.resumes_at = 0.0
+        self._keeps_notes = True  # also while the next node is unknown
         self._paced = _PacedQueue()
         self._passing_bytes = 0  # the bytes of other messages that may leave before the next paced chunk
 
@@ -285,6 +302,8 @@ class ClientSendQueue:
         Raises:
             BadRequest: The body is larger than the node accepts.
         """
+        if not self._keeps_notes:
+            outgoing.remove_notes()
         if is_chunked := len(outgoing.body) > self.limits.frame_bytes_max:
             self.check_size(outgoing.body)
         # `_replaces` also registers a message that is the first of its series.
@@ -331,6 +350,18 @@ class ClientSendQueue:
             each.dropped = True
         return [(each, limits.refusal(len(each.body), self.channel)) for each in too_large]
 
+    def accept_notes(self, is_on: bool) -> None:
+        """Keep the type notes of the later messages, or remove those of the queued and the later messages."""
+        self._keeps_notes = is_on
+        if is_on:
+            return
+        for each in self._control:
+            each.remove_notes()
+        # The sizes of a transfer's bytes and of a stream's items are counted already. Both end with their connection.
+        for each in itertools.islice(self._data, bool(self._chunks.offset), None):
+            if each.kind != Kind.ITEM:
+                self._data_bytes -= each.remove_notes()
+
     def on_bulk_credit(self, number: int, grant_or_reason: object) -> list[tuple[QueuedEnvelope, Error]]:
         """Handle a CREDIT about transfers, and return the message that it refuses, if any.
 
@@ -349,6 +380,8 @@ class ClientSendQueue:
 
     def put_plain(self, kind: int, to: str, body: bytes) -> None:
         """Queue a cast or event without meta. A channel carries only one of the two kinds."""
+        if not self._keeps_notes:
+            body = without_notes(body)
         last, size = self._open, len(body)
         if (
             last
@@ -367,6 +400,8 @@ class ClientSendQueue:
 
     def put_with_headers(self, kind: int, to: str, body: bytes, headers: Mapping[str, str]) -> None:
         """Queue a cast or event whose meta holds only headers."""
+        if not self._keeps_notes:
+            body = without_notes(body)
         last = self._open
         size = len(body) + self._open_headers_bytes
         if (
@@ -395,6 +430,7 @@ class ClientSendQueue:
             self._data_count += len(each.run)
             self._data_bytes += sum(map(len, each.run))
             self.has_one_way |= each.kind in _ONE_WAY_KINDS
+        self.accept_notes(self._keeps_notes)
         return bool(unsent)
 
     def wake_all(self) -> None:
@@ -440,6 +476,7 @@ class ClientSendQueue:
     def on_lost(self) -> None:
         """Keep only the unsent calls, casts and events. All other messages belong to the lost connection."""
         self.one_way_settled = self.one_way_sent
+        self._keeps_notes = True
         self._control.clear()
         self._data = collections.deque(each for each in self._unsent() if each.kind in _OPENING_KINDS)
         self._paced = _PacedQueue()

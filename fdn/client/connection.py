@@ -669,7 +669,18 @@ class ClientConnection:
             self._announce(link, now)
             self._adopt_early(now)
 
+    def may_note(self) -> bool:
+        """Return whether a value is worth its type notes. Without a node, the send queue decides later."""
+        return self.known_cluster.takes_notes or self.phase is not Phase.READY
+
+    def accept_notes(self, is_on: bool) -> None:
+        """Record whether the node accepts type notes. If it does not, the queued messages lose theirs."""
+        self.known_cluster.takes_notes = is_on
+        for link in self.links.values():
+            link.send_queue.accept_notes(is_on)
+
     def _announce(self, link: ClientLink, now: float) -> None:
+        self.accept_notes(self.known_cluster.takes_notes)
         self._listener.on_ready(link.name, now)
         self.changed.fire()
 

@@ -122,7 +122,7 @@ class Core(CoreJobs, ConnectionListener):
             listener=self,
             emit=self._effects.append,
         )
-        self.may_note = self.connection.known_cluster.may_note
+        self.may_note = self.connection.may_note
         self._send_queues = {name: link.send_queue for name, link in self.connection.links.items()}
         # By id, the calls and acknowledged events that await a reply, whether sent or still queued.
         self._calls: dict[int, Pending] = {}
@@ -368,8 +368,8 @@ class Core(CoreJobs, ConnectionListener):
 
     def send_item(self, pending: Pending, body: bytes) -> None:
         """Queue one item of a call's request stream."""
-        pending.request.sent(len(body))
-        self.link_of(pending).send_queue.put(QueuedEnvelope(Kind.ITEM, TO_CALLEE, pending.number, body))
+        self.link_of(pending).send_queue.put(item := QueuedEnvelope(Kind.ITEM, TO_CALLEE, pending.number, body))
+        pending.request.sent(len(item.body))  # the queue may have removed type notes
 
     def end_items(self, pending: Pending, error: BaseException | None = None) -> None:
         """End a call's request stream, normally or with `error`."""
@@ -577,6 +577,8 @@ class Core(CoreJobs, ConnectionListener):
                 self.connection.on_node_keys(received.body)
             case Kind.CORE if received.to == "fdn.store":
                 self.connection.known_cluster.on_store(received.body)
+            case Kind.CORE if received.to == "fdn.notes" and link is self.connection.links["coordination"]:
+                self.connection.accept_notes(received.body is True)
             case Kind.CORE if received.to == "fdn.streams":
                 self.stream_changes += 1
                 self.connection.links["events"].has_streams = True

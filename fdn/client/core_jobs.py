@@ -120,8 +120,8 @@ class CoreJobs:
     def reply_item(self, job: ClientJob, body: bytes) -> None:
         """Queue one item of a job's reply stream."""
         job.streamed = True
-        job.reply.sent(len(body))
-        job.link.send_queue.put(QueuedEnvelope(Kind.ITEM, "", job.number, body))
+        job.link.send_queue.put(item := QueuedEnvelope(Kind.ITEM, "", job.number, body))
+        job.reply.sent(len(item.body))  # the queue may have removed type notes
 
     def report_begun(self, job: ClientJob) -> None:
         """Notify the node that a task worker's function begins."""

@@ -11,7 +11,9 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from fdn.client.handshake import features_of
 from fdn.errors import Unreachable
+from fdn.values.type_notes import NOTES
 
 __all__ = ("KnownCluster",)
 
@@ -27,13 +29,14 @@ class KnownCluster:
     Attributes:
         store: The first store id that a node has announced; empty if none.
         is_store_confirmed: Whether the present node is known to serve that store.
+        takes_notes: Whether the present node accepts type notes, because its cluster's confirmed version reads them.
     """
 
     def __init__(self, warn: Callable[[str], object]) -> None:
         self.store = ""
         self.is_store_confirmed = False
+        self.takes_notes = False
         self._warn = warn
-        self._confirmed = ""
         self._id = ""
         self._avoids_until = math.inf  # infinite while the client avoids no node
 
@@ -57,18 +60,12 @@ class KnownCluster:
 
     def on_welcome(self, welcome: Mapping[str, Any]) -> None:
         """Record the ids that the client's node reports. They are empty before it knows of a consensus group."""
-        self._confirmed = str(welcome.get("confirmed") or "")
         self.on_store(welcome.get("store"))
+        self.takes_notes = NOTES in features_of(welcome)
         self.is_store_confirmed = self.store == welcome.get("cluster_id")
         if cluster_id := welcome.get("cluster_id"):
             self._id = str(cluster_id)
             self._avoids_until = math.inf
-
-    def may_note(self) -> bool:
-        """Return whether every node of the cluster reads the type notes of values."""
-        from fdn.runtime.membership.version_gate import has_format  # imported late: plain values never ask
-
-        return has_format(self._confirmed, "type_notes")
 
     def on_store(self, store: object) -> None:
         """Record a store id from a WELCOME or from the notice `fdn.store`."""

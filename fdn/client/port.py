@@ -47,10 +47,10 @@ class ClientPort(Port):
 
     async def may_note(self, timeout: Duration | None = None) -> bool:
         core, operations = self.client._core, self.client._operations
-        if not core.may_note() and core.connection.phase is not Phase.READY:
+        if core.connection.phase is not Phase.READY:
             connecting = operations.wait_sendable("coordination", operations.deadline_at(timeout))
             await resolved(self.client._run_steps(connecting))
-        return core.may_note()
+        return core.connection.known_cluster.takes_notes
 
     async def _confirm_store(self, timeout_s: float | None) -> None:
         """Raise if a new cluster has replaced the client's. A node cannot tell a call of an actor from other calls."""

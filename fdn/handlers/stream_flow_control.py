@@ -107,10 +107,10 @@ class StreamSender:
         """Send one item if the window and the outlet allow it. Otherwise return False, and the caller uses `send`."""
         if self.items >= self._stops_at or self._bytes >= self._bytes_max or self.failure is not None:
             return False
-        if not self._outlet.try_send(Envelope(Kind.ITEM, self._to, self._call_id, 0, None, body)):
+        if not self._outlet.try_send(item := Envelope(Kind.ITEM, self._to, self._call_id, 0, None, body)):
             return False
         self.items += 1
-        self._bytes += wire_size(body)
+        self._bytes += wire_size(item.body)  # an outlet to a client may have removed type notes
         return True
 
     async def send(self, body: Any) -> None:

@@ -25,16 +25,17 @@ A handle has no retry loop of its own. It uses `Port.send_request`, `Port.watch`
 
 import functools
 import typing
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, Self
 
 import msgspec
 
 from fdn.errors import BadRequest, Error
-from fdn.parts import Permission
+from fdn.parts import Permission, typed_request
 from fdn.system_requests.port import Port, RetrySafety
+from fdn.values.type_notes import may_have_notes, without_notes
 
-__all__ = ("A", "Port", "Request", "RetrySafety", "plain", "request")
+__all__ = ("A", "Port", "Request", "RetrySafety", "packed_without_notes", "plain", "request", "request_without_notes")
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
@@ -66,6 +67,8 @@ class Request(msgspec.Struct, Generic[A], omit_defaults=True):
     TRUSTS_OWN_NODE: ClassVar[bool]
     # Holders of this permission send the request only for advice, and work without it. Their refusal is not logged.
     ADVISES: ClassVar[Permission | None] = None
+    # The names of the fields, in the request or its reply, whose bins hold the MessagePack of users' values.
+    PACKED: ClassVar[tuple[str, ...]] = ()
 
     def to_payload(self) -> Any:
         """Return the fields as plain values.
@@ -172,6 +175,50 @@ def request(
 def plain(value: Any) -> Any:
     """Return a value as it would arrive over the network, by encoding and decoding it."""
     return _decode(_encode(value))
+
+
+def packed_without_notes(message: Any, names: Collection[str]) -> Any:
+    """Return a request or a reply without type notes in the bins of the named fields.
+
+    `without_notes` never looks into a bin, because a user's bytes must not change. So each request names the bins that
+    hold MessagePack, in `Request.PACKED`.
+    """
+    if not names or not may_have_notes(_encode(message)):
+        return message
+    if type(message) is dict:  # a `TypedDict`; a map further inside may be a user's value
+        return {key: _bins_without_notes(it) if key in names else it for key, it in message.items()}
+    return _fields_without_notes(message, names)
+
+
+def request_without_notes(name: str, body: bytes) -> bytes:
+    """Return the body of a system request without type notes in its bins. An invalid body is left to the node."""
+    if (found := typed_request(name)) is None or not (kind := found[1]).PACKED:
+        return body
+    try:
+        return _encode(packed_without_notes(kind.from_client(_decode(body)), kind.PACKED))
+    except BadRequest:
+        return body
+
+
+def _fields_without_notes(value: Any, names: Collection[str]) -> Any:
+    if type(value) in (list, tuple):
+        return type(value)(_fields_without_notes(it, names) for it in value)
+    if type(value) is dict:
+        return {key: _fields_without_notes(it, names) for key, it in value.items()}
+    if not isinstance(value, msgspec.Struct):
+        return value
+    fields = {
+        name: _bins_without_notes(it) if name in names else _fields_without_notes(it, names)
+        for name, it in msgspec.structs.asdict(value).items()
+    }
+    # `omit_defaults` recognises some defaults by identity, so an unchanged field keeps its object.
+    return msgspec.structs.replace(value, **{key: it for key, it in fields.items() if it != getattr(value, key)})
+
+
+def _bins_without_notes(value: Any) -> Any:
+    if type(value) in (list, tuple):
+        return type(value)(map(_bins_without_notes, value))
+    return without_notes(value) if type(value) is bytes else value
 
 
 @functools.cache

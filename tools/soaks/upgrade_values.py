@@ -202,9 +202,9 @@ async def _traffic(node: fdn.Node) -> AsyncIterator[None]:
 
 async def _run_client(cluster: str, endpoints: list[str]) -> None:
     async with fdn.Client(*endpoints, cluster=cluster, timeout=20, key_file="") as client:
-        await client.subscribe("values.live", _hear)
+        await client.subscribe("values.live", lambda event: _judge("event", event.payload))
         if _HAS_STREAM:
-            await client.subscribe(STORED, _consume, durable=sys.argv[1])
+            await client.subscribe(STORED, lambda event: _judge("durable", event.payload), durable=sys.argv[1])
         async for name in _names():
             if _is_paused():
                 return

@@ -237,6 +237,7 @@ class LazyConsensus:
         if not self._holds_echo_back:
             self._gossiped = status
         self.control.set_raft_status(status, gossips=not self._holds_echo_back)
+        self.control.links.accept_notes(self.identity.may_note())
 
     def _is_needless_echo(self, status: Standing) -> bool:
         """Return whether a status adds only adopted values to the gossiped one, and a live log replica gossips them."""
@@ -293,6 +294,7 @@ class LazyConsensus:
             self.confirm(adopted_version(self.identity.confirmed, map(self._reported_version, reporting), members))
             if not self.identity.confirmed:
                 self.identity.oldest_running = oldest_running(members)
+                self.control.links.accept_notes(self.identity.may_note())
 
     def _reported_version(self, member: Member) -> str:
         """Return the confirmed version that a member gossips, or "" if that member's gossip does not count."""

@@ -27,6 +27,7 @@ import msgspec
 
 from fdn.runtime.control.idle_links import REOPEN_TIMEOUT_FACTOR, RestingLinks, TransientLinks
 from fdn.runtime.control.return_paths import RETURN_FEATURE, ReturnPaths, may_return
+from fdn.runtime.data.outlets import body_without_notes
 from fdn.runtime.diagnostics.facts import DialFailed, Fact, HandshakeRefused, LinkDown, LinkUp, SettingsDiffer
 from fdn.runtime.links.greeter import Greeter
 from fdn.runtime.links.link import JOIN_STORM_TIMEOUT_FACTOR, Link
@@ -38,6 +39,7 @@ from fdn.transports.channel import Channel
 from fdn.transports.transport import Batch, ConnectionEvent, ConnectionStats, EventKind, Listener, Transport
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Hello, Identity, Refused, RefusedCode, Welcome
+from fdn.values.type_notes import NOTES
 
 if TYPE_CHECKING:
     from fdn.runtime.stats import SessionsStats
@@ -198,6 +200,13 @@ class ControlLinks:
         if not self._returns.is_on:
             self._returns.is_on = True
             self._greeter.set_feature(RETURN_FEATURE, True)
+
+    def accept_notes(self, is_on: bool) -> None:
+        """Tell the present and the later clients whether they may send type notes."""
+        if is_on != self._greeter.has_feature(NOTES):
+            self._greeter.set_feature(NOTES, is_on)
+            body = msgspec.Raw(msgspec.msgpack.encode(is_on))
+            self.send_clients(Envelope(_CORE, "fdn.notes", body=body), feature=NOTES)
 
     # -- for the overlay and the healer
 
@@ -517,6 +526,8 @@ class ControlLinks:
 
     def _on_session(self, session: Session) -> None:
         if session.is_client:
+            if session.is_client_without(NOTES):
+                session.reply = lambda envelope: _reply_without_notes(session, envelope)
             self.on_client(session)
         if session.is_client or session.lane == DIRECT_LANE:
             return
@@ -739,3 +750,7 @@ class ControlLinks:
         """Publish `SettingsDiffer` if a peer's fingerprint of the shared settings differs from ours."""
         if theirs and theirs != self._greeter.fingerprint:
             self._publish(SettingsDiffer(self._loop.time(), identity.node, theirs, self._greeter.fingerprint))
+
+
+def _reply_without_notes(session: Session, envelope: Envelope) -> None:
+    session.listener.send(session.source, msgspec.structs.replace(envelope, body=body_without_notes(envelope.body)))

@@ -23,7 +23,15 @@ from fdn.values.dtypes import FEATURE as DTYPES
 from fdn.values.dtypes import find_extended, is_extended
 from fdn.values.type_notes import NOTES, may_have_notes, without_notes
 
-__all__ = ("ClientOutlet", "LinkOutlet", "Outlet", "does_not_fit_frame", "needs_dtypes", "send_to_client")
+__all__ = (
+    "ClientOutlet",
+    "LinkOutlet",
+    "Outlet",
+    "body_without_notes",
+    "does_not_fit_frame",
+    "needs_dtypes",
+    "send_to_client",
+)
 
 _BACKOFF: Final = Backoff(0.002, 0.1)  # between retries to a client whose queue is full
 _READ_TIMEOUT_S: Final = 30.0  # a client that reads nothing for this long counts as gone, even if connected
@@ -178,23 +186,29 @@ def needs_dtypes(body: Any) -> bool:
     return any(found)
 
 
-def _without_notes(envelope: Envelope) -> Envelope:
-    body = envelope.body
+def body_without_notes(body: Any) -> Any:
+    """Return the body of an envelope without its type notes. A plain body costs one quick search."""
     packed = body.body if type(body) is Parcel else body
     if type(packed) is not msgspec.Raw or not may_have_notes(packed):
-        return envelope
+        return body
     plain = msgspec.Raw(without_notes(packed))
-    return msgspec.structs.replace(envelope, body=Parcel(plain, body.attachments) if type(body) is Parcel else plain)
+    if type(body) is not Parcel:
+        return plain
+    parcel = Parcel(plain, body.attachments)
+    parcel.departures = body.departures  # the sender waits for the buffers, which both parcels share
+    return parcel
 
 
 def send_to_client(listener: Listener, source: bytes, features: Collection[str], envelope: Envelope) -> bool:
     """Send an envelope on a client's connection, in a form that the client supports. See `Listener.send`.
 
+    Type notes that the client does not read are removed from `envelope` itself, so that both sides count equal bytes.
+
     Raises:
         BadRequest: The envelope is too large for a client, or holds an array that this client cannot read.
     """
     if NOTES not in features:
-        envelope = _without_notes(envelope)
+        envelope.body = body_without_notes(envelope.body)
     if DTYPES not in features and needs_dtypes(envelope.body):  # the client would return it as an unknown extension
         raise BadRequest(
             "a client cannot read an array of text or of structures",

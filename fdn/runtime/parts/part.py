@@ -90,6 +90,13 @@ class Part:
 
         return await dispatch(request, self)
 
+    async def respond_without_notes(self, request: "Request[_A]") -> _A:
+        """Handle a typed request of a client without the feature `notes`, whose exit cannot reach into bins."""
+        from fdn.system_requests.typed import packed_without_notes
+
+        reply: _A = packed_without_notes(await self.respond(request, None), request.PACKED)
+        return reply
+
     def stats(self) -> Any:
         """Return the part's counters as a frozen dataclass, or None."""
 

@@ -27,7 +27,7 @@ import msgspec
 
 from fdn.errors import Error, NotFound, Unreachable
 from fdn.parts import PartOf, Requests, resolve, typed_request
-from fdn.runtime.control.control_requests import SystemRequestHandler
+from fdn.runtime.control.control_requests import SystemRequestHandler, session_var
 from fdn.runtime.links.descriptor_reserve import problems_of_shortage
 from fdn.runtime.loops.loop_call import run_there
 from fdn.runtime.membership.view import NodeState, View
@@ -38,6 +38,7 @@ from fdn.settings.path_checks import PathCheck, path_checks
 from fdn.topologies.errors import RemoteProtocolError
 from fdn.transports.offload import offload
 from fdn.values.imported_modules import imported
+from fdn.values.type_notes import NOTES
 
 if TYPE_CHECKING:
     from fdn.assembly.kernel import Kernel
@@ -102,8 +103,7 @@ class PartHost:
         if (found := typed_request(request)) is None:
             return None
         part, kind = found
-        read = kind.from_client if is_client else kind.from_payload
-        return lambda payload: self._read_and_respond(part.name, read, payload)
+        return lambda payload: self._read_and_respond(part.name, kind, payload, is_client)
 
     def closers(self) -> list[Callable[[], Awaitable[object]]]:
         """Return one closer for each part, so that a part which hangs does not keep the others open."""
@@ -333,12 +333,16 @@ class PartHost:
         part = self._started.get(name) or await self._load_for_request(name)
         return await self._while_open(name, lambda: part.handle_request(request, payload))
 
-    async def _read_and_respond(self, name: str, read: "Callable[[Any], Request[_T]]", payload: Any) -> _T:
-        request = read(payload)
+    async def _read_and_respond(self, name: str, kind: "type[Request[_T]]", payload: Any, is_client: bool) -> _T:
+        request = kind.from_client(payload) if is_client else kind.from_payload(payload)
         if name not in self._started:
             await self._load_for_request(name)
         was_ready = self._notified_ready is not None
         try:
+            if is_client and (session := session_var.get()) is not None and session.is_client_without(NOTES):
+                part = self._started[name]
+                reply = self._while_open(name, lambda: part.respond_without_notes(request))
+                return await self._run(part.declared.plane, reply)
             return await self.respond(name, request)
         except NotFound as error:
             if was_ready or "unoffered" not in error.facts:

@@ -274,8 +274,8 @@ class ActorProxy(Handle):
             raise BadRequest(message, hint=hint) from error
 
     async def _encoded_result(self, method: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
-        # The last argument is `hop`: 1 requests a `CallOutcome`, which names the holder.
-        caller, call = self._caller, ActorCall(self._key, [], {}, self._id, 0, chain_var.get(), 1)
+        # The last argument is `hop`: 3 requests a `CallOutcome`, which names the holder.
+        caller, call = self._caller, ActorCall(self._key, [], {}, self._id, 0, chain_var.get(), 3)
         if args:
             call.args = [msgspec.Raw(pack(each, "an argument")) for each in args]
             if self._declared:

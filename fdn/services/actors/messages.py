@@ -47,7 +47,8 @@ class ActorCall(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
         id: The deduplication id. A retried call with this id gets the first reply.
         number: Counts the calls of a handle that reuses `id` for one call after another; 0 for a user's id.
         chain: The actor calls that wait for this call, each as actor, method and turn. It reveals call cycles.
-        hop: 0 requests the method's plain result. 1 requests a `CallOutcome`. 2 also forbids forwarding.
+        hop: 0 requests the method's plain result. 1 requests a `CallOutcome` without type notes, and 3 one with them.
+            2 is like 3, and forbids forwarding.
         handle: The handle's own id and number, if `id` is the user's.
         is_repeated: Whether an earlier attempt of this call may have arrived, or may still arrive.
         task: A task or workflow. The actor remembers `id` for as long as it lives.

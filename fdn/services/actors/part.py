@@ -72,6 +72,7 @@ from fdn.services.partitions.part import PartitionsPart
 from fdn.services.partitions.tenant import PARTITIONS, Table, partition_of
 from fdn.system_requests.typed import A, Request
 from fdn.values.secret_marks import masked
+from fdn.values.type_notes import without_notes
 from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
@@ -140,6 +141,8 @@ class ActorsPart(Part):
                     raise
                 if reply.holder != self.node:
                     self.kernel.dispatcher.mark_forwarded(context.caller)
+                if call.hop == 1 and isinstance(reply, CallOutcome):  # no exit of a node looks into this bin
+                    return msgspec.structs.replace(reply, result=without_notes(reply.result))
                 # a node that has forwarded the call gets the whole outcome; a caller gets only the result
                 return reply if call.hop or isinstance(reply, ActorRedirect) else msgspec.Raw(reply.result)
 

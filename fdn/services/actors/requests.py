@@ -144,6 +144,8 @@ class SavedStates(msgspec.Struct, frozen=True):
 class ReadActorStates(Request[SavedStates]):
     """Returns one page of a class's saved states. `start` is the previous page's `next`. A page may be empty."""
 
+    PACKED = ("states", "alarms")
+
     name: str
     start: tuple[Annotated[int, msgspec.Meta(ge=0)], str] = (0, "")
     has_alarms: bool = False
@@ -187,6 +189,8 @@ class ControlActor(Request[CallOutcome | ActorRedirect]):
         is_forwarded: Whether the receiver must act as the holder or redirect, and must not forward the request.
         order: The request id of a move or a deletion. The actor keeps it, so a retry acts once.
     """
+
+    PACKED = ("result",)
 
     name: str
     key: str

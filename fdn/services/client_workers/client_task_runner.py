@@ -36,6 +36,7 @@ from fdn.services.tasks.worker.execution import limits_of
 from fdn.services.tasks.worker.task_runner import HeldRun, RunInterrupted, RunnerHost, TaskRunner
 from fdn.transports.parcel import Body
 from fdn.values.stored_arguments import parameter_list, rebind
+from fdn.values.type_notes import without_notes
 from fdn.warnings.work import SCHEDULE_STOPPED
 
 __all__ = ("LOCAL_OPTIONS", "ClientTaskRunner", "WorkerOffer", "read_offer", "refuse_unknown")
@@ -216,7 +217,7 @@ class ClientTaskRunner(TaskRunner):
         body: dict[str, Any] = {"id": grant.id, "attempt": grant.runs + 1}
         parameters = parameter_list(self.offers[worker].definition.policy().parameters)
         if self.offers[worker].is_packed:
-            body["packed"] = packed
+            body["packed"] = packed if worker.reads_notes else without_notes(packed)
             body["parameters"] = grant.parameters
             body["constrained"] = grant.is_constrained
             body["takes_arguments"] = True

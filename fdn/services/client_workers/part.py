@@ -17,6 +17,7 @@ from fdn.handlers.jobs import STREAMED
 from fdn.handlers.stream_flow_control import StreamReceiver, StreamSender
 from fdn.messages.payloads import DECODE_ERRORS, encode
 from fdn.parts import DURABLE_PREFIX, TASK_PREFIX, PartOf
+from fdn.runtime.links.sessions import Session
 from fdn.runtime.parts.part import Part
 from fdn.runtime.parts.trends import counted
 from fdn.services.client_workers.client_task_runner import ClientTaskRunner, read_offer
@@ -25,6 +26,7 @@ from fdn.services.tasks.full_result import get_task_with_result
 from fdn.services.tasks.part import TasksPart
 from fdn.services.tasks.requests import GetTask, SubmitTasks
 from fdn.transports.wire.envelope import Envelope
+from fdn.values.type_notes import NOTES, without_notes
 from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
@@ -78,10 +80,10 @@ class ClientWorkersPart(Part):
         self._sync_runner(runner)
 
     async def handle_on_data(
-        self, peer: str, call: Envelope, chunks: StreamReceiver | None, reply: StreamSender
+        self, session: Session, call: Envelope, chunks: StreamReceiver | None, reply: StreamSender
     ) -> object:
         """Handle `fdn.task.submit` or `fdn.task.get`. Return the body of the REPLY, or `STREAMED`."""
-        kernel = self.kernel
+        kernel, peer = self.kernel, session.peer
         if kernel.access is not None and not kernel.access.permissions.has_any_permission(peer, ("call", "read")):
             chunks = None  # read no chunks: the request is denied below, before it can fill the memory
         if chunks is None:
@@ -102,6 +104,8 @@ class ClientWorkersPart(Part):
             result = await get_task_with_result(tasks, GetTask.from_client(payload))
             self._authorize(peer, call.to, payload)  # the rules may have changed during a long wait
         packed = msgspec.msgpack.encode(result)
+        if session.is_client_without(NOTES):  # the connection's exit does not look into chunks
+            packed = without_notes(packed)
         # None means that the result fits into one message
         if (large := split_into_chunks(packed, kernel.settings)) is None:
             return msgspec.Raw(packed)

@@ -137,6 +137,8 @@ class SpawnTree(Request[None]):
     keeps its headers, and still equals its description from before a scaling.
     """
 
+    PACKED = ("arguments",)
+
     tree: ChildSpec
     token: Annotated[str, msgspec.Meta(max_length=64)] = ""
     headers: dict[str, str] = {}
@@ -146,6 +148,8 @@ class SpawnTree(Request[None]):
 @request("fdn.child.change", ADMIN, "never", audited=True)
 class ChangeTree(Request[None]):
     """Gives the running tree of the same name this specification. Unchanged children keep running."""
+
+    PACKED = ("arguments",)
 
     tree: ChildSpec
 
@@ -162,6 +166,8 @@ class ScaleTree(Request[None]):
 @request("fdn.child.ls", _READ, "read")
 class ListChildren(Request[ChildList]):
     """Lists one tree, or all trees. `has_tree` adds the description of one tree, with its children's arguments."""
+
+    PACKED = ("arguments",)
 
     name: str = ""
     has_tree: bool = False

@@ -249,6 +249,8 @@ class SubmitTasks(IdempotentTaskRequest[list[str]]):
     For a submission that has merged into an unfinished task, the returned id is that task's.
     """
 
+    PACKED = ("packed",)
+
     name: str
     tasks: Annotated[list[NewTask], msgspec.Meta(max_length=PAGE_MAX)]
     accepts: _Warnings = None
@@ -290,6 +292,8 @@ class GetTask(Request[TaskInfo]):
 @request("fdn.task.wait", _READ, "read")
 class AwaitTasks(Request[list[TaskEnd]]):
     """Returns those of the tasks that have ended, as soon as there is one. After `wait_s`, the list is empty."""
+
+    PACKED = ("packed",)
 
     name: str
     ids: _Ids
@@ -359,6 +363,8 @@ class PauseTasks(IdempotentTaskRequest[bool]):
 class PutSchedule(IdempotentTaskRequest[None]):
     """Stores a schedule, in place of the one with its id."""
 
+    PACKED = ("packed",)
+
     name: str
     schedule: NewSchedule
 
@@ -412,6 +418,8 @@ class SignalWorkflow(Request[None]):
     workflow that has ended, or ends, without reading the signal.
     """
 
+    PACKED = ("packed",)
+
     name: str
     id: str
     signal: str
@@ -426,6 +434,8 @@ class SignalWorkflow(Request[None]):
 class UpdateWorkflow(Request[WorkflowReply]):
     """Stores an update as `SignalWorkflow` stores a signal, and waits up to `wait_s` for the workflow's reply."""
 
+    PACKED = ("packed",)
+
     name: str
     id: str
     update: str
@@ -439,6 +449,8 @@ class UpdateWorkflow(Request[WorkflowReply]):
 @request("fdn.task.query", _READ, "read")
 class QueryWorkflow(Request[WorkflowReply]):
     """Reads a value that a workflow exposes. Waits up to `wait_s` while the workflow may still expose it."""
+
+    PACKED = ("packed",)
 
     name: str
     id: str

@@ -115,6 +115,8 @@ class PulledEvents(TypedDict):
 class ReadEvents(LeaderQuery[ReadPage]):
     """Reads one page of a replay. `about` selects the events that mention a key or trace id."""
 
+    PACKED = ("events",)
+
     pattern: str
     start: _Count = 1
     since: _Seconds = 0.0
@@ -189,6 +191,8 @@ class PullEvents(_ConsumerRequest[PulledEvents]):
             for as long as the member renews the poll.
     """
 
+    PACKED = ("events",)
+
     number: _Count
     count: Annotated[int, msgspec.Meta(ge=0, le=PULL_EVENTS_MAX)]
     holding: set[int]
@@ -257,6 +261,8 @@ class ListDeadLetters(GroupQuery[_Row]):
 @_operator("fdn.stream.dead.show", retry_safety="read")
 class ShowDeadLetter(GroupQuery[_Row]):
     """Requests one dead letter with its event and traceback."""
+
+    PACKED = ("event",)
 
 
 @_operator("fdn.stream.dead.retry", retry_safety="never", audited=True)
