@@ -15,6 +15,7 @@ import zoneinfo
 from collections.abc import Callable, Collection
 from typing import Any, Final, TypeAlias
 
+from fdn.messages.encoding import encode_inline
 from fdn.messages.expectations import (
     ANYTHING,
     Expectation,
@@ -170,7 +171,8 @@ def _describe_set(items: Collection[Any], expected: Expectation) -> Note:
 
 
 def _describe_map(value: dict[Any, Any], expected: Expectation) -> Note:
-    has_text_keys = _TEXT.issuperset(map(type, value))
+    key_classes = {*map(type, value)}
+    has_text_keys = key_classes <= _TEXT or all(issubclass(it, str) for it in key_classes)
     notes: list[Any] = []
     try:
         for key, item in dict.items(value):  # the entries that msgspec sees in a subclass
@@ -178,12 +180,14 @@ def _describe_map(value: dict[Any, Any], expected: Expectation) -> Note:
             if not has_text_keys:
                 notes.append(note)
             elif note:
-                notes += key, note
+                notes += str.__str__(key), note
     except Unfit as unfit:
         unfit.add_step(key)
         raise
     if has_text_keys:
         return (*_PLACES, *notes) if notes else None
+    if not key_classes <= SCALARS and len(key_classes) > 1 and len({*map(encode_inline, value)}) < len(value):
+        raise Unfit("two keys of a dict have one encoding", "give its keys one type")
     keys, values = _describe_array([*dict.keys(value)], expected.keys), _array_note(notes)
     return (NoteKind.ENTRIES, None, keys, values) if keys or values else None
 

@@ -147,6 +147,7 @@ def test_an_annotated_value_arrives_equal(value, kind):
         ({"name": Decimal(1), "held": Decimal(1)}, Entry, {"name": "1", "held": Decimal(1)}),
         ((1, Decimal(1)), Any, [1, Decimal(1)]),
         (Row(Decimal(1), FEBRUARY), Any, {"totalDue": Decimal(1), "at": FEBRUARY, "extra": {}}),
+        ({enum.StrEnum("Key", "held").held: Decimal(1), "name": ""}, Entry, {"held": Decimal(1), "name": ""}),
         (Price.LOW, Any, Decimal("1.5")),
         (collections.defaultdict(list, a=[Decimal(1)]), Any, {"a": [Decimal(1)]}),
         (np.datetime64("2030-01-01"), Any, dt.date(2030, 1, 1)),
@@ -253,8 +254,12 @@ def test_a_model_that_changes_again_is_refused():
         sent({"users": [User(name="A", password="x")]})
 
 
-@pytest.mark.parametrize("value", [dt.time(1, tzinfo=OSLO), dt.datetime.min.replace(tzinfo=FEBRUARY.tzinfo)], ids=repr)
-def test_a_time_that_the_wire_cannot_hold_is_refused(value):
+@pytest.mark.parametrize(
+    "value",
+    [dt.time(1, tzinfo=OSLO), dt.datetime.min.replace(tzinfo=FEBRUARY.tzinfo), {Decimal(1): 1, "1": 2}],
+    ids=repr,
+)
+def test_a_value_that_the_wire_cannot_hold_is_refused(value):
     with pytest.raises(fdn.BadRequest, match=r"at `\$.a`"):
         sent({"a": value})
 
