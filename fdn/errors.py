@@ -21,7 +21,7 @@
     ├── VersionMismatch            3                version_mismatch
     └── WorkerDied                 1                worker_died
 
-`.code` is the exit status of the `fdn` command. Retryable means that the same request may succeed later *and* was not
+A class's `.code` is the exit status of `fdn`. Retryable means that the same request may succeed later *and* was not
 carried out. A missed deadline is not retryable, because the work may have been done. The table shows class defaults. An
 `Unreachable` whose node died during the call is not retryable, only `transient`: `retry=` still retries it.
 
@@ -34,14 +34,20 @@ caller thus sees the tracebacks of all nodes. The message and the traceback of a
 An application's subclass of `Error` also travels with its name. The receiver raises that class if it has defined or
 imported it, and otherwise the nearest base class that it has. A name from a peer never causes an import.
 `Compacted` and `SoftTimeout` travel by name too, and every receiver has them.
+
+An error's facts and public attributes travel as payloads do, up to 32 KiB together. A value that cannot travel is
+absent at the receiver. Reading it raises an error with the reason, which is also a note in the traceback.
 """
 
 import contextlib
 import functools
+import importlib
+import itertools
 import sys
+import types
 import weakref
-from collections.abc import Mapping
-from typing import Any, ClassVar, Final, TypeVar
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
 
 __all__ = (
     "MESSAGE_BYTES_MAX",
@@ -66,6 +72,7 @@ __all__ = (
     "VersionMismatch",
     "WorkerDied",
     "WorkerTimeout",
+    "exit_status",
     "from_wire",
     "is_application",
     "is_outage",
@@ -82,6 +89,18 @@ TRACEBACK_BYTES_MAX: Final = 16 * 1024
 _FACTS_MAX: Final = 16
 _FACT_CHARACTERS_MAX: Final = 256
 _CLASSES_MAX: Final = 16
+_VALUES_MAX: Final = 64
+_VALUES_BYTES_MAX: Final = 32 * 1024
+_FACT: Final = "facts."  # the prefixes of the keys of a body's `values` and `absent`
+_ATTRIBUTE: Final = "attributes."
+_SCALARS: Final = (type(None), bool, int, float, str)
+# The fields that fdn itself reads, each with the type that a program may assign to it.
+_OWN_FIELDS: Final[dict[str, type | tuple[()]]] = {
+    **dict.fromkeys(("message", "hint", "node", "wire_code"), str),
+    "facts": dict,
+    "retryable": int,
+    "transient": (),
+}
 _LIBRARIES: Final = ("fdn", "asyncio", "concurrent", "contextlib")  # packages whose frames are not application code
 # the classes that have no wire code of their own, by their names from `_names_of`
 _subclasses: "weakref.WeakValueDictionary[str, type[Error]]" = weakref.WeakValueDictionary()
@@ -107,9 +126,9 @@ class Error(Exception):
     Attributes:
         message: The description of the failure, with the actual and expected values.
         hint: The suggested remedy, or empty.
-        facts: The values of the message by name, for programs.
+        facts: The values of the message by name, for programs. They travel with the error, as its attributes do.
         node: The id of the node that reported the error; empty for a local error.
-        code: The exit status of the `fdn` command.
+        code: The exit status of the `fdn` command, unless the application has assigned a code of its own.
         retryable: Whether the same request may succeed later and was surely not carried out.
         wire_code: The error's stable name on the wire.
     """
@@ -120,8 +139,9 @@ class Error(Exception):
     # Each of fdn's classes without a wire code of its own sets this name, under which it is sent and stored. The name
     # is only a text: it stays when the class moves, and a subclass does not inherit it.
     _stored_name: ClassVar[str]
-    # the subclass's wire form as received, so that a relay without the class passes it on
-    _subclass: dict[str, Any] | None = None
+    _class_names: tuple[str, ...] = ()  # as received, so that a relay without the class passes them on
+    _absent: Mapping[str, str] = types.MappingProxyType({})  # the reason for each value that has not arrived
+    _local_facts: tuple[str, ...] = ()  # the facts that no other process may see
     _is_handlers_fault: bool | None = None  # the cached result of `fdn.metrics.error_share`
     _is_refusal: bool | None = None  # the cached result of `is_refusal`
 
@@ -138,6 +158,21 @@ class Error(Exception):
         # This fact means that the request may have had an effect. Setting the attribute overrides the class's default.
         if facts.get("maybe_carried_out"):
             self.retryable = False
+
+    if not TYPE_CHECKING:  # with these two methods, a type checker would accept any attribute
+
+        def __setattr__(self, name: str, value: Any) -> None:
+            if _clashes(self, name, value):
+                raise TypeError(f"{type(self).__name__}.{name} cannot be a {type(value).__name__}: {_clash(name)}")
+            super().__setattr__(name, value)
+            if name == "args":  # it travels only if the program has assigned it
+                vars(self)[name] = self.args
+
+        def __getattr__(self, name: str) -> Any:
+            if _ATTRIBUTE + name in self._absent:
+                raise AttributeError(_absence(_ATTRIBUTE + name, self._absent))
+            # The second look-up raises the usual error, or that of a property.
+            return getattr(super(), "__getattr__", self.__getattribute__)(name)
 
     @property
     def transient(self) -> bool:
@@ -333,6 +368,20 @@ _OWN_CLASSES: Final[list[type[Error]]] = [Error, *Error.__subclasses__(), Worker
 _BY_WIRE_CODE: Final = {cls.wire_code: cls for cls in _OWN_CLASSES if cls is not RemoteError and not _names_of(cls)}
 
 
+class _IncompleteFacts(dict[str, Any]):
+    """The facts of a received error, of which some have not arrived."""
+
+    absent: Mapping[str, str]
+
+    def __missing__(self, name: str) -> Any:
+        raise KeyError(_absence(path, self.absent) if (path := f"{_FACT}{name}") in self.absent else name)
+
+
+def exit_status(error: Error) -> int:
+    """Return the exit status for an error, whose own `code` may be the application's."""
+    return next(code for kind in type(error).__mro__ if type(code := vars(kind).get("code")) is int)
+
+
 def is_outage(error: BaseException | None) -> bool:
     """Return whether an error means "try again": the same request may succeed later, but it may also have run."""
     return isinstance(error, Error) and (error.transient or isinstance(error, DeadlineExceeded))
@@ -412,18 +461,20 @@ def retry_needs_s(error: Error) -> float:
     return 0.6 if isinstance(error, NoQuorum) else 0.0
 
 
-def to_wire(error: BaseException, *, node: str = "") -> dict[str, Any]:
+def to_wire(error: BaseException, *, node: str = "", may_note: Callable[[], bool] | None = None) -> dict[str, Any]:
     """Return the body of the ERROR envelope that reports `error`. It holds plain values, and has a bounded size.
 
     Args:
         error: The exception of a handler, or of the node itself.
         node: The id of this node. An error that came from another node keeps that node's id.
+        may_note: The gate for an error that a workflow may replay. While it is closed, only scalars are kept, because
+            a node of the last release reads no others.
     """
     from fdn.values.exception_reports import message_of, traceback_text
 
     if isinstance(error, Error):
         with contextlib.suppress(Exception):  # a user's subclass may be broken
-            return _fdn_error_to_wire(error, node)
+            return _fdn_error_to_wire(error, node, may_note)
     kind = type(error)
     return {
         "code": RemoteError.wire_code,
@@ -436,14 +487,14 @@ def to_wire(error: BaseException, *, node: str = "") -> dict[str, Any]:
     }
 
 
-def _fdn_error_to_wire(error: Error, node: str) -> dict[str, Any]:
+def _fdn_error_to_wire(error: Error, node: str, may_note: Callable[[], bool] | None) -> dict[str, Any]:
     """Return the body of the ERROR envelope for an `Error`."""
     _ensure_initialised(error)
     body: dict[str, Any] = {
         "code": error.wire_code,
         "message": _head(str(error.message), MESSAGE_BYTES_MAX),
-        "node": error.node or node,
-        "retryable": error.retryable,
+        "node": (isinstance(error.node, str) and error.node) or node,
+        "retryable": bool(error.retryable),
     }
     if error.hint:
         body["hint"] = _head(error.hint, MESSAGE_BYTES_MAX)
@@ -456,8 +507,21 @@ def _fdn_error_to_wire(error: Error, node: str) -> dict[str, Any]:
         body["traceback"] = _tail(traceback_text(error), TRACEBACK_BYTES_MAX)
     if details:
         body["details"] = details
-    if subclass := error._subclass or _subclass_of(error):
-        body["subclass"] = subclass
+    attributes = _attributes_of(error)
+    # Under an unknown code, a reader takes the detail `type` for the name of the class.
+    plain = _paths(_FACT, details if error.wire_code in _BY_WIRE_CODE else details | {"type": ...})
+    if names := error._class_names or _class_names_of(type(error)):
+        scalars = _wire_facts({name: it for name, it in attributes.items() if not hasattr(Error, name)})
+        body["subclass"] = {"names": [*names], "attributes": scalars}
+        plain |= _paths(_ATTRIBUTE, scalars)
+    facts = {name: it for name, it in error.facts.items() if name not in error._local_facts}
+    values = _paths(_FACT, facts) | _paths(_ATTRIBUTE, attributes)
+    absent = {path: it for path, it in error._absent.items() if path not in values}
+    # A frozen dataclass assigns its fields without `__setattr__`.
+    absent |= {_ATTRIBUTE + name: _clash(name) for name, it in vars(error).items() if _clashes(error, name, it)}
+    values = {path: it for path, it in values.items() if type(it) not in _SCALARS or plain.get(path, ...) != it}
+    if (values or absent) and (may_note is None or may_note()):
+        body |= _wire_values(values, absent)
     if error._is_handlers_fault:
         body["handler_fault"] = True
     if is_refusal(error):
@@ -476,8 +540,7 @@ def from_wire(body: object) -> Error:
     message = _text(fields, "message", MESSAGE_BYTES_MAX)
     hint = _text(fields, "hint", MESSAGE_BYTES_MAX)
     node = _text(fields, "node", _FACT_CHARACTERS_MAX)
-    details = fields.get("details")
-    facts = _wire_facts(details) if isinstance(details, Mapping) else {}
+    facts = _wire_facts(_map(fields, "details"))
     known = _BY_WIRE_CODE.get(wire_code)
     if known is not None:
         error = known(message or wire_code, hint=hint)
@@ -505,10 +568,10 @@ def from_wire(body: object) -> Error:
     if fields.get("handler_fault") is True:
         error._is_handlers_fault = True
     error._is_refusal = fields.get("refusal") is True
-    if isinstance(subclass := fields.get("subclass"), Mapping):
-        error = _as_subclass(error, subclass)
+    if not fields.keys().isdisjoint(("subclass", "values", "absent")):
+        error = _completed(error, fields)
     if fields.get("retryable") is False or facts.get("maybe_carried_out"):
-        error.retryable = False
+        vars(error)["retryable"] = False  # the application's class may be frozen
     return error
 
 
@@ -524,44 +587,155 @@ def _ensure_initialised(error: Error) -> None:
         vars(error).update(defaults | vars(error))
 
 
-def _subclass_of(error: Error) -> dict[str, Any] | None:
-    """Return the wire form of an error's subclass: its class names and attributes. None if the wire code suffices."""
-    names = [name for kind in type(error).__mro__ if issubclass(kind, Error) for name in _names_of(kind)]
-    return {"names": names[:_CLASSES_MAX], "attributes": _own_attributes(vars(error))} if names else None
+def _class_names_of(kind: type) -> list[str]:
+    """Return the wire names of an error's classes, the most specific first. There is none if the wire code suffices."""
+    return [name for base in kind.__mro__ if issubclass(base, Error) for name in _names_of(base)][:_CLASSES_MAX]
 
 
-def _own_attributes(found: Mapping[Any, Any]) -> dict[str, Any]:
-    """Return the public attributes that a subclass has added."""
-    # A `RemoteError` has the attributes of `Error` and its own, none of which a subclass has added.
-    base = RemoteError("")
-    return _wire_facts({key: it for key, it in found.items() if str(key)[:1] != "_" and not hasattr(base, str(key))})
+def _clashes(error: Error, name: str, value: Any) -> bool:
+    """Return whether a value would take the place of a field that fdn reads."""
+    if isinstance(value, kind := _OWN_FIELDS.get(name, object)) or (value is None and name != "facts"):
+        return False
+    if kind is str and hasattr(value, "casefold"):  # Django's lazy text
+        return False
+    return name != "message" or all(value is not it for it in error.args)  # the constructor takes any message
 
 
-def _as_subclass(error: Error, subclass: Mapping[Any, Any]) -> Error:
-    """Rebuild `error` as the first listed subclass that this process has, without running its constructor."""
+def _clash(name: str) -> str:
+    return f"fdn.Error has its own `{name}`; give the attribute another name"
+
+
+def _is_attribute(kind: type, name: object) -> bool:
+    """Return whether a name may be that of a public attribute, which no other key of the body carries."""
+    if not isinstance(name, str) or name[:1] == "_" or name in _OWN_FIELDS or callable(getattr(kind, name, None)):
+        return False
+    return not (issubclass(kind, RemoteError) and name in ("remote_type", "remote_traceback"))
+
+
+def _attributes_of(error: Error) -> dict[str, Any]:
+    """Return the public attributes that the application has given to an error, also those in slots."""
+    state: Any = object.__getstate__(error)
+    found = state[0] | state[1] if type(state) is tuple else dict(state)
+    for name in found.keys() & ("node_id", "node_name"):
+        if type(found[name]) is str and found[name] == vars(Error)[name].func(error):  # only the property's cache
+            del found[name]
+    return {name: it for name, it in found.items() if _is_attribute(type(error), name)}
+
+
+def _codec() -> Any:
+    # The codec raises this module's errors, and loads msgspec. So this module names it, as `fdn.parts` names a part.
+    return importlib.import_module("fdn.messages.error_values")
+
+
+def _wire_values(values: Mapping[str, Any], absent: Mapping[str, str]) -> dict[str, Any]:
+    """Return the keys `values` and `absent` of a body. `absent` has the reasons that are known already."""
+    kept = {_head(path, _FACT_CHARACTERS_MAX): it for path, it in itertools.islice(values.items(), _VALUES_MAX - 1)}
+    packed, reasons = _codec().pack_values(kept, _VALUES_BYTES_MAX) if kept else ({}, {})
+    if surplus := list(values)[len(kept) :]:
+        reasons[surplus[0]] = f"the error has {len(surplus)} values too many, from this one on; put them into a dict"
+    return {key: it for key, it in (("values", packed), ("absent", _texts({**reasons, **absent}))) if it}
+
+
+def _completed(error: Error, fields: Mapping[Any, Any]) -> Error:
+    """Rebuild `error` with its values, as the first listed subclass that this process has, or else as its own class."""
     from fdn.migrations.error_names import current_name
 
-    listed, sent = subclass.get("names"), subclass.get("attributes")
-    names = [str(name)[:_FACT_CHARACTERS_MAX] for name in listed[:_CLASSES_MAX]] if isinstance(listed, list) else []
-    attributes = _own_attributes(sent) if isinstance(sent, Mapping) else {}
-    error._subclass = {"names": names, "attributes": attributes}
-    for kind in filter(None, map(_subclasses.get, map(current_name, names))):
-        if kind.wire_code == error.wire_code:
-            try:
-                rebuilt = kind.__new__(kind)
-                rebuilt.args = error.args
-                vars(rebuilt).update(vars(error))
-                # A peer's attribute must not shadow a method of the class.
-                vars(rebuilt).update({key: it for key, it in attributes.items() if not callable(getattr(kind, key, 0))})
-                str(rebuilt), getattr(rebuilt, "__notes__", None)  # check that a traceback can print it
-            except Exception:  # the class needs arguments or attributes that did not travel
-                continue
-            return rebuilt
+    listed = _map(fields, "subclass").get("names")
+    if isinstance(listed, list):
+        error._class_names = tuple(str(name)[:_FACT_CHARACTERS_MAX] for name in listed[:_CLASSES_MAX])
+    known = filter(None, map(_subclasses.get, map(current_name, error._class_names)))
+    for kind in (*(it for it in known if it.wire_code == error.wire_code), type(error)):
+        with contextlib.suppress(Exception):  # the class's `__new__` or `__getattr__` may raise
+            return _rebuilt(kind, error, fields)
     return error
 
 
+def _rebuilt(kind: type[Error], error: Error, fields: Mapping[Any, Any]) -> Error:
+    """Return a copy of `error` with the class `kind`, and with the body's values. The constructor does not run."""
+    absent = _texts(_map(fields, "absent"))
+    values = _paths(_FACT, error.facts) | _paths(_ATTRIBUTE, _wire_facts(_map(_map(fields, "subclass"), "attributes")))
+    for path, packed in itertools.islice(_map(fields, "values").items(), _VALUES_MAX):
+        try:
+            values[str(path)] = _codec().unpack_value(packed, kind, str(path).removeprefix(_ATTRIBUTE))
+        except Exception as unreadable:  # such as an array, in a process without numpy
+            absent |= _texts({path: f"it cannot be decoded: {unreadable}"})
+    values = {path: it for path, it in values.items() if path not in absent}
+    state = {name: it for name, it in vars(error).items() if not _is_attribute(kind, name)}
+    state["facts"] = _named(_FACT, values)
+    if absent:
+        state["_absent"] = absent
+        state["__notes__"] = [*state.get("__notes__", ()), *(_absence(path, absent) for path in absent)]
+        state["facts"] = _IncompleteFacts(state["facts"])
+        state["facts"].absent = absent
+    if kind is not type(error) and fields.get("retryable") is True:  # the application has set it for one error
+        state["retryable"] = True
+    state |= {name: it for name, it in _named(_ATTRIBUTE, values).items() if _is_attribute(kind, name)}
+    rebuilt = _instance_of(kind, error.args, state)
+    # A class's default must not pass for an absent attribute, and a traceback must be able to print the error.
+    hidden = [name for name in _named(_ATTRIBUTE, absent) if name != "args" and _is_attribute(kind, name)]
+    broken = [name for name in ("__str__", "__repr__") if _raises(getattr(rebuilt, name))]
+    if replaced := (*(name for name in hidden if hasattr(rebuilt, name)), *broken):
+        rebuilt = _instance_of(_stand_in(kind, replaced), error.args, state)
+    getattr(rebuilt, "__notes__", None)  # a traceback reads this attribute too
+    return rebuilt
+
+
+def _instance_of(kind: type[Error], args: tuple[Any, ...], state: Mapping[str, Any]) -> Error:
+    error = kind.__new__(kind)
+    object.__setattr__(error, "args", args)
+    vars(error).update(state)
+    for name, value in state.items():
+        if isinstance(getattr(kind, name, None), types.MemberDescriptorType | types.GetSetDescriptorType):
+            object.__setattr__(error, name, value)  # a slot, or `args`
+    return error
+
+
+@functools.lru_cache(128)
+def _stand_in(kind: type[Error], names: tuple[str, ...]) -> type[Error]:
+    """Return a subclass of the same name that has the methods `names` of `Error`, and lacks the attributes `names`."""
+
+    def absent(name: str) -> Any:
+        return functools.cached_property(lambda it: vars(Error)["__getattr__"](it, name))
+
+    members = {name: getattr(Error, name) if name[:2] == "__" else absent(name) for name in names}
+    # A class of this module has no name on the wire, so the stand-in does not replace `kind` in `_subclasses`.
+    made = type(kind.__name__, (kind,), {**members, "__module__": __name__, "__qualname__": kind.__qualname__})
+    made.__module__ = kind.__module__
+    return made
+
+
+def _raises(function: Callable[[], object]) -> bool:
+    with contextlib.suppress(Exception):
+        function()
+        return False
+    return True
+
+
+def _absence(path: str, reasons: Mapping[str, str]) -> str:
+    what = "fact" if path.startswith(_FACT) else "attribute"
+    return f"the error's {what} {path.partition('.')[2]!r} has not arrived: {reasons[path]}"
+
+
+def _paths(prefix: str, values: Mapping[Any, Any]) -> dict[str, Any]:
+    return {f"{prefix}{name}": it for name, it in values.items()}
+
+
+def _named(prefix: str, values: Mapping[str, Any]) -> dict[str, Any]:
+    return {path.removeprefix(prefix): it for path, it in values.items() if path.startswith(prefix)}
+
+
+def _texts(found: Mapping[Any, Any]) -> dict[str, str]:
+    """Return the first entries of a map as short texts."""
+    entries = itertools.islice(found.items(), _VALUES_MAX)
+    return {_head(str(key), _FACT_CHARACTERS_MAX): _head(str(it), _FACT_CHARACTERS_MAX) for key, it in entries}
+
+
+def _map(fields: Mapping[Any, Any], key: str) -> Mapping[Any, Any]:
+    return found if isinstance(found := fields.get(key), Mapping) else {}
+
+
 def _wire_facts(facts: Mapping[Any, Any]) -> dict[str, Any]:
-    """Return the facts that can travel: scalars that any MessagePack reader understands, limited in number and size."""
+    """Return the values for readers in any language: scalars, limited in number and size."""
     plain: dict[str, Any] = {}
     for key, value in facts.items():
         if len(plain) == _FACTS_MAX:

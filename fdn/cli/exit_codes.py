@@ -6,14 +6,14 @@ import sys
 
 import click
 
-from fdn.errors import Error, RemoteError, to_wire
+from fdn.errors import Error, RemoteError, exit_status, to_wire
 from fdn.values.text import indented
 
 __all__ = ("ExitCode", "report")
 
 
 class ExitCode(enum.IntEnum):
-    """The exit statuses of all commands. An `fdn.Error` exits with its `.code`; a test checks that the two agree."""
+    """The exit statuses of all commands. An `fdn.Error` exits with its class's `.code`, which is one of these."""
 
     OK = 0  # the command succeeded
     FAILED = 1
@@ -32,7 +32,8 @@ class ExitCode(enum.IntEnum):
 def report(error: Error | click.ClickException, as_json: bool) -> int:
     """Print an error on standard error, as text or as one JSON object, and return the exit status."""
     if isinstance(error, Error):
-        kind, message, hint, retryable, status = error.wire_code, error.message, error.hint, error.retryable, error.code
+        kind, message, hint, retryable = error.wire_code, error.message, error.hint, error.retryable
+        status = exit_status(error)
         if isinstance(error, RemoteError) and error.remote_type:
             message = f"{error.remote_type}: {message}"
         notes = getattr(error, "__notes__", [])

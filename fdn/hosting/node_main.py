@@ -24,7 +24,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from fdn.errors import Error
+from fdn.errors import Error, exit_status
 from fdn.hosting.data_folders import DEFAULT_ROOT, check_no_data_is_hidden, default_folder
 from fdn.hosting.init_process import leave_pid_1
 from fdn.hosting.log_format import LineFormatter, adopt_handler
@@ -148,7 +148,7 @@ def run(*apps: "App", settings: Settings | None = None, **arguments: Any) -> Non
     except Error as error:
         lines = [f"error: {error.message}"] + ([f"hint: {error.hint}"] if error.hint else [])
         sys.stderr.write("\n".join(lines) + "\n")
-        status = error.code
+        status = exit_status(error)
     if status:
         raise SystemExit(status)
 

@@ -25,7 +25,7 @@ import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, Literal, TypeAlias
 
-from fdn.errors import Error
+from fdn.errors import Error, exit_status
 
 __all__ = (
     "RESTARTERS",
@@ -151,7 +151,7 @@ class ProcessRestarter:
             text = f"error: a thread blocks the exit of the failed node, so the process ends now: {error}\n"
             with contextlib.suppress(OSError):
                 os.write(2, text.encode(errors="replace"))
-            os._exit(error.code if isinstance(error, Error) else Error.code)
+            os._exit(exit_status(error) if isinstance(error, Error) else Error.code)
 
         with contextlib.suppress(RuntimeError):  # no thread can start, and the node's error matters more
             # The hooks of `atexit` run only after all threads have ended.

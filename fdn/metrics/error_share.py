@@ -84,7 +84,7 @@ def _has_escaped(error: errors.Error) -> bool:
     """Return whether an error is a refusal by fdn itself that has propagated through application code."""
     import traceback  # here, because it would add 3 ms to the import of a client
 
-    names = error._subclass["names"] if error._subclass else [type(error).__module__]
+    names = error._class_names or [type(error).__module__]
     if not errors.is_refusal(error) or any(map(errors.is_application, names)):
         return False  # the application's own error, such as "sold out", is a reply for the original caller
     modules = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_tb(error.__traceback__))

@@ -353,7 +353,10 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
         if not result.succeeded:
             found = result.rows[0][0] if result.rows[0] else None
             now = "it does not exist" if found is None else f"it was changed at revision {found.modified}"
-            raise Conflict(f"{key!r} is not what was expected: {now}", hint="read the key again, then retry", row=found)
+            text = f"{key!r} is not what was expected: {now}"
+            conflict = Conflict(text, hint="read the key again, then retry", row=found)
+            conflict._local_facts = ("row",)  # a handler's caller may lack the permission to read the key
+            raise conflict
         # After a success, the put's result holds the former entry. An entry with a session was ephemeral.
         if not is_lifetime_stated and any(former.session for former in result.rows[0]):
             report_permanence(self._port.warnings, "kv.cas", is_done=True)

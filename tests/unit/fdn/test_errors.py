@@ -170,10 +170,10 @@ def test_a_transmitted_error_is_bounded_and_keeps_the_end_of_a_traceback() -> No
     assert body["traceback"].startswith("[earlier lines left out]\n")
     assert body["traceback"].endswith("é\n")
     big = to_wire(Error("m", hint="h" * 10_000, **{f"fact{i}": "v" * 10_000 for i in range(100)}))
-    assert len(msgspec.msgpack.encode(big)) < 16 * 1024
+    assert len(msgspec.msgpack.encode(big)) < 48 * 1024
 
 
-def test_facts_that_no_reader_would_understand_stay_behind() -> None:
+def test_the_details_hold_only_what_every_reader_understands() -> None:
     error = Error("m", file=object(), items=[1], huge=2**70, ok=1.5)
     assert to_wire(error)["details"] == {"ok": 1.5}
 
