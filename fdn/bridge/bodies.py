@@ -14,6 +14,7 @@ import msgpack
 import msgspec
 
 from fdn.errors import BadRequest, Error, from_wire
+from fdn.messages.json_forms.non_finite import encode_json
 from fdn.values.arrays import listed
 
 __all__ = (
@@ -115,9 +116,8 @@ class BodyFormat:
         return [_ERROR_PREFIX + f"{error.wire_code} {error}".encode(errors="replace")]
 
 
-def _listed(array: Any) -> Any:
-    """Encode an array, such as NumPy's, as a list. This is the encoders' hook for unknown types."""
-    return listed(array)
+def _to_json(payload: Any) -> bytes:
+    return encode_json(payload, listed)
 
 
 def _to_bytes(payload: Any) -> bytes:
@@ -152,8 +152,7 @@ def _to_msgpack(payload: Any) -> bytes:
         return frame
 
 
-_to_json: Final = msgspec.json.Encoder(enc_hook=_listed).encode
-_encode_msgpack: Final = msgspec.msgpack.Encoder(enc_hook=_listed).encode
+_encode_msgpack: Final = msgspec.msgpack.Encoder(enc_hook=listed).encode
 BODIES: Final[Mapping[str, BodyFormat]] = {
     "raw": BodyFormat("raw frames", bytes, _to_bytes),
     "text": BodyFormat("UTF-8 text", lambda frame: frame.removesuffix(b"\0").decode(), _to_bytes),

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from fdn.messages.expectations import expectation_of
+from fdn.messages.json_forms.non_finite import may_have_non_finite
 from fdn.messages.model_decoder import BUILTINS
 from fdn.messages.pydantic_models import load_marked
 from fdn.values.type_notes import (
@@ -67,9 +68,11 @@ class TypedDecoder:
         try:
             return self._decode(data)
         except msgspec.ValidationError:
-            if not may_have_notes(data):
+            if may_have_notes(data):
+                return self._decode_nested(data)
+            if not may_have_non_finite(data):
                 raise
-        return self._decode_nested(data)
+        return self.convert(self._with_floats(self._decode_plain(data)), data)
 
     def decode_with(self, decode_plain: Callable[[Any], Any], data: Any) -> Any:
         """Do `decode` for a body whose extensions `decode_plain` resolves."""
@@ -77,7 +80,13 @@ class TypedDecoder:
         if may_have_notes(data) and is_noted(data := _with_outermost_note(data)):
             note, data = split_packed_note(data)
             restore = self._reader.reading(note).restore
-        return self.convert(decode_plain(data), data, restore)
+        plain = decode_plain(data)
+        try:
+            return self.convert(plain, data, restore)
+        except msgspec.ValidationError:
+            if restore is not None or not may_have_non_finite(data):
+                raise
+        return self.convert(self._with_floats(plain), data)
 
     def convert(self, plain: Any, packed: Any = b"", restore: "Restorer | None" = None) -> Any:
         """Convert a plain value to the type. `packed` is its encoding, which has the marks of unset fields."""
@@ -88,6 +97,12 @@ class TypedDecoder:
         value = msgspec.convert(plain, self.type, builtin_types=BUILTINS, dec_hook=load_marked)
         complete = getattr(self, "complete", None)
         return value if complete is None else complete(value)
+
+    def _with_floats(self, plain: Any) -> Any:
+        """Convert the texts of NaN and of the infinities, which the bridge and the command line pass on from JSON."""
+        from fdn.messages.json_forms.conversion import with_floats  # imported late: few values have such a text
+
+        return with_floats(plain, self._inner)
 
     def _decode_noted(self, data: Any) -> Any:
         note, body = split_packed_note(data)

@@ -1,8 +1,13 @@
 """JSON numbers that keep their original digits until the target type is known."""
 
+import contextlib
+import decimal
 import math
+from typing import Any
 
-__all__ = ("WrittenNumber", "read_number")
+from fdn.errors import BadRequest
+
+__all__ = ("WrittenNumber", "read_number", "refuse_rounded")
 
 
 class WrittenNumber(float):
@@ -27,3 +32,23 @@ def read_number(text: str) -> float:
     written = WrittenNumber(number)
     written.text = text
     return written
+
+
+def refuse_rounded(value: Any) -> None:
+    """Raise `BadRequest` if a value from JSON holds a number that has more digits than a float."""
+    if type(value) in (dict, list):
+        for it in value.values() if type(value) is dict else value:
+            refuse_rounded(it)
+    elif type(value) is WrittenNumber and not _is_float(value):
+        raise BadRequest(
+            f"the number {value.text:.100} would be rounded to {float(value)!r}",
+            hint="write it in quotes for a Decimal, or send the rounded number",
+        )
+
+
+def _is_float(number: WrittenNumber) -> bool:
+    # Some JSON writers give every float 16 or 17 digits.
+    forms = repr(float(number)), f"{float(number):.16g}", f"{float(number):.17g}"
+    with contextlib.suppress(decimal.InvalidOperation):  # the exponent is out of range
+        return decimal.Decimal(number.text) in map(decimal.Decimal, forms)
+    return False

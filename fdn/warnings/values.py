@@ -7,7 +7,6 @@ from fdn.warnings.kinds import WarningKind
 __all__ = (
     "CONSTRAINT_SKIPPED",
     "MODEL_CHANGES",
-    "NUMBER_BECOMES_NULL",
     "OFFSET_LOST",
     "PUT_WITHOUT_VALUE",
     "TYPE_LOST",
@@ -51,11 +50,6 @@ CONSTRAINT_SKIPPED: Final = WarningKind(
     harm="fdn cannot enforce a rule: `msgspec.Meta` in a model's field, the validators and options of a pydantic "
     "dataclass, or pydantic's constraints on a signal or an update. The function gets the value.",
     remedy="state the rule in a pydantic.BaseModel, with pydantic.Field or a validator",
-)
-NUMBER_BECOMES_NULL: Final = WarningKind(
-    id="number_becomes_null",
-    harm="The gateway writes NaN or an infinity as `null`, because JSON has no such number.",
-    remedy="send None under the annotation float | None, or use Decimal, which keeps these values as text",
 )
 PUT_WITHOUT_VALUE: Final = WarningKind(
     id="put_without_value",

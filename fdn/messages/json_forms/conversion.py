@@ -13,6 +13,8 @@ The gateway converts a value whose signature it knows. The typed receiver conver
 - `x-decimal`: a number becomes its text. `WrittenNumber` is a float that remembers its digits.
 - `x-key`: a map's keys get their type, so `{"1": "a"}` becomes `{1: "a"}`.
 - The type `integer`: a whole float, such as `2.0`, becomes an int.
+- The type `number`: the texts `NaN`, `Infinity` and `-Infinity` become floats.
+- No type: a number that a float would round is refused.
 
 MessagePack has no integer beyond 64 bits. Such an integer becomes a float if the type is `number`, and is dropped from
 a field that the receiver ignores.
@@ -35,11 +37,12 @@ import msgspec
 from fdn.errors import BadRequest
 from fdn.messages.encoding import encode_inline
 from fdn.messages.json_forms.json_schema import REF, Schema, TypeDescriber, referenced_definitions
+from fdn.messages.json_forms.non_finite import NON_FINITE_TEXTS
 from fdn.messages.pydantic_models import schemas_in
 from fdn.values.arrays import is_array
-from fdn.values.json_numbers import WrittenNumber, read_number
+from fdn.values.json_numbers import WrittenNumber, read_number, refuse_rounded
 
-__all__ = ("SchemaWalker", "convert_packed", "from_json", "is_decimal", "subschemas")
+__all__ = ("SchemaWalker", "convert_packed", "from_json", "is_decimal", "subschemas", "with_floats")
 
 _NUMBERS: Final = ("number", "integer")
 _TYPE_NAMES: Final[dict[type, tuple[str, ...]]] = {
@@ -83,6 +86,12 @@ def convert_packed(packed: Any, decoder: "msgspec.msgpack.Decoder[Any]") -> Any:
         return encode_inline(from_json(value, *_schema_of(decoder)))
     except BadRequest:
         return packed
+
+
+def with_floats(value: Any, decoder: "msgspec.msgpack.Decoder[Any]") -> Any:
+    """Return a plain value with a float for each text of NaN or of an infinity, where the decoder takes a float."""
+    schema, definitions = _schema_of(decoder)
+    return _FloatConverter(definitions).convert(value, schema, "$")
 
 
 @functools.lru_cache(maxsize=1024)
@@ -188,7 +197,20 @@ class SchemaWalker:
         return score
 
 
-class _RequestConverter(SchemaWalker):
+class _FloatConverter(SchemaWalker):
+    """Turns the text of NaN or of an infinity into a float, where the schema takes a float and not that text."""
+
+    def _members(self, value: Any, schema: Any) -> list[Schema]:
+        members = super()._members(value, schema)
+        if not _is_non_finite(value) or any("format" not in it and _is_listed(value, it) for it in members):
+            return members
+        return [it for it in super()._members(math.nan, schema) if it.get("type") == "number"] or members
+
+    def _scalar(self, value: Any, schema: Schema) -> Any:
+        return float(value) if type(value) is str and schema.get("type") == "number" else value
+
+
+class _RequestConverter(_FloatConverter):
     """Converts a request's JSON to the form that the receiver decodes."""
 
     def __init__(self, definitions: Mapping[str, Schema]) -> None:
@@ -198,6 +220,8 @@ class _RequestConverter(SchemaWalker):
 
     def convert(self, value: Any, schema: Any, path: str) -> Any:
         members = self._members(value, schema)
+        if schema is True or (members and not any("type" in it for it in members)):  # the annotation `Any`
+            refuse_rounded(value)
         if type(value) in (dict, list):
             if len(members) > 1 and self._converts_nothing(schema) and _has_plain_numbers(value):
                 return value  # no member of the union would change the value
@@ -248,17 +272,19 @@ class _RequestConverter(SchemaWalker):
         return _hashable(self.convert(key, schema, path), text)
 
     def _scalar(self, value: Any, schema: Schema) -> Any:
-        if type(value) is str:
-            return base64.b64decode(value, validate=True) if "contentEncoding" in schema else value
+        if type(value) is str and "contentEncoding" in schema:
+            return base64.b64decode(value, validate=True)
         if type(value) is list:
             import numpy as np
 
+            if (array := np.array(value)).dtype.kind == "U":  # numpy's kind for text
+                array = np.array(_as_floats(value))
             # numpy's kinds for boolean, signed, unsigned and float
-            if (array := np.array(value)).dtype.kind not in "biuf":
+            if array.dtype.kind not in "biuf":
                 raise ValueError("an array holds more than numbers")
             return array
         if _TYPE_NAMES.get(type(value)) is not _NUMBERS:
-            return value
+            return super()._scalar(value, schema)
         if is_decimal(schema):
             return str(value)
         if schema.get("type") == "integer" and type(value) is not int and value.is_integer():
@@ -270,6 +296,17 @@ class _RequestConverter(SchemaWalker):
                 raise ValueError("an integer has more than 64 bits")
             return float(value)
         return value
+
+
+def _is_non_finite(value: Any) -> bool:
+    return type(value) is str and value in NON_FINITE_TEXTS
+
+
+def _as_floats(value: Any) -> Any:
+    """Return nested lists with a float for each text of NaN or of an infinity."""
+    if type(value) is list:
+        return [*map(_as_floats, value)]
+    return float(value) if _is_non_finite(value) else value
 
 
 def _admits(schema: Schema, value: Any) -> bool:
@@ -294,10 +331,12 @@ def _takes_numbers(schema: Schema) -> bool:
 
 
 def _has_plain_numbers(value: Any) -> bool:
-    """Return whether no schema can change a number of this value: none is a whole float, or exceeds 64 bits."""
+    """Return whether no schema can change or refuse a number of this value."""
     if type(value) in (dict, list):
         return all(map(_has_plain_numbers, value.values() if type(value) is dict else value))
-    return not value.is_integer() if isinstance(value, float) else _is_sendable(value)
+    if isinstance(value, float):
+        return type(value) is float and not value.is_integer()
+    return _is_sendable(value) and not _is_non_finite(value)
 
 
 def _is_sendable(value: Any) -> bool:

@@ -1,8 +1,5 @@
 """Reads and writes the gateway's JSON bodies. Pure. `fdn.messages.json_forms.conversion` converts their values."""
 
-import decimal
-import math
-import sys
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -11,20 +8,11 @@ import msgspec
 from fdn.errors import BadRequest, Error
 from fdn.messages.json_forms.conversion import SchemaWalker, from_json, is_decimal
 from fdn.messages.json_forms.json_schema import Schema
+from fdn.messages.json_forms.non_finite import encode_json
 from fdn.values.arrays import is_array, listed
-from fdn.values.json_numbers import WrittenNumber, read_number
-from fdn.warnings.kinds import Warn
-from fdn.warnings.values import NUMBER_BECOMES_NULL
+from fdn.values.json_numbers import read_number
 
-__all__ = (
-    "from_json",
-    "input_of",
-    "read_json",
-    "rounded_number",
-    "with_decimals",
-    "write_json",
-    "write_reply",
-)
+__all__ = ("from_json", "input_of", "read_json", "with_decimals", "write_json")
 
 _decode: Final = msgspec.json.Decoder(float_hook=read_number).decode
 
@@ -64,39 +52,6 @@ def with_decimals(value: Any, schema: Any, definitions: Mapping[str, Schema]) ->
     return _DecimalConverter(definitions).convert(value, schema, "$")
 
 
-def rounded_number(value: Any) -> str:
-    """Return the text of a number in a request that has more digits than a float holds, or ""."""
-    if type(value) in (dict, list):
-        return next(filter(None, map(rounded_number, value.values() if type(value) is dict else value)), "")
-    if type(value) is not WrittenNumber:
-        return ""
-    # Some JSON writers give every float 17 digits.
-    is_kept = decimal.Decimal(value.text) in map(decimal.Decimal, (repr(float(value)), f"{float(value):.17g}"))
-    return "" if is_kept else value.text
-
-
-def _loses_number(value: Any) -> bool:
-    """Return whether a plain value holds NaN or an infinity, which JSON writes as null."""
-    if isinstance(value, msgspec.Struct):
-        value = msgspec.structs.asdict(value)
-    if type(value) in (dict, list):
-        return any(map(_loses_number, value.values() if type(value) is dict else value))
-    if is_array(value) and value.dtype.names:
-        return any(_loses_number(value[name]) for name in value.dtype.names)
-    if is_array(value):
-        return value.dtype.kind == "f" and not sys.modules["numpy"].isfinite(value).all()
-    return type(value) is float and not math.isfinite(value)
-
-
-def write_reply(value: Any, warn: Warn, place: str) -> bytes:
-    """Return the JSON of a result, as `write_json` does, and warn if NaN or an infinity becomes null."""
-    written = write_json(value)
-    # the cheap test first: without null, no number was lost
-    if b"null" in written and _loses_number(value):
-        warn(NUMBER_BECOMES_NULL, place, "NaN or an infinity becomes null")
-    return written
-
-
 def write_json(value: Any) -> bytes:
     """Return the JSON of a result.
 
@@ -105,9 +60,9 @@ def write_json(value: Any) -> bytes:
     """
     try:
         try:
-            return msgspec.json.encode(value, enc_hook=_to_json)
+            return encode_json(value, _to_json)
         except TypeError:
-            return msgspec.json.encode(_with_text_keys(value), enc_hook=_to_json)
+            return encode_json(_with_text_keys(value), _to_json)
     except (TypeError, ValueError, RecursionError) as error:
         raise Error(f"the result has no form in JSON: {error}", hint="read it with a client") from None
 

@@ -23,13 +23,7 @@ from fdn.messages.payloads import decode_masked
 from fdn.messages.subject_matching import valid_pattern, valid_subject
 from fdn.parts import DURABLE_PREFIX, TASK_PREFIX
 from fdn.scopes.context import current_scope
-from fdn.services.gateway.bodies import (
-    from_json,
-    input_of,
-    read_json,
-    rounded_number,
-    write_json,
-)
+from fdn.services.gateway.bodies import from_json, input_of, read_json, write_json
 from fdn.services.gateway.openapi import openapi_of
 from fdn.services.gateway.requests import ForwardReport, ReportKind
 from fdn.services.gateway.result_filter import ResultFilter, SecretMarker
@@ -53,8 +47,8 @@ from fdn.services.tasks.requests import (
 from fdn.services.tasks.value_encoding import pack_arguments, pack_value
 from fdn.system_requests.typed import Request
 from fdn.transports.wire.handshake import Role
+from fdn.values.json_numbers import refuse_rounded
 from fdn.values.unset_marks import TEXT_MARK, has_json_mark, with_json_mark
-from fdn.warnings.values import TYPE_LOST
 
 if TYPE_CHECKING:
     from fdn.assembly.kernel import Kernel
@@ -450,9 +444,7 @@ class GatewayOperations:
 
     def _marked(self, value: Any, place: str) -> Any:
         """Mark a value as coming from JSON, so that a typed receiver converts it. No mark keeps a number's digits."""
-        if rounded_number(value):
-            detail = "the gateway rounds a number to a float; send a Decimal as text"
-            self._kernel.warnings.warn(TYPE_LOST, place, detail)
+        refuse_rounded(value)
         if type(value) not in (dict, list, str):
             return value
         # Interceptors see the value of an encoded payload only if it has the mark, which a very long one cannot show.

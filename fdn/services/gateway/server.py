@@ -9,7 +9,6 @@ import math
 import urllib.parse
 from typing import TYPE_CHECKING, Any, Final
 
-import msgspec
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
@@ -17,7 +16,7 @@ from fdn.errors import BadRequest, Error, NotFound, Overloaded, Unreachable
 from fdn.metrics.error_share import is_handler_fault
 from fdn.scopes.background import as_future, cancel_all
 from fdn.scopes.tracing import trace
-from fdn.services.gateway.bodies import read_json, write_json, write_reply
+from fdn.services.gateway.bodies import read_json, write_json
 from fdn.services.gateway.operations import Events, GatewayOperations, GatewayRequest
 from fdn.services.gateway.routes import KEY_CHARACTERS_MAX, GatewayRoute, find_route, read_query
 from fdn.services.gateway.settings import GatewaySettings
@@ -211,11 +210,7 @@ class GatewayServer:
             if route.name == "submit":
                 headers["Location"] = f"/v1/tasks/{result['name']}/{urllib.parse.quote(result['id'], '')}"
             is_empty = route.polls and result is None
-            response = (
-                web.Response(status=204, headers=headers)
-                if is_empty
-                else _json(route.status, self._encode_result(incoming, result), headers)
-            )
+            response = web.Response(status=204, headers=headers) if is_empty else _json(route.status, result, headers)
             await self._send(request, response)  # a large response counts as an open request until it is sent
             return response
         finally:
@@ -264,11 +259,6 @@ class GatewayServer:
             raise BadRequest("the body's framing is broken") from None
         return bytes(body)
 
-    def _encode_result(self, incoming: GatewayRequest, value: Any) -> msgspec.Raw:
-        """Encode a result as JSON, with a warning if a number is lost."""
-        name = incoming.path.get("name", "a request")
-        return msgspec.Raw(write_reply(value, self._kernel.warnings.warn, f"the gateway's answer for {name}"))
-
     async def _send_events(
         self, request: web.BaseRequest, incoming: GatewayRequest, events: Events, headers: dict[str, str]
     ) -> web.StreamResponse:
@@ -292,7 +282,7 @@ class GatewayServer:
                 elif (event := next_event.result()) is None:
                     return response
                 else:
-                    await write(_event(event[0], self._encode_result(incoming, event[1])))
+                    await write(_event(*event))
                     next_event = as_future(anext(events, None))
         except (Error, _Refused) as failure:
             if not response.prepared:

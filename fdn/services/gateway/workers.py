@@ -31,7 +31,7 @@ from fdn.parts import TASK_PREFIX
 from fdn.scopes.background import TaskSet, cancel, cancel_all
 from fdn.scopes.context import current_scope
 from fdn.scopes.tracing import traceparent_of
-from fdn.services.gateway.bodies import write_reply
+from fdn.services.gateway.bodies import write_json
 
 if TYPE_CHECKING:
     from fdn.assembly.kernel import Kernel
@@ -213,8 +213,7 @@ class PollingWorker(RemoteWorker):
         if (scope := current_scope()) is not None and scope.trace_id:
             body["traceparent"] = traceparent_of(scope.trace_id.hex(), scope.span_id.hex(), scope.flags)
         body["headers"] = dict(scope.headers or {}) if scope is not None else {}
-        # `write_reply` encodes one value as JSON.
-        return {key: msgspec.Raw(write_reply(it, self._workers.warn, self.title)) for key, it in body.items()}
+        return {key: msgspec.Raw(write_json(it)) for key, it in body.items()}
 
     async def _hold_slot(self, leased: LeasedRun) -> None:
         """Keep a cancelled run's slot until the worker reports, or its lease ends."""
@@ -260,7 +259,6 @@ class PollingWorkers:
     def __init__(self, kernel: "Kernel") -> None:
         self.leased: dict[str, LeasedRun] = {}
         self._kernel = kernel
-        self.warn = kernel.warnings.warn
         # by name, peer, and the options as sorted JSON
         self._workers: dict[tuple[str, str, bytes], PollingWorker] = {}
         self._tasks = TaskSet("fdn-gateway-workers")

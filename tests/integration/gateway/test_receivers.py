@@ -103,15 +103,12 @@ def test_a_value_passes_an_http_worker_and_arrives_equal(gateway, name, kind, va
     assert task.result(PATIENCE_S) == value
 
 
-def test_a_task_without_a_signature_gets_its_bytes_and_a_rounded_number_warns(gateway, caplog):
+def test_a_task_without_a_signature_gets_its_bytes(gateway):
     @fdn.App("client").task
     def store(file: File, raw: bytes, size: float) -> str:
         return f"{file.data!r} {raw!r}"
 
-    for size in (b"0.10000000000000001", b"1.123456789012345678"):
-        assert "rounds a number" not in caplog.text
-        task = gateway.ask("POST /v1/tasks/store", b'[{"data": "aGk="}, "aGk=", %b]' % size)[1]
-    assert "rounds a number" in caplog.text
+    task = gateway.ask("POST /v1/tasks/store", b'[{"data": "aGk="}, "aGk=", 0.10000000000000001]')[1]
     with fdn.sync.Client(gateway.node.endpoint) as client:
         client.work(store)
         assert client.tasks.run("store", task["id"]).result(PATIENCE_S) == "b'hi' b'hi'"

@@ -384,13 +384,6 @@ def test_the_gateway_lets_no_other_member_take_a_number_that_breaks_its_bound(ot
         bodies.from_json({"it": 1}, schema, describer.definitions)
 
 
-def test_the_gateway_notices_a_lost_number():
-    found = []
-    for number in (None, math.inf):
-        assert bodies.write_reply({"a": [number]}, lambda *it: found.append(it[1]), str(number)) == b'{"a":[null]}'
-    assert found == ["inf"]
-
-
 DEFERRED = """
 from __future__ import annotations
 from typing import TYPE_CHECKING
