@@ -34,7 +34,7 @@ _REAL: Final = (
     "`options` compares tasks with a model of their options. "
     "`raft-real` is no simulation: it kills, stops and cuts off real nodes while clients use their store; `lines-real` "
     "does so while they use locks and all that is like them, registers and what converges. `values` sends values of "
-    "generated types through a real gateway, a real Node.js process and storage."
+    "generated types through each carrier, a real gateway, a real Node.js process and storage."
 )
 
 
@@ -55,7 +55,7 @@ def play(arguments: Sequence[str]) -> int:
     if arguments[:1] == ["values"]:
         if (patch := _patch_of(arguments)) is not None:
             return _play_patched(patch, arguments)
-        from tools.sim import values  # needs pydantic and Node.js
+        from tools.sim.values import command as values  # needs pydantic and Node.js
 
         return values.play(arguments[1:])
     options = _parse(arguments)

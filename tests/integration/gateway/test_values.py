@@ -14,7 +14,7 @@ from fdn.messages.json_forms.json_schema import TypeDescriber
 from fdn.messages.payloads import decode, decoder_of, encode, received_form
 from fdn.services.tasks.decisions import task_assignment
 from fdn.testing import Cluster, virtual
-from tools.sim.values import play_seeds
+from tools.sim.values.command import play_seeds
 from tools.testing.components import missing_typescript
 
 T = TypeVar("T")
@@ -202,13 +202,13 @@ def test_a_value_that_pydantic_accepts_arrives_unchanged(kind, right, wrong):
 def test_generated_values_cross_every_border_unchanged():
     if missing := missing_typescript(Path(__file__).parents[3]):
         pytest.skip(missing)
-    summary = play_seeds(range(25), uses_mypy=False)
+    summary = play_seeds(range(25), only="borders", uses_mypy=False)
     assert summary["faults"] == []
     assert summary["reached"].keys() >= {"typescript", "constraint", "reload", "stub"}
 
 
 def test_generated_values_cross_the_borders_that_need_only_python():
-    summary = play_seeds(range(25, 30), uses_mypy=False, uses_typescript=False)
+    summary = play_seeds(range(25, 30), only="borders", uses_mypy=False, uses_typescript=False)
     assert summary["faults"] == []
     assert summary["reached"].keys() >= {"python", "http", "http_worker", "reload", "stub"}
 

@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
-from tools.sim.values_leaves import BOUNDS, LEAVES, Sample, plain, text
+from tools.sim.values.json_leaves import BOUNDS, LEAVES, Sample, plain, text
 
 __all__ = ("FEATURES", "DrawnType", "TypeDrawer")
 

@@ -12,18 +12,19 @@ import random
 import sys
 import types
 from collections.abc import Callable, Iterator
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import msgspec
 
 import fdn
 import fdn.sync
 from fdn.cli.root import run
-from tools.sim import values_oracle as oracle
-from tools.sim.values_arrays import draw_array, is_same_array
-from tools.sim.values_types import TypeDrawer
+from tools.sim.values import json_oracle as oracle
+from tools.sim.values.arrays import draw_array, is_same_array
+from tools.sim.values.json_types import TypeDrawer
+from tools.sim.values.trips import ValueFault
 
-__all__ = ("Borders", "ValueCase", "ValueFault")
+__all__ = ("Borders", "ValueCase")
 
 _SAMPLES: Final = 3
 _MUTATIONS: Final = 8
@@ -85,15 +86,6 @@ class Shelf:
         return self.state
 """
 _SECRET: Final = "not to be shown"
-
-
-class ValueFault(NamedTuple):
-    """A broken promise. `kind` is a key of the summary, such as `changed`."""
-
-    seed: int
-    kind: str
-    border: str
-    reason: str
 
 
 @dataclasses.dataclass
@@ -184,6 +176,10 @@ class ValueCase:
             if self._returns and borders.has_relay:
                 with self._at("typescript"):
                     self._compare("typescript", value, client.call("relay", value, returns=kind))
+                    if not oracle.is_plain(relayed := client.call("relay", value)):
+                        self._fault(
+                            "changed", "typescript", f"Node.js has got more than the plain form: {relayed!r:.300}"
+                        )
         self._by_command(borders, self._samples[0].json, self._values[0])
         if self._returns:
             self._by_http_worker(borders, self._samples[0].json, self._values[0])

@@ -1,6 +1,7 @@
-"""`sim values`: sends values of generated types through a real gateway, a real Node.js process, and storage.
+"""`sim values`: sends generated values through each carrier, a real gateway, a real Node.js process, and storage.
 
-The seeds of a batch share one node, which starts twice on one data directory. A job has one Node.js process.
+The seeds of a batch share one cluster for the carriers. For the borders they share one node, which starts twice on one
+data directory. A job has one Node.js process.
 """
 
 import argparse
@@ -29,18 +30,28 @@ from fdn.cli.root import run
 from fdn.hosting.processes.launcher import launch
 from fdn.testing import eventually
 from tools.clients.typescript_build import PACKAGE, TSC, build
-from tools.sim import values_oracle as oracle
-from tools.sim.values_case import Borders, ValueCase, ValueFault
-from tools.sim.values_types import FEATURES
+from tools.sim.values import draws, json_types
+from tools.sim.values import json_oracle as oracle
+from tools.sim.values.batch import ENDS, play_carriers, source_of
+from tools.sim.values.borders import Borders, ValueCase
+from tools.sim.values.trips import ValueFault
 
 __all__ = ("play", "play_seeds")
 
-_BATCH: Final = 25
-_KINDS: Final = ("changed", "wrongly_refused", "wrongly_accepted", "schema_disagrees", "bad_stub")
+_BATCHES: Final = {"carriers": 10, "borders": 25}  # the seeds of a part that share their nodes
+_BORDERS_STRIDE: Final = 4  # a seed's borders take as long as all its carriers
+_KINDS: Final = (
+    *("changed", "lost", "wrongly_refused", "refused_with_effect", "refused_without_path"),
+    *("wrongly_accepted", "schema_disagrees", "bad_stub"),
+)
 _BORDERS: Final = ("python", "http", "typescript", "command", "constraint", "mutation", "storage", "reload", "stub")
-_SEEDS_FOR_ALL: Final = 200  # from which each feature and each border must occur
+_PARTS: Final = {
+    "carriers": (*draws.FEATURES, *ENDS, "arrived", "refused"),
+    "borders": (*json_types.FEATURES, *_BORDERS),
+}
+_SHARE_UNIT: Final = 25  # fewer seeds are not worth another process
+_SEEDS_FOR_ALL: Final = 200  # from which a part must reach all that `_PARTS` lists
 _DESCRIBE_S: Final = 10.0  # after which the gateway asks for signatures again
-_FAULTS_SHOWN: Final = 50
 
 
 def play(arguments: Sequence[str]) -> int:
@@ -49,6 +60,7 @@ def play(arguments: Sequence[str]) -> int:
     parser.add_argument("--seeds", type=int, default=None, metavar="N", help="how many seeds (50)")
     parser.add_argument("--seed", type=int, default=None, metavar="S", help="the first; alone: print its type too")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, metavar="N", help="how many processes")
+    parser.add_argument("--only", choices=list(_PARTS), help="play one part; otherwise each fourth seed has borders")
     parser.add_argument("--no-mypy", action="store_true", help="do not check the Python stubs with mypy")
     parser.add_argument("--no-typescript", action="store_true", help="use neither Node.js nor the TypeScript stubs")
     parser.add_argument("--no-shrink", action="store_true", help="no effect; `sim mutants` passes it to each generator")
@@ -56,11 +68,14 @@ def play(arguments: Sequence[str]) -> int:
     options = parser.parse_args(arguments)
     first = options.seed or 0
     count = options.seeds or (50 if options.seed is None else 1)
-    logging.getLogger("fdn").setLevel(logging.ERROR)
-    if count == 1:
-        print(ValueCase(first).source, file=sys.stderr)
+    seeds = range(first, first + count)
+    logging.getLogger("fdn").setLevel(logging.CRITICAL)  # handlers fail on purpose
+    for part, chosen in _parts(seeds, options.only).items():
+        if count == 1 and chosen:
+            print(f"# {part}\n{source_of(first) if part == 'carriers' else ValueCase(first).source}", file=sys.stderr)
     summary = play_seeds(
-        range(first, first + count),
+        seeds,
+        only=options.only,
         uses_mypy=not options.no_mypy,
         uses_typescript=not options.no_typescript,
         jobs=options.jobs,
@@ -70,56 +85,92 @@ def play(arguments: Sequence[str]) -> int:
     else:
         for fault in summary["faults"]:
             print("seed {seed}, {kind} at {border}: {reason!a}".format(**fault))
+        if summary["failed_seeds"]:
+            print("failed seeds:", *summary["failed_seeds"])
         print(", ".join(f"{key} {summary[key]}" for key in ("seeds", "undeclarable", *_KINDS, "never_reached")))
     return 1 if summary["faults"] or summary["never_reached"] else 0
 
 
-def play_seeds(seeds: range, *, uses_mypy: bool = True, uses_typescript: bool = True, jobs: int = 1) -> dict[str, Any]:
-    """Return the summary of these seeds. The fault of a whole batch has the batch's first seed."""
-    size = _BATCH * math.ceil(len(seeds) / _BATCH / jobs)
-    shares = [seeds[at : at + size] for at in range(0, len(seeds), size)]
+def play_seeds(
+    seeds: range,
+    *,
+    only: str | None = None,
+    uses_mypy: bool = True,
+    uses_typescript: bool = True,
+    jobs: int = 1,
+) -> dict[str, Any]:
+    """Return the summary of these seeds, with the first fault of each kind at each border or carrier.
+
+    The fault of a whole batch has the batch's first seed.
+    """
+    parts = _parts(seeds, only)
+    uses_typescript = uses_typescript and bool(parts.get("borders"))
+    size = _SHARE_UNIT * math.ceil(len(seeds) / _SHARE_UNIT / jobs)
+    shares = [_parts(seeds[at : at + size], only) for at in range(0, len(seeds), size)]
     with tempfile.TemporaryDirectory(prefix="fdn-values-") as name:
-        program = build(Path(name), Path(__file__).with_name("values_relay.mjs"))[0] if uses_typescript else None
+        program = build(Path(name), Path(__file__).with_name("relay.mjs"))[0] if uses_typescript else None
         folder = program.parent if program else Path(name)
         with ProcessPoolExecutor(jobs) if len(shares) > 1 else contextlib.nullcontext() as pool:
             played = [*(map if pool is None else pool.map)(functools.partial(_play_share, folder, program), shares)]
         faults = [*(it for found, _ in played for it in found), *_check_stubs(folder, uses_mypy, uses_typescript)]
     reached = sum((it for _, it in played), collections.Counter[str]())
     counts = collections.Counter(it.kind for it in faults)
-    expected = (*FEATURES, *_BORDERS) if len(seeds) >= _SEEDS_FOR_ALL else ()
-    first_faults = {(it.seed, it.kind): it for it in reversed(faults)}
+    expected = [it for part, chosen in parts.items() if len(chosen) >= _SEEDS_FOR_ALL for it in _PARTS[part]]
+    first_faults = {(it.kind, it.border): it for it in sorted(faults, reverse=True)}
     return {
         "seeds": len(seeds),
         "undeclarable": reached.pop("undeclarable", 0),
         **{kind: counts[kind] for kind in _KINDS},
         "reached": dict(sorted(reached.items())),
         "never_reached": [it for it in expected if not reached[it]],
-        "faults": [it._asdict() for it in sorted(first_faults.values())[:_FAULTS_SHOWN]],
+        "failed_seeds": sorted({it.seed for it in faults}),
+        "faults": [it._asdict() for it in sorted(first_faults.values())],
     }
 
 
-def _play_share(folder: Path, program: Path | None, seeds: range) -> tuple[list[ValueFault], collections.Counter[str]]:
+def _parts(seeds: range, only: str | None) -> dict[str, range]:
+    """Return the seeds that each part plays."""
+    if only is not None:
+        return {only: seeds}
+    return {"carriers": seeds, "borders": seeds[-seeds.start % _BORDERS_STRIDE :: _BORDERS_STRIDE]}
+
+
+def _play_share(
+    folder: Path, program: Path | None, parts: dict[str, range]
+) -> tuple[list[ValueFault], collections.Counter[str]]:
     faults: list[ValueFault] = []
     reached: collections.Counter[str] = collections.Counter()
     relay = None
     if program is not None:
         relay = launch(["node", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     with relay or contextlib.nullcontext():
-        for at in range(0, len(seeds), _BATCH):
-            cases = [ValueCase(seed) for seed in seeds[at : at + _BATCH]]
-            app = fdn.App("values")
-            declared = [it for it in cases if it.declare(app)]
-            reached["undeclarable"] += len(cases) - len(declared)
-            faults += _play_batch(app, declared, folder, relay) if declared else []
-            for case in cases:
-                faults += case.faults
-                reached.update(case.reached)
-                reached.update(case.drawer.used if case in declared else ())
-                del sys.modules[f"values_{case.seed}"]
-            if len(seeds) > _BATCH:
-                failed = sorted({it.seed for it in faults})[-10:]
-                print(f"values: seeds {seeds[0]} to {cases[-1].seed}, failed {failed}", file=sys.stderr)
+        for part, seeds in parts.items():
+            for at in range(0, len(seeds), _BATCHES[part]):
+                batch = seeds[at : at + _BATCHES[part]]
+                if part == "carriers":
+                    faults += play_carriers(batch, reached)
+                else:
+                    faults += _play_borders(batch, reached, folder, relay)
+                if len(batch) < len(seeds):
+                    failed = sorted({it.seed for it in faults})[-10:]
+                    print(f"values: {part} of seeds {seeds[0]} to {batch[-1]}, failed {failed}", file=sys.stderr)
     return faults, reached
+
+
+def _play_borders(
+    seeds: range, reached: collections.Counter[str], folder: Path, relay: "subprocess.Popen[str] | None"
+) -> list[ValueFault]:
+    cases = [ValueCase(seed) for seed in seeds]
+    app = fdn.App("values")
+    declared = [it for it in cases if it.declare(app)]
+    reached["undeclarable"] += len(cases) - len(declared)
+    faults = _play_batch(app, declared, folder, relay) if declared else []
+    for case in cases:
+        faults += case.faults
+        reached.update(case.reached)
+        reached.update(case.drawer.used if case in declared else ())
+        del sys.modules[f"values_{case.seed}"]
+    return faults
 
 
 def _play_batch(

@@ -20,7 +20,17 @@ import jsonschema
 import msgspec
 import pydantic
 
-__all__ = ("check_schema", "exceeds_64_bits", "is_same", "is_shown", "mutated", "read", "validation_error", "write")
+__all__ = (
+    "check_schema",
+    "exceeds_64_bits",
+    "is_plain",
+    "is_same",
+    "is_shown",
+    "mutated",
+    "read",
+    "validation_error",
+    "write",
+)
 
 _ATOMS: Final[tuple[Any, ...]] = (
     None,
@@ -118,6 +128,15 @@ def is_same(one: Any, other: Any, *, with_unset: bool = True) -> bool:
     return bool(one == other)
 
 
+def is_plain(value: Any) -> bool:
+    """Whether a value has only the types of MessagePack, whose timestamps are in UTC."""
+    if isinstance(value, dict | list | tuple):
+        return all(map(is_plain, value.items() if isinstance(value, dict) else value))
+    if isinstance(value, datetime.datetime):
+        return value.tzinfo is datetime.UTC
+    return value is None or isinstance(value, bool | int | float | str | bytes)
+
+
 def is_shown(value: Any, shown: Any) -> bool:
     """Whether `shown` is the JSON of a value."""
     if isinstance(value, enum.Enum):
@@ -136,6 +155,8 @@ def is_shown(value: Any, shown: Any) -> bool:
         return isinstance(shown, list) and _pair_off(value, shown, is_shown)
     if isinstance(value, list | tuple):
         return isinstance(shown, list) and len(value) == len(shown) and all(map(is_shown, value, shown))
+    if isinstance(value, datetime.datetime) and value.tzinfo is not None and not str(shown).endswith("Z"):
+        return False
     try:
         return is_same(value, _READERS[type(value)](shown) if type(value) in _READERS else shown)
     except (ValueError, TypeError, ArithmeticError):
