@@ -20,6 +20,7 @@ Send = Callable[[], Awaitable[None]]
 _F = TypeVar("_F", bound=Callable[..., Any])
 _DEFAULT: Final = "the parameter's default"
 _EVENT: Final = Reading(selects=True)
+_BY_NAME: Final = Reading(is_by_name=True)
 _QUICK_RETRY: Final[dict[str, Any]] = {"retries": 1, "backoff": 0.01}
 
 
@@ -51,6 +52,14 @@ def _typed(trip: Trip, option: str) -> dict[str, Any]:
 
 def _may_retry(trip: Trip) -> None:
     trip.runs = trip.rng.choice((1, 2))
+
+
+def _by_name_or(trip: Trip, declared: Any) -> Any:
+    """Draw whether the sender addresses a task or an actor by its name, or by its declaration."""
+    if trip.rng.random() < 0.6:
+        return declared
+    trip.expect(_BY_NAME)
+    return trip.name
 
 
 def _handler(trip: Trip, function: Callable[..., Any], **kinds: Any) -> Callable[..., Any]:
@@ -90,6 +99,7 @@ def _serve_at_sender(trip: Trip, handler: Callable[..., Any]) -> None:
 
 
 def _call(trip: Trip) -> Send:
+    trip.expect(_BY_NAME)
     has_second = trip.rng.random() < 0.4
     trip.prepare("serve", trip.name, _taker(trip, has_second))
     payload = trip.rng.choice(({"value": trip.value}, [trip.value, 1])) if has_second else trip.value
@@ -144,6 +154,7 @@ def _reply_item(trip: Trip) -> Send:
 
 
 def _request_item(trip: Trip) -> Send:
+    trip.expect(_BY_NAME)
     async def take(items: AsyncIterator[Any]) -> None:
         async for item in items:
             trip.arrive(item)
@@ -160,6 +171,7 @@ def _request_item(trip: Trip) -> Send:
 
 
 def _cast(trip: Trip) -> Send:
+    trip.expect(_BY_NAME)
     trip.prepare("serve", trip.name, _taker(trip))
 
     async def send() -> None:
@@ -315,7 +327,7 @@ async def _result(trip: Trip, task: Any) -> Any:
 def _task_argument(trip: Trip) -> Send:
     _may_retry(trip)
     task = _task(trip, _taker(trip, has_second=trip.rng.random() < 0.5), **_QUICK_RETRY)
-    target = trip.rng.choice((task, task, trip.name))
+    target = _by_name_or(trip, task)
 
     async def send() -> None:
         run = await trip.sender.do(trip.sender.api.submit, target, trip.value)
@@ -383,6 +395,7 @@ def _step_result(trip: Trip) -> Send:
 
 
 def _signal(trip: Trip) -> Send:
+    trip.expect(_BY_NAME)
     async def body(flow: fdn.Flow) -> None:
         trip.arrive(await flow.signal("value", **_typed(trip, "type")))
 
@@ -390,6 +403,7 @@ def _signal(trip: Trip) -> Send:
 
 
 def _update(trip: Trip) -> Send:
+    trip.expect(_BY_NAME)
     take = _taker(trip)
     return _workflow(trip, lambda flow: flow.answer("value", take), lambda run: run.update("value", trip.value))
 
@@ -401,7 +415,7 @@ def _actor_argument(trip: Trip) -> Send:
 
     _annotated(Box.take, value=trip.kind)
     trip.receiver.app.actor(trip.name)(Box)
-    target = trip.rng.choice((Box, trip.name))
+    target = _by_name_or(trip, Box)
     return lambda: trip.sender.do(trip.sender.api.actor(target, "a").take, trip.value)
 
 

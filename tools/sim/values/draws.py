@@ -60,7 +60,7 @@ _HEADERS: Final = {
     "dataclass": "@dataclasses.dataclass\nclass {name}({base}):",
     "TypedDict": "class {name}(TypedDict):",
     "NamedTuple": "class {name}(NamedTuple):",
-    "BaseModel": "class {name}({base}):",
+    "BaseModel": "class {name}({base}{options}):",
 }
 _BASES: Final = {"Struct": "msgspec.Struct", "BaseModel": "pydantic.BaseModel"}
 # Each hook belongs to the field `stamp`. A class with `is_unstable` changes that field at each run of its hook.
@@ -236,7 +236,8 @@ class Drawer:
         if kind == "Struct" and self._uses("renamed"):
             options += ", rename='camel'"
         if kind == "BaseModel" and self._uses("renamed"):
-            lines.insert(0, "model_config = dict(alias_generator=str.upper, populate_by_name=True)")
+            lines[0] += " = pydantic.Field(alias='first-field')"
+            options += ", populate_by_name=True"
         if kind == "Struct" and not is_tagged and self._uses("array_like"):
             options += ", array_like=True"
         if kind != "TypedDict" and self._uses("none_for_default"):

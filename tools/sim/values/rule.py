@@ -52,11 +52,14 @@ class Reading(NamedTuple):
     Attributes:
         keeps_tuples: A tuple stays one without an annotation, as in an actor's state.
         selects: The receiver's class selects the fields of a subclass, as an event's subscriber does.
+        is_by_name: The sender does not know the receiver's annotation. No message names a class, so a subclass
+            that adds no field is read as the receiver's class, unless it stands in a record's field.
         is_json: The carrier stores JSON, as a key does. JSON holds the offset of a zone, and not its name.
     """
 
     keeps_tuples: bool = False
     selects: bool = False
+    is_by_name: bool = False
     is_json: bool = False
 
 
@@ -133,7 +136,8 @@ class Expectation:
             self.excuses.append(Excuse("its hook changes a field", path))
         if kind not in (Any, own):
             self.excuses.append(Excuse("it has a subclass", path))
-        read_as = kind if kind is not Any and self._reading.selects else own
+        is_unseen = self._reading.is_by_name and not path and kind is not Any and _fields(kind) == _fields(own)
+        read_as = kind if is_unseen or (self._reading.selects and kind is not Any) else own
         names = _fields(read_as)
         forms = {}
         for name, wire_name in names.items():
