@@ -138,7 +138,7 @@ def has_post_init(cls: Any) -> bool:
 
 
 def fields_of(annotation: Any) -> list[Field]:
-    """Return the fields of a record, a `TypedDict` or a `NamedTuple`. A model's field has an entry for each alias."""
+    """Return the fields of a record, a `TypedDict` or a `NamedTuple`. A field of pydantic has an entry per alias."""
     cls = typing.get_origin(annotation) or annotation
     if hasattr(cls, "__pydantic_fields_set__"):
         fields = {} if getattr(cls, "__pydantic_root_model__", False) else cls.model_fields
@@ -154,7 +154,11 @@ def fields_of(annotation: Any) -> list[Field]:
         hints = {}
     bound = dict(zip(getattr(cls, "__parameters__", ()), typing.get_args(annotation), strict=False))
     places = {name: index for index, name in enumerate(cls._fields)} if is_named_tuple else _places_of(cls, hints)
-    return [Field(name, place, annotations.resolved(hints.get(name, Any), bound)) for name, place in places.items()]
+    # A pydantic dataclass within a model is written with its aliases. Its own names come last, so that they prevail.
+    infos = getattr(cls, "__pydantic_fields__", {}).items()
+    aliases = [(name, key) for name, info in infos for key in _keys_of(name, info) if key not in places]
+    keyed = (*aliases, *places.items())
+    return [Field(name, place, annotations.resolved(hints.get(name, Any), bound)) for name, place in keyed]
 
 
 def _keys_of(name: str, info: Any) -> Iterable[str]:

@@ -155,6 +155,7 @@ def _reply_item(trip: Trip) -> Send:
 
 def _request_item(trip: Trip) -> Send:
     trip.expect(_BY_NAME)
+
     async def take(items: AsyncIterator[Any]) -> None:
         async for item in items:
             trip.arrive(item)
@@ -396,6 +397,7 @@ def _step_result(trip: Trip) -> Send:
 
 def _signal(trip: Trip) -> Send:
     trip.expect(_BY_NAME)
+
     async def body(flow: fdn.Flow) -> None:
         trip.arrive(await flow.signal("value", **_typed(trip, "type")))
 
