@@ -1,9 +1,12 @@
-"""Typed values of the key-value store. They are JSON, except that `bytes` and `str` are stored as they are."""
+"""Typed values of the key-value store. They are JSON, except that `bytes` and `str` are stored as they are.
 
+Each write decodes its own JSON, and is refused unless the value reads back equal; see `fdn.messages.read_back`.
+"""
+
+import collections
 import contextlib
 import functools
-import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -11,45 +14,90 @@ import msgspec
 from fdn.errors import BadRequest
 from fdn.messages.decodability import HINT, undecodable_class
 from fdn.messages.encoding import is_lazy_text
-from fdn.messages.lossy_values import may_differ, stored_changes
 from fdn.messages.post_decode import completing
 from fdn.messages.pydantic_models import decodable, dump_model, is_model, is_path, load_stored
+from fdn.messages.read_back import ChangedValue, check_read_back
 from fdn.messages.renamed_fields import renamed_fields
+from fdn.messages.unset_fields import fields_by_key, is_model_instance
 from fdn.values.arrays import plain_scalar
 from fdn.values.imported_modules import clear_after_autoreload
 from fdn.values.raw_values import bytes_of
 from fdn.warnings.kinds import Warn
 from fdn.warnings.state import KEY_FIELD_RENAMED
 
-__all__ = ("encode_kv_value", "kv_value_decoder")
+__all__ = ("encode_kv_value", "json_of", "kv_value_decoder", "type_of")
 
 _CODEC_ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError)
 
 
-def encode_kv_value(value: Any, kind: Any, warn: Warn | None = None) -> bytes:
-    """Return the bytes of a value. They are decoded once as `kind`, so that no writer stores what no reader accepts.
+def encode_kv_value(value: Any, kind: Any, may_omit: bool = False) -> bytes:
+    """Return bytes from which `kind` decodes a value that equals `value`.
 
     Args:
-        warn: Gets a warning for each model that a reader does not get back unchanged.
+        may_omit: Whether a model's unset fields may be left out, which needs a confirmed upgrade.
 
     Raises:
-        BadRequest: The value cannot be stored as `kind`.
+        BadRequest: The value cannot be stored as `kind`, or would read back changed.
     """
     decode = _decoder(kind)
+    failure: Exception | None = None
     try:
-        data = bytes_of(value) if kind in (bytes, str) else _encode(value)
-        decoded = decode(data)
-        if b"null" in data and kind not in (bytes, str):
-            _check_finite(msgspec.to_builtins(value, enc_hook=_to_encodable))
+        if kind in (bytes, str):
+            decode(data := bytes_of(value))
+            return data
+        for data in _spellings(value, may_omit):
+            try:
+                check_read_back(value, decode(data))
+            except _CODEC_ERRORS as error:
+                failure = failure or error
+            else:
+                return data
     except _CODEC_ERRORS as error:
-        raise BadRequest(
-            f"a {type(value).__name__} cannot be stored as {_name(kind)}: {error}",
-            hint="store a value that fits the annotations; JSON holds no NaN and no infinity",
-        ) from error
-    if warn is not None:
-        for change in stored_changes(value, "a key", is_equal=not may_differ(value, decoded, b"")):
-            warn(*change)
-    return data
+        failure = error
+    raise _unstorable(value, kind, failure) from failure
+
+
+def type_of(value: Any) -> Any:
+    """Return the type of a written value. `Box[Decimal](...)` of a generic dataclass remembers its type arguments."""
+    return getattr(value, "__orig_class__", type(value))
+
+
+def json_of(value: Any) -> bytes:
+    """Return the JSON of a value with all its fields, for a comparison.
+
+    Raises:
+        BadRequest: JSON cannot hold the value.
+    """
+    try:
+        return _encode(value)
+    except _CODEC_ERRORS as error:
+        raise _unstorable(value, type(value), error) from error
+
+
+def _unstorable(value: Any, kind: Any, error: Exception | None) -> BadRequest:
+    hint = "store a value that fits the annotations; JSON holds no NaN and no infinity"
+    return BadRequest(
+        f"a {type(value).__name__} cannot be stored as {_name(kind)}: {error}",
+        hint=error.remedy if isinstance(error, ChangedValue) else hint,
+    )
+
+
+def _spellings(value: Any, may_omit: bool) -> Iterator[bytes]:
+    """Yield the JSON texts that may stand for a value, the preferred one first.
+
+    1. Without the unset fields that are None, so that a partial update erases nothing.
+    2. With all fields, because a union may need them to choose its member.
+    3. Without all unset fields, because a validator may change a default that it gets as input.
+    """
+    try:
+        plain = _encode_without_models(value)
+    except TypeError:
+        if may_omit:
+            yield _encode_without_unset_none(value)
+        yield _encode(value)
+        yield _encode_without_unset(value)
+    else:
+        yield plain
 
 
 def kv_value_decoder(kind: Any, warn: Warn | None = None) -> Callable[[str, bytes], Any]:
@@ -100,8 +148,10 @@ def _cached_decoder(kind: Any) -> Callable[[bytes], Any]:
 
 
 def _to_encodable(value: Any) -> Any:
-    if is_model(type(value)):
-        return dump_model(value, for_json=True)
+    return dump_model(value, for_json=True) if is_model(type(value)) else _to_scalar(value)
+
+
+def _to_scalar(value: Any) -> Any:
     if is_path(type(value)) or is_lazy_text(value):
         return str.__str__(str(value))
     if (scalar := plain_scalar(value)) is None:
@@ -109,13 +159,34 @@ def _to_encodable(value: Any) -> Any:
     return scalar
 
 
-def _check_finite(value: Any) -> None:
-    """Raise `ValueError` for NaN and infinity. JSON writes them as null, which an optional field would accept."""
-    if isinstance(value, float) and not math.isfinite(value):
-        raise ValueError(f"it holds {value}")
-    if isinstance(value, dict | list | tuple):
-        for item in value.values() if isinstance(value, dict) else value:
-            _check_finite(item)
+def _encoder_without(is_omitted: Callable[[Any], bool]) -> Callable[[Any], bytes]:
+    """Return an encoder that leaves out each unset field of a model whose `FieldInfo` passes `is_omitted`."""
+
+    def omit(dump: Any, source: Any) -> Any:
+        """Remove these fields from the dump of `source`, in place."""
+        parts: Any = ()
+        if getattr(type(source), "__pydantic_root_model__", False):
+            parts = [(dump, source.root)]
+        elif type(dump) is dict and is_model_instance(source):
+            fields = fields_by_key(source.__class__)
+            given = getattr(source, "__pydantic_fields_set__", None)  # a row from a database may lack it
+            for key in dump.keys() & fields.keys():
+                name, info = fields[key]
+                if given is not None and name not in given and is_omitted(info):
+                    del dump[key]
+                else:
+                    omit(dump[key], vars(source).get(name))
+        elif type(dump) is dict and isinstance(source, Mapping):
+            parts = zip(dump.values(), source.values(), strict=False)
+        elif type(dump) is dict:
+            parts = [(dump.get(it), getattr(source, it, None)) for it in getattr(source, "__dataclass_fields__", ())]
+        elif type(dump) is list and isinstance(source, list | tuple | collections.deque):
+            parts = zip(dump, source, strict=False)
+        for part in parts:
+            omit(*part)
+        return dump
+
+    return msgspec.json.Encoder(enc_hook=lambda value: omit(_to_encodable(value), value)).encode
 
 
 def _name(kind: Any) -> str:
@@ -123,3 +194,6 @@ def _name(kind: Any) -> str:
 
 
 _encode: Final = msgspec.json.Encoder(enc_hook=_to_encodable).encode
+_encode_without_models: Final = msgspec.json.Encoder(enc_hook=_to_scalar).encode
+_encode_without_unset_none: Final = _encoder_without(lambda info: info.default is None)
+_encode_without_unset: Final = _encoder_without(lambda info: info.default_factory is None)

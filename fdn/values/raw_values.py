@@ -3,6 +3,7 @@
 from typing import Any, Final
 
 from fdn.errors import BadRequest
+from fdn.values.imported_modules import imported
 
 __all__ = ("EXPIRY_PREFIX", "bytes_of", "refuse_empty", "valid_text")
 
@@ -29,17 +30,15 @@ def bytes_of(value: Any, hint: str = "expected bytes, or a string") -> bytes:
     """Return text as UTF-8, and a buffer as bytes.
 
     Raises:
-        BadRequest: The value has another type.
+        BadRequest: The value has another type, or its buffer lacks a part of it.
     """
     if type(value) is bytes:
         return value
     try:
         if isinstance(value, str):
             return value.encode()
-        if getattr(getattr(value, "dtype", None), "hasobject", False):
-            raise BadRequest(
-                "an array of Python objects holds only their addresses", hint="pass json.dumps(value.tolist())"
-            )
+        if hasattr(type(value), "dtype"):
+            _refuse_partial_buffer(value)
         # a numpy scalar is a buffer without dimensions, and is refused
         if hasattr(value, "__bytes__") or memoryview(value).ndim:
             return bytes(value)
@@ -48,3 +47,16 @@ def bytes_of(value: Any, hint: str = "expected bytes, or a string") -> bytes:
     except (TypeError, ValueError):
         pass  # the value is not a buffer
     raise BadRequest(f"a value of type {type(value).__name__}", hint=hint)
+
+
+def _refuse_partial_buffer(value: Any) -> None:
+    """Raise `BadRequest` for a numpy value of which a part lies outside its buffer."""
+    if getattr(value.dtype, "hasobject", False):
+        raise BadRequest(
+            "an array of Python objects holds only their addresses", hint="pass json.dumps(value.tolist())"
+        )
+    if getattr(value.dtype, "kind", "") in ("M", "m"):
+        raise BadRequest("the bytes of a numpy time lack its unit", hint="pass str(value), or value.tobytes()")
+    masked = imported("numpy.ma")
+    if masked is not None and masked.isMaskedArray(value) and any(masked.getmask(value).tobytes()):
+        raise BadRequest("the bytes of a masked array lack its mask", hint="pass value.filled(FILL_VALUE)")

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, TypeAlias
 from fdn.errors import BadRequest
 from fdn.values.arrays import plain_integer
 from fdn.values.durations import NO_LIMIT_S, Duration, refuse_months, to_seconds
-from fdn.values.imported_modules import imported
 from fdn.values.raw_values import EXPIRY_PREFIX, bytes_of, valid_text
 
 if TYPE_CHECKING:
@@ -21,9 +20,11 @@ __all__ = (
     "Storable",
     "cas_condition",
     "condition_maps",
+    "encode_compared",
     "encode_value",
     "guard_of",
     "is_shown",
+    "is_typed",
     "operation_maps",
     "ttl_seconds",
     "warn_of_ignored_fields",
@@ -32,6 +33,9 @@ __all__ = (
 LATCH_COUNT_SUFFIX: Final = "/fdn.count"  # follows a latch's key: the record of the first countdown's count
 # The attributes that mark a msgspec Struct, a dataclass and a pydantic model.
 _TYPED: Final = ("__struct_fields__", "__dataclass_fields__", "model_dump_json")
+_VALUE_HINT: Final = (
+    "expected bytes, a string, a dataclass, a msgspec.Struct or a pydantic model; or pass json.dumps(value)"
+)
 _PLAIN: Final = frozenset((str, bytes, int, bool))
 _PROPERTIES: Final = ("value", "created", "modified", "version")  # indexed by the values of `fdn.Property`
 _OPERATORS: Final = ("equal", "unequal", "less", "greater")  # indexed by the values of `fdn.Operator`
@@ -59,33 +63,36 @@ class _Model(Protocol):
 Storable: TypeAlias = bytes | bytearray | memoryview | str | _Struct | _Dataclass | _Model
 
 
-def encode_value(value: Any, warnings: "Callable[[], WarningLog] | None" = None) -> bytes:
-    """Encode a value for the store. A write passes `warnings`, and a comparison does not.
+def is_typed(value: Any) -> bool:
+    """Return whether a value is stored as JSON."""
+    kind = type(value)
+    return kind not in (bytes, str) and not hasattr(kind, "__bytes__") and any(hasattr(kind, it) for it in _TYPED)
+
+
+def encode_value(value: Any, may_omit: bool) -> bytes:
+    """Encode a value for a write. `encode_kv_value` describes `may_omit`.
 
     Raises:
-        BadRequest: The value is not `Storable`, or does not match its own annotations.
+        BadRequest: The value is not `Storable`, or would not read back equal.
     """
-    kind = type(value)
-    if kind not in (bytes, str) and not hasattr(kind, "__bytes__") and any(hasattr(kind, mark) for mark in _TYPED):
-        from fdn.messages.kv_codec import encode_kv_value  # a script with plain values does not load msgspec
+    if not is_typed(value):
+        return bytes_of(value, _VALUE_HINT)
+    from fdn.messages.kv_codec import encode_kv_value, type_of  # a script with plain values does not load msgspec
 
-        return encode_kv_value(value, kind, None if warnings is None else warnings().warn)
-    data = bytes_of(
-        value, "expected bytes, a string, a dataclass, a msgspec.Struct or a pydantic model; or pass json.dumps(value)"
-    )
-    if warnings is not None and hasattr(kind, "dtype") and (lost := _lost_with_memory(value)):
-        from fdn.warnings.values import TYPE_LOST
-
-        detail = f"the store keeps only its memory, without its {lost}"
-        warnings().warn(TYPE_LOST, f"{kind.__name__} in a key", detail)
-    return data
+    return encode_kv_value(value, type_of(value), may_omit)
 
 
-def _lost_with_memory(value: Any) -> str:
-    """Name the part of a numpy value that is not in its buffer. Return an empty text if there is none."""
-    if (masked := imported("numpy.ma")) is not None and masked.isMaskedArray(value):
-        return "mask" if any(masked.getmask(value).tobytes()) else ""
-    return "unit" if getattr(value.dtype, "kind", "") in ("M", "m") else ""
+def encode_compared(value: Any) -> bytes:
+    """Encode a value for a condition.
+
+    Raises:
+        BadRequest: The value is not `Storable`.
+    """
+    if not is_typed(value):
+        return bytes_of(value, _VALUE_HINT)
+    from fdn.messages.kv_codec import json_of  # a script with plain values does not load msgspec
+
+    return json_of(value)
 
 
 def ttl_seconds(ttl: Duration | None) -> float | None:
@@ -127,14 +134,14 @@ def cas_condition(key: str, revision: Any, expected: Any) -> dict[str, Any]:
 
 
 def condition_maps(given: Iterable[Any]) -> list[dict[str, Any]]:
-    """Return `fdn.Compare` objects and maps as the maps of `fdn.kv.txn`."""
+    """Return `fdn.Compare` objects and maps as the maps of `fdn.kv.txn`. Their values are not encoded yet."""
     return [_checked(it if isinstance(it, Mapping) else _condition(it)) for it in _steps("when", given)]
 
 
-def operation_maps(given: Iterable[Any], warnings: "Callable[[], WarningLog]") -> list[dict[str, Any]]:
-    """Return `fdn.Put`, `fdn.Delete`, `fdn.Get`, `fdn.Add` and maps as the maps of `fdn.kv.txn`."""
+def operation_maps(given: Iterable[Any]) -> list[dict[str, Any]]:
+    """Return `fdn.Put`, `fdn.Delete`, `fdn.Get`, `fdn.Add` and maps as maps. Their values are not encoded yet."""
     steps = _steps("then or otherwise", given)
-    return [_checked(it if isinstance(it, Mapping) else _operation(it), warnings) for it in steps]
+    return [_checked(it if isinstance(it, Mapping) else _operation(it)) for it in steps]
 
 
 def warn_of_ignored_fields(branches: Iterable[Any], warnings: "Callable[[], WarningLog]") -> None:
@@ -170,13 +177,10 @@ def _steps(name: str, given: Any) -> Iterable[Any]:
     return given
 
 
-def _checked(step: Mapping[str, Any], warnings: "Callable[[], WarningLog] | None" = None) -> dict[str, Any]:
+def _checked(step: Mapping[str, Any]) -> dict[str, Any]:
     fields = {name: it if type(it) in _PLAIN else plain_integer(it) for name, it in step.items()}
     if "key" in fields:
         valid_text("the key", fields["key"])
-    # In a condition, a value of None means that another property is compared.
-    if "value" in fields and ("op" in fields or fields["value"] is not None):
-        fields["value"] = encode_value(fields["value"], warnings)
     return fields
 
 

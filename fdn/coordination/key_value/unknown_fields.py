@@ -19,9 +19,10 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import BadRequest
-from fdn.messages.kv_codec import encode_kv_value, kv_value_decoder
+from fdn.messages.kv_codec import json_of, kv_value_decoder, type_of
+from fdn.messages.read_back import ChangedValue, check_read_back
 
-__all__ = ("with_unknown_fields",)
+__all__ = ("is_stored_form", "with_unknown_fields")
 
 _parse: Final = msgspec.json.Decoder(float_hook=msgspec.Raw).decode  # a decimal keeps all its digits
 _encode: Final = msgspec.json.encode
@@ -34,15 +35,26 @@ def with_unknown_fields(stored: bytes, new: bytes, kind: Any, on_loss: Callable[
     decode = kv_value_decoder(kind)
     unplaced: list[Any] = []
     try:
-        if (known := encode_kv_value(decode("", stored), kind)) == stored:
+        if (known := json_of(decode("", stored))) == stored:
             return new
         merged = _encode(_merged(_parse(stored), _parse(known), _parse(new), unplaced))
-        is_equivalent = encode_kv_value(decode("", merged), kind) == encode_kv_value(decode("", new), kind)
+        is_equivalent = json_of(decode("", merged)) == json_of(decode("", new))
     except (BadRequest, RecursionError):
         is_equivalent = False
     if unplaced or not is_equivalent:
         on_loss()
     return merged if is_equivalent else new
+
+
+def is_stored_form(stored: bytes, value: Any) -> bool:
+    """Return whether `stored` decodes to `value`, and has no field that the class of `value` lacks."""
+    try:
+        decoded = kv_value_decoder(type_of(value))("", stored)
+        check_read_back(value, decoded)
+        known = _parse(json_of(decoded))
+        return bool(_merged(_parse(stored), known, known, []) == known)
+    except (BadRequest, ChangedValue, RecursionError):
+        return False
 
 
 def _merged(stored: Any, known: Any, new: Any, unplaced: list[Any]) -> Any:

@@ -99,7 +99,7 @@ class KvUpdater:
         if timeout_s <= 0:
             raise BadRequest(f"timeout={timeout_s:g}", hint="expected seconds above 0; math.inf sets no limit")
         decode = kv_value_decoder(kind, self._warnings.warn)
-        initial = None if default is None else encode_kv_value(default, kind)
+        initial = None if default is None else encode_kv_value(default, kind, may_omit=True)
         began_at, conflicts = self._clock(), 0
         turn = self._enter(key)
         try:
@@ -111,7 +111,7 @@ class KvUpdater:
                 entry = entry or await self._kv.get(key, timeout=left_s if conflicts else timeout_s)
                 current = initial if entry is None else entry.value
                 new = await self._compute(function, None if current is None else decode(key, current))
-                data = encode_kv_value(new, kind, self._warnings.warn)
+                data = encode_kv_value(new, kind, await self._kv._may_omit(timeout_s))
                 if entry is not None:
                     data = with_unknown_fields(entry.value, data, kind, lambda: self._warn_of_fields(function))
                 sent_at = self._clock()

@@ -21,7 +21,9 @@ from fdn.coordination.key_value.kv_validation import (
     Storable,
     cas_condition,
     condition_maps,
+    encode_compared,
     encode_value,
+    is_typed,
     operation_maps,
     warn_of_ignored_fields,
 )
@@ -32,6 +34,7 @@ from fdn.errors import BadRequest, Compacted, Conflict, DeadlineExceeded, Denied
 from fdn.system_requests.handle import Handle
 from fdn.system_requests.reason_codes import reason_of
 from fdn.values.durations import Duration, to_seconds
+from fdn.values.imported_modules import imported
 from fdn.values.raw_values import valid_text
 from fdn.values.tables import AttributeDict
 from fdn.warnings.state import EPHEMERAL_KEY_MADE_PERMANENT, TXN_ALWAYS_TRUE, UPDATE_DROPS_EXPIRY
@@ -214,12 +217,12 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
 
         Raises:
             Conflict: `guard` was lost.
-            BadRequest: The key or value has a wrong type, or is too large.
+            BadRequest: The key or value has a wrong type or is too large, or the value would not read back equal.
         """
         if ephemeral:
             self._ephemeral_keys.note(valid_text("the key", key))
         try:
-            data = encode_value(value, lambda: self._port.warnings)
+            data = encode_value(value, is_typed(value) and await self._may_omit(timeout))
             put = self._put(valid_text("the key", key), data, bool(ephemeral), ttl, guard, timeout)
             result = await self._starting_watches.before(put, is_write=True)
         except BadRequest as error:
@@ -330,7 +333,7 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
             value: The value, up to 1 MiB: bytes, a string, or a dataclass, Struct or pydantic model, stored as JSON.
             ttl: Delete the key after this duration, unless it is written again. None makes the key permanent.
             revision: The row's expected `modified` revision. Pass 0 to require a missing key.
-            expected: The expected value, instead of `revision`.
+            expected: The expected value, instead of `revision`. A typed value is compared with the decoded value.
             ephemeral: Delete the key when this node or client ends. None is False, and warns if the key was ephemeral.
             guard: A held lock or other hold, for fencing. The store refuses the write if the hold has ended by then.
             timeout: The time limit. None uses `calls.timeout_s`, or the client's timeout.
@@ -340,7 +343,7 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
                 current row or None.
             BadRequest: The call has both or neither of `revision` and `expected`.
         """
-        when = cas_condition(key, revision, expected)
+        when = cas_condition(key, revision, encode_compared(expected) if is_typed(expected) else expected)
         put = {"op": "put", "key": valid_text("the key", key), "value": value, "ephemeral": bool(ephemeral)}
         is_lifetime_stated = ephemeral is not None or ttl is not None
         if (
@@ -349,7 +352,11 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
             and self._port.warnings.refuses(EPHEMERAL_KEY_MADE_PERMANENT)
         ):
             await self._check_permanence(key, "kv.cas", timeout)
-        result: Any = await self.txn([when], [put], [{"op": "get", "key": key}], ttl=ttl, guard=guard, timeout=timeout)
+        options: dict[str, Any] = {"ttl": ttl, "guard": guard, "timeout": timeout}
+        result: Any = await self.txn([when], [put], [{"op": "get", "key": key}], **options)
+        # The store compares bytes, and an equal value may have other JSON.
+        if not result.succeeded and (stored := _stored_form(result.rows[0], expected)) is not None:
+            result = await self.txn([when | {"value": stored}], [put], [{"op": "get", "key": key}], **options)
         if not result.succeeded:
             found = result.rows[0][0] if result.rows[0] else None
             now = "it does not exist" if found is None else f"it was changed at revision {found.modified}"
@@ -387,9 +394,9 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
             BadRequest: A key or value has a wrong type, or is too large.
         """
         steps = {
-            "when": condition_maps(when),
-            "then": operation_maps(then, lambda: self._port.warnings),
-            "otherwise": operation_maps(otherwise, lambda: self._port.warnings),
+            "when": [await self._encoded_condition(it, timeout) for it in condition_maps(when)],
+            "then": [await self._encoded_operation(it, timeout) for it in operation_maps(then)],
+            "otherwise": [await self._encoded_operation(it, timeout) for it in operation_maps(otherwise)],
         }
         warn_of_ignored_fields(steps.values(), lambda: self._port.warnings)
         for step in steps["then"] + steps["otherwise"]:
@@ -475,6 +482,26 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
         from fdn.coordination.key_value.updates import KvUpdater
 
         return KvUpdater(self)
+
+    async def _may_omit(self, timeout: Duration | None) -> bool:
+        """Return whether a write may omit a model's unset fields. An older member's `cas` expects them."""
+        return imported("pydantic") is not None and await self._port.may_note(timeout)
+
+    async def _encoded_operation(self, operation: dict[str, Any], timeout: Duration | None) -> dict[str, Any]:
+        if "value" in operation:
+            value = operation["value"]
+            operation["value"] = encode_value(value, is_typed(value) and await self._may_omit(timeout))
+        return operation
+
+    async def _encoded_condition(self, condition: dict[str, Any], timeout: Duration | None) -> dict[str, Any]:
+        """Encode a condition's value. The JSON of a model depends on its unset fields, so the key's own is used."""
+        if (value := condition.get("value")) is None:  # the condition compares another property
+            return condition
+        data = encode_compared(value)
+        if is_typed(value) and b"null" in data and imported("pydantic") and "key" in condition:
+            with contextlib.suppress(Denied):  # a writer need not have the right to read
+                data = _stored_form((await self._read({"key": condition["key"]}, timeout))["rows"], value) or data
+        return condition | {"value": data}
 
     async def _check_permanence(self, key: str, method: str, timeout: Duration | None) -> None:
         with contextlib.suppress(Denied):  # a writer need not have the right to read
@@ -577,6 +604,15 @@ def _oversized_result(error: BadRequest) -> Any:
     if reason_of(error) != "too_large" or "count" not in error.facts:
         raise error
     return AttributeDict(error.facts)
+
+
+def _stored_form(rows: Any, value: Any) -> bytes | None:
+    """Return the bytes of a key's row if they decode to the typed `value`, or else None."""
+    if not (rows and is_typed(value)):
+        return None
+    from fdn.coordination.key_value.unknown_fields import is_stored_form  # here, because it loads msgspec
+
+    return rows[0].value if is_stored_form(rows[0].value, value) else None
 
 
 def _decoder(returns: Any, warn: "Warn") -> Callable[[str, bytes], Any]:

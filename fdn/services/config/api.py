@@ -194,7 +194,7 @@ class ClusterConfig(Handle, Generic[_C]):
             if facts.get("unit") == "s" and hasattr(value, "total_seconds"):
                 value = f"{value.total_seconds():f}s"
             try:
-                written[path] = plain(value)
+                written[path] = schema.fields[path].to_written(value) if facts else plain(value)
             except (TypeError, ValueError, OverflowError, RecursionError) as error:
                 raise ConfigError(f"{path}: {error}") from None
         return dict(schema.flatten(written))

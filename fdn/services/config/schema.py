@@ -22,6 +22,8 @@ import msgspec.inspect
 
 from fdn.errors import ConfigError, Denied
 from fdn.keys.sealed_secrets import MASK, is_sealed, seal, unseal
+from fdn.messages.read_back import ChangedValue, check_read_back
+from fdn.messages.type_descriptions import RecordType, types_in
 from fdn.services.config.declaration import Config, Secret, declared_subclasses, frozen
 from fdn.values import annotations
 from fdn.values.redaction import redacted
@@ -60,6 +62,8 @@ class ConfigField:
         # searching the `repr` finds `Secret` at any depth of the type
         self.metadata: dict[str, Any] = {"secret": repr(Secret) in repr(info)}
         self._is_optional = False
+        # Whether a value may change on its way through JSON: under `Any`, as a subclass, or by a `__post_init__`.
+        self._may_change = any(isinstance(it, msgspec.inspect.AnyType | RecordType) for it in types_in(info))
         # unwrap `Annotated` and unions down to the first type that is not None, and collect the options on the way
         while isinstance(info, msgspec.inspect.Metadata | msgspec.inspect.UnionType):
             if isinstance(info, msgspec.inspect.UnionType):
@@ -80,6 +84,27 @@ class ConfigField:
             self.metadata["choices"] = [each.value for each in info.cls]
         if unit and self.metadata["type"] in ("int", "float"):
             self.metadata.setdefault("unit", unit)
+
+    def to_written(self, value: Any) -> Any:
+        """Return a program's value as JSON data.
+
+        Raises:
+            ConfigError: The value would not read back equal.
+        """
+        written = plain(value)
+        if self._may_change and written != value:
+            self._check_read_back(value, written)
+        return written
+
+    def _check_read_back(self, value: Any, written: Any) -> None:
+        try:
+            check_read_back(value, self._convert(written), self._path)
+        except ChangedValue as error:
+            # The path within a secret may hold a part of it.
+            message = f"{self._path} would not read back equal" if self.metadata["secret"] else str(error)
+            raise ConfigError(message, hint=error.remedy, key=self._path) from None
+        except _CONVERSION_ERRORS:
+            pass  # `to_stored` reports a value that does not fit
 
     def to_stored(self, written: Any, *, is_default: bool = False, is_lenient: bool = False) -> Any:
         """Validate a written value, and return its stored form. Text is parsed if the type does not accept it as it is.
@@ -113,6 +138,8 @@ class ConfigField:
                     raise ValueError(f"there is no field {name}")
                 _log.warning("%s: there is no field %s; it is ignored", self._path, MASK if is_secret else name)
             value = plain(typed)
+            if self._may_change:
+                self._check_read_back(typed, value)
             # NaN and infinity do not survive JSON
             if not is_default and msgspec.json.decode(msgspec.json.encode(value)) != value:
                 raise ValueError("expected a finite number")
@@ -303,7 +330,7 @@ class ConfigSchema:
                 raise ConfigError(f"{path} has an option in place of its default", hint=advice)
             field = self.fields[path] = ConfigField(path, hint)
             self.defaults[path] = field.to_stored(
-                "" if default is dataclasses.MISSING else plain(default), is_default=True
+                "" if default is dataclasses.MISSING else field.to_written(default), is_default=True
             )
 
 

@@ -88,7 +88,6 @@ async def test_a_post_init_that_converts_a_field_again_warns(kind, caplog):
             for send, arguments in (
                 (sender.submit, (take, [value])),
                 (sender.call, ("ignore", value)),
-                (sender.kv.put, ("k", value)),
             ):
                 await send(*arguments)
                 assert (f"{kind.__name__}.angle" in caplog.text) == (kind is not Steady)
@@ -96,20 +95,20 @@ async def test_a_post_init_that_converts_a_field_again_warns(kind, caplog):
 
 
 @virtual
-async def test_the_store_refuses_pointers_and_warns_of_a_lost_mask_or_unit(caplog):
-    async with Cluster(1, strict=True) as cluster:
-        for sender in (cluster[0], cluster.client(strict=True)):
-            for pointers in (numpy.array(["ann"], object), numpy.zeros(1, "i4,O")):
-                with pytest.raises(fdn.BadRequest, match="Python objects"):
-                    await sender.kv.put("k", pointers)
-                with pytest.raises(fdn.BadRequest, match="Python objects"):
-                    await sender.queue("q").put(pointers)
-            for whole in (numpy.ones(2), numpy.ma.array([1.0], mask=[0])):
-                await sender.kv.put("k", whole)
-            assert warned(caplog) == []
-            for partial in (numpy.ma.array([1.0], mask=[1]), numpy.datetime64("2020-01-01"), numpy.timedelta64(1, "s")):
-                await sender.kv.put("k", partial)
-                assert warned(caplog) == ["type_lost"]
+async def test_the_store_refuses_pointers_a_mask_and_a_unit():
+    partial = {
+        "Python objects": (numpy.array(["ann"], object), numpy.zeros(1, "i4,O")),
+        "mask": (numpy.ma.array([1.0], mask=[1]),),
+        "unit": (numpy.datetime64("2020-01-01"), numpy.zeros(2, "m8[s]")),
+    }
+    async with Cluster(1) as cluster:
+        for sender in (cluster[0], cluster.client()):
+            for write in (functools.partial(sender.kv.put, "k"), sender.queue("q").put):
+                for lost, value in [(lost, it) for lost, values in partial.items() for it in values]:
+                    with pytest.raises(fdn.BadRequest, match=lost):
+                        await write(value)
+                for whole in (numpy.ones(2), numpy.ma.array([1.0], mask=[0])):
+                    await write(whole)
 
 
 @pytest.mark.parametrize(
