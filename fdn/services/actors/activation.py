@@ -513,6 +513,7 @@ class Activation:
         now = self._host.peers.wall()
         version = self.record.version
         given = TurnInput(turn.method, turn.arguments, self.state, self._notes, version, now, chain, turn.context)
+        given.may_note = self._host.peers.may_note()
         if turn.alarm:
             given.is_alarm = True
             given.is_constrained = self.record.alarms[turn.alarm].is_constrained

@@ -97,6 +97,9 @@ class ActorPeers(Protocol):
     def wall(self) -> float:
         """Return the seconds since 1970."""
 
+    def may_note(self) -> bool:
+        """Return whether every node reads type notes."""
+
     def active(self) -> int:
         """Return the number of actors of all classes in this node's memory."""
 

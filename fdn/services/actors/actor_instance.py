@@ -28,6 +28,7 @@ import msgspec
 
 from fdn.errors import BadRequest, ConfigError
 from fdn.messages.interceptors import FunctionRun
+from fdn.messages.read_back import ChangedValue
 from fdn.metrics.error_share import blame_handler
 from fdn.runner.function_runner import Runner
 from fdn.runner.run_hooks import Hooks, call_off_loop, call_with_hooks
@@ -35,11 +36,12 @@ from fdn.scopes.context import Context
 from fdn.scopes.scope_blocks import warn_in_process
 from fdn.services.actors.context import ActorContext, TurnEffects, chain_var
 from fdn.services.actors.declaration import ActorClass
-from fdn.services.actors.messages import pack
+from fdn.services.actors.messages import pack, pack_value
 from fdn.services.actors.state_codec import LoadedState
 from fdn.services.actors.state_fence import StateFence, fences_var
 from fdn.services.actors.state_references import StateLinks, has_new_date, mutable_parts, own_copy, shared_part
 from fdn.services.actors.type_notes import describe
+from fdn.values.type_notes import without_notes
 from fdn.warnings.kinds import Warn
 
 __all__ = ("ActorInstance", "IsolatedInstance", "TurnInput")
@@ -55,6 +57,7 @@ class TurnInput(msgspec.Struct):
         notes: The type notes of `state`.
         version: The version of the class that wrote `state`.
         chain: The actor calls that wait for this call, followed by the call itself.
+        may_note: Whether every node reads type notes.
     """
 
     method: str
@@ -67,6 +70,7 @@ class TurnInput(msgspec.Struct):
     context: Context
     is_alarm: bool = False
     is_constrained: bool = True
+    may_note: bool = False
 
 
 class ActorInstance:
@@ -111,6 +115,7 @@ class ActorInstance:
             method.report_renamed_fields(self._warn, turn.arguments, arguments)
         effects = TurnEffects(turn.now)
         effects.is_constrained = turn.is_constrained
+        effects.may_note = turn.may_note
         if self._object is None:
             self._object = self._create_object(turn)
         stored = turn.state, turn.notes
@@ -152,7 +157,8 @@ class ActorInstance:
         finally:
             self._context._effects = self._context._object = None
         try:
-            effects.result = pack(result, f"the result of {method.target}")
+            what = f"the result of {method.target}"
+            effects.result = pack_value(result, method.returns, what, may_note=turn.may_note, is_result=True)
         except BadRequest as error:
             blame_handler(error)
             raise
@@ -199,7 +205,11 @@ class ActorInstance:
         losses: list[str] = []
         if self._is_written and self._loaded is not None and not self._is_changed(self._state):
             # `describe` compares the live state with its reloaded form, and appends the differences to `losses`.
-            describe(self._state.value, self._loader(*self._loaded, self._declared.version)().value, "state", losses)
+            reloaded = self._loader(*self._loaded, self._declared.version)().value
+            try:
+                describe(self._state.value, reloaded, "state", losses)
+            except ChangedValue as error:
+                return str(error)[:300]
             losses.append(shared_part(self._state.value))
         return losses[0][:300] if losses else ""
 
@@ -304,7 +314,7 @@ class ActorInstance:
 def _may_show_state(effects: TurnEffects, returns: Any) -> bool:
     """Return whether a call may have passed a value of the state on. A look-up that has found nothing has not."""
     is_command = returns in (None, type(None))
-    return is_command or effects.result not in _EMPTY_RESULTS or bool(effects.alarms or effects.outbox)
+    return is_command or without_notes(effects.result) not in _EMPTY_RESULTS or bool(effects.alarms or effects.outbox)
 
 
 class IsolatedInstance:

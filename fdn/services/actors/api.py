@@ -12,11 +12,10 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar, o
 import msgspec
 
 from fdn.errors import BadRequest, Denied, Error, NotFound, Overloaded, Unreachable, may_have_run
-from fdn.messages.payload_samples import PayloadSamples
 from fdn.messages.payloads import DECODE_ERRORS, decoder_for, validation_error
 from fdn.runner.call_admission import admission_refusal
 from fdn.services.actors.context import chain_var, repeated_var
-from fdn.services.actors.messages import ActorCall, CallOutcome, is_lost, pack, valid_key
+from fdn.services.actors.messages import ActorCall, CallOutcome, is_lost, pack_value, valid_key
 from fdn.services.actors.requests import ActorInfo, FindActorClass, ListActors, MoveActor, ShowActor, StopActor
 from fdn.services.tasks.worker.context_registry import task_of
 from fdn.system_requests.handle import Handle
@@ -25,6 +24,7 @@ from fdn.system_requests.typed import Port
 from fdn.values.backoff import Backoff
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.entropy import random_bytes
+from fdn.values.type_notes import is_noted, without_notes
 
 if TYPE_CHECKING:
     from fdn.services.actors.call_window import CallWindow, FirstCall
@@ -99,7 +99,6 @@ class _ActorCaller:
 
     def __init__(self, port: Port) -> None:
         self._port, self.ids = port, CallIds()
-        self.samples = PayloadSamples()
         self.warn = port.warnings.warn
         # By (class, key): the id of the node that last ran the actor.
         self._holders: dict[tuple[str, object], str] = {}
@@ -189,6 +188,9 @@ class _ActorCaller:
             target = f"{name}.{method}@{holder}" if holder else f"{name}.{method}"
             left_s = timeout_s if misses is None else max(_BACKOFF.first_s, gives_up_at - port.steady())
             try:
+                if any(map(is_noted, (*call.args, *call.kwargs.values()))) and not await port.may_note(left_s):
+                    call.args = [msgspec.Raw(without_notes(it)) for it in call.args]
+                    call.kwargs = {key: msgspec.Raw(without_notes(it)) for key, it in call.kwargs.items()}
                 outcome: CallOutcome = await port.call(target, call, CallOutcome, left_s)
             except Error as error:
                 if call.is_repeated and isinstance(error, Overloaded):  # an earlier attempt may still have run
@@ -276,17 +278,16 @@ class ActorProxy(Handle):
     async def _encoded_result(self, method: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
         # The last argument is `hop`: 3 requests a `CallOutcome`, which names the holder.
         caller, call = self._caller, ActorCall(self._key, [], {}, self._id, 0, chain_var.get(), 3)
-        if args:
-            call.args = [msgspec.Raw(pack(each, "an argument")) for each in args]
+        if args or kwargs:
             if self._declared:
-                call.parameters = self._declared.methods[method].parameter_list
-        if kwargs:
-            call.kwargs = {name: msgspec.Raw(pack(each, f"the argument {name}")) for name, each in kwargs.items()}
-        if (args or kwargs) and (target := f"{self._name}.{method}") not in caller.samples.settled:
-            if self._declared is None:
-                caller.samples.inspect(target, (args, kwargs), caller.warn)
-            elif caller.samples.should_inspect(target, (args, kwargs)):
-                self._declared.methods[method].report_changes(caller.warn, args, kwargs)
+                declared = self._declared.methods[method]
+                packed, named = declared.encode(args, kwargs)
+                call.parameters = declared.parameter_list if args else ""
+            else:
+                packed = [pack_value(it, Any, "an argument") for it in args]
+                named = {name: pack_value(it, Any, f"the argument {name}") for name, it in kwargs.items()}
+            call.args = [*map(msgspec.Raw, packed)]
+            call.kwargs = {name: msgspec.Raw(it) for name, it in named.items()}
         if self._id:
             call.task = task_of(self._id)
         elif call.chain and call.chain[-1][2] == repeated_var.get():

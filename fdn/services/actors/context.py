@@ -11,7 +11,7 @@ import msgspec
 
 from fdn.errors import BadRequest, ConfigError
 from fdn.scopes.context import get_scope, loop_time
-from fdn.services.actors.messages import ActorAlarm, pack
+from fdn.services.actors.messages import ActorAlarm
 from fdn.values.durations import Duration, refuse_months, to_seconds
 from fdn.values.entropy import random_bytes
 
@@ -46,6 +46,7 @@ class TurnEffects(msgspec.Struct):
         began_at: The start of the call, in monotonic time.
         is_constrained: Whether pydantic's constraints apply to the tasks that the call submits. An alarm that was
             stored before those checks existed passes its exemption on to its tasks and alarms.
+        may_note: Whether the arguments of alarms and tasks may have type notes.
     """
 
     now: float
@@ -62,6 +63,7 @@ class TurnEffects(msgspec.Struct):
     has_late_change: bool = False
     has_doubtful_change: bool = False
     has_change_after_delete: bool = False
+    may_note: bool = False
 
     def time(self) -> float:
         """Return the current seconds since 1970, so that a delay counts from its request, not the call's start."""
@@ -126,7 +128,7 @@ class ActorContext:
         due = at.timestamp() if at else effects.time() + to_seconds("after", after or 0.0)
         if isinstance(after, str):
             _warn_of_months(self.name, after)
-        packed = [pack(each, f"an argument of {declared.target}") for each in args]
+        packed = declared.encode(args, {}, may_note=effects.may_note)[0]
         declared.decode(declared.name_arguments(packed, {}), checks=False)  # validate now, as when the alarm fires
         headers = dict(scope.headers) if (scope := get_scope()) is not None and scope.headers else None
         alarm = ActorAlarm(

@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import inspect
+import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
@@ -10,16 +11,15 @@ import msgspec
 
 from fdn.errors import BadRequest, ConfigError
 from fdn.handlers.services import valid_name
-from fdn.messages.lossy_values import report_changes
 from fdn.messages.payloads import DECODE_ERRORS, decoder_for, validation_error
 from fdn.messages.post_decode import with_validators
 from fdn.messages.renamed_fields import has_defaults, report_renamed_field
-from fdn.messages.type_descriptions import describe
 from fdn.registry.match_expressions import parse_match
 from fdn.runner.run_hooks import node_classes, wraps_async
 from fdn.scopes.context import Context
 from fdn.scopes.scope_blocks import warn_in_process
 from fdn.services.actors.context import ActorContext
+from fdn.services.actors.messages import pack_value
 from fdn.services.actors.state_codec import StateCodec
 from fdn.values import annotations
 from fdn.values.durations import Duration, to_seconds
@@ -65,6 +65,22 @@ class ActorMethod:
         self._validated = {name for name, it in decoders.items() if getattr(it, "is_judged", False)}
         self.waits = wraps_async(function)
         self.returns = _decodable(f"the result of {target}", hints.get("return", Any))
+
+    def encode(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], *, may_note: bool = True
+    ) -> tuple[list[bytes], dict[str, bytes]]:
+        """Encode the arguments of a call or an alarm for their annotations.
+
+        Raises:
+            BadRequest: An argument cannot arrive equal.
+        """
+
+        def packed(name: str, value: Any) -> bytes:
+            what = f"the argument {name} of {self.target}"
+            return pack_value(value, self._types.get(name, Any), what, may_note=may_note)
+
+        names = itertools.chain(self._positions, itertools.repeat("_"))  # `name_arguments` refuses a surplus one
+        return [*map(packed, names, args)], {name: packed(name, it) for name, it in kwargs.items()}
 
     def name_arguments(
         self,
@@ -131,12 +147,6 @@ class ActorMethod:
         for name, encoded in arguments.items():
             if has_defaults(self._types[name]):
                 report_renamed_field(warn, f"parameter {name} of actor {self.target}", encoded, values[name])
-
-    def report_changes(self, warn: Warn, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        """Warn about the parts of a call's arguments that serialization would change."""
-        for name, value in (*zip(self._positions, args, strict=False), *kwargs.items()):
-            if name in self._types:
-                report_changes(warn, f"parameter {name} of actor {self.target}", value, describe(self._types[name]))
 
 
 class ActorClass:

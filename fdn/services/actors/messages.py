@@ -6,6 +6,10 @@ import msgspec
 
 from fdn.errors import BadRequest, Cancelled, Error, NotFound, Overloaded, Unreachable
 from fdn.messages.encoding import to_encodable
+from fdn.messages.payloads import packed_value
+from fdn.messages.value_notes import Unfit
+from fdn.values.type_notes import without_notes
+from fdn.values.unset_marks import SCALARS
 
 __all__ = (
     "ActorAlarm",
@@ -26,12 +30,14 @@ __all__ = (
     "from_actor",
     "is_lost",
     "pack",
+    "pack_value",
     "valid_key",
 )
 
 _E = TypeVar("_E", bound=BaseException)
 # The errors that mean a call was lost in transit or in routing, unless `from_actor` has marked them; see `is_lost`.
 _LOST: Final = (Unreachable, Cancelled, NotFound)
+_UNENCODABLE: Final = (TypeError, ValueError, OverflowError, RecursionError, NotImplementedError, BufferError)
 _KEY_BYTES_MAX: Final = 256
 TaskKey = tuple[str, str]  # the name and id of a task or workflow
 _encode = msgspec.msgpack.Encoder(enc_hook=to_encodable).encode
@@ -106,7 +112,9 @@ class ActorAlarm(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def displaces(self, earlier: "ActorAlarm | None") -> bool:
         """Return whether `earlier` is a different call, which this alarm would drop and not merely postpone."""
-        return earlier is not None and (earlier.method, earlier.args) != (self.method, self.args)
+        if earlier is None:
+            return False
+        return earlier.method != self.method or [*map(without_notes, earlier.args)] != [*map(without_notes, self.args)]
 
 
 class KeptReply(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -247,9 +255,27 @@ def pack(value: Any, what: str = "the value") -> bytes:
     """
     try:
         return _encode(value)
-    except (TypeError, ValueError, OverflowError, RecursionError, NotImplementedError, BufferError) as error:
-        hint = "use plain values, dataclasses, msgspec.Structs or pydantic models"
-        raise BadRequest(f"{what} cannot be encoded: {error}", hint=hint) from error
+    except _UNENCODABLE as error:
+        raise _unencodable(what, error) from error
+
+
+def pack_value(value: Any, kind: Any, what: str, *, may_note: bool = True, is_result: bool = False) -> bytes:
+    """Encode an argument or a result with its note, for the annotation `kind`; see `packed_value`.
+
+    Raises:
+        BadRequest: MessagePack cannot hold the value, or it cannot arrive equal.
+    """
+    try:
+        return _encode(value) if type(value) in SCALARS else packed_value(value, lambda: may_note, kind, is_result)
+    except _UNENCODABLE as error:
+        raise _unencodable(what, error) from error
+
+
+def _unencodable(what: str, error: Exception) -> BadRequest:
+    if isinstance(error, Unfit):
+        return BadRequest(f"{what} cannot be sent: {error.finding}", hint=error.remedy)
+    hint = "use plain values, dataclasses, msgspec.Structs or pydantic models"
+    return BadRequest(f"{what} cannot be encoded: {error}", hint=hint)
 
 
 def valid_key(key: object) -> str:

@@ -108,6 +108,7 @@ class ActorsPart(Part):
         self.node = kernel.identity.node
         self.name = kernel.identity.name
         self.rng = kernel.rng
+        self.may_note = kernel.identity.may_note
         self.injected = kernel.injected
         self.runner = kernel.runner
         self.meters = kernel.recorder.work

@@ -2,7 +2,8 @@
 
 `fdn.services.actors.type_notes` describes the notes. They are a row of their own, with their state's checksum.
 
-Invariant: each saved state has first been decoded once, so a call cannot store a state that the next load would reject.
+Invariant: each saved state has first been decoded once, so a call cannot store a state that the next load would reject,
+or would give another content.
 
 A stored field that the class's type lacks is never dropped silently:
 
@@ -32,6 +33,7 @@ from fdn.messages.encoding import to_encodable
 from fdn.messages.payloads import DECODE_ERRORS, PLAIN, decoder_for
 from fdn.messages.post_decode import completing
 from fdn.messages.pydantic_models import adapter_of, decodable, is_model, load_stored, schemas_in
+from fdn.messages.read_back import ChangedValue
 from fdn.messages.renamed_fields import defaulted_fields
 from fdn.migrations.actors import are_notes_outdated
 from fdn.services.actors.messages import pack
@@ -129,6 +131,17 @@ class StateCodec:
             message = f"the state of actor {actor} has version {version}, and version {self._version} cannot read it"
             raise Corrupt(f"{message}: {summary_of(error)}", hint=hint, actor=actor) from error
         state.unknown, erased = _dropped_fields(stored, state.value, actor)
+        if notes.types is not None:
+            self._needs_notes = True
+            if stored is not unmigrated and drop_outdated(notes.types, PLAIN.decode(unmigrated), PLAIN.decode(stored)):
+                state.losses.append(
+                    "a migration has moved records, which lose their excluded, masked or generated values"
+                )
+            declared = msgspec.inspect.type_info(decodable(self._kind)) if is_older else None
+            state.value = restore(state.value, notes.types, declared, "state", state.losses)
+            if erased:  # a held value gives back the items that `__post_init__` has removed
+                still = _dropped_fields(stored, state.value, actor)[1]
+                erased = {path: it for path, it in erased.items() if path in still}
         if erased and not is_older:
             message = f"the state of actor {actor} has the field {min(erased)}, which this node's class would erase"
             raise VersionMismatch(message, hint=hint, actor=actor)
@@ -137,12 +150,6 @@ class StateCodec:
             # are noted.
             nested = {path: value for path, value in notes.undeclared.items() if "." in path or "[" in path}
             notes.undeclared = nested | erased | dict.fromkeys(map(str, state.unknown))
-        if notes.types is not None:
-            self._needs_notes = True
-            if stored is not unmigrated and drop_outdated(notes.types, PLAIN.decode(unmigrated), PLAIN.decode(stored)):
-                state.losses.append("a migration has moved models, which lose their excluded or masked values")
-            declared = msgspec.inspect.type_info(decodable(self._kind)) if is_older else None
-            state.value = restore(state.value, notes.types, declared, "state", state.losses)
         state.encoded = _with_unknown(_pack(state.value, actor), state.unknown)
         return state
 
@@ -168,7 +175,11 @@ class StateCodec:
         if type(value) is not type(copy) or (
             type(value) not in SCALARS and self._may_differ(value, copy, known_fields)
         ):
-            types = describe(value, copy, "state", state.losses)
+            try:
+                types = describe(value, copy, "state", state.losses)
+            except ChangedValue as error:
+                state.losses.clear()
+                raise _unloadable(actor, str(error), error.remedy) from None
             if state.losses and (erased := _dropped_fields(encoded, copy, actor)[1]):
                 raise _unloadable(actor, f"the type lacks the field {min(erased)}")
             if self._is_sampled and (shared := shared_part(value, _SHARED_PARTS_MAX)):
@@ -220,8 +231,10 @@ def _hides_fields(kind: Any) -> bool:
     return any(it.get(key) for it in schemas for key in _HIDING)
 
 
-def _unloadable(actor: str, cause: str) -> BadRequest:
-    hint = "assign only values that fit the annotation of `state`; the call has changed nothing"
+def _unloadable(
+    actor: str, cause: str, remedy: str = "assign only values that fit the annotation of `state`"
+) -> BadRequest:
+    hint = f"{remedy}; the call has changed nothing"
     return BadRequest(f"the new state of actor {actor} does not fit its type: {cause}", hint=hint)
 
 

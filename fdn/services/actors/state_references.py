@@ -18,6 +18,7 @@ from typing import Any, Final
 
 import msgspec
 
+from fdn.messages.read_back import is_record
 from fdn.messages.unset_fields import is_model_instance
 from fdn.values.unset_marks import SCALARS
 
@@ -120,9 +121,7 @@ def _references(actor: Any, parts: Collection[int], injected: Iterable[object]) 
 
 def mutable_parts(state: Any) -> dict[int, tuple[_Path, Any]]:
     """Return the path and the value of each record and mutable container in a state, by its `id`."""
-    return {
-        id(it): (path, it) for path, it in _walk(state, _PARTS_MAX) if isinstance(it, _CONTAINERS) or _is_record(it)
-    }
+    return {id(it): (path, it) for path, it in _walk(state, _PARTS_MAX) if isinstance(it, _CONTAINERS) or is_record(it)}
 
 
 def own_copy(state: Any) -> Any:
@@ -217,13 +216,9 @@ def _assign(holder: Any, key: Any, part: Any) -> None:
         object.__setattr__(holder, key, part)
 
 
-def _is_record(value: Any) -> bool:
-    return isinstance(value, msgspec.Struct) or hasattr(type(value), "__dataclass_params__") or is_model_instance(value)
-
-
 def _is_mutable(value: Any) -> bool:
     if isinstance(value, msgspec.Struct):
         return not value.__struct_config__.frozen
     if is_model_instance(value):
         return not value.model_config.get("frozen")
-    return isinstance(value, _CONTAINERS) or (_is_record(value) and not value.__dataclass_params__.frozen)
+    return isinstance(value, _CONTAINERS) or (is_record(value) and not value.__dataclass_params__.frozen)

@@ -3,15 +3,18 @@
 Examples are a tuple, a `Decimal` under `Any`, and a time zone. `describe` compares a value with its *copy*, the result
 of encoding and decoding it, and returns the differences as a tree of notes. `restore` applies the notes to such a copy.
 
-The notes also hold the values of the excluded and masked fields of pydantic models, called *held* values. These may be
-secrets, so notes are stored, but never shown or logged.
+The notes also hold the values of fields that decoding does not give back, called *held* values: a model's excluded and
+masked fields, and each field that a validator or `__post_init__` sets again. These may be secrets, so notes are stored,
+but never shown or logged.
 """
 
 import collections
 import contextlib
 import datetime
 import decimal
+import enum
 import functools
+import pathlib
 import uuid
 import zoneinfo
 from collections.abc import Iterable, Iterator
@@ -21,18 +24,22 @@ import msgspec
 import msgspec.inspect
 
 from fdn.coordination.key_value.results import PLAIN_TYPES
+from fdn.errors import BadRequest
 from fdn.messages.attachments import on_ext_writable
 from fdn.messages.encoding import are_equal, encode_fields
-from fdn.messages.payloads import PLAIN
+from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.messages.pydantic_models import load_stored, reveal_secrets, stand_in_for
+from fdn.messages.read_back import ChangedValue, is_record, record_class
 from fdn.messages.type_descriptions import bare_type, type_at
 from fdn.messages.unset_fields import is_model_instance
 from fdn.services.actors.messages import pack
+from fdn.values.annotations import hints_of
+from fdn.values.arrays import is_array
 from fdn.values.unset_marks import SCALARS, copy_marks
 
 __all__ = ("SCALARS", "TypeNote", "decode_writable", "describe", "drop_outdated", "restore")
 
-_ENCODING_ERRORS: Final = (TypeError, ValueError, OverflowError, RuntimeError)
+_ENCODING_ERRORS: Final = (TypeError, ValueError, OverflowError, RuntimeError, BadRequest)
 _TEXT_ENCODED_TYPES: Final = (
     decimal.Decimal,
     uuid.UUID,
@@ -41,21 +48,23 @@ _TEXT_ENCODED_TYPES: Final = (
     datetime.time,
     datetime.timedelta,
 )
+_PATHS: Final = (pathlib.PosixPath, pathlib.WindowsPath, pathlib.PurePosixPath, pathlib.PureWindowsPath)
 _SEQUENCES: Final = (list, tuple, set, frozenset, collections.deque)
 _MAPPINGS: Final = (dict, collections.Counter, collections.OrderedDict, collections.defaultdict)
 # The classes that a note can restore, by the name in `TypeNote.kind`. `_NAMES` is the reverse map.
 _KINDS: Final[dict[str, Any]] = {
-    it.__name__: it for it in (*_TEXT_ENCODED_TYPES, *_SEQUENCES, *_MAPPINGS, bytearray, int, float, str)
+    it.__name__: it for it in (*_TEXT_ENCODED_TYPES, *_PATHS, *_SEQUENCES, *_MAPPINGS, bytearray, int, float, str)
 }
 _NAMES: Final = {kind: name for name, kind in _KINDS.items()}
 _ZONE: Final = "zone"
 _ABSENT: Final = object()
 
+_hints_of: Final = functools.lru_cache(maxsize=1024)(hints_of)
 decode_writable: Final = msgspec.msgpack.Decoder(ext_hook=on_ext_writable).decode
 
 
 class HeldField(msgspec.Struct, array_like=True):
-    """The value of a model's field that the model's serialised form does not preserve.
+    """The value of a record's field that decoding does not give back.
 
     Attributes:
         packed: The encoded value.
@@ -78,8 +87,8 @@ class TypeNote(msgspec.Struct, array_like=True, omit_defaults=True):
         detail: A zone's name or offset in seconds, a deque's `maxlen`, a default factory's name, or an order of keys.
         parts: The notes of its parts: by index, attribute or text key, or by the MessagePack of another key.
         keys: The notes of a mapping's keys or a set's elements, by their MessagePack.
-        held: A model's fields that replace those of the copy, by name.
-        aliases: The stored keys of a model's noted fields, by name. The root of a `RootModel` has None.
+        held: A record's fields that replace those of the copy, by name.
+        aliases: The stored keys of a record's noted fields, by name. The root of a `RootModel` has None.
     """
 
     kind: str = ""
@@ -93,26 +102,33 @@ class TypeNote(msgspec.Struct, array_like=True, omit_defaults=True):
 def describe(value: Any, copy: Any, path: str, losses: list[str]) -> TypeNote | None:
     """Return the note that turns `copy` into `value`, or None if none is needed.
 
-    Each difference that no note can express is appended to `losses`, with its `path`.
+    A difference that no note can express is appended to `losses`, with its `path`, if it leaves the content intact.
+
+    Raises:
+        ChangedValue: The copy has another content, or another class of record.
     """
     # `PLAIN_TYPES` maps the key-value store's result classes to the plain types that they stand for.
     kind = PLAIN_TYPES.get(type(value), type(value))
     if kind in SCALARS and (kind is type(copy) or (kind is int and type(copy) is float)):
+        _require(value == copy or are_equal(value, copy), path)
         return None
     if kind is datetime.datetime and type(copy) is kind:
         return _describe_zone(value, copy, path, losses)
-    if (kind in _TEXT_ENCODED_TYPES and type(copy) is str) or (kind is bytearray and type(copy) is bytes):
+    if kind in _TEXT_ENCODED_TYPES + _PATHS and type(copy) is str:
+        _require(pack(value) == pack(copy), path)
+        return TypeNote(_NAMES[kind])
+    if kind is bytearray and type(copy) is bytes:
         return TypeNote(_NAMES[kind])
     if isinstance(value, dict) and isinstance(copy, dict):
         note = _describe_mapping(value, copy, path, losses)
     elif isinstance(value, _SEQUENCES) and isinstance(copy, _SEQUENCES):
         note = _describe_sequence(value, copy, path, losses)
-    elif kind is type(copy) and is_model_instance(value):
+    elif is_model_instance(value) and record_class(value) is record_class(copy):
         note = _describe_model(value, copy, path, losses)
     elif kind is type(copy):
-        note = TypeNote(parts=_describe_attributes(value, copy, path, losses))
+        note = _describe_attributes(value, copy, path, losses)
     else:
-        note = TypeNote()
+        note = _describe_plain_form(value, copy, path, losses)
     if kind is not type(copy):
         if kind in _SEQUENCES + _MAPPINGS and isinstance(copy, _SEQUENCES + _MAPPINGS):
             note.kind = _NAMES[kind]
@@ -121,7 +137,28 @@ def describe(value: Any, copy: Any, path: str, losses: list[str]) -> TypeNote | 
     return note if note.kind or note.parts or note.keys or note.held else None
 
 
+def _require(is_equal: bool, path: str) -> None:
+    if not is_equal:
+        raise ChangedValue(path, "comes back with another value", "let __post_init__ and validators keep it")
+
+
+def _describe_plain_form(value: Any, copy: Any, path: str, losses: list[str]) -> TypeNote:
+    """Describe a value that comes back as another class. A record may become a map, and an enum its value."""
+    if is_record(value) and is_record(copy):
+        name = type(value).__name__
+        remedy = f"annotate that place as {name}, or as a union of tagged Structs or of models"
+        raise ChangedValue(path, f"is of type {name}, and comes back as {type(copy).__name__}", remedy)
+    if is_record(value) and type(copy) is dict:
+        fields = {it: getattr(value, it) for it in copy if type(it) is str and it in _field_names(value)}
+        with contextlib.suppress(ChangedValue):  # a model's serializer may give a field another form
+            return _describe_mapping(fields, {it: copy[it] for it in fields}, path, losses)
+    _require((value is None) == (copy is None) or isinstance(value, enum.Enum), path)
+    return TypeNote()
+
+
 def _describe_zone(value: datetime.datetime, copy: datetime.datetime, path: str, losses: list[str]) -> TypeNote | None:
+    if value != copy:  # in a repeated hour, `==` is false across zones
+        _require(bool(value.tzinfo and copy.tzinfo) and not value - copy, path)
     if value.tzinfo == copy.tzinfo or (offset := value.utcoffset()) is None:
         return None
     if isinstance(value.tzinfo, zoneinfo.ZoneInfo) and value.tzinfo.key:
@@ -134,12 +171,12 @@ def _describe_zone(value: datetime.datetime, copy: datetime.datetime, path: str,
 
 def _describe_mapping(value: dict[Any, Any], copy: dict[Any, Any], path: str, losses: list[str]) -> TypeNote:
     note = TypeNote()
-    if len(value) != len(copy) or not _are_scalars(value, value.values(), copy.values()):
+    _require(len(value) == len(copy), path)
+    if not _are_scalars(value, value.values(), copy.values()) or value != copy:
         decoded_keys = {pack(key): key for key in copy}
         for key, item in value.items():
-            if (decoded := decoded_keys.get(pack(key), key if key in copy else _ABSENT)) is _ABSENT:
-                losses.append(f"{path}[{key!r:.40}] is not kept")
-                continue
+            decoded = decoded_keys.get(pack(key), key if key in copy else _ABSENT)
+            _require(decoded is not _ABSENT, f"{path}[{key!r:.40}]")
             if found := describe(key, decoded, f"a key of {path}", losses):
                 note.keys[pack(decoded)] = found
             if found := describe(item, copy[decoded], f"{path}[{key!r:.40}]", losses):
@@ -158,10 +195,11 @@ def _describe_mapping(value: dict[Any, Any], copy: dict[Any, Any], path: str, lo
 def _describe_sequence(value: Any, copy: Any, path: str, losses: list[str]) -> TypeNote:
     note = TypeNote()
     if isinstance(copy, set | frozenset):
-        if not _are_scalars(value, copy):
+        if not _are_scalars(value, copy) or value != copy:
             note.keys = _describe_mapping(dict.fromkeys(value), dict.fromkeys(copy), path, losses).keys
-    elif not _are_scalars(value, copy):
-        for index, (item, decoded) in enumerate(zip(value, copy, strict=False)):
+    elif not _are_scalars(value, copy) or [*value] != [*copy]:
+        _require(len(value) == len(copy), path)
+        for index, (item, decoded) in enumerate(zip(value, copy, strict=True)):
             if found := describe(item, decoded, f"{path}[{index}]", losses):
                 note.parts[index] = found
     if isinstance(value, collections.deque) and value.maxlen is not None:
@@ -169,9 +207,12 @@ def _describe_sequence(value: Any, copy: Any, path: str, losses: list[str]) -> T
     return note
 
 
-def _describe_attributes(value: Any, copy: Any, path: str, losses: list[str]) -> dict[Any, TypeNote]:
-    kind, parts = type(value), {}
-    fields: Any = getattr(kind, "__struct_fields__", None) or getattr(kind, "__dataclass_fields__", ())
+def _describe_attributes(value: Any, copy: Any, path: str, losses: list[str]) -> TypeNote:
+    kind: Any = type(value)
+    note = TypeNote()
+    if not is_record(value) and (kind.__eq__ is not object.__eq__ or isinstance(value, enum.Enum)):
+        _require(are_equal(value, copy), path)
+    fields = _field_names(value)
     others: Any = () if value is copy else getattr(value, "__dict__", None) or getattr(kind, "__slots__", ())
     for name in dict.fromkeys((*fields, *(it for it in others if it[:2] != "__"))):
         item, decoded = getattr(value, name, _ABSENT), getattr(copy, name, _ABSENT)
@@ -179,9 +220,24 @@ def _describe_attributes(value: Any, copy: Any, path: str, losses: list[str]) ->
             losses.append(f"{path}.{name} is no field of {kind.__name__}, and is not kept")
         elif item is decoded or (name[0] == "_" and name not in fields):
             continue
-        elif found := describe(item, decoded, f"{path}.{name}", losses):
-            parts[name] = found
-    return parts
+        else:
+            try:
+                if found := describe(item, decoded, f"{path}.{name}", losses):
+                    note.parts[name] = found
+            except ChangedValue:
+                if hasattr(kind, "__post_init__") and (held := _encode_held(value, name)) is not None:
+                    note.held[name] = held
+                elif name in fields:  # `__post_init__` makes any other attribute again, such as a bound method
+                    raise
+    keys = zip(fields, getattr(kind, "__struct_encode_fields__", ()), strict=False)
+    note.aliases = {name: key for name, key in keys if name != key and (name in note.held or name in note.parts)}
+    return note
+
+
+def _field_names(record: Any) -> Any:
+    kind = type(record)
+    fields = getattr(kind, "__struct_fields__", None) or getattr(kind, "__dataclass_fields__", None)
+    return fields or getattr(kind, "model_fields", ())
 
 
 def _part_key(key: Any) -> str | bytes:
@@ -216,7 +272,7 @@ def restore(copy: Any, note: TypeNote, declared: Any, path: str, losses: list[st
         ):
             return value
         return _rebuilt(value, _KINDS[note.kind], note.detail)
-    except (AttributeError, LookupError, TypeError, ValueError):
+    except (AttributeError, LookupError, TypeError, ValueError, NotImplementedError):
         losses.append(f"{path} has lost its type {note.kind}".rstrip())
         return copy
 
@@ -241,19 +297,23 @@ def _restore_parts(copy: Any, note: TypeNote, declared: Any, path: str, losses: 
         # `_make` builds a named tuple from an iterable
         copy = getattr(copy, "_make", type(copy))([part(item, index, parts) for index, item in enumerate(copy)])
     else:
-        assign = msgspec.structs.force_setattr if isinstance(copy, msgspec.Struct) else object.__setattr__
         for name in [it for it in parts if type(it) is str and hasattr(copy, it)]:
-            assign(copy, name, part(getattr(copy, name), name, parts))
+            _assign(copy, name, part(getattr(copy, name), name, parts))
     if parts or keys:
         losses.append(f"a migration has moved values of {path}, which keep only their plain or annotated types")
     return copy
+
+
+def _assign(record: Any, name: str, value: Any) -> None:
+    is_field = name in getattr(record, "__struct_fields__", ())
+    (msgspec.structs.force_setattr if is_field else object.__setattr__)(record, name, value)
 
 
 def _rebuilt(value: Any, kind: Any, detail: Any) -> Any:
     if kind in _TEXT_ENCODED_TYPES:
         return msgspec.convert(value, kind)
     # Text where a container was: `kind(value)` would split it into characters. `restore` reports the loss.
-    if isinstance(value, str):
+    if isinstance(value, str) and kind not in _PATHS:
         raise TypeError
     if kind is collections.deque:
         return kind(value, detail)
@@ -265,22 +325,27 @@ def _rebuilt(value: Any, kind: Any, detail: Any) -> Any:
     return kind(value)
 
 
-# -- pydantic models, whose serialised form may omit, mask or convert a field
+# -- held values
 
 
 def _describe_model(model: Any, copy: Any, path: str, losses: list[str]) -> TypeNote:
     note = TypeNote()
     for name, info in type(model).model_fields.items():
         item, decoded = vars(model).get(name), vars(copy).get(name)
-        if (info.exclude and name in model.model_fields_set) or not _is_preserved(item, decoded, info):
+        place = f"{path}.{name}"
+        try:
+            _require(
+                not (info.exclude and name in model.model_fields_set) and _is_preserved(item, decoded, info), place
+            )
+            if item is not decoded and (found := describe(item, decoded, place, [] if info.exclude else losses)):
+                note.parts[name] = found
+        except ChangedValue:
             if (held := _encode_held(model, name)) is not None:
                 note.held[name] = held
+            elif info.exclude:
+                losses.append(f"{place} is not kept, because MessagePack cannot hold it")
             else:
-                losses.append(f"{path}.{name} is not kept, because MessagePack cannot hold it")
-        elif item is not decoded and (
-            found := describe(item, decoded, f"{path}.{name}", [] if info.exclude else losses)
-        ):
-            note.parts[name] = found
+                raise
         if info.serialization_alias and (name in note.held or name in note.parts):
             note.aliases[name] = info.serialization_alias
     if model.__pydantic_root_model__:
@@ -303,31 +368,37 @@ def _is_preserved(item: Any, decoded: Any, info: Any = None) -> bool:
     return False
 
 
-def _encode_held(model: Any, name: str) -> HeldField | None:
+def _encode_held(record: Any, name: str) -> HeldField | None:
     """Return an encoding from which a field decodes to an equal value, or None if there is none.
 
     The details of a loss are not reported, because they may contain a key of a secret value.
     """
-    item = vars(model).get(name)
+    item = getattr(record, name, None)
     if isinstance(item, Iterator):  # such as an open file, which pydantic's encoder would exhaust
         return None
-    # Try the plain value first, and then conversion by the field's annotation.
-    for is_typed in (False, True):
-        with contextlib.suppress(*_ENCODING_ERRORS):
-            held = HeldField(encode_fields(reveal_secrets(item)), is_typed, name in model.model_fields_set)
-            losses: list[str] = []
-            held.note = describe(item, _decode_held(held, model.__class__, name), "", losses)
-            if not losses and are_equal(_decode_held(held, model.__class__, name), item):
+    is_set = name in getattr(record, "model_fields_set", ())
+    # A model's field needs no annotation if its plain value will do, nor does an array, which must stay writable.
+    # Any other field follows its annotation if it can, because a later version may change that.
+    is_plain_first = is_model_instance(record) or is_array(item)
+    for is_typed in (not is_plain_first, is_plain_first):
+        with contextlib.suppress(*_ENCODING_ERRORS, LookupError, NameError):
+            packed = encode_fields(reveal_secrets(item)) if is_model_instance(record) else pack(item)
+            held, losses = HeldField(packed, is_typed, is_set), list[str]()
+            held.note = describe(item, _decode_held(held, record, name), "", losses)
+            if not losses and (not is_model_instance(record) or are_equal(_decode_held(held, record, name), item)):
                 return held
     return None
 
 
-def _decode_held(held: HeldField, model: Any, name: str) -> Any:
-    """Decode a held value for the field `name` of the class `model`."""
-    value = decode_writable(held.packed)
-    if held.is_typed:
-        copy_marks(held.packed, value)
-        value = load_stored(_field_type(model, name), value)
+def _decode_held(held: HeldField, record: Any, name: str) -> Any:
+    """Decode a held value for the field `name` of `record`."""
+    if held.is_typed and not is_model_instance(record):
+        value = decoder_for(_hints_of(record.__class__)[name]).decode(held.packed)
+    else:
+        value = decode_writable(held.packed)
+        if held.is_typed:
+            copy_marks(held.packed, value)
+            value = load_stored(_field_type(record.__class__, name), value)
     return value if held.note is None else restore(value, held.note, None, "", [])
 
 
@@ -337,15 +408,17 @@ def _field_type(model: Any, name: str) -> Any:
     return stand_in_for(model.model_fields[name].annotation)
 
 
-def _restore_held(model: Any, note: TypeNote, path: str, losses: list[str]) -> None:
-    """Put the held values back into a model's fields. Nothing else gets one, because it would expose the value."""
+def _restore_held(record: Any, note: TypeNote, path: str, losses: list[str]) -> None:
+    """Put the held values back into a record. A plain map gets none, because it would expose a masked value."""
     for name, held in note.held.items():
-        if not is_model_instance(model) or name not in type(model).model_fields:
+        if is_model_instance(record) and name in type(record).model_fields:
+            vars(record)[name] = _decode_held(held, record, name)
+            if held.is_set:
+                record.model_fields_set.add(name)
+        elif hasattr(record, "__post_init__") and hasattr(record, name):
+            _assign(record, name, _decode_held(held, record, name))
+        else:
             losses.append(f"{path}.{name} is no field of a model, so its excluded or masked value is not kept")
-            continue
-        vars(model)[name] = _decode_held(held, model.__class__, name)
-        if held.is_set:
-            model.model_fields_set.add(name)
 
 
 def drop_outdated(note: TypeNote, before: Any, after: Any) -> bool:

@@ -6,6 +6,7 @@ import dataclasses
 import datetime
 import decimal
 import enum
+import pathlib
 import uuid
 import zoneinfo
 from typing import Any
@@ -49,6 +50,48 @@ class Model(pydantic.BaseModel):
     extra: Any
 
 
+@dataclasses.dataclass
+class Order:
+    password: str
+    lines: list[Any]
+    number: uuid.UUID = dataclasses.field(init=False)
+
+    def __post_init__(self) -> None:
+        self.password += "#"
+        self.lines = [*self.lines, PRICE]
+        self.number = uuid.uuid4()
+
+
+class Batch(msgspec.Struct, frozen=True, rename="camel"):
+    all_orders: dict[str, Order]
+
+    def __post_init__(self) -> None:
+        self.all_orders.pop("closed", None)
+
+
+class Payment(pydantic.BaseModel):
+    cents: int = 1
+
+    @pydantic.field_validator("cents")
+    @classmethod
+    def _doubled(cls, cents: int) -> int:
+        return 2 * cents
+
+
+class Card(Payment):
+    token: str = "t"
+
+
+class Till(pydantic.BaseModel):
+    last: Payment
+
+
+def closed_batch() -> Batch:
+    batch = Batch({"a": Order("p", [])})
+    batch.all_orders["closed"] = Order("q", [SUMMER])
+    return batch
+
+
 def reordered() -> collections.OrderedDict[str, int]:
     ordered = collections.OrderedDict(a=1, b=2)
     ordered.move_to_end("a")
@@ -78,6 +121,11 @@ def reloaded(kind: Any, value: Any, *, saves: int = 0) -> tuple[Any, list[str]]:
         (collections.defaultdict[str, list[decimal.Decimal]], collections.defaultdict(list, a=[PRICE])),
         (collections.OrderedDict[str, int], reordered()),
         (Any, [collections.Counter("a"), collections.defaultdict(set), collections.deque([1]), PRICE]),
+        (dict[str, Any], {"a": pathlib.Path("a/b"), "b": pathlib.PureWindowsPath("C:/c")}),
+        (list[Order], [Order("p", [(1, 2)])]),
+        (Batch, closed_batch()),
+        (Till, Till(last=Payment(cents=3))),
+        (list[datetime.datetime], [datetime.datetime(2027, 10, 31, 2, 30, tzinfo=SUMMER.tzinfo, fold=1)]),
     ],
 )
 @pytest.mark.parametrize("saves", [0, 1000])
@@ -86,13 +134,18 @@ def test_state_comes_back_with_its_types(kind: Any, value: Any, saves: int):
     assert (repr(back), losses) == (repr(value), [])
 
 
-def test_state_that_changes_is_named_and_only_state_that_cannot_be_loaded_is_refused():
+def test_state_that_changes_its_form_is_named_and_state_that_changes_its_content_is_refused():
     assert reloaded(Any, {"a": [Colour.RED]})[1] == ["state['a'][0] is of type Colour, and comes back as str"]
     assert reloaded(Any, {Entry(1)}) == ([{"at": 1}], ["state[0] is of type Entry, and comes back as dict"])
-    assert reloaded(Entry, Refund(1))[1] == ["state is of type Refund, and comes back as Entry"]
+    assert reloaded(Any, [Entry(PRICE)])[0] == [{"at": PRICE}]
     assert reloaded(dict[str, float], {"a": 1, "b": float("nan")})[1] == []
-    with pytest.raises(fdn.BadRequest, match=r"lacks the field state\[0\]\.reason"):
-        reloaded(list[Entry], [Refund(1)], saves=1000)
+    for kind, value, finding in (
+        (list[Entry], [Refund(1)], r"`state\[0\]` is of type Refund, and comes back as Entry"),
+        (Till, Till(last=Card()), r"`state\.last` is of type Card"),
+        (list[float], [2**60 + 1], r"`state\[0\]` comes back with another value"),
+    ):
+        with pytest.raises(fdn.BadRequest, match=finding):
+            reloaded(kind, value, saves=1000)
 
 
 def test_the_notes_yield_to_a_new_annotation_and_to_a_state_that_the_last_release_has_written():
@@ -101,6 +154,13 @@ def test_the_notes_yield_to_a_new_annotation_and_to_a_state_that_the_last_releas
     assert StateCodec(typed, 2, {}).load("a/b", encoded, 1, notes).value == typed([1], PRICE)
     rewritten = msgspec.msgpack.encode({"price": "2"})
     assert StateCodec(Any, 1, {}).load("a/b", rewritten, 1, notes).value == {"price": "2"}
+
+
+def test_a_field_that_post_init_has_set_survives_a_migration_unless_that_replaces_it():
+    order = Order("p", [])
+    encoded, notes = StateCodec(Order, 1, {}).save("a/b", LoadedState(order))
+    migrated = StateCodec(Order, 2, {1: lambda old: old | {"password": "new"}}).load("a/b", encoded, 1, notes)
+    assert (migrated.value.number, migrated.value.password, migrated.losses) == (order.number, "new#", [])
 
 
 def bank(fields: list[Any], **options: Any) -> fdn.App:
