@@ -7,7 +7,7 @@ import msgspec
 
 from fdn.errors import UNANSWERED, BadRequest, Conflict, DeadlineExceeded, Overloaded
 from fdn.messages.attachments import TooLarge, encode_hook
-from fdn.messages.lossy_values import stored_changes
+from fdn.messages.value_notes import note_of
 from fdn.scopes.context import get_scope
 from fdn.services.supervision.call_types import ChildSupplied
 from fdn.services.supervision.requests import (
@@ -30,8 +30,8 @@ from fdn.system_requests.typed import A, Port, Request, plain
 from fdn.system_requests.watch_iterator import WatchIterator
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.entropy import random_bytes
+from fdn.values.type_notes import with_note
 from fdn.values.unset_marks import without_marks
-from fdn.warnings import WarningKind
 
 __all__ = ("Child", "ChildTree", "Children", "Supervisor", "spawn")
 
@@ -83,17 +83,20 @@ class Child:
         if declared is None and not isinstance(function, str):
             raise BadRequest(f"{function!r} is not a registered child", hint="declare it with @app.child")
         function = str(function if declared is None else declared.name)
+        named = dict(kwargs or {})
+        kinds, named_kinds = ([Any] * len(args), {}) if declared is None else declared.types_of(len(args), named)
         try:
-            arguments = without_marks(msgspec.msgpack.encode([args, dict(kwargs or {})], enc_hook=encode_hook))
-        except (TypeError, ValueError, OverflowError, NotImplementedError, TooLarge) as error:
+            packed = {name: _packed(it, named_kinds.get(name, Any)) for name, it in named.items()}
+            noted = msgspec.msgpack.encode([[*map(_packed, args, kinds)], packed])
+        except (TypeError, ValueError, OverflowError, RecursionError, NotImplementedError, TooLarge) as error:
             hint = "pass small values that a call could send"
             raise BadRequest(f"the arguments of {function} cannot be stored: {error}", hint=hint) from None
         if declared is not None:
             # Called only to check that the arguments fit the function.
-            declared.arguments(arguments)
-        self._spec = _checked(ChildSpec(name or function, restart, count, function, arguments, on, match))
-        # Warnings about the models among the arguments. They are issued when the tree is spawned or changed.
-        self._changes = stored_changes([args, kwargs], f"the arguments of the child {function}")
+            declared.arguments(noted)
+        arguments = without_marks(noted)
+        spec = ChildSpec(name or function, restart, count, function, arguments, on, match)
+        self._spec = _checked(spec if noted == arguments else msgspec.structs.replace(spec, noted=noted))
 
 
 class Supervisor:
@@ -130,7 +133,6 @@ class Supervisor:
         if type(name) is not str or not children:
             raise BadRequest("a supervisor needs a name and a child", hint='write fdn.Supervisor("name", child, ...)')
         members = [it if isinstance(it, Child | Supervisor) else Child(it) for it in children]
-        self._changes: list[tuple[WarningKind, str, str]] = [it for member in members for it in member._changes]
         self._spec: ChildSpec = _checked(
             ChildSpec(
                 name,
@@ -144,9 +146,10 @@ class Supervisor:
             )
         )
 
-    def _warn_of_changes(self, port: Port) -> None:
-        for change in self._changes:
-            port.warnings.warn(*change)
+    async def _spec_for(self, port: Port) -> ChildSpec:
+        """Return the specification in the form that the port's cluster may store."""
+        plain_spec = self._spec.without_notes()
+        return self._spec if self._spec == plain_spec or await port.may_note() else plain_spec
 
 
 class ChildTree(Handle):
@@ -239,8 +242,7 @@ class ChildTree(Handle):
         if Supervisor not in type(supervisor).__mro__ or supervisor._spec.name != self.name:
             hint = f"pass fdn.Supervisor({self.name!r}, ...)"
             raise BadRequest(f"the tree {self.name} needs a supervisor of its own name", hint=hint)
-        supervisor._warn_of_changes(self._port)
-        await self._send_request(ChangeTree(supervisor._spec))
+        await self._send_request(ChangeTree(await supervisor._spec_for(self._port)))
 
     async def stop(self, timeout: Duration = "1m") -> None:
         """Stop the children, the last first, and return when all have ended.
@@ -370,8 +372,7 @@ async def spawn(  # type: ignore[misc]  # mypy does not match `*args: Any` with 
     may_be_copy = isinstance(child, Child) and child._spec.restart == "permanent" and not name and not cluster
     if isinstance(child, Child):
         child = Supervisor(name or f"{child._spec.function}-{token[:8]}", child)
-    child._warn_of_changes(port)
-    spec = child._spec
+    spec = await child._spec_for(port)
     tree = ChildTree(port, spec.name, cluster and f"{cluster}.{spec.leaves()[0].function}")
     if may_be_copy:
         await warn_of_earlier_copy(port, spec)
@@ -383,6 +384,11 @@ async def spawn(  # type: ignore[misc]  # mypy does not match `*args: Any` with 
             raise
         await tree.change(child)
     return tree
+
+
+def _packed(argument: Any, kind: Any) -> msgspec.Raw:
+    packed = msgspec.msgpack.encode(argument, enc_hook=encode_hook)
+    return msgspec.Raw(packed if (note := note_of(argument, kind)) is None else with_note(packed, note))
 
 
 def _checked(spec: ChildSpec) -> ChildSpec:

@@ -2,7 +2,7 @@
 
 import functools
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -74,6 +74,11 @@ class ChildFunction:
     def _signature(self) -> inspect.Signature:
         injected, parameters = self._injected, annotations.signature(self.function).parameters.values()
         return inspect.Signature([it for it in parameters if it.name not in injected])
+
+    def types_of(self, count: int, names: Iterable[str]) -> tuple[list[Any], dict[str, Any]]:
+        """Return the annotations of `count` positional arguments, and of the arguments with these names."""
+        positions = [self._hints.get(it, Any) for it in self._signature.parameters] + [Any] * count
+        return positions[:count], {name: self._hints.get(name, Any) for name in names}
 
     def arguments(self, encoded: bytes) -> dict[str, Any]:
         """Return the arguments by name, as their annotated types.

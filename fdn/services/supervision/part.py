@@ -220,7 +220,7 @@ class SupervisionPart(Part):
         # A lifespan runs before the node has added its apps' children.
         own = (it for app in self.kernel.node._apps for it in app.children if it.name == spec.function)
         if (declared := next(own, None)) is not None:
-            declared.arguments(spec.arguments)
+            declared.arguments(spec.noted or spec.arguments)
         elif spec.function and not self._instances(spec.function):
             known = sorted({it.service for it in self.kernel.directory.index.every() if CAPABILITY in it.capabilities})
             hint = f"the running nodes have {', '.join(known) or 'no @app.child'}"

@@ -39,7 +39,9 @@ _READ: Final = Permission("read", "fdn.child/{name}")
 class ChildSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     """The specification of a child, or of a supervisor if `function` is empty.
 
-    `arguments` is the MessagePack of `[args, kwargs]`. `fdn.Child` and `fdn.Supervisor` describe the other fields.
+    `arguments` is the MessagePack of `[args, kwargs]`, by which specifications are compared. `noted` is that value with
+    its type notes and its marks of unset fields, or empty if it has none. `fdn.Child` and `fdn.Supervisor` describe
+    the other fields.
     """
 
     name: _Name
@@ -55,11 +57,16 @@ class ChildSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     within_s: _Seconds = 60.0
     backoff_s: _Seconds = 0.1
     backoff_max_s: _Seconds = 30.0
+    noted: Annotated[bytes, msgspec.Meta(max_length=256 * 1024)] = b""
 
     @property
     def size(self) -> int:
         """The number of children and supervisors, with all copies."""
         return self.count * (1 + sum(each.size for each in self.children))
+
+    def without_notes(self) -> "ChildSpec":
+        """Return the specification without `noted`, at any depth."""
+        return msgspec.structs.replace(self, noted=b"", children=tuple(it.without_notes() for it in self.children))
 
     def leaves(self) -> "list[ChildSpec]":
         """Return the children that run a function."""
@@ -137,8 +144,6 @@ class SpawnTree(Request[None]):
     keeps its headers, and still equals its description from before a scaling.
     """
 
-    PACKED = ("arguments",)
-
     tree: ChildSpec
     token: Annotated[str, msgspec.Meta(max_length=64)] = ""
     headers: dict[str, str] = {}
@@ -148,8 +153,6 @@ class SpawnTree(Request[None]):
 @request("fdn.child.change", ADMIN, "never", audited=True)
 class ChangeTree(Request[None]):
     """Gives the running tree of the same name this specification. Unchanged children keep running."""
-
-    PACKED = ("arguments",)
 
     tree: ChildSpec
 
@@ -166,8 +169,6 @@ class ScaleTree(Request[None]):
 @request("fdn.child.ls", _READ, "read")
 class ListChildren(Request[ChildList]):
     """Lists one tree, or all trees. `has_tree` adds the description of one tree, with its children's arguments."""
-
-    PACKED = ("arguments",)
 
     name: str = ""
     has_tree: bool = False

@@ -190,7 +190,8 @@ class SupervisionTree:
         self.entries, self.leaves = {each.path: each for each in self.root.walk()}, self.root.leaves()
         for each in self.entries.values():
             # A failed supervisor starts afresh if its specification has changed.
-            if (old := former.get(each.identity)) and (old.record.state != "failed" or old.spec == each.spec):
+            old = former.get(each.identity)
+            if old and (old.record.state != "failed" or old.spec.without_notes() == each.spec.without_notes()):
                 each.record = old.record
         self.changed = dict.fromkeys(self.entries.values())
         return True

@@ -262,7 +262,7 @@ class TreeStore:
             path=child.path,
             function=child.spec.function,
             index=child.index,
-            arguments=child.spec.arguments if is_new else b"",
+            arguments=(child.spec.noted or child.spec.arguments) if is_new else b"",
             headers=self._headers[_name_of(child)].headers if is_new else None,
             position=child.position,
         )
@@ -352,7 +352,7 @@ class TreeStore:
             return
         if old is not None and not old.has_ended:
             # Spawning the running tree again is no conflict, even if it has been scaled since.
-            if _is_ending(old) or (spec != (old.pending or old.root).spec and _digest(spec) != header.unscaled):
+            if _is_ending(old) or _digest(spec) not in (_digest((old.pending or old.root).spec), header.unscaled):
                 hint = "pass change=True, stop it first, or choose another name"
                 raise Conflict(f"another tree runs under the name {name}", hint=hint)
             return
@@ -498,7 +498,7 @@ def _is_ending(tree: SupervisionTree) -> bool:
 
 
 def _digest(spec: ChildSpec) -> bytes:
-    return hashlib.blake2b(_encode(spec), digest_size=16).digest()
+    return hashlib.blake2b(_encode(spec.without_notes()), digest_size=16).digest()
 
 
 def _death_key(name: str, number: int) -> str:

@@ -33,7 +33,7 @@ async def warn_of_earlier_copy(port: Port, tree: ChildSpec) -> None:
         live = [it.path for it in listed.children if it.state not in ("ended", "failed") and it.path not in own]
         for name in [it for it in live if re.fullmatch(rf"{re.escape(function)}-[0-9a-f]{{8}}", it)][:_COMPARED_MAX]:
             other = (await port.send_request(ListChildren(name, has_tree=True), _TIMEOUT_S)).tree
-            if other is not None and other.children == tree.children:
+            if other is not None and other.without_notes().children == tree.without_notes().children:
                 detail = f"the tree {name} already runs this child, and {tree.name} adds a copy"
                 port.warnings.warn(CHILD_SPAWNED_AGAIN, f"spawn({function})", detail)
                 return

@@ -1,75 +1,17 @@
 """Ordinary code whose meaning fdn cannot keep causes a warning, and its remedy causes none."""
 
-import asyncio
 import contextvars
-import dataclasses
 import re
 import threading
 
-import pydantic
 import pytest
 
 import fdn
 from fdn.testing import Cluster, virtual
 
 
-class Patch(pydantic.BaseModel):
-    name: str | None = None
-    age: int | None = None
-
-
-class Login(pydantic.BaseModel):
-    user: str
-    mail: str | None = None
-    token: str = pydantic.Field("", exclude=True)
-
-
-@dataclasses.dataclass
-class Drafts:
-    patches: list[Patch]
-
-
 def warned(caplog) -> list[str]:
     return re.findall(r"\[fdn warning (\w+)\]", caplog.text)
-
-
-WRITES = {
-    "put": lambda it, value: it.kv.put("k", value),
-    "cas": lambda it, value: it.kv.cas("k", value, revision=0),
-    "txn": lambda it, value: it.kv.txn(then=[fdn.Put("k", value)]),
-    "update": lambda it, value: it.kv.update("k", type(value), lambda _: value),
-    "spawn": lambda it, value: it.spawn(fdn.Supervisor("a", fdn.Supervisor("b", fdn.Child("idle", value)))),
-}
-
-
-@pytest.mark.parametrize("verb", WRITES)
-@pytest.mark.parametrize(
-    ("value", "expected"),
-    [
-        (Drafts([Patch(age=3)]), ["unset_fields_lost"]),
-        (Login(user="ann", token="x"), ["model_changes"]),
-        (Login(user="ann"), []),
-        (Patch(name=None, age=3), []),
-    ],
-)
-@virtual
-async def test_a_key_or_a_child_that_changes_a_model_warns(verb, value, expected, caplog):
-    app = fdn.App()
-
-    @app.child
-    async def idle(value: dict) -> None:
-        await asyncio.Event().wait()
-
-    async with Cluster(1, app=app) as cluster, cluster.client() as client:
-        await WRITES[verb](client, value)
-    assert warned(caplog) == expected
-
-
-@virtual
-async def test_a_key_keeps_a_partial_update_as_text(caplog):
-    async with Cluster(1) as cluster:
-        await cluster[0].kv.put("k", Patch(age=3).model_dump_json(exclude_unset=True))
-        assert ((await cluster[0].kv.get("k", returns=Patch)).model_fields_set, warned(caplog)) == ({"age"}, [])
 
 
 @pytest.mark.parametrize("is_client", [False, True])

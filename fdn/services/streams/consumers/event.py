@@ -13,6 +13,7 @@ from fdn.messages.payloads import PLAIN, decode
 from fdn.scopes.context import unpack_headers, unpack_trace, unpack_tracestate
 from fdn.services.log.records import StoredEvent
 from fdn.transports.wire.envelope import MetaKey
+from fdn.values.type_notes import may_have_notes, without_notes
 
 __all__ = (
     "DeliveryInterrupted",
@@ -141,7 +142,8 @@ def mentions(event: StoredEvent, words: Set[str]) -> bool:
 
 
 def _payload(event: StoredEvent) -> Any:
+    """Return the payload without its type notes, so that a key has one digest with and without them."""
     try:
-        return decode(event.body)
+        return decode(msgspec.Raw(without_notes(event.body)) if may_have_notes(event.body) else event.body)
     except BadRequest:
         return None

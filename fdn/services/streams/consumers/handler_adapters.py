@@ -58,7 +58,7 @@ def payload_handler(handler: Callable[..., Any], pattern: str, kernel: "Kernel")
 
 def event_handler(handler: Callable[..., Any], payload: Any, kernel: "Kernel | None" = None) -> StoredHandler:
     """Adapt a handler that takes a `DurableEvent`, as on clients and blocking nodes."""
-    decoder = PLAIN if payload is None else decoder_for(payload)
+    decoder = PLAIN if payload is None else decoder_for(payload, selects=True)
     return _scoped(lambda stream, event, attempt, _: handler(decode_event(stream, event, decoder, attempt)), kernel)
 
 

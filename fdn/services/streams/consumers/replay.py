@@ -259,7 +259,7 @@ def replay(
             raise BadRequest(
                 f"speed={speed!r}", hint="expected a number above 0; 1 is real time, and None is full speed"
             )
-        decoder = PLAIN if payload is None else decoder_for(payload)  # type: ignore[arg-type]
+        decoder = PLAIN if payload is None else decoder_for(payload, selects=True)  # type: ignore[arg-type]
         if cursors is None:
             cursors = await open_cursors()
         elif is_last is False:  # a timeout that is shorter than the long poll would let no round end

@@ -123,7 +123,7 @@ class DurableSubscription(Generic[T]):
         self.error: Exception | None = None
         self._port, self._options, self._consumer = access, options, consumer
         self._handler, self._on_closed = handler, on_closed
-        self._decoder = PLAIN if payload is None else decoder_for(payload)
+        self._decoder = PLAIN if payload is None else decoder_for(payload, selects=True)
         self._loop = asyncio.get_running_loop()
         self._context = contextvars.copy_context()
         self._context.run(scope_var.set, None)
