@@ -46,6 +46,11 @@ class WorkerNode(Node):
     def __init__(self, proxy: NodeProxy, timeout_s: float) -> None:
         self._proxy = proxy
         port: Any = _RemoteAttribute(proxy, "_port")  # its requests already block, so `operator.call` can run them
+
+        async def may_note(timeout: object = None) -> Any:
+            return proxy._act("_port.may_note")
+
+        vars(port).update(may_note=may_note)
         # these need no round trip to the parent
         vars(port).update(wall=time.time, steady=monotonic, timeout_s=timeout_s)
         vars(self).update(config=proxy.config, _port=BlockingPort(operator.call, port))

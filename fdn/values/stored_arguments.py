@@ -5,6 +5,7 @@ Stored work carries a *parameter list*: the names of the function for which it w
 """
 
 import functools
+import inspect
 import itertools
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple, TypeVar
@@ -16,6 +17,7 @@ __all__ = (
     "assumed_renaming",
     "current_name",
     "fits_parameters",
+    "parameter_at",
     "parameter_list",
     "rebind",
     "renaming_text",
@@ -34,6 +36,19 @@ class _Parameters(NamedTuple):
 def parameter_list(outline: Iterable[str]) -> str:
     """Return the stored form of parameters' names. A trailing `=`, which marks a default, is dropped."""
     return ",".join(it.removesuffix("=") for it in outline)
+
+
+def parameter_at(signature: inspect.Signature, place: int | str) -> str:
+    """Return the name of the parameter that takes a position or a keyword, or an empty text if none does."""
+    for position, it in enumerate(signature.parameters.values()):
+        if isinstance(place, int):
+            is_taken = it.kind is it.VAR_POSITIONAL or (position == place and it.kind <= it.POSITIONAL_OR_KEYWORD)
+        else:
+            is_named = it.name == place and it.kind in (it.POSITIONAL_OR_KEYWORD, it.KEYWORD_ONLY)
+            is_taken = is_named or it.kind is it.VAR_KEYWORD
+        if is_taken:
+            return it.name
+    return ""
 
 
 def fits_parameters(outline: Sequence[str], positional: int, keywords: Collection[str]) -> bool:

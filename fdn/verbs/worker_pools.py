@@ -178,7 +178,7 @@ class NodeWorkerPoolMethods(PoolOwner):
             # None in a cluster without keys, where every caller is allowed
             access = self._access
             allows = None if access is None else lambda *arguments: access.permissions.denial(*arguments) is None
-            return await MapService(find, allows, unpooled).handle(body, context)
+            return await MapService(find, allows, unpooled, self._kernel.identity.may_note).handle(body, context)
 
         # `fdn.map` itself needs no permission: each function has its own
         check_permission, self._dispatcher.check_access = self._dispatcher.check_access, None

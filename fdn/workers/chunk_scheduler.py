@@ -20,10 +20,12 @@ A call may therefore run more than once.
 import asyncio
 import builtins
 import functools
+import inspect
 import logging
 import math
+import re
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypedDict, get_args
 
 import msgspec
 
@@ -40,13 +42,14 @@ from fdn.errors import (
     WorkerTimeout,
     from_wire,
 )
-from fdn.messages.payload_samples import PayloadSamples
-from fdn.messages.payloads import decode, decoder_for, encode
+from fdn.messages.payloads import decode, decoder_for, encode_value
+from fdn.messages.value_notes import Unfit
+from fdn.runner.run_hooks import node_classes
 from fdn.scopes.background import cancel, done_within, start_task
 from fdn.values import annotations
 from fdn.values.imported_modules import clear_after_autoreload
+from fdn.values.stored_arguments import parameter_at
 from fdn.warnings.work import MAP_RUNS_OTHER_CODE
-from fdn.workers.argument_samples import report_arguments
 from fdn.workers.code_digest import CodeDigest, digest_of
 from fdn.workers.task_options import warn_of_options
 
@@ -58,6 +61,7 @@ __all__ = ("ChunkScheduler", "ItemFailure", "RegisteredFunction", "registered")
 _log = logging.getLogger(__name__)
 # the run time that a chunk should have
 _CHUNK_S: Final = 0.05
+_CALL_PATH: Final = re.compile(r"^\.calls\[\d+]\[[01]]")
 _CHUNK_ITEMS_MAX: Final = 512
 _CHUNK_BYTES_MAX: Final = 1024 * 1024
 _ATTEMPTS_MAX: Final = 3  # attempts of a call that is alone in its chunk when its worker dies
@@ -120,7 +124,6 @@ class ChunkScheduler:
         self._loop = asyncio.get_running_loop()
         self._returns = _return_type(function.function)
         self._reply = decoder_for(_reply_type(self._returns))
-        self._samples = PayloadSamples()
         self.chunk_items = 1
         self.on_slots: Callable[[], None] = lambda: None
         # by node id: `_slots` counts its workers, and `_busy` its chunks in flight
@@ -153,11 +156,6 @@ class ChunkScheduler:
         Raises:
             Error: No node can run the function.
         """
-        for call in calls:
-            if self._samples.settled:
-                break
-            if self._samples.should_inspect(self._name, call):
-                report_arguments(self._node._warnings.warn, self._name, self._function, *call)
         deaths = 0
         while True:
             node = await self._acquire()
@@ -209,12 +207,7 @@ class ChunkScheduler:
 
     async def _send(self, node: str, calls: Sequence[Call]) -> list[Any]:
         """Run a chunk on a node, and adapt `chunk_items`. The node may run only the first calls."""
-        try:
-            request = encode({"name": self._name, "calls": calls})
-        except BadRequest as error:
-            raise BadRequest(
-                f"an argument of {self._name} cannot be sent: {error.__cause__}", hint=error.hint
-            ) from None
+        request = self._encode(calls)
         body = await self._node.call(f"fdn.map@{node}", request, returns=msgspec.Raw, timeout=math.inf, retry=0)
         reply = decode(body, self._reply)
         # `results` has only the successes, in order; `errors` has the failures by the call's index
@@ -225,13 +218,31 @@ class ChunkScheduler:
         self.chunk_items = max(1, int(min(by_time, by_size, 4 * self.chunk_items, _CHUNK_ITEMS_MAX)))
         return [ItemFailure(_error(reply.errors[at])) if at in reply.errors else next(results) for at in range(count)]
 
+    def _encode(self, calls: Sequence[Call]) -> Any:
+        """Return the request for a chunk, or raise `BadRequest` if an argument would not arrive equal."""
+        keywords = frozenset(name for _, named in calls for name in named)
+        kind = _request_type(self._function, max(len(it) for it, _ in calls), keywords)
+        try:
+            return encode_value({"name": self._name, "calls": calls}, self._node._identity.may_note, kind)
+        except BadRequest as error:
+            cause = error.__cause__
+            if isinstance(cause, Unfit):  # only the path within the call means something to the caller
+                cause.path = _CALL_PATH.sub("", cause.path)
+            text = cause.finding if isinstance(cause, Unfit) else cause
+            raise BadRequest(f"an argument of {self._name} cannot be sent: {text}", hint=error.hint) from None
+
     async def _call_plainly(self, node: str, calls: Sequence[Call]) -> list[Any]:
         """Make the first call as an ordinary call of the service."""
         arguments, keywords = calls[0]
-        names = [] if self._function is None else _payload_names(self._function)
-        named = dict(zip(names, arguments, strict=False)) | dict(keywords)
+        signature = _passed_parameters(self._function)
+        try:
+            named = {} if signature is None else signature.bind(*arguments, **keywords).arguments
+        except TypeError as error:
+            raise BadRequest(f"the arguments do not fit {self._name}: {error}", hint=f"it takes {signature}") from None
+        self._encode(calls[:1])  # only for its refusals, which need the annotations
         # a handler with several parameters takes a dict, and any other its one value
-        payload = named if len(names) > 1 else next(iter((*arguments, *keywords.values())), None)
+        is_named = signature is not None and len(signature.parameters) > 1
+        payload = dict(named) if is_named else next(iter((*arguments, *keywords.values())), None)
         try:
             return [await self._node.call(f"{self._name}@{node}", payload, returns=self._returns, timeout=math.inf)]
         except Error as error:
@@ -368,12 +379,35 @@ def _reply_type(returns: Any) -> Any:
 
 
 @functools.lru_cache(256)
-def _payload_names(function: Callable[..., Any]) -> list[str]:
-    from fdn import Context, Node
+def _request_type(function: Callable[..., Any] | None, positions: int, keywords: frozenset[str]) -> Any:
+    """Return the annotation of a request whose calls have so many positional arguments, and these keywords."""
+    clear_after_autoreload(_request_type)
+    if (signature := _passed_parameters(function)) is None:
+        return Any
+    kinds = {key: Any if it.annotation is it.empty else it.annotation for key, it in signature.parameters.items()}
+    record: Any = TypedDict
+    by_position = tuple.__class_getitem__(tuple(kinds.get(parameter_at(signature, it), Any) for it in range(positions)))
+    by_name = record("keywords", {it: kinds.get(parameter_at(signature, it), Any) for it in keywords})
+    return record("request", {"calls": list[tuple[by_position, by_name]]})  # type: ignore[valid-type]
 
-    clear_after_autoreload(_payload_names)
-    hints = annotations.hints_of(function, include_extras=False)
-    return [name for name in annotations.signature(function).parameters if hints.get(name) not in (Context, Node)]
+
+@functools.lru_cache(256)
+def _passed_parameters(function: Callable[..., Any] | None) -> inspect.Signature | None:
+    """Return the parameters that callers pass, with resolved annotations; None if this process cannot read them."""
+    from fdn import Context, TaskContext
+
+    clear_after_autoreload(_passed_parameters)
+    if function is None:
+        return None
+    try:
+        hints, signature = annotations.hints_of(function), annotations.signature(function)
+    except (TypeError, NameError):
+        return None
+    injected = (Context, TaskContext, *node_classes())
+    passed = [it.replace(annotation=hints.get(key, it.empty)) for key, it in signature.parameters.items()]
+    return inspect.Signature(
+        [it for it in passed if not any(kind in injected for kind in (it.annotation, *get_args(it.annotation)))]
+    )
 
 
 def _error(body: Any) -> Error:

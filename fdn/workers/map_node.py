@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 from fdn.keys.permissions import Permissions
+from fdn.runtime.membership.identity import NodeIdentity
 from fdn.runtime.membership.view import Member
 from fdn.settings import Settings
 from fdn.warnings.log import WarningLog
@@ -26,6 +27,7 @@ class MapNode(Protocol):
     _loop: asyncio.AbstractEventLoop
     _thread: int  # the id of the thread that runs `_loop`
     _state: str
+    _identity: NodeIdentity
     _warnings: WarningLog
     _directory: "RegistryDirectory"
 

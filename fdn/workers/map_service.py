@@ -14,8 +14,8 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.errors import BadRequest, Denied, NotFound
-from fdn.messages.payloads import decode, decoder_of
+from fdn.errors import BadRequest, Denied, NotFound, to_wire
+from fdn.messages.payloads import decode, decoder_of, encode_value
 from fdn.messages.post_decode import with_validators
 from fdn.messages.pydantic_models import decodable
 from fdn.scopes.context import Context
@@ -73,6 +73,8 @@ class MappedFunction:
         function = target.functions[method]
         hints = annotations.hints_of(function) if inspect.isroutine(function) else {}
         self._signature = annotations.signature(function)
+        self.returns = hints.get("return", Any)
+        self.reply_type = typing.TypedDict("reply", {"results": list[self.returns]})  # type: ignore[misc, name-defined, operator]
         self._supplied: dict[str, object] = {}
         # name, type and default of each parameter that callers pass
         self._fields = []
@@ -110,17 +112,20 @@ class MappedFunction:
             chunk = decode(body, self._decoder)
         except (BadRequest, TypeError) as error:
             # drop msgspec's path into the request, which means nothing to the caller
-            cause = str(error.__cause__ or error).partition(" - at `$.calls")[0]
-            hint = f"it takes {self._signature}"
-            raise BadRequest(f"the arguments do not fit {self.subject}: {cause}", hint=hint) from None
+            raise self._arguments_error(str(error.__cause__ or error).partition(" - at `$.calls")[0]) from None
         names, values_of = [field[0] for field in self._fields], msgspec.structs.astuple
         calls = []
         for call in chunk.calls:
             # a call is two Structs, its positional and its keyword arguments; each has a field for every parameter
-            given = (pair for part in call for pair in zip(names, values_of(part), strict=True))
-            keywords = {name: value for name, value in given if value is not _UNSET} | supplied
+            given = [it for part in call for it in zip(names, values_of(part), strict=True) if it[1] is not _UNSET]
+            if len(keywords := dict(given)) < len(given):
+                raise self._arguments_error("an argument is given by position and by name")
+            keywords |= supplied
             calls.append(([keywords.pop(name) for name in self._positional_only if name in keywords], keywords))
         return calls
+
+    def _arguments_error(self, cause: str) -> BadRequest:
+        return BadRequest(f"the arguments do not fit {self.subject}: {cause}", hint=f"it takes {self._signature}")
 
     def _read_variadic(self, body: Any, supplied: dict[str, object]) -> list[tuple[list[Any], dict[str, Any]]]:
         """Read the calls of a function with `*args` or `**kwargs`. A first pass counts and names their arguments."""
@@ -171,6 +176,7 @@ class MapService:
         find: Returns the function of a name, or None.
         allows: Returns whether a peer may perform an action on a subject. None in a cluster without keys.
         unpooled: Returns the function of a service without a pool, or None.
+        may_note: The cluster's gate for notes.
     """
 
     def __init__(
@@ -178,11 +184,13 @@ class MapService:
         find: Callable[[str], MappedFunction | None],
         allows: Callable[[str, str, str], bool] | None,
         unpooled: Callable[[str], Any],
+        may_note: Callable[[], bool],
     ) -> None:
         self._unpooled = unpooled
+        self._may_note = may_note
         self._find, self._allows = find, allows
 
-    async def handle(self, body: Any, context: Context) -> dict[str, Any]:
+    async def handle(self, body: Any, context: Context) -> Any:
         """Run a chunk, and return its results, its errors by index, its seconds, and the number of workers."""
         name = decode(body, _read_name).name
         if (function := self._find(name)) is None:
@@ -195,9 +203,30 @@ class MapService:
             raise Denied(f"{context.caller} may not call {function.subject!r}", hint="`fdn acl ls` lists permissions")
         pool, calls = function.target.pool, function.read(body, context)
         results, errors, seconds = await function.target.run_chunk(function.method, calls) if calls else ([], {}, 0.0)
-        for error in errors.values():
-            error["node"] = error.get("node") or context.node_id
         # without a pool, the function is an `async def` that runs on the node's loop
-        slots = pool.size if pool else cores()
-        reply = {"results": results, "errors": errors, "seconds": seconds, "slots": slots, "ignored": function.ignored}
-        return reply if calls else reply | {"digest": " ".join(function.target.code_digest())}
+        reply = {"seconds": seconds, "slots": pool.size if pool else cores(), "ignored": function.ignored}
+        if not calls:
+            reply["digest"] = " ".join(function.target.code_digest())
+
+        def encoded(results: list[Any]) -> Any:
+            for error in errors.values():
+                error["node"] = error.get("node") or context.node_id
+            whole = {"results": results, "errors": errors} | reply
+            return encode_value(whole, self._may_note, function.reply_type)
+
+        try:
+            return encoded(results)
+        except BadRequest:
+            return encoded(self._sendable(function, results, errors))
+
+    def _sendable(self, function: MappedFunction, results: list[Any], errors: dict[int, Any]) -> list[Any]:
+        """Return the results that arrive equal. Each other result becomes its call's error, so no call runs again."""
+        indexes = [it for it in range(len(results) + len(errors)) if it not in errors]
+        for index, result in zip(indexes, results, strict=True):
+            try:
+                encode_value(result, self._may_note, function.returns)
+            except BadRequest as error:
+                errors[index] = to_wire(
+                    BadRequest(f"the result of {function.subject}: {error.message}", hint=error.hint)
+                )
+        return [result for index, result in zip(indexes, results, strict=True) if index not in errors]

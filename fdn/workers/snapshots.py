@@ -35,7 +35,7 @@ def _copy(value: Any) -> Any:
     kind = type(value)
     if kind in _IMMUTABLE:
         return value
-    if isinstance(value, dict):
+    if isinstance(value, dict) and not hasattr(kind, "todense"):  # the encoder refuses a sparse matrix
         # The encoder ignores a subclass's methods, such as those of Django's `QueryDict`.
         return dict(zip(dict.keys(value), _copies(dict.values(value)), strict=True))
     if isinstance(value, list):

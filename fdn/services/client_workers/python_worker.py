@@ -39,7 +39,7 @@ from fdn.services.tasks.face.decorator import options_of
 from fdn.services.tasks.face.definition import definition_of
 from fdn.services.tasks.face.retries import next_arguments
 from fdn.services.tasks.settings import TaskSettings
-from fdn.services.tasks.value_encoding import chunks_of, pack_value
+from fdn.services.tasks.value_encoding import chunks_of
 from fdn.services.tasks.worker.execution import function_of, slots_of
 from fdn.sync.blocking import at_once
 
@@ -155,9 +155,8 @@ class TaskWorker(ServedName):
             if isinstance(error, RetryAfter):
                 raise await self._retry_request(job, error, body) from None
             raise
-        definition.signature.sample_result(client._warnings.warn, result)
         try:
-            packed = pack_value(f"the result of task {definition.name}", result)
+            packed = definition.signature.pack_result(result, client._core.may_note)
         except Error as error:
             raise _not_retryable(error) from None
         if len(packed) <= _INLINE_RESULT_BYTES_MAX:
@@ -172,7 +171,7 @@ class TaskWorker(ServedName):
     async def _retry_request(self, job: ClientJob, error: RetryAfter, body: dict[str, Any]) -> Error:
         """Return the error that requests a retry from the node, after streaming any new arguments to it."""
         try:
-            arguments = next_arguments(self._definition, error, body["packed"])
+            arguments = next_arguments(self._definition, error, body["packed"], self._client._core.may_note)
         except Error as refusal:
             return _not_retryable(refusal)
         if not arguments:

@@ -31,10 +31,12 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence, Sized
 from pathlib import Path
 from typing import Any, Final
 
+import msgspec
+
 from fdn.errors import BadRequest, Error, Overloaded, Unreachable
 from fdn.messages.attachments import with_own_buffers
 from fdn.messages.interceptors import FunctionRun
-from fdn.messages.payloads import decode, encode, received_form
+from fdn.messages.payloads import decode
 from fdn.runner.function_executor import FunctionExecutor
 from fdn.runner.function_runner import Runner
 from fdn.scopes.background import start_task
@@ -64,10 +66,10 @@ _END: Final = object()
 class _InferenceJob:
     """One input, and the results that its caller has yet to read."""
 
-    __slots__ = ("changed", "error", "is_done", "is_estimated", "is_used", "items", "plain", "size", "value")
+    __slots__ = ("body", "changed", "error", "is_done", "is_estimated", "is_used", "items", "size", "value")
 
-    def __init__(self, plain: Any, value: Any) -> None:
-        self.plain = plain  # the input as it was sent
+    def __init__(self, body: msgspec.Raw, value: Any) -> None:
+        self.body = body  # the input as it was sent
         self.value = value  # a copy of the declared type, which the model may change
         self.is_used = False  # whether a run has received `value`
         self.size = 0  # 0 until the model is loaded, if its `size` is needed
@@ -158,13 +160,13 @@ class ModelReplica:
         """The seconds for which the running batch has given neither a result nor an item."""
         return self._loop.time() - self._stepped_at if self.running else 0.0
 
-    def size_of(self, value: Any) -> int | None:
-        """Return the size of a plain input, or None if that needs the model and the model is not loaded.
+    def size_of(self, body: msgspec.Raw) -> int | None:
+        """Return the size of an encoded input, or None if that needs the model and the model is not loaded.
 
         Raises:
             BadRequest: The input does not fit the annotation of `run`.
         """
-        return self._measure(self._typed(value))
+        return self._measure(self._typed(body))
 
     def cost(self, size: float, best_unit_s: float) -> float:
         """Return the replica's work with one more input, in the units of the fastest replica."""
@@ -274,10 +276,10 @@ class ModelReplica:
         """Return the total size of all requests. A cancelled request counts while its batch still runs."""
         return self._work.total() + sum(job.size for job in self.running if job not in self._senders)
 
-    def _typed(self, value: Any) -> Any:
-        """Convert a plain input to the type that `run` declares."""
+    def _typed(self, body: msgspec.Raw) -> Any:
+        """Decode an input as the type that `run` declares."""
         try:
-            return decode(received_form(encode(value)), self._decoder)
+            return decode(body, self._decoder)
         except BadRequest as error:
             hint = "pass one input for each call, of the type in the list that `run` takes"
             raise BadRequest(f"model {self.model.name}: {error.message}", hint=hint) from None
@@ -447,7 +449,7 @@ class ModelReplica:
         """Return the inputs for a run. An input that an earlier run may have changed is decoded again."""
         for job in jobs:
             if job.is_used:
-                job.value = self._typed(job.plain)
+                job.value = self._typed(job.body)
                 self._measure(job.value)  # `size` may store its tokens in the input
             job.is_used = True
         return [job.value for job in jobs]

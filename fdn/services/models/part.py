@@ -14,13 +14,14 @@ import collections
 import contextlib
 import dataclasses
 import logging
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from fdn.errors import ConfigError, Denied, NotFound, Unreachable
 from fdn.handlers.services import Service
+from fdn.messages.payloads import encode_value
 from fdn.parts import PartOf
 from fdn.registry.description import ServiceDescription
 from fdn.registry.versions import version_key
@@ -29,12 +30,12 @@ from fdn.runtime.parts.part import Part
 from fdn.scopes.background import cancel
 from fdn.scopes.context import Context
 from fdn.services.models import placement
+from fdn.services.models.carried_values import body_of, read_message
 from fdn.services.models.declaration import DeclaredModel, DeclaredVote, share_of
 from fdn.services.models.model_replica import ModelReplica
 from fdn.services.models.placement import MODEL_LABEL, ReplicaPlacement
 from fdn.services.models.requests import (
     Inference,
-    InferenceReply,
     ListModels,
     ModelInfo,
     ModelList,
@@ -115,7 +116,7 @@ class ModelsPart(Part):
         """
         models = [it for it in self._declarations if isinstance(it, DeclaredModel)]
         if models and not self._hosted:
-            self._serve("fdn.replica", _ReplicaService(self._find), system=True)
+            self._serve("fdn.replica", _ReplicaService(self._find, self.kernel.identity.may_note), system=True)
         for name in dict.fromkeys(it.name for it in models):
             versions = [it for it in models if it.name == name]
             if len({it.version for it in versions}) < len(versions) or len({it.streams for it in versions}) > 1:
@@ -258,7 +259,7 @@ class ModelsPart(Part):
         hosted.share = 0.0 if callable(model.share) else model.share
 
     def _voter(self, vote: DeclaredVote) -> Callable[..., Any]:
-        async def voter(value: Any, context: Context) -> dict[str, Any]:
+        async def voter(value: msgspec.Raw, context: Context) -> dict[str, Any]:
             timeout_s = time_left_s(context)
             return await run_vote(vote, lambda it: self.kernel.node.call(it, value, timeout=timeout_s, key=context.key))
 
@@ -352,19 +353,20 @@ class ModelsPart(Part):
 class _ReplicaService:
     """The system service `fdn.replica`, through which other nodes reach this node's replicas and weights."""
 
-    def __init__(self, find: Callable[[str, str, str], _HostedModel]) -> None:
+    def __init__(self, find: Callable[[str, str, str], _HostedModel], may_note: Callable[[], bool]) -> None:
         self._find = find
+        self._may_note = may_note
 
-    async def run(self, inference: Inference, context: Context) -> InferenceReply:
-        replica = self._find(inference.model, inference.version, context.caller).replica
-        async with contextlib.aclosing(replica.infer(inference, context.caller)) as replies:
+    async def run(self, body: msgspec.Raw, context: Context) -> Any:
+        async with contextlib.aclosing(self.generate(body, context)) as replies:
             return await anext(replies)
 
-    async def generate(self, inference: Inference, context: Context) -> AsyncIterator[InferenceReply]:
+    async def generate(self, body: msgspec.Raw, context: Context) -> AsyncGenerator[Any, None]:
+        inference = read_message(body, Inference)
         replica = self._find(inference.model, inference.version, context.caller).replica
         async with contextlib.aclosing(replica.infer(inference, context.caller)) as replies:
             async for reply in replies:
-                yield reply
+                yield body_of(reply, encode_value(reply.value, self._may_note, is_result=True))
 
     async def weights(self, wanted: WeightsRequest, context: Context) -> WeightFiles:
         weights = self._find(wanted.model, wanted.version, context.caller).weights

@@ -1,12 +1,13 @@
 """The `fdn.model.*` requests, and the messages between a router and a replica."""
 
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 
 from fdn.messages.blob_reference import Reference
 from fdn.parts import ADMIN, Permission
 from fdn.system_requests.typed import Request, request
+from fdn.transports.wire.envelope import NIL
 
 __all__ = (
     "Inference",
@@ -123,6 +124,7 @@ class Inference(msgspec.Struct, omit_defaults=True):
     """One input, sent from a router to a replica.
 
     Attributes:
+        value: The input, still encoded; see `fdn.services.models.carried_values`.
         streams: Whether the caller expects generated items instead of one result.
         cost_max: The replica declines if its work with this input would exceed this cost. With 0, it cannot decline.
         best_unit_s: The seconds per token of the fastest replica that the router knows.
@@ -131,7 +133,7 @@ class Inference(msgspec.Struct, omit_defaults=True):
 
     model: str
     version: str
-    value: Any
+    value: msgspec.Raw
     streams: bool = False
     cost_max: float = 0.0
     best_unit_s: float = 0.0
@@ -142,6 +144,7 @@ class InferenceReply(msgspec.Struct, omit_defaults=True):
     """A result or generated item, with the replica's current load.
 
     Attributes:
+        value: The result. Between nodes it is encoded; see `fdn.services.models.carried_values`.
         is_declined: Whether the replica has refused the input, because of `Inference.cost_max` or its load.
         size: The size of the input.
         others: The total size of the requests that other routers have at the replica.
@@ -149,7 +152,7 @@ class InferenceReply(msgspec.Struct, omit_defaults=True):
         is_loading: Whether the replica has declined because of `Inference.load_wait_s`.
     """
 
-    value: Any = None
+    value: msgspec.Raw = NIL
     is_declined: bool = False
     size: int = 0
     others: int = 0

@@ -16,10 +16,13 @@ import math
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
+
 from fdn.errors import BadRequest, DeadlineExceeded, Error, NotFound, Unreachable
 from fdn.messages.payloads import decoder_for
 from fdn.runtime.data.send_options import Key, node_of_key, rank_by
 from fdn.scopes.context import Context, headers
+from fdn.services.models.carried_values import body_of, read_message
 from fdn.services.models.model_replica import ModelReplica
 from fdn.services.models.placement import (
     STATES,
@@ -132,18 +135,18 @@ class Router:
                 del self._loads[gone]
         return self._versions
 
-    async def call(self, value: Any, context: Context) -> Any:
+    async def call(self, value: msgspec.Raw, context: Context) -> Any:
         """Return the model's result for one input."""
         async with contextlib.aclosing(self._results(value, context, streams=False)) as results:
             return await anext(results)
 
-    async def stream(self, value: Any, context: Context) -> AsyncIterator[Any]:
+    async def stream(self, value: msgspec.Raw, context: Context) -> AsyncIterator[Any]:
         """Yield the items that the model generates for one input."""
         async with contextlib.aclosing(self._results(value, context, streams=True)) as results:
             async for item in results:
                 yield item
 
-    async def _results(self, value: Any, context: Context, streams: bool) -> AsyncGenerator[Any, None]:
+    async def _results(self, value: msgspec.Raw, context: Context, streams: bool) -> AsyncGenerator[Any, None]:
         """Yield the result or the items of one call: from the chosen version, another version, or the fallback.
 
         Nothing else is tried after the first item, a `BadRequest` or a passed deadline. A header lists the models that
@@ -173,7 +176,7 @@ class Router:
         self.fallbacks += 1
         self.last_fallback = (self._kernel.loop.time(), message_of(failure)[:500])
         node, marked = self._kernel.node, {_TRIED_HEADER: " ".join(tried)}
-        options = {"timeout": time_left_s(context), "key": context.key}
+        options = {"timeout": time_left_s(context), "key": context.key, "returns": msgspec.Raw}
         try:
             if streams:
                 async with node.stream(fallback, value, headers=marked, **options) as results:
@@ -228,7 +231,7 @@ class Router:
         return min(time_left_s(context) / 2, _LOAD_WAIT_S if context.key is None else math.inf)
 
     async def _call_version(
-        self, version: str, value: Any, context: Context, streams: bool, load_wait_s: float
+        self, version: str, value: msgspec.Raw, context: Context, streams: bool, load_wait_s: float
     ) -> AsyncGenerator[Any, None]:
         """Yield the results from a replica of one version. Try another if it declines, or has not run the input."""
         own = self.replicas.get(version)
@@ -304,17 +307,17 @@ class Router:
     async def _send_remote(
         self, node: str, inference: Inference, timeout_s: float
     ) -> AsyncGenerator[InferenceReply, None]:
-        kernel = self._kernel
+        kernel, body = self._kernel, body_of(inference, inference.value)
         if not inference.streams:
             with kernel.caller.attempts.begin(node, self.name, None):  # ends the wait if the node becomes suspect
-                decoder = decoder_for(InferenceReply)
-                reply = await kernel.caller.call(f"fdn.replica.run@{node}", inference, timeout_s, decoder, None)
-            yield reply
+                decoder = decoder_for(msgspec.Raw)
+                reply = await kernel.caller.call(f"fdn.replica.run@{node}", body, timeout_s, decoder, None)
+            yield read_message(reply, InferenceReply)
             return
         target = f"fdn.replica.generate@{node}"
-        async with kernel.node.stream(target, inference, returns=InferenceReply, timeout=timeout_s) as replies:
+        async with kernel.node.stream(target, body, returns=msgspec.Raw, timeout=timeout_s) as replies:
             async for reply in replies:
-                yield reply
+                yield read_message(reply, InferenceReply)
 
 
 def time_left_s(context: Context) -> float:

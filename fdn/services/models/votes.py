@@ -8,14 +8,22 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import Conflict, Error
-from fdn.messages.encoding import to_encodable
+from fdn.messages.encoding import encode_inline, to_encodable
 from fdn.scopes.background import as_future, cancel_all
 from fdn.services.models.declaration import DeclaredVote
 from fdn.values.unset_marks import without_marks
 
 __all__ = ("fingerprint", "run_vote")
 
-fingerprint: Final = msgspec.msgpack.Encoder(enc_hook=to_encodable, order="deterministic").encode
+_encode_sorted: Final = msgspec.msgpack.Encoder(enc_hook=to_encodable, order="deterministic").encode
+
+
+def fingerprint(value: Any) -> bytes:
+    """Return an encoding that does not depend on the order of a value's sets and maps, as far as they can be sorted."""
+    try:
+        return _encode_sorted(value)
+    except TypeError:  # such as a map whose keys are UUIDs
+        return _encode_sorted(msgspec.msgpack.decode(encode_inline(value)))
 
 
 async def run_vote(vote: DeclaredVote, call_model: Callable[[str], Awaitable[Any]]) -> dict[str, Any]:

@@ -23,6 +23,7 @@ from fdn.runtime.parts.trends import counted, rough_duration
 from fdn.services.outbox.outbox_table import TABLE, OutboxTable, RowCount, read_task
 from fdn.services.outbox.settings import OutboxSettings
 from fdn.services.tasks.messages import AddTasksOnce
+from fdn.services.tasks.requests import NewTask
 from fdn.values.exception_reports import summary_of
 from fdn.warnings.problems import Problem
 
@@ -180,7 +181,7 @@ class OutboxRelay:
         while rows := await self._run_sql(self._table.oldest, name, limit):
             tokens = [row.token for row in rows]
             try:
-                tasks = [read_task(row.task) for row in rows]
+                tasks: list[NewTask] = [read_task(row.task) for row in rows]
                 # The last two fields are the receipt that this relay expects to be stored, and the batch's own receipt.
                 batch = AddTasksOnce(name, tasks, self._table.name, self._receipts.get(name, []), tokens)
                 receipt = await self._send(batch)

@@ -16,6 +16,7 @@ from fdn.services.tasks.face.definition import definition_of
 from fdn.services.tasks.face.submission import StartTime, new_task, new_task_id
 from fdn.services.tasks.messages import TENANT, AddTasks, FindTask
 from fdn.services.tasks.requests import TaskInfo
+from fdn.services.tasks.value_encoding import choose_form
 from fdn.values.durations import Duration
 from fdn.values.units import format_size
 
@@ -30,6 +31,7 @@ def task_entry(
     kwargs: Mapping[str, Any],
     *,
     id: str,
+    may_note: bool = False,
     after: Duration | None = None,
     at: StartTime | None = None,
     priority: int | None = None,
@@ -44,7 +46,7 @@ def task_entry(
     name, definition = definition_of(task)
     wall = time.time if now is None else lambda: now
     new = new_task(name, definition, args, kwargs, wall, is_constrained, id=id, after=after, at=at, priority=priority)
-    if len(new.packed) > _ARGUMENT_BYTES_MAX:
+    if len(choose_form(new, may_note).packed) > _ARGUMENT_BYTES_MAX:
         raise BadRequest(
             f"the arguments of task {name} have {format_size(len(new.packed))}",
             hint=f"a task that commits with other state takes {format_size(_ARGUMENT_BYTES_MAX)}; use node.submit",

@@ -5,6 +5,8 @@ the keys of `unique=` and `per=`. `QueuePolicy` gives it the parameters' names, 
 
 Large arguments are stored in a file. The record then holds only an *outline*, with nil for each large argument.
 
+Every comparison and digest uses the plain form of the arguments; see `fdn.services.tasks.value_encoding`.
+
 One value can have several encodings; see `fdn.services.tasks.canonical_values`. So a key has two digests: one of the
 value as it was encoded, which every version of fdn computes alike, and one of its canonical form.
 """
@@ -22,6 +24,8 @@ from fdn.services.tasks.canonical_values import COMPARED_BYTES_MAX, canonical, p
 from fdn.services.tasks.records import HEADER, QueuePolicy, TaskRecord
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, NewSchedule, NewTask, StoredFile
 from fdn.values.stored_arguments import NAMELESS, rebind
+from fdn.values.type_notes import may_have_notes, without_notes
+from fdn.values.unset_marks import without_marks
 
 __all__ = (
     "NO_ARGUMENTS",
@@ -35,6 +39,7 @@ __all__ = (
     "has_equal_arguments",
     "has_equal_files",
     "has_moved_arguments",
+    "have_equal_bytes",
     "key_digests",
     "legacy_encodings",
     "needs_file",
@@ -63,19 +68,31 @@ def rebind_packed(packed: bytes, stored: str, current: str) -> bytes:
     return msgspec.msgpack.encode(rebind(*split_arguments(packed), stored, current))
 
 
-def as_declared(task: TaskRecord | NewTask | NewSchedule, policy: QueuePolicy, packed: bytes = b"") -> bytes:
-    """Return a task's arguments, or their file's content `packed`, as the declared function takes them if it does."""
+def as_declared(task: TaskRecord | NewTask | NewSchedule, policy: QueuePolicy, content: bytes = b"") -> bytes:
+    """Return the plain form of a task's arguments, as the declared function takes them if it does.
+
+    `content` is that of the task's file. Without it, a task with a file gives its outline.
+    """
+    plain = without_notes(content or task.packed)
+    # The plain form of a very large submission may also lack its marks.
+    if content and not isinstance(task, NewSchedule) and len(plain) > _size_of(task):
+        plain = without_marks(plain)
     try:
-        return rebind_packed(packed or task.packed, task.parameters, policy.parameter_list)
+        return rebind_packed(plain, task.parameters, policy.parameter_list)
     except BadRequest:
-        return packed or task.packed
+        return plain
+
+
+def have_equal_bytes(one: bytes, other: bytes) -> bool:
+    """Return whether two encodings of arguments differ at most in their notes."""
+    return one == other or without_notes(one) == without_notes(other)
 
 
 def has_equal_arguments(known: TaskRecord | NewTask, task: NewTask, policy: QueuePolicy) -> bool:
     """Return whether two submissions have equal arguments, whether they pass them by position or by name."""
     if known.file is not None or task.file is not None:
         return _digest_of(known) == _digest_of(task)
-    if known.packed == task.packed:
+    if have_equal_bytes(known.packed, task.packed) or _have_equal_noted_values(known, task):
         return True
     values = _values(as_declared(known, policy), policy, ())
     return values == _values(as_declared(task, policy), policy, ()) or any(
@@ -91,10 +108,10 @@ def differing_headers(one: TaskRecord | NewTask, other: TaskRecord | NewTask, po
 
 def has_moved_arguments(known: TaskRecord | NewTask, task: NewTask) -> bool:
     """Return whether two submissions have equal values at equal positions, but for different parameters."""
-    if known.packed != task.packed or task.parameters in NAMELESS:
+    if not have_equal_bytes(known.packed, task.packed) or task.parameters in NAMELESS:
         return False
     with contextlib.suppress(BadRequest):
-        return rebind_packed(known.packed, known.parameters, task.parameters) != task.packed
+        return rebind_packed(known.packed, known.parameters, task.parameters) != known.packed
     return True
 
 
@@ -155,7 +172,7 @@ def needs_file(task: TaskRecord | NewTask, policy: QueuePolicy, parameters: tupl
     """
     # A key over all parameters reads the file only if it is small enough to compare. A larger one counts by its digest.
     if task.file is None or not parameters:
-        return task.file is not None and task.file.size <= COMPARED_BYTES_MAX
+        return task.file is not None and _size_of(task) <= COMPARED_BYTES_MAX
     outline = _by_name(as_declared(task, policy), policy)
     return any(key in parameters and bytes(it) == _NIL for key, it in outline.items())
 
@@ -179,7 +196,7 @@ def unique_key(task: NewTask, packed: bytes, policy: QueuePolicy, parameters: tu
 
     `packed` must hold the values of `parameters`. Empty `parameters` selects all parameters.
     """
-    if not parameters and (task.file is not None or len(task.packed) > INLINE_BYTES_MAX):
+    if not parameters and _size_of(task) > INLINE_BYTES_MAX:
         return _with_headers(_digest_of(task).hex()[:32], task, policy)
     values = _values(packed, policy, parameters, dict(policy.defaults))
     return _with_headers(_digest(sorted((key, _sorted(it)) for key, it in values.items()), 16), task, policy)
@@ -203,7 +220,7 @@ def arguments_digest(
     `packed` must hold the values of `parameters`. Empty `parameters` selects all parameters. Arguments that are too
     large or too deeply nested are hashed as bytes.
     """
-    if not parameters and (task.file.size if task.file else len(packed)) > COMPARED_BYTES_MAX:
+    if not parameters and (_size_of(task) if task.file else len(packed)) > COMPARED_BYTES_MAX:
         return _digest_of(task).hex()[:32]
     shape = read_shape(policy.shape)
     values = _values(packed, policy, parameters, shape.defaults | dict(policy.defaults))
@@ -214,14 +231,32 @@ def arguments_digest(
     return _digest(sorted(values.items()), 16)
 
 
+def _have_equal_noted_values(known: TaskRecord | NewTask, task: NewTask) -> bool:
+    """Compare arguments with their notes, which reveal the sets that have no annotation. Each process has its order."""
+    if known.parameters != task.parameters or not (may_have_notes(known.packed) and may_have_notes(task.packed)):
+        return False
+    from fdn.messages.payloads import PLAIN  # here, so that a script that only submits need not import it
+
+    with contextlib.suppress(ValueError, TypeError, RecursionError):  # an array has no truth value
+        return bool(PLAIN.decode(known.packed) == PLAIN.decode(task.packed))
+    return False
+
+
 def _digest(value: Any, size: int) -> str:
     """Return a hexadecimal digest of `size` bytes over a value's `repr`. Stored keys depend on this exact form."""
     return hashlib.blake2b(repr(value).encode(errors="replace"), digest_size=size).hexdigest()
 
 
 def _digest_of(task: TaskRecord | NewTask) -> bytes:
-    """Return the digest of the arguments' bytes, whether they are inline or in a file."""
-    return hashlib.sha256(task.packed).digest() if task.file is None else task.file.digest
+    """Return the digest of the arguments' plain form, whether they are inline or in a file."""
+    if task.file is None:
+        return hashlib.sha256(without_notes(task.packed)).digest()
+    return task.file.plain_digest or task.file.digest
+
+
+def _size_of(task: TaskRecord | NewTask) -> int:
+    """Return the size of the arguments' plain form, whether they are inline or in a file."""
+    return len(without_notes(task.packed)) if task.file is None else task.file.plain_size or task.file.size
 
 
 def _with_headers(key: str, task: NewTask, policy: QueuePolicy) -> str:

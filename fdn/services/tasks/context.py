@@ -38,6 +38,7 @@ class RetryAfter(Exception):
     """
 
     _arguments = b""  # encoded at once, so that they arrive intact from a worker process
+    _has_args = _has_kwargs = False
     # The message and the hint of an encoding error. Raising it in `__init__` would retry with the old arguments.
     _arguments_error = ("", "")
 
@@ -59,14 +60,16 @@ class RetryAfter(Exception):
         self.pause_s = min(max(0.0, pause_s), 3e9)
         super().__init__(self.pause_s)
         if args is not None or kwargs is not None:
-            from fdn.services.tasks.value_encoding import pack_value
+            from fdn.services.tasks.value_encoding import noted_arguments
 
             if not isinstance(args, tuple | list | None) or not isinstance(kwargs, Mapping | None):
                 self._arguments_error = "RetryAfter takes a tuple as args=, and a dict as kwargs=", "pass args=(item,)"
                 return
-            named = None if kwargs is None else {str(key): it for key, it in kwargs.items()}
+            self._has_args = args is not None
+            self._has_kwargs = kwargs is not None
+            named = {str(key): it for key, it in (kwargs or {}).items()}
             try:
-                self._arguments = pack_value("the arguments of RetryAfter", (args, named))
+                self._arguments = noted_arguments("RetryAfter", args or (), named)
             except BadRequest as error:
                 self._arguments_error = error.message, error.hint
 

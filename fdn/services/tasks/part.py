@@ -34,15 +34,16 @@ from fdn.services.tasks.maintenance_pacer import MaintenancePacer
 from fdn.services.tasks.messages import TENANT
 from fdn.services.tasks.problems import deadlock_problem, queue_problems, refusal_problem
 from fdn.services.tasks.records import UPDATE
-from fdn.services.tasks.requests import INLINE_BYTES_MAX, STATES, NewTask, TaskCounts, TaskEnd, TaskInfo, TaskPage
+from fdn.services.tasks.requests import STATES, NewTask, TaskCounts, TaskEnd, TaskInfo, TaskPage
 from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.task_leader import TaskLeader
 from fdn.services.tasks.time_filter import TaskTimeFilter
-from fdn.services.tasks.value_encoding import chunks_of, file_of, outline_of, pack_arguments, too_large
+from fdn.services.tasks.value_encoding import chunks_of, move_to_file, noted_arguments, too_large
 from fdn.services.tasks.warning_rejections import KINDS, accept_warning, warning_kind_of
 from fdn.services.tasks.worker.run_state import RunnerHost
 from fdn.services.tasks.worker.task_runner import TaskRunner
 from fdn.values.redaction import redacted
+from fdn.values.type_notes import without_notes
 from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
@@ -104,6 +105,7 @@ class TasksPart(Part):
             warnings=kernel.warnings,
             is_draining=lambda: kernel.node._draining,
             begins_steps=lambda: kernel.loop.time() < self._steps_end_at,
+            may_note=me.may_note,
         )
         self._steps_end_at = math.inf
         self._definitions: dict[str, TaskDefinition] = {}
@@ -543,16 +545,16 @@ class TasksPart(Part):
             except (ValueError, RecursionError) as error:
                 raise BadRequest(f"packed cannot be read: {error}", hint="expected [args, kwargs]") from None
         else:
-            task.packed = pack_arguments(name, task.args, task.kwargs)
+            packed = noted_arguments(f"task {name}", task.args, task.kwargs)
+            task.packed = packed if self._host.may_note() else without_notes(packed)
         task.args, task.kwargs = [], {}
         _check_headers(name, task.headers)
         if len(task.packed) > self._settings.value_bytes_max:
             raise too_large(name, len(task.packed), self._settings.value_bytes_max)
-        if len(task.packed) > INLINE_BYTES_MAX and task.file is None:
-            task.file = file_of(task.packed)
-            for index, data in chunks_of(task.packed):
+        content = move_to_file(task, self._host.may_note())
+        if task.file is not None:
+            for index, data in chunks_of(content):
                 await self._send(messages.StoreTaskChunk(name, task.file, index, data))
-            task.packed = outline_of(task.packed)
         return task
 
 

@@ -88,12 +88,17 @@ _Ids: TypeAlias = Annotated[list[str], msgspec.Meta(max_length=PAGE_MAX)]
 _Warnings: TypeAlias = Annotated[list[str], msgspec.Meta(max_length=64)] | None
 
 
-class StoredFile(msgspec.Struct, frozen=True):
-    """A large value that is stored in chunks. `id` is random, and `digest` is the SHA-256 of the content."""
+class StoredFile(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A large value that is stored in chunks. `id` is random, and `digest` is the SHA-256 of the content.
+
+    `plain_size` and `plain_digest` describe the value's plain form, if that differs from the content.
+    """
 
     id: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{16,64}\Z")]
     size: Annotated[int, msgspec.Meta(ge=1)]
     digest: Annotated[bytes, msgspec.Meta(max_length=32)]
+    plain_size: Annotated[int, msgspec.Meta(ge=0)] = 0
+    plain_digest: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
 
     @property
     def chunks(self) -> int:

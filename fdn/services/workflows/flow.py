@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, NoReturn, Typ
 import msgspec
 
 from fdn.errors import BadRequest, Conflict, from_wire
-from fdn.messages.lossy_values import may_differ
 from fdn.messages.payloads import DECODE_ERRORS, PLAIN, decoder_of
 from fdn.messages.renamed_fields import has_defaults, report_renamed_field
 from fdn.messages.validators import report_refusal
@@ -29,10 +28,10 @@ from fdn.runner.argument_copies import own_copies
 from fdn.services.tasks.context import TaskContext
 from fdn.services.tasks.face.definition import TaskDefinition, definition_of, is_limited_task, valid_task_name
 from fdn.services.tasks.face.signature import TaskSignature
-from fdn.services.tasks.face.submission import new_task
+from fdn.services.tasks.face.submission import new_task, valid_task_id
 from fdn.services.tasks.records import BEFORE, MARKER, NEVER, UNDO, UPDATE, StepRow
 from fdn.services.tasks.requests import STEP_BYTES_MAX, NewTask, WorkflowReply
-from fdn.services.tasks.value_encoding import pack_arguments, pack_value
+from fdn.services.tasks.value_encoding import choose_form, pack_value
 from fdn.services.tasks.worker.context_registry import register_context
 from fdn.services.workflows.call_identity import Call, digests_of, tag_of
 from fdn.services.workflows.call_types import typed_as_child, typed_as_race, typed_as_step
@@ -45,8 +44,8 @@ from fdn.services.workflows.visibility import display_arguments
 from fdn.services.workflows.workflow_pass import Undo, WorkflowPass, is_broken_code
 from fdn.values.durations import Duration, refuse_months, to_seconds
 from fdn.values.redaction import redacted
+from fdn.values.type_notes import NoteKind, always_note, split_note, without_notes
 from fdn.values.units import format_size
-from fdn.warnings.kinds import Warn
 from fdn.warnings.work import STEP_IGNORES_LIMITS, STEP_NOT_REPEATED, STEPS_CONFUSED
 
 if TYPE_CHECKING:
@@ -98,6 +97,7 @@ class Flow:
         workers: StepWorkers | None,
         supply: Callable[[type], object],
         is_constrained: bool = True,
+        may_note: Callable[[], bool] = always_note,
     ) -> None:
         self.id, self.name = replay.id, replay.name
         # `_replay` is any pass, also a rehearsal, which has no `_workers`. `_supply` returns the value for an injected
@@ -106,6 +106,7 @@ class Flow:
         self._history = replay.history
         # Whether a new child's arguments are validated as new input. Below, `_markers` caches the results of `patched`.
         self._is_constrained = is_constrained
+        self._may_note = may_note
         self._markers: dict[str, bool] = {}
 
     def __repr__(self) -> str:
@@ -291,7 +292,7 @@ class Flow:
 
         The value is read and stored before each step, at each wait and at the end, so a query needs no replay.
         """
-        self._replay.visible.expose(name, value)
+        self._replay.visible.expose(name, value, self._may_note)
 
     def label(self, **labels: object) -> None:
         """Set labels, by which `tasks.list(labels=)` finds this workflow. A value becomes text, and None removes it."""
@@ -312,22 +313,26 @@ class Flow:
         call = self._new_call("child", name, definition.signature.bind(args, kwargs) if definition else (args, kwargs))
         # Set only here, so that a child's entry stores no function tag.
         call.function = definition.function if definition else None
-        # The arguments of a stored child have already been accepted. A replay must not validate them by newer rules.
         known = self._history.steps.get(call.row.key)
-        validator = definition if known is None or known.state == "waiting" else None
-        checks = self._is_constrained and known is None
-        child = new_task(
-            name, validator, args, kwargs, time.time, checks, self._replay.warn, id=self._stable_key(call.row)
-        )
-        _check_size(f"the arguments of the child {name}", child.packed, STEP_BYTES_MAX)
-        call.row.child_id = child.id
+        call.row.child_id = valid_task_id(self._stable_key(call.row))
+
+        @functools.cache
+        def submission() -> NewTask:
+            checks = self._is_constrained and known is None
+            new = new_task(name, definition, args, kwargs, time.time, checks, self._replay.warn, id=call.row.child_id)
+            _check_size(f"the arguments of the child {name}", choose_form(new, self._may_note()).packed, STEP_BYTES_MAX)
+            return new
+
+        # The arguments of a stored child have already been accepted. A replay must not judge them by newer rules.
+        if known is None and self._history.adoptable_entry(call) is None:
+            submission()
         if known is None:
             by_position = {str(place): it for place, it in enumerate(args)}
             call.row.arguments = display_arguments(call.arguments if definition else by_position | kwargs)
         read = self._result_reader(definition.signature) if definition else PLAIN.decode
         if undo is not None:
             self._register_undo(call, undo, read, {})
-        return await self._outcome(call, await self._await_entry(call, child), read)
+        return await self._outcome(call, await self._await_entry(call, submission), read)
 
     @typed_as_race
     async def race(self, *branches: Coroutine[Any, Any, Any]) -> tuple[int, Any]:
@@ -394,9 +399,10 @@ class Flow:
     async def restart(self, /, *args: Any, **kwargs: Any) -> NoReturn:
         """Continue afresh: run the workflow with new arguments and an empty history. The id and unread signals stay."""
         await self._replay.enter()
-        packed = pack_arguments(self.name, args, kwargs)
+        signature = self._workflow.signature
+        signature.read(noted := signature.pack_arguments(args, kwargs))
+        packed = noted if self._may_note() else without_notes(noted)
         _check_size("the arguments of flow.restart", packed, STEP_BYTES_MAX)
-        self._workflow.signature.read(packed)
         await self._replay.restart(packed)
 
     # -- internals
@@ -477,7 +483,7 @@ class Flow:
             result = await made if inspect.isawaitable(made := handler(*args, **kwargs)) else made
             is_accepted = True
             what = f"the update {name} has taken effect, but its answer"
-            _check_size(what, packed := pack_value(what, result), STEP_BYTES_MAX)
+            _check_size(what, packed := pack_value(what, result, self._may_note), STEP_BYTES_MAX)
             state: Literal["succeeded", "failed"] = "succeeded"
         except Exception as error:
             if is_broken_code(error):
@@ -491,8 +497,10 @@ class Flow:
         call.returns_nothing = True
         known = await self._find_or_record(call, self._replay.find(call))
         self._history.deliver(call, known)
-        # The entry is this update's stored reply, and the handler has now decided otherwise.
-        if known.update_id == update_id and known.sequence and known.state != state:
+        # The entry is this update's stored reply, and the handler has now decided otherwise. A stored answer stays
+        # valid, even if the rules for new values refuse it.
+        has_changed = known.state != state and not (is_accepted and known.state == "succeeded")
+        if known.update_id == update_id and known.sequence and has_changed:
             reason = f"the code {'refuses' if state == 'failed' else 'accepts'} an update {name} unlike its history"
             await self._replay.park(reason, "select the handler's rule with flow.patched", is_mismatch=True)
         return is_accepted, result
@@ -504,13 +512,13 @@ class Flow:
         call.row.due_at = 0.0 if timeout is None else _wait_s("timeout", timeout)
         return call, await self._outcome(call, await self._await_entry(call), bytes)
 
-    async def _await_entry(self, call: Call, child: NewTask | None = None) -> StepRow:
+    async def _await_entry(self, call: Call, child: Callable[[], NewTask | None] = lambda: None) -> StepRow:
         """Return the finished entry of a sleep, signal or child. Store it if it is new, and wait while it is open."""
         if (known := self._replay.find(call)) is not None and not known.is_open:
             await self._replay.await_turn(known)
         while known is None or known.is_open:
             if known is None:
-                known = await self._admit(call) or await self._replay.write(call.row, child)
+                known = await self._admit(call) or await self._replay.write(call.row, child())
             else:
                 known = await self._wait(call)
         return known
@@ -574,7 +582,7 @@ class Flow:
             raise
         except Exception as error:
             assert self._workers is not None  # only a rehearsal has no workers
-            row.state, row.packed = "failed", pack_error(error, raises)
+            row.state, row.packed = "failed", pack_error(error, raises, may_note=self._may_note)
             # The function has run, but its result could not leave the worker process.
             if step.pool.processes and isinstance(error, BadRequest) and error.facts.get("bad_result"):
                 if row.kind == "undo":
@@ -584,7 +592,7 @@ class Flow:
             elif await self._workers.should_retry(row, step, error):
                 self._workers.plan_retry(row, step, error, replaced, raises)
         else:
-            _store_result(row, step, result, self._replay.warn)
+            _store_result(row, step, result, self._may_note)
             if row.state == "failed" and undo is not None:
                 park_reason = await self._undo_at_once(row, undo.step, result)
         # The elapsed seconds, which the leader converts to a time.
@@ -652,6 +660,8 @@ class Flow:
             self._replay.raised[row.key] = error = unpack_error(row.packed, raises)
             call.failed_after = len(self._history.calls)
             raise error
+        if row.kind == "child" and type(note := split_note(row.packed)[0]) is tuple and note[0] == NoteKind.UNFIT:
+            raise BadRequest(f"the result of the child {row.name} does not fit: {note[2]}")
         return await self._result(row, read)
 
     def _result_reader(self, signature: TaskSignature) -> Callable[[bytes], Any]:
@@ -728,15 +738,13 @@ def _undo_arguments(undo: TaskDefinition, result: Any) -> dict[str, Any]:
     return signature.bind([result][: len(signature.stored.parameters)], {})
 
 
-def _store_result(row: StepRow, step: TaskDefinition, result: Any, warn: Warn) -> None:
-    """Put a step's result into its entry, or fail the entry if a replay could not read the result back."""
-    what = f"the result of step {step.name}"
+def _store_result(row: StepRow, step: TaskDefinition, result: Any, may_note: Callable[[], bool]) -> None:
+    """Put a step's result into its entry, or fail the entry if a replay could not read an equal result back."""
+    signature = step_signature(step.name, step.function)
     try:
-        row.state, row.packed = "succeeded", pack_value(what, result)
-        _check_size(what, row.packed, STEP_BYTES_MAX)
-        signature = step_signature(step.name, step.function)
-        if may_differ(result, signature.read_result(row.packed), row.packed) and row.kind != "undo":
-            signature.report_changes(warn, "return", result)
+        row.state, row.packed = "succeeded", signature.pack_result(result, may_note, refuses=True)
+        _check_size(f"the result of step {step.name}", row.packed, STEP_BYTES_MAX)
+        signature.read_result(row.packed)
     except Exception as error:
         is_undo = row.kind == "undo"  # nothing reads the result of an undo
         row.state, row.packed = ("succeeded", b"") if is_undo else ("failed", pack_error(error))

@@ -29,6 +29,7 @@ from fdn.services.workflows.flow import Flow
 from fdn.services.workflows.history_cursor import FlowCursor
 from fdn.services.workflows.rehearsal import Rehearsal, StoredOnlyRehearsal
 from fdn.services.workflows.workflow_pass import WorkflowPass
+from fdn.values.type_notes import always_note
 
 __all__ = ("HistoryVerdict", "check_history", "read_export", "workflow_of")
 
@@ -102,7 +103,7 @@ async def check_history(
         args, kwargs = signature.call_with(values)
         return await workflow.function(*args, **kwargs)
 
-    given = {name: pack_value(f"the result of step {name}", it) for name, it in results.items()}
+    given = {name: pack_value(f"the result of step {name}", it, always_note) for name, it in results.items()}
     # This pass never runs; it only carries the history. The build "check" equals no stored build, so the code counts as
     # changed.
     real = WorkflowPass(stored.name, stored.id, "check", FlowCursor(head, stored.steps, "check"))

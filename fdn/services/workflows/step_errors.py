@@ -5,7 +5,7 @@ remote call.
 """
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Final, TypeAlias
 
 import msgspec
@@ -34,18 +34,21 @@ def pop_classes(options: dict[str, Any], key: str) -> ErrorClasses:
     return kinds
 
 
-def pack_error(error: BaseException, raises: ErrorClasses = (), replaced: bytes = b"") -> bytes:
+def pack_error(
+    error: BaseException, raises: ErrorClasses = (), replaced: bytes = b"", may_note: Callable[[], bool] | None = None
+) -> bytes:
     """Return an error's wire form. An error of `raises` also keeps its storable arguments and public attributes.
 
-    `replaced` holds the arguments that `fdn.RetryAfter` has given to the step's later attempts.
+    `replaced` holds the arguments that `fdn.RetryAfter` has given to the step's later attempts. `may_note` is the
+    cluster's gate, for an error that a replay raises again.
     """
-    body = to_wire(error)
+    body = to_wire(error, may_note=may_note)
     if replaced:
         body["replaced"] = replaced
     if isinstance(error, raises):
         public = [(key, it) for key, it in vars(error).items() if not key.startswith("_")][:_ATTRIBUTES_MAX]
-        body["args"] = _storable(error.args)
-        body["attributes"] = {key: raw for key, it in public if (raw := _storable(it)) is not None}
+        body["args"] = _storable(error.args, may_note)
+        body["attributes"] = {key: raw for key, it in public if (raw := _storable(it, may_note)) is not None}
     return msgspec.msgpack.encode(body)
 
 
@@ -69,9 +72,9 @@ def unpack_error(packed: bytes, raises: ErrorClasses = ()) -> BaseException:
     return error
 
 
-def _storable(value: Any) -> msgspec.Raw | None:
+def _storable(value: Any, may_note: Callable[[], bool] | None) -> msgspec.Raw | None:
     with contextlib.suppress(BadRequest):
-        if len(packed := pack_value("an error", value)) <= _VALUE_BYTES_MAX:
+        if len(packed := pack_value("an error", value, may_note)) <= _VALUE_BYTES_MAX:
             return msgspec.Raw(packed)
     return None
 

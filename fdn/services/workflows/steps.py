@@ -210,12 +210,12 @@ class StepWorkers:
         try:
             if values := replaced_values(signature, error):
                 earlier = stored_values(signature, replaced) if replaced else {}
-                replaced = pack_values(signature, earlier | values)
+                replaced = pack_values(signature, earlier | values, self._host.may_note)
         except Error as refusal:
             row.packed = pack_error(refusal)
             return
         if replaced:
-            row.packed = pack_error(error, raises, replaced)
+            row.packed = pack_error(error, raises, replaced, self._host.may_note)
         backoff_s = error.pause_s if isinstance(error, RetryAfter) else step.retry_backoff_s(row.attempts - 1)
         # `due_at` is a duration here, and 0 would mean no timer.
         row.state, row.due_at = "waiting", max(backoff_s, 1e-6)

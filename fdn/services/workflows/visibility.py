@@ -1,6 +1,6 @@
 """The state that a workflow makes visible: its labels, its exposed values for queries, and its steps' arguments."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -27,7 +27,7 @@ class VisibleState:
 
     def __init__(self) -> None:
         self.labels: dict[str, str] = {}
-        self.exposed: dict[str, Any] = {}
+        self.exposed: dict[str, Callable[[], bytes]] = {}  # each function encodes the current value
 
     def label(self, name: str, value: object) -> None:
         """Set a label, or remove it with None."""
@@ -39,16 +39,20 @@ class VisibleState:
         else:
             _put(self.labels, "labels", name, text)
 
-    def expose(self, name: str, value: Any) -> None:
+    def expose(self, name: str, value: Any, may_note: Callable[[], bool]) -> None:
         """Register a value for queries, or a function that returns the value."""
-        _put(self.exposed, "exposed values", name, value)
+
+        def pack() -> bytes:
+            return pack_value(f"the exposed value {name}", value() if callable(value) else value, may_note)
+
+        _put(self.exposed, "exposed values", name, pack)
 
     def query_replies(self) -> dict[str, WorkflowReply]:
         """Encode the current exposed values as query replies. An error fails only the query, and not the workflow."""
         replies, bytes_left = {}, INLINE_BYTES_MAX
-        for name, value in self.exposed.items():
+        for name, pack in self.exposed.items():
             try:
-                packed = pack_value(f"the exposed value {name}", value() if callable(value) else value)
+                packed = pack()
             except Exception as error:
                 replies[name] = WorkflowReply("failed", pack_error(error.with_traceback(None)))
                 continue

@@ -16,7 +16,7 @@ from fdn.runner.function_runner import Runner
 from fdn.scopes.context import Scope
 from fdn.services.tasks.face.definition import TaskDefinition
 from fdn.services.tasks.messages import RecordSteps, ReportWorkflowNote, TaskGrant, ToTaskLeader
-from fdn.services.tasks.value_encoding import pack_value, too_large
+from fdn.services.tasks.value_encoding import too_large
 from fdn.services.tasks.worker.run_state import RunInterrupted
 from fdn.services.tasks.worker.task_runner import HeldRun, RunnerHost, TaskRunner
 from fdn.services.workflows.call_identity import build_of
@@ -65,7 +65,9 @@ class WorkflowRunner(TaskRunner):
             def supply(kind: type) -> object:
                 return replay.flow if kind is Flow else self._supply(run, scope, kind)
 
-            replay.flow = Flow(replay, self._definition, self._steps, supply, run.grant.is_constrained)
+            replay.flow = Flow(
+                replay, self._definition, self._steps, supply, run.grant.is_constrained, self._host.may_note
+            )
             rebound = None
             try:
                 warn = self._host.warnings.warn if run.grant.is_unvalidated and not replay.history.steps else None
@@ -79,9 +81,8 @@ class WorkflowRunner(TaskRunner):
                 raise RunInterrupted(self._mismatch_report(run.grant, error)) from None
             self._signature.report_renamings(self._host.warnings.warn, packed, run.grant.parameters, arguments)
             result = await self._call(run, arguments, supply)
-            self._sample(result)
             # Encode now, before another branch mutates the result, and while a failure can still run the undos.
-            stored = pack_value(f"the result of task {self._name}", result)
+            stored = self._signature.pack_result(result, self._host.may_note)
             if len(stored) > settings.value_bytes_max:
                 raise too_large(self._name, len(stored), settings.value_bytes_max)
             return msgspec.Raw(stored)

@@ -11,7 +11,7 @@ import pytest
 
 import fdn
 from fdn.settings.config_file import load
-from fdn.testing import Cluster, ProcessCluster, eager_tasks, follow_project, virtual
+from fdn.testing import Cluster, ProcessCluster, follow_project, virtual
 from fdn.warnings.kinds import AREAS, kinds_of
 
 ZONED = datetime.datetime.fromisoformat("2030-01-01T00:30+01:00")
@@ -186,13 +186,6 @@ async def test_the_nearest_correct_program_is_left_alone(kind, is_client, caplog
 async def test_strict_only_warns_of_a_use_that_may_be_harmless(caplog):
     async with Cluster(1, app=app, strict=True) as cluster:
         for face in (cluster[0], cluster.client()):
-            await face.submit(take, None, ZONED, visit=Visit(at=ZONED.replace(hour=12)))
-            await face.submit("take", None, ZONED)
-            await face.submit(book_seat, "ann", ZONED)
-            with pytest.raises(fdn.BadRequest, match=r"Visit.day gets another value.*strict refuses offset_lost"):
-                await face.submit(take, visit=Visit(at=ZONED))
-            with pytest.raises(fdn.BadRequest, match=r"Note.extra does not arrive equal.*annotate the field"):
-                await face.submit(take, note=Note(extra=(uuid.uuid4(),)))
             for subject, options in (("jobs", {"queue": "a"}), ("orders.new", {"durable": f"g{id(face)}"})):
                 async with await face.subscribe(subject, **options) as events:
                     for number in range(2):
@@ -200,7 +193,7 @@ async def test_strict_only_warns_of_a_use_that_may_be_harmless(caplog):
                         async for _ in events:
                             break
         assert [it async for it in cluster[0].map("refresh", [1])] == [1]
-    for kind in ("offset_lost", "loop_acknowledges", "map_ignores_options"):
+    for kind in ("loop_acknowledges", "map_ignores_options"):
         assert f"[fdn warning {kind}]" in caplog.text
 
 
@@ -210,22 +203,19 @@ async def test_strict_only_warns_of_a_use_that_may_be_harmless(caplog):
         (None, "true", False),
         ("strict = true", None, True),
         ("strict = true", "false", False),
-        ('strict = true\nwarnings_off = ["type_lost"]', None, False),
+        ('strict = true\nwarnings_off = ["task_id_reused"]', None, False),
         ("", None, False),
     ],
 )
 @virtual
 async def test_tests_that_follow_a_project_give_its_verdict(text, variable, refuses, tmp_path, monkeypatch, request):
     async def is_refused(submit):
+        run = await submit(take, after="1h")
         try:
-            await submit(book_seat, "ann", uuid.uuid4())
-        except fdn.BadRequest:
+            await submit(take, id=run.id, after="1h", priority=5)
+        except fdn.Conflict:
             return True
         return False
-
-    async def delay(task, *args):
-        with eager_tasks():
-            task.delay(*args)
 
     request.addfinalizer(lambda: follow_project(None))
     monkeypatch.delenv("FDN_STRICT", raising=False)
@@ -235,7 +225,7 @@ async def test_tests_that_follow_a_project_give_its_verdict(text, variable, refu
         (tmp_path / "fdn.toml").write_text(text)
         follow_project(tmp_path / "fdn.toml")
     async with Cluster(1, app=app) as cluster:
-        assert [await is_refused(it) for it in (delay, cluster[0].submit, cluster.client().submit)] == [refuses] * 3
+        assert [await is_refused(it) for it in (cluster[0].submit, cluster.client().submit)] == [refuses] * 2
         assert not await is_refused((await cluster.start(strict=False)).submit)
     with ProcessCluster() as processes:
         settings = load(env=processes.environment, files=[]).settings

@@ -26,7 +26,7 @@ def warned(caplog) -> list[str]:
 
 
 @virtual
-async def test_a_map_warns_of_an_item_that_loses_its_type(caplog):
+async def test_an_item_of_a_map_keeps_its_type():
     app, span = fdn.App(), datetime.timedelta(seconds=5)
 
     @app.task
@@ -40,10 +40,7 @@ async def test_a_map_warns_of_an_item_that_loses_its_type(caplog):
     async with Cluster(1, app=app, strict=True) as cluster:
         assert [it async for it in cluster[0].map(functools.partial(typed, 2), [span])] == ["0:00:10"]
         assert [it async for it in cluster[0].map(functools.partial(untyped, 2), ["a"])] == ["aa"]
-        assert warned(caplog) == []
-        assert [it async for it in cluster[0].map(functools.partial(untyped, 2), [span])] == ["PT5SPT5S"]
-        assert "parameter it of untyped" in caplog.text
-        assert warned(caplog) == ["type_lost"]
+        assert [it async for it in cluster[0].map(functools.partial(untyped, 2), [span])] == ["0:00:10"]
 
 
 @dataclasses.dataclass
@@ -122,11 +119,12 @@ async def test_the_store_refuses_pointers_a_mask_and_a_unit():
     ],
 )
 @virtual
-async def test_a_time_of_numpy_or_pandas_travels_as_the_equal_python_value(value, plain, caplog):
+async def test_a_time_of_numpy_or_pandas_travels_as_the_equal_python_value(value, plain):
     app = fdn.App()
 
     @app.task
-    async def untyped(it) -> None: ...
+    async def untyped(it) -> bool:
+        return it == plain
 
     async def is_equal(it: type(plain)) -> bool:
         return it == plain
@@ -135,9 +133,7 @@ async def test_a_time_of_numpy_or_pandas_travels_as_the_equal_python_value(value
         cluster[0].serve("is_equal", is_equal)
         for sender in (cluster[0], cluster.client()):
             assert await sender.call("is_equal", value)
-        assert warned(caplog) == []
-        await cluster[0].submit(untyped, value)
-        assert warned(caplog) == ([] if getattr(plain, "tzinfo", None) else ["type_lost"])
+            assert await (await sender.submit(untyped, value)).result(30)
 
 
 @pytest.mark.parametrize(

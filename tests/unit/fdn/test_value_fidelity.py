@@ -6,7 +6,6 @@ import datetime
 import decimal
 import importlib
 import io
-import math
 import re
 import sys
 import uuid
@@ -310,43 +309,6 @@ async def test_validators_refuse_new_input_and_spare_stored_work(monkeypatch):
 
         monkeypatch.setattr(task_assignment, "grant_of", as_stored_before)
         assert await run((-1, "A"), "book") == -1
-
-
-@pytest.mark.parametrize(
-    ("kind", "value", "warning"),
-    [
-        (Any, decimal.Decimal(19), "type_lost"),
-        (dict, {"hidden": [uuid.uuid4()]}, "type_lost"),
-        (datetime.datetime, MOMENT, "offset_lost"),
-        (list[Account], [Account(token="hidden")], "model_changes"),
-        (datetime.datetime, MOMENT.astimezone(datetime.UTC), None),
-        (str, uuid.uuid4(), None),
-        (Path | None, Path("a/b"), None),
-        (Any, (1, math.nan), None),
-    ],
-)
-@virtual
-async def test_a_value_that_cannot_arrive_equal_warns(kind, value, warning, caplog):
-    app = fdn.App("books")
-
-    async def make() -> kind:
-        return value
-
-    @app.workflow
-    async def take(it: kind, flow: fdn.Flow) -> None:
-        await flow.step(make)
-
-    @app.service("ignore")
-    async def ignore(it: kind) -> None: ...
-
-    async with Cluster(1, app=app) as cluster:
-        await (await cluster.client().submit(take, it=value)).result(30)
-        assert warned(caplog) == [warning] * 2 * bool(warning)
-        assert "hidden" not in caplog.text
-        caplog.clear()
-        for sender in (cluster[0], cluster.client()):
-            await sender.call("ignore", value)
-        assert warned(caplog) == [warning] * 2 * (warning in ("offset_lost", "model_changes"))
 
 
 @virtual

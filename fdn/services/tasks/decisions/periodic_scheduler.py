@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 
 from fdn.errors import Overloaded
+from fdn.services.tasks.arguments import have_equal_bytes
 from fdn.services.tasks.decisions.parked_tasks import has_unfit_arguments
 from fdn.services.tasks.decisions.skipped_runs import SkippedRuns
 from fdn.services.tasks.decisions.task_store import SCHEDULE_TIMER, TaskStore
@@ -184,7 +185,10 @@ class PeriodicScheduler:
             return None
         if not self._store.workflows.is_parked(last.id) or not has_unfit_arguments(last.error):
             return None
-        return None if (last.packed, last.parameters) == (schedule.given.packed, schedule.given.parameters) else last
+        is_current = last.parameters == schedule.given.parameters and have_equal_bytes(
+            last.packed, schedule.given.packed
+        )
+        return None if is_current else last
 
     def warn_of_waiting_run(self, former: StoredSchedule | None) -> None:
         """Warn if a replaced schedule has got other arguments, and its last task has yet to start with the old ones."""
@@ -193,7 +197,7 @@ class PeriodicScheduler:
         last = self._store.get(schedule.last_id)
         if last is None or last.state in ENDED or last.started_at:
             return
-        if schedule.given.packed not in (former.given.packed, last.packed):
+        if not any(have_equal_bytes(schedule.given.packed, it.packed) for it in (former.given, last)):
             text = f"{last.id} keeps the former arguments of its schedule; cancel it if it must not run with them"
             self._store.log_lines.append((True, text))
 
@@ -271,7 +275,7 @@ class PeriodicScheduler:
         task.id = run_id(given.id, due_at)
         # A stored schedule with the name as its id shares the ids of the declared schedule.
         twin = self._store.get(task.id) if given.id == self._store.name and policy.has_schedule else None
-        if twin is not None and twin.packed != task.packed:
+        if twin is not None and not have_equal_bytes(twin.packed, task.packed):
             task.id += "+"
         return task
 

@@ -31,12 +31,13 @@ from fdn.services.tasks.face.retries import next_arguments
 from fdn.services.tasks.face.task_methods import declaring_apps
 from fdn.services.tasks.face.task_run import TaskRun
 from fdn.services.tasks.requests import NewTask, TaskState
-from fdn.services.tasks.value_encoding import pack_value
+from fdn.services.tasks.value_encoding import choose_form
 from fdn.sync.blocking import call_blocking, run_at_once
 from fdn.system_requests.typed import Port
 from fdn.values.durations import Duration
 from fdn.values.exception_reports import traceback_text
 from fdn.values.imported_modules import imported
+from fdn.values.type_notes import always_note
 from fdn.warnings.log import WarningLog
 
 __all__ = ("EagerPort", "EagerTask")
@@ -135,7 +136,7 @@ class EagerPort(Port):
     def store(self, function: Callable[..., Any] | str, new: NewTask) -> TaskRun[Any]:
         """Record a submission, and run it. A known id runs again, because one block may span many tests."""
         run = _EagerRun(self, function, new.id)
-        args, kwargs = PLAIN.decode(new.packed)
+        args, kwargs = PLAIN.decode(choose_form(new, True).packed)
         task = EagerTask(
             name=run.name,
             id=new.id,
@@ -162,8 +163,7 @@ class EagerPort(Port):
     def _run(self, task: EagerTask, definition: TaskDefinition, new: NewTask, runner: Runner) -> None:
         try:
             result = self._call(task, definition, new, runner)
-            definition.signature.sample_result(self.warnings.warn, result)
-            task.result = definition.signature.read_result(pack_value(f"the result of task {task.name}", result))
+            task.result = definition.signature.read_result(definition.signature.pack_result(result, always_note))
             task.state = "succeeded"
         except Exception as error:
             task.state = "failed"
@@ -196,7 +196,7 @@ class EagerPort(Port):
                 if not rule.should_retry(type(error)):
                     raise
                 # A `RetryAfter` may give the next attempt other arguments.
-                packed = next_arguments(definition, error, packed) or packed
+                packed = next_arguments(definition, error, packed, always_note) or packed
 
     def _supply(self, kind: type, context: TaskContext, new: NewTask) -> object:
         """Return the value of a supplied parameter. A node parameter gets a stub that has only `submit`."""

@@ -4,7 +4,7 @@ The backoff between two runs comes from `TaskDefinition.retry_backoff_s`.
 """
 
 import inspect
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
@@ -16,6 +16,7 @@ from fdn.services.tasks.arguments import split_arguments
 from fdn.services.tasks.context import RetryAfter
 from fdn.services.tasks.requests import STEP_BYTES_MAX
 from fdn.values.stored_arguments import current_name, renaming_text
+from fdn.values.type_notes import without_notes
 from fdn.values.units import format_size
 from fdn.warnings.work import NAME_CHANGED
 
@@ -32,7 +33,6 @@ __all__ = (
     "within_limit",
 )
 
-_decode_request: Final = msgspec.msgpack.Decoder(tuple[list[msgspec.Raw] | None, dict[str, msgspec.Raw] | None]).decode
 _decode_values: Final = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
 _PARAMETERS: Final = "*"  # the key of the parameter list among stored values; no parameter has this name
 _VARIADIC: Final[dict[object, Any]] = {
@@ -71,20 +71,19 @@ def replaced_values(signature: "TaskSignature", error: BaseException) -> dict[st
         raise BadRequest(error._arguments_error[0], hint=error._arguments_error[1])
     if not isinstance(error, RetryAfter) or not error._arguments:
         return {}
-    args, kwargs = _decode_request(error._arguments)
-    values = _bound(signature, args or (), kwargs or {})
+    values = _bound(signature, *split_arguments(error._arguments))
     for it in signature.stored.parameters.values():
-        if it.kind is it.VAR_POSITIONAL and args is not None:
+        if it.kind is it.VAR_POSITIONAL and error._has_args:
             values.setdefault(it.name, ())
-        elif it.kind is it.VAR_KEYWORD and kwargs is not None:
+        elif it.kind is it.VAR_KEYWORD and error._has_kwargs:
             values.setdefault(it.name, {})
     signature.decoded(dict(values), checks=True)
     return values
 
 
-def pack_values(signature: "TaskSignature", values: dict[str, Any]) -> bytes:
+def pack_values(signature: "TaskSignature", values: dict[str, Any], may_note: Callable[[], bool]) -> bytes:
     """Return the stored form of a result of `replaced_values`, or raise `BadRequest` if it is too large."""
-    return within_limit(msgspec.msgpack.encode(values | {_PARAMETERS: signature.parameter_list}))
+    return within_limit(_joined(values | {_PARAMETERS: signature.parameter_list}, may_note))
 
 
 def stored_values(signature: "TaskSignature", packed: bytes) -> dict[str, Any]:
@@ -107,7 +106,9 @@ def stored_values(signature: "TaskSignature", packed: bytes) -> dict[str, Any]:
     return {key: msgspec.msgpack.decode(raw, type=kinds[key]) if kinds[key] else raw for key, raw in values.items()}
 
 
-def next_arguments(definition: "TaskDefinition", error: BaseException, packed: bytes) -> bytes:
+def next_arguments(
+    definition: "TaskDefinition", error: BaseException, packed: bytes, may_note: Callable[[], bool]
+) -> bytes:
     """Return the stored arguments of a task's next run, or empty bytes if `packed` stays.
 
     Raises:
@@ -118,12 +119,12 @@ def next_arguments(definition: "TaskDefinition", error: BaseException, packed: b
         return b""
     values = _bound(signature, *split_arguments(packed))
     if per in replaced:
-        old, new = (signature.decoded({per: it[per]})[per] if per in it else None for it in (values, replaced))
+        old, new = (_key_value(signature, per, it[per]) if per in it else None for it in (values, replaced))
         if new != (old if per in values else signature.stored.parameters[per].default):
             hint = "submit a new task for the other key"
             raise BadRequest(f"RetryAfter changes {per}, which is the per= of task {definition.name}", hint=hint)
     call = inspect.BoundArguments(signature.stored, values | replaced)
-    return within_limit(msgspec.msgpack.encode((call.args, call.kwargs)), packed)
+    return within_limit(_joined((call.args, call.kwargs), may_note), packed)
 
 
 def within_limit(packed: bytes, former: bytes = b"") -> bytes:
@@ -138,6 +139,17 @@ def within_limit(packed: bytes, former: bytes = b"") -> bytes:
         text = f"the arguments after RetryAfter have {format_size(size)}, over {format_size(STEP_BYTES_MAX)}"
         raise BadRequest(text, hint="submit a new task with them")
     return packed
+
+
+def _joined(values: Any, may_note: Callable[[], bool]) -> bytes:
+    """Return the stored form of a container of encoded values."""
+    packed = msgspec.msgpack.encode(values)
+    return packed if may_note() else without_notes(packed)
+
+
+def _key_value(signature: "TaskSignature", per: str, encoded: Any) -> Any:
+    """Decode the argument of `per` from its plain form, from which the leader derives the key."""
+    return signature.decoded({per: without_notes(encoded) if type(encoded) is msgspec.Raw else encoded})[per]
 
 
 def _encoded_values(packed: bytes) -> set[bytes]:

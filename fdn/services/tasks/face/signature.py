@@ -11,17 +11,14 @@ import sys
 import types
 import typing
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
 from fdn.errors import BadRequest, ConfigError
 from fdn.messages.decodability import HINT, undecodable_class
-from fdn.messages.lossy_values import report_changes
-from fdn.messages.payload_samples import PayloadSamples
 from fdn.messages.payloads import DECODE_ERRORS, PLAIN, decoder_of
 from fdn.messages.renamed_fields import has_defaults, report_renamed_field
-from fdn.messages.type_descriptions import describe
 from fdn.messages.validators import decode_validated
 from fdn.runner.run_hooks import node_classes
 from fdn.scopes.context import Context
@@ -29,16 +26,15 @@ from fdn.services.tasks.arguments import rebind_packed, split_arguments
 from fdn.services.tasks.context import TaskContext
 from fdn.services.tasks.face.parameter_outline import outline_parameters
 from fdn.services.tasks.face.value_shapes import shape_of
-from fdn.services.tasks.value_encoding import pack_value
+from fdn.services.tasks.value_encoding import noted_arguments, pack_value
 from fdn.values import annotations
 from fdn.values.imported_modules import after_autoreload
-from fdn.values.stored_arguments import assumed_renaming, parameter_list
+from fdn.values.stored_arguments import assumed_renaming, parameter_at, parameter_list
+from fdn.values.type_notes import always_note
 from fdn.warnings.kinds import Warn
 from fdn.warnings.work import NAME_CHANGED
 
 __all__ = ("TaskSignature",)
-
-_VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 
 
 class TaskSignature:
@@ -85,9 +81,6 @@ class TaskSignature:
         self._positional_names = tuple(parameters) if is_positional else None
         self.texts = tuple(key for key in self.stored.parameters if _is_text(hints.get(key)))
         self.is_judged = any(getattr(it, "is_judged", False) for it in self._checking_decoders.values())
-        # A cache of the described types for `report_changes`, by parameter.
-        self._descriptions: dict[str, Any] = {}
-        self._samples = PayloadSamples()
         self._result = self._decoder("return", hints.get("return", Any))
         after_autoreload(self, lambda it, _: setattr(it, "__dict__", vars(TaskSignature(name, function, noun))))
 
@@ -221,24 +214,29 @@ class TaskSignature:
             report_renamed_field(warn, f"the result of {self.title}", packed, result)
         return result
 
-    def report_changes(self, warn: Warn, key: str, value: Any, *, is_reply: bool = False) -> None:
-        """Warn about the parts of a value that encoding and decoding would change.
+    def pack_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
+        """Return a call's arguments with their notes.
 
-        `key` is the parameter's name, or `return` for the result.
+        Raises:
+            BadRequest: An argument cannot be stored, or would not arrive equal.
         """
-        if key not in self._descriptions:
-            self._descriptions[key] = describe(self._decoders.get(key, self._result).type)
-        kind = self._descriptions[key]
-        if (parameter := self.stored.parameters.get(key)) is not None and parameter.kind in _VARIADIC:
-            value = [*value.values()] if isinstance(value, dict) else value
-            kind = msgspec.inspect.ListType(kind)
-        place = f"parameter {key} of {self.title}" if parameter else f"the result of {self.title}"
-        report_changes(warn, place, value, kind, is_reply=is_reply)
+        return noted_arguments(self.title, args, kwargs, self._kind_at)
 
-    def sample_result(self, warn: Warn, result: Any) -> None:
-        """Warn if encoding would change a result. Only a task's first results are checked."""
-        if not self._samples.settled and self._samples.should_inspect(self.title, result):
-            self.report_changes(warn, "return", result, is_reply=True)
+    def pack_result(self, result: Any, may_note: Callable[[], bool], *, refuses: bool = False) -> bytes:
+        """Return the stored form of a result.
+
+        Args:
+            refuses: Whether a result that would not arrive equal is refused here. Otherwise each Python reader gets the
+                refusal, and the gateway can still show the declared fields.
+
+        Raises:
+            BadRequest: The result cannot be stored.
+        """
+        return pack_value(f"the result of {self.title}", result, may_note, self._hints.get("return", Any), not refuses)
+
+    def _kind_at(self, place: int | str) -> Any:
+        """Return the annotation of the parameter that takes a position or a keyword."""
+        return self._hints.get(parameter_at(self.stored, place), Any)
 
     @functools.cached_property
     def _with_defaults(self) -> frozenset[str]:
@@ -261,7 +259,7 @@ class TaskSignature:
             elif parameter.default is parameter.empty:
                 raise BadRequest(f"missing a required argument: {parameter.name!r}", hint="give it a default")
             else:
-                args.append(msgspec.Raw(pack_value(f"the default of {parameter.name}", parameter.default)))
+                args.append(msgspec.Raw(pack_value(f"the default of {parameter.name}", parameter.default, always_note)))
         return msgspec.msgpack.encode((args, kwargs))
 
     def _decoder(self, key: str, kind: Any, *, checks: bool = False) -> Any:

@@ -1,4 +1,4 @@
-"""Validation and encoding of a submission, on the submitter's side: a call with its options becomes a `NewTask`."""
+"""Validation and encoding of a submission, on the submitter's side: a call with its options becomes a `Submission`."""
 
 import datetime
 import logging
@@ -7,7 +7,6 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
 from fdn.errors import BadRequest
-from fdn.messages.lossy_values import has_timestamp, may_differ, report_changes
 from fdn.messages.post_decode import FILLED
 from fdn.migrations.dataclass_defaults import classes_in, filled_defaults
 from fdn.scopes.context import scope_var
@@ -21,14 +20,13 @@ from fdn.services.tasks.face.definition import (
     valid_priority,
     warn_if_date,
 )
-from fdn.services.tasks.face.signature import TaskSignature
 from fdn.services.tasks.requests import FILLED_MAX, INLINE_BYTES_MAX, NewTask
-from fdn.services.tasks.value_encoding import pack_arguments
+from fdn.services.tasks.value_encoding import Submission, noted_arguments
 from fdn.values.durations import Duration, refuse_months, to_seconds
 from fdn.values.entropy import random_bytes, wall_ms
-from fdn.values.unset_marks import SCALARS, without_marks
+from fdn.values.type_notes import without_notes
+from fdn.values.unset_marks import without_marks
 from fdn.warnings.kinds import Warn
-from fdn.warnings.values import MODEL_CHANGES
 from fdn.warnings.work import KEYWORD_WITHHELD
 
 __all__ = ("StartTime", "new_task", "new_task_id", "read_call", "valid_arguments", "valid_task_id")
@@ -37,7 +35,6 @@ StartTime: TypeAlias = datetime.datetime | datetime.date | float | str
 _OPTIONS: Final = ("id", "after", "at", "priority")
 # options of `submit` only if the function has no such parameter
 _CONDITIONAL_OPTIONS: Final = frozenset(("unique", "debounce", "expires"))
-_PLAIN: Final = SCALARS | {dict, list, tuple}
 _ID_CHARACTERS_MAX: Final = 250
 # A duration of this many seconds, about 32 years, is probably a time since 1970, and is refused.
 _EPOCH_MIN: Final = 1e9
@@ -53,7 +50,7 @@ def read_call(
     options: dict[str, Any],
     wall: Callable[[], float],
     warn: Warn = warn_in_process,
-) -> tuple[str, NewTask]:
+) -> tuple[str, Submission]:
     """Return the task's name and the submission for the arguments of `submit`.
 
     `options` mixes the options of `submit` with the function's keyword arguments. The former are removed from it.
@@ -103,24 +100,29 @@ def new_task(
     unique: bool | str | int | uuid.UUID = False,
     debounce: Duration | None = None,
     expires: Duration | datetime.datetime | None = None,
-) -> NewTask:
+) -> Submission:
     """Check and encode one submission. Its `packed` may be too large for a request.
 
-    `checks` enables the validation of new input, such as pydantic's constraints outside a model. `warn` gets a warning
-    for each argument that encoding would change. Both are positional-only, so that no option of a user can set them.
+    `checks` enables the validation of new input, such as pydantic's constraints outside a model. `warn` gets their
+    findings. Both are positional-only, so that no option of a user can set them.
 
     Raises:
-        BadRequest: An option is invalid, or the arguments do not fit the definition.
+        BadRequest: An option is invalid, or an argument does not fit the definition or would not arrive equal.
     """
-    task = NewTask(new_task_id() if id is None or id == "" else valid_task_id(id))
-    task.packed = pack_arguments(name, args, kwargs)
-    if len(task.packed) > COMPARED_BYTES_MAX and (id or unique or debounce is not None or _may_have_key(definition)):
-        _drop_marks(task, name, warn)
-    if definition is not None:
-        _check(task, definition.signature, args, kwargs, warn if checks else None)
+    task = Submission(new_task_id() if id is None or id == "" else valid_task_id(id))
+    if definition is None:
+        noted = noted_arguments(f"task {name}", args, kwargs)
+    else:
+        noted = definition.signature.pack_arguments(args, kwargs)
+        # Decode the arguments as a worker will.
+        definition.signature.read(noted, checks=checks, warn=warn if checks else None)
+        task.is_checked = True
         task.parameters = definition.signature.parameter_list if args else ""
-    elif checks and (has_timestamp(task.packed) or not _PLAIN.issuperset(map(type, (*args, *kwargs.values())))):
-        report_changes(warn, f"the arguments of task {name}", (args, kwargs), None)
+    task.packed = without_notes(noted)
+    # The leader compares arguments of this size by their bytes, which the marks of equal values may change.
+    if len(task.packed) > COMPARED_BYTES_MAX and (id or unique or debounce is not None or _may_have_key(definition)):
+        task.packed = without_marks(task.packed)
+    task.noted = noted if len(noted) != len(task.packed) else b""
     if (scope := scope_var.get()) is not None:
         task.trace = scope.trace_id + scope.span_id
         task.headers = dict(scope.headers) if scope.headers else None
@@ -177,43 +179,8 @@ def valid_task_id(task_id: object, characters_max: int = _ID_CHARACTERS_MAX) -> 
     return text
 
 
-def _check(
-    task: NewTask, signature: TaskSignature, args: Sequence[Any], kwargs: Mapping[str, Any], warn: Warn | None
-) -> None:
-    """Decode the arguments as a worker will, and set `task.is_checked` if they fit.
-
-    Without `warn`, the validation of new input is skipped, because the arguments predate it.
-    """
-    try:
-        arrived = signature.read(task.packed, checks=warn is not None, warn=warn)
-    except BadRequest as error:
-        # An error with the fact `warning` is a refused warning, which is raised for any size.
-        if len(task.packed) <= INLINE_BYTES_MAX or "warning" in error.facts:
-            raise
-        signature.bind(args, kwargs)
-        return  # a large argument of the wrong type fails later, in the run
-    task.is_checked = True
-    # The given values, in the order of the parameters in `arrived`.
-    sent = [*args, *map(kwargs.get, [*arrived][len(args) :])] if kwargs else [*args]
-    if warn is not None and may_differ(sent, [*arrived.values()], task.packed):
-        for key, value in signature.bind(args, kwargs).items():
-            if may_differ(value, arrived[key], task.packed):
-                signature.report_changes(warn, key, value)
-
-
 def _may_have_key(definition: TaskDefinition | None) -> bool:
     return definition is None or bool(definition.limits.has_unique_or_expiry)
-
-
-def _drop_marks(task: NewTask, name: str, warn: Warn) -> None:
-    """Remove the marks of unset model fields from very large arguments, and warn if there were any.
-
-    The leader compares arguments of this size by their bytes, which the marks of equal values may change.
-    """
-    if (unmarked := without_marks(task.packed)) != task.packed:
-        detail = "above 1 MiB, a submission that may have a key sets every field of its models, so split the work"
-        warn(MODEL_CHANGES, f"the arguments of task {name}", detail)
-        task.packed = unmarked
 
 
 def _set_merge_and_expiry(

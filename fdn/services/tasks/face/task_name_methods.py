@@ -97,7 +97,7 @@ class TaskNameMethods(Handle):
         warn = self._port.warnings.warn_or_refuse
         # This only checks and encodes the arguments, and submits nothing. True is `checks`.
         new = new_task(name, definition, valid_arguments(args), kwargs or {}, self._port.wall, True, warn)
-        if len(new.packed) > INLINE_BYTES_MAX:
+        if len((await self._sender.choose_form(new)).packed) > INLINE_BYTES_MAX:
             raise BadRequest(f"the arguments of a schedule of {name} exceed 16 KiB", hint="pass a key to the data")
         given = NewSchedule(valid_task_id(id), new.packed, timing.cron, timezone, timing.every_s, new.is_checked)
         given.headers = new.headers

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
 import msgspec
 
 from fdn.errors import BadRequest, Cancelled, DeadlineExceeded, Denied, NotFound, from_wire
-from fdn.messages.lossy_values import report_changes
 from fdn.runner.slot_lending import with_lent_slot
 from fdn.services.tasks.face.definition import definition_of
 from fdn.services.tasks.face.submission import new_task, new_task_id, valid_task_id
@@ -38,6 +37,7 @@ from fdn.services.tasks.value_encoding import pack_value
 from fdn.system_requests.handle import Handle
 from fdn.system_requests.typed import Port
 from fdn.values.durations import Duration, to_seconds
+from fdn.values.type_notes import always_note
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -170,11 +170,9 @@ class TaskRun(Handle, Generic[_R]):
             Conflict: The workflow has ended.
             NotFound: No such workflow is stored.
         """
-        signal_id, packed = new_task_id() if id is None else valid_task_id(id), pack_value(f"the signal {name}", value)
-        report_changes(self._port.warnings.warn, f"signal {name} of workflow {self.name}", value, None)
-        await self._sender.send_request(
-            SignalWorkflow(self.name, self.id, name, signal_id, packed, self._start(start), reopen)
-        )
+        signal_id = new_task_id() if id is None else valid_task_id(id)
+        packed, first = await self._encode(f"the signal {name}", value, start)
+        await self._sender.send_request(SignalWorkflow(self.name, self.id, name, signal_id, packed, first, reopen))
 
     @overload
     async def update(
@@ -224,9 +222,9 @@ class TaskRun(Handle, Generic[_R]):
             DeadlineExceeded: No answer has arrived within `timeout`. The update stays stored.
             NotFound: No such workflow is stored.
         """
-        update_id, packed = new_task_id() if id is None else valid_task_id(id), pack_value(f"the update {name}", value)
-        report_changes(self._port.warnings.warn, f"update {name} of workflow {self.name}", value, None)
-        request = UpdateWorkflow(self.name, self.id, name, update_id, packed, self._start(start))
+        update_id = new_task_id() if id is None else valid_task_id(id)
+        packed, first = await self._encode(f"the update {name}", value, start)
+        request = UpdateWorkflow(self.name, self.id, name, update_id, packed, first)
         hint = f"the update stays stored; repeat it with id={update_id!r} to get its answer"
         return await with_lent_slot(self._await_reply(request, f"the update {name}", returns, timeout, hint))
 
@@ -267,6 +265,12 @@ class TaskRun(Handle, Generic[_R]):
     async def steps(self) -> list[StepInfo]:
         """Return the history of a workflow, ordered by start time."""
         return await self._sender.send_request(ListSteps(self.name, self.id))
+
+    async def _encode(self, what: str, value: Any, start: Sequence[Any] | None) -> tuple[bytes, NewTask | None]:
+        """Return the stored form of a signal's or an update's value, and the submission for `start=`."""
+        packed = pack_value(what, value, always_note)
+        first = self._start(start)
+        return await self._sender.stored_form(packed), first and await self._sender.choose_form(first)
 
     def _start(self, args: Sequence[Any] | None) -> NewTask | None:
         if args is not None and not isinstance(args, tuple | list):
@@ -323,6 +327,6 @@ class TaskRun(Handle, Generic[_R]):
 
 
 def _plain(packed: bytes) -> Any:
-    from fdn.messages.payloads import PLAIN  # here, so that a script that only submits need not import it
+    from fdn.messages.payloads import decode  # here, so that a script that only submits need not import it
 
-    return PLAIN.decode(packed)
+    return decode(msgspec.Raw(packed))

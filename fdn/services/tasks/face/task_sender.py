@@ -42,10 +42,11 @@ from fdn.services.tasks.requests import (
     SubmitTasks,
     TaskEnd,
 )
-from fdn.services.tasks.value_encoding import chunks_of, file_of, join_file_chunks, outline_of
+from fdn.services.tasks.value_encoding import Submission, choose_form, chunks_of, join_file_chunks, move_to_file
 from fdn.services.tasks.warning_rejections import accept_warning
 from fdn.system_requests.retry import with_retries
 from fdn.system_requests.typed import Port, Request
+from fdn.values.type_notes import may_have_notes, without_notes
 
 __all__ = ("TaskSender",)
 
@@ -66,7 +67,7 @@ _BATCH_BYTES_MAX: Final = 512 * 1024
 # The futures of the waiting callers, by task id.
 _Waiters = dict[str, list["asyncio.Future[TaskEnd]"]]
 # a task, the future of its stored id, and whether its id is generated
-_Submission = tuple[NewTask, "asyncio.Future[str]", bool]
+_Queued = tuple[NewTask, "asyncio.Future[str]", bool]
 
 
 class TaskSender:
@@ -76,7 +77,7 @@ class TaskSender:
         self._port = port
         # By task name. A name is present here, or in `_waits`, exactly while a background task is due to send its
         # entries.
-        self._submissions: dict[str, list[_Submission]] = {}
+        self._submissions: dict[str, list[_Queued]] = {}
         # the running uploads of queued submissions, by the future of the stored id
         self._uploads: dict[asyncio.Future[str], asyncio.Task[None]] = {}
         # the early wait of each task in the batch just sent, or None without one; by name and id
@@ -136,7 +137,7 @@ class TaskSender:
     def enqueue(self, name: str, task: NewTask, has_generated_id: bool = False) -> "asyncio.Future[str]":
         """Queue a task behind its name's earlier submissions on an asyncio port. Return the future of its stored id."""
         stored: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        if len(task.packed) > INLINE_BYTES_MAX:
+        if _size_of(task) > INLINE_BYTES_MAX:
             has_generated_id = False  # a large task gets no early wait
             upload = self._uploads[stored] = self._background.spawn(self._upload_queued(name, task, stored))
             upload.add_done_callback(lambda _: self._uploads.pop(stored))
@@ -152,19 +153,42 @@ class TaskSender:
         if earlier := self._submissions.get(name):
             await asyncio.wait([stored for _, stored, _ in earlier])
         for task in tasks:
-            if len(task.packed) > INLINE_BYTES_MAX:
+            if _size_of(task) > INLINE_BYTES_MAX:
                 await self._upload(name, task)
         ids = []
         for start, end in _batches(tasks):
-            ids += await self.send_request(SubmitTasks(name, list(tasks[start:end])))
+            ids += await self._send_tasks(name, tasks[start:end])
         return ids
+
+    async def stored_form(self, packed: bytes) -> bytes:
+        """Return a value with its notes if the cluster may store them, and otherwise its plain form."""
+        return packed if not may_have_notes(packed) or await self._may_note() else without_notes(packed)
+
+    async def choose_form(self, task: NewTask) -> NewTask:
+        """Give a submission the arguments that the cluster may store, and return it."""
+        return choose_form(task, _is_undecided(task) and await self._may_note())
+
+    async def _may_note(self) -> bool:
+        """Ask the cluster's gate. Like a request, that outlasts the loss of a client's node."""
+        return await with_retries(
+            self._port.may_note,
+            _BACKOFF_S,
+            when=lambda error: isinstance(error, Unreachable),
+            tries_max=1 + _LOST_NODES_MAX,
+            clock=self._port,
+        )
+
+    async def _send_tasks(self, name: str, tasks: Sequence[NewTask]) -> list[str]:
+        for task in filter(_is_undecided, tasks):
+            await self.choose_form(task)
+        return await self.send_request(SubmitTasks(name, list(tasks)))
 
     async def _upload(self, name: str, task: NewTask) -> None:
         """Move a task's large arguments into a stored file."""
-        task.file = file_of(task.packed)
-        for index, data in chunks_of(task.packed):
-            await self.send_request(PutTaskChunk(name, task.file, index, data))
-        task.packed = outline_of(task.packed)
+        content = move_to_file(task, _is_undecided(task) and await self._may_note())
+        if task.file is not None:
+            for index, data in chunks_of(content):
+                await self.send_request(PutTaskChunk(name, task.file, index, data))
 
     async def _upload_queued(self, name: str, task: NewTask, stored: "asyncio.Future[str]") -> None:
         try:
@@ -226,7 +250,7 @@ class TaskSender:
             for _, stored, _ in self._submissions.pop(name):
                 stored.cancel()
 
-    async def _send_with_waits(self, name: str, batch: list[_Submission]) -> None:
+    async def _send_with_waits(self, name: str, batch: list[_Queued]) -> None:
         """Send a batch, with an early wait if the submitters of the previous batch would have used one."""
         loop = asyncio.get_running_loop()
         ids = [task.id for task, _, has_generated_id in batch if has_generated_id]
@@ -249,12 +273,12 @@ class TaskSender:
         for early in filter(None, unused):
             early.cancel()  # which also keeps the error of a failed poll out of the log
 
-    async def _send_batch(self, name: str, batch: list[_Submission]) -> None:
+    async def _send_batch(self, name: str, batch: list[_Queued]) -> None:
         """Submit a batch, and resolve the future of each submission."""
         failure: Exception | None = None
         ids = [""] * len(batch)
         try:
-            ids = await self.send_request(SubmitTasks(name, [task for task, _, _ in batch]))
+            ids = await self._send_tasks(name, [task for task, _, _ in batch])
         except Exception as error:
             failure = error
         # bisect the batch, so that only the refused tasks fail
@@ -332,6 +356,16 @@ def _settle(future: "asyncio.Future[Any]", outcome: object) -> None:
         future.set_result(outcome)
 
 
+def _is_undecided(task: NewTask) -> bool:
+    """Return whether a submission has two forms, between which `choose_form` has yet to choose."""
+    return isinstance(task, Submission) and bool(task.noted)
+
+
+def _size_of(task: NewTask) -> int:
+    """Return the size of the larger form of a submission's arguments."""
+    return len((isinstance(task, Submission) and task.noted) or task.packed)
+
+
 def _batches(tasks: Sequence[NewTask]) -> Iterator[tuple[int, int]]:
     """Split tasks into batches that fit one request, and yield the start and end index of each."""
     start = size = 0
@@ -339,7 +373,7 @@ def _batches(tasks: Sequence[NewTask]) -> Iterator[tuple[int, int]]:
         if place - start == PAGE_MAX or size > _BATCH_BYTES_MAX:
             yield start, place
             start, size = place, 0
-        size += len(task.packed) + len(task.parameters)
+        size += _size_of(task) + len(task.parameters)
         size += len(msgspec.msgpack.encode(task.filled)) if task.filled else 0
     if tasks:
         yield start, len(tasks)

@@ -20,6 +20,7 @@ from fdn.services.tasks.context import TaskContext
 from fdn.services.tasks.messages import RunReport, TaskGrant
 from fdn.services.tasks.requests import TaskProgress
 from fdn.services.tasks.settings import TaskSettings
+from fdn.values.type_notes import always_note
 from fdn.warnings.log import WarningLog
 
 __all__ = ("HeldRun", "RunInterrupted", "RunnerHost")
@@ -46,6 +47,7 @@ class RunnerHost:
         worker: The client worker that has declared a runner's options, as the access rules name it; or empty.
         is_draining: Returns whether the node drains.
         begins_steps: Returns whether a step or an undo of a workflow may begin on this node.
+        may_note: Returns whether the cluster may store values with notes.
     """
 
     node: str
@@ -65,6 +67,7 @@ class RunnerHost:
     worker: str = ""
     is_draining: Callable[[], bool] = lambda: False
     begins_steps: Callable[[], bool] = lambda: True
+    may_note: Callable[[], bool] = always_note
 
     async def is_caused_by_stop(self, error: BaseException) -> bool:
         """Return whether an error tells that the signal which stops this node has also ended a run's subprocess."""

@@ -59,7 +59,7 @@ from fdn.services.tasks.face.definition import TaskDefinition
 from fdn.services.tasks.face.retries import next_arguments
 from fdn.services.tasks.messages import ISOLATED_FROM_CRASHES, PULL_WAIT_S, PullReply, RunReport, TaskGrant
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, STEP_BYTES_MAX, StoredFile, TaskProgress
-from fdn.services.tasks.value_encoding import chunks_of, file_of, join_file_chunks, outline_of, pack_value, too_large
+from fdn.services.tasks.value_encoding import chunks_of, file_of, join_file_chunks, outline_of, too_large
 from fdn.services.tasks.worker.context_registry import register_context
 from fdn.services.tasks.worker.deadlocks import DeadlockDetector
 from fdn.services.tasks.worker.execution import function_of, limits_of, reporter, slots_of
@@ -525,8 +525,7 @@ class TaskRunner:
             if run.is_ending:  # the function has caught its cancellation, so its result may be partial
                 return RunReport(grant.token, "stopped")
             is_called, has_returned = False, True
-            self._sample(result)
-            report = await self._result_report(grant.token, pack_value(f"the result of task {self._name}", result))
+            report = await self._result_report(grant.token, self._signature.pack_result(result, self._host.may_note))
         except RunInterrupted as end:
             return end.report
         except BaseException as error:
@@ -572,10 +571,6 @@ class TaskRunner:
         """Report arguments that do not fit this node's function. The leader decides whether the task fails."""
         _log.info("task %s %s: %s", self._name, grant.id, error.message, extra={"task": self._name})
         return RunReport(grant.token, "failed", _encode(to_wire(error, node=self._host.node)), is_misfit=True)
-
-    def _sample(self, result: Any) -> None:
-        if type(result) is not msgspec.Raw:  # a workflow and a client's worker have encoded their results
-            self._signature.sample_result(self._host.warnings.warn, result)
 
     def _read(self, packed: bytes, grant: TaskGrant) -> dict[str, Any]:
         warn = self._host.warnings.warn if grant.is_unvalidated else None
@@ -650,7 +645,7 @@ class TaskRunner:
         """Return the new arguments of a retry, which are empty without a change, and their parameter list."""
         if isinstance(error, RetryAfter):
             packed = self._signature.rebind(packed, grant.parameters)
-        return next_arguments(self._definition, error, packed), self._signature.parameter_list
+        return next_arguments(self._definition, error, packed, self._host.may_note), self._signature.parameter_list
 
     def _failure_report(self, grant: TaskGrant, error: BaseException, *, may_retry: bool) -> RunReport:
         """Log an error, and return its report: `crashed`, `retry` with a backoff, or `failed`."""
@@ -659,7 +654,7 @@ class TaskRunner:
             _log.error("task %s %s crashed: %s", self._name, grant.id, error.message, extra=fields)
             return RunReport(grant.token, "crashed", error.message.encode(errors="replace"))
         drop_own_frames(error, allow_empty=may_retry)  # a worker process's traceback is in the exception's notes
-        body = to_wire(error, node=self._host.node)
+        body = to_wire(error, node=self._host.node, may_note=self._host.may_note)
         if may_retry and "traceback" not in body:  # the wire form of an `fdn.Error` has none
             tail = traceback_text(error).encode(errors="replace")[-TRACEBACK_BYTES_MAX:]
             body["traceback"] = tail.decode(errors="ignore")

@@ -141,7 +141,7 @@ async def test_new_arguments_replace_all_variable_arguments(place):
         ({"args": [5]}, "do not fit"),
         ({"kwargs": {"too": "b"}}, "do not fit"),
         ({"args": "abc"}, "takes a tuple"),
-        ({"args": [object()]}, "the arguments of RetryAfter"),
+        ({"args": [object()]}, "argument 1 of RetryAfter"),
         ({"args": ["b" * 300_000]}, "submit a new task"),
     ],
 )
