@@ -3,7 +3,7 @@
 A *program* is an external ZeroMQ application. For each kind of program socket, the bridge opens the matching *typed
 socket*, such as a ROUTER for a REQ, and converts its messages. A *tunnel* passes bytes unchanged.
 
-Each socket has an `fdn.Client` of its own, and uses only its public methods. So the client provides failover, credit,
+Each socket has an `fdn.Client` of its own, which receives plain forms. The client provides failover, credit,
 leases and keys, and a flooded or blocked socket delays no other socket's connection.
 
 - `fdn.bridge.bridge_lifecycle` starts and stops all sockets.

@@ -51,6 +51,7 @@ async def run_bridge(
         # The clients connect first, so that a bridge without a cluster takes no message from a program.
         clients = [await stack.enter_async_context(contextlib.aclosing(new_client())) for _ in described]
         for client in clients:
+            client._receive_plain_forms()
             await client.connect(wait=client.timeout)
         stacks = [await stack.enter_async_context(contextlib.AsyncExitStack()) for _ in described]
         affinity = Affinity(described)

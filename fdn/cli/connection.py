@@ -35,12 +35,13 @@ _NO_NODE_HINT = "start a cluster (fdn up), or name a node that runs: --join HOST
 
 
 @contextlib.contextmanager
-def connected(invocation: Invocation, *, reconnect: bool = False) -> Iterator["Client"]:
+def connected(invocation: Invocation, *, reconnect: bool = False, keeps_types: bool = False) -> Iterator["Client"]:
     """Yield a client connected to the first reachable target. `--timeout` bounds all attempts together.
 
     Args:
         invocation: The command's global options.
         reconnect: Fail over to another member when the connection is lost. Long-running commands need this.
+        keeps_types: Receive values with their type notes, for the application's code. A display needs the plain forms.
 
     Raises:
         Unreachable: No target is reachable. The message names each target and its failure.
@@ -68,6 +69,8 @@ def connected(invocation: Invocation, *, reconnect: bool = False) -> Iterator["C
             key_file=settings.key_file,
             **strictness,
         )
+        if not keeps_types:
+            client._receive_plain_forms()
         try:
             client.connect()
         except (Unreachable, DeadlineExceeded, ConfigError, Denied, VersionMismatch) as error:

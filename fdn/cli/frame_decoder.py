@@ -11,6 +11,7 @@ import msgpack
 
 from fdn.transports.wire.batch import META_BYTES_MAX, TO_LENGTH_MAX, WIRE_VERSION
 from fdn.transports.wire.envelope import Kind, MetaKey
+from fdn.values.type_notes import without_notes
 
 __all__ = ("explain_frame",)
 
@@ -19,6 +20,7 @@ _META_KEYS_MAX: Final = 64
 _ENVELOPES_MAX: Final = 65_535
 # The first octet of a MessagePack array with a 32-bit length.
 _ARRAY32: Final = 0xDD
+_OPTIONS: Final = {"strict_map_key": False, "unicode_errors": "surrogateescape"}
 _UNREADABLE: Final = (ValueError, TypeError, msgpack.UnpackException)
 
 
@@ -69,14 +71,18 @@ class _Reader:
     def __init__(self, frame: bytes) -> None:
         # Offsets count the version octet, which the unpacker does not get. So they begin at 1, here and in `at`.
         self.field_at, self.field = 1, ""
-        self.unpacker: Any = msgpack.Unpacker(
-            strict_map_key=False, unicode_errors="surrogateescape", max_buffer_size=max(len(frame), 1)
-        )
+        self.unpacker: Any = msgpack.Unpacker(**_OPTIONS, max_buffer_size=max(len(frame), 1))
+        self._frame = frame
         self.unpacker.feed(frame[1:])
 
     @property
     def at(self) -> int:
         return int(self.unpacker.tell()) + 1
+
+    def without_notes(self, start: int, value: Any) -> Any:
+        """Return the value that was just read from `start` on, with each noted value replaced by its body."""
+        packed = self._frame[start : self.at]
+        return value if (plain := without_notes(packed)) == packed else msgpack.unpackb(plain, **_OPTIONS)
 
 
 def _envelope(reader: _Reader) -> dict[str, Any]:
@@ -94,6 +100,8 @@ def _envelope(reader: _Reader) -> dict[str, Any]:
         # Store the field's offset and name in the reader, and keep the offset in the local `field_at` too.
         reader.field_at, reader.field = field_at, _ = reader.at, name
         value = reader.unpacker.unpack()
+        if name == "body":
+            value = reader.without_notes(field_at, value)
         if index >= len(_FIELDS):
             continue  # a field of a later version, which the specification says to ignore
         decoded[name] = value

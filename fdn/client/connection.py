@@ -179,6 +179,7 @@ class ClientConnection:
         received: The number of received envelopes.
         failed_rounds: The number of failed rounds.
         fallback_cluster: The name to try if the first nodes refuse the cluster's name, or empty.
+        reads_notes: Whether the node may send noted values. It applies from the next handshake on.
         on_node_keys: Takes the node's reports of the cluster's node keys. None for a client without keys.
         changed: Fires when a channel becomes ready or is lost, and when a round has failed.
     """
@@ -206,6 +207,7 @@ class ClientConnection:
         self.failed_rounds = 0
         self.changed = Signal()
         self.fallback_cluster = ""
+        self.reads_notes = True
         self.known_cluster = KnownCluster(lambda text: emit(LogNotice(text, is_warning=True)))
         self.on_node_keys: Callable[[object], None] | None = None
         self._cluster = self._configured_cluster = cluster
@@ -521,7 +523,9 @@ class ClientConnection:
             identity=self._identity,
             channel=link.name,
             epoch=self._epoch,
-            features=client_features(reconnects=self._reconnect, has_keys=self.on_node_keys is not None),
+            features=client_features(
+                reconnects=self._reconnect, has_keys=self.on_node_keys is not None, reads_notes=self.reads_notes
+            ),
             former=link.former if link.is_former_named else None,
             store=self.known_cluster.store,
             now=now,

@@ -177,6 +177,10 @@ class Driver:
     def _set_up(self) -> None:
         """Create the sockets' manager and the subclass's own state. `__init__` calls this method last."""
 
+    def _receive_plain_forms(self) -> None:
+        """Make the node strip the type notes, as for a client in another language. Call it before connecting."""
+        self._core.connection.reads_notes = False
+
     def _direct_calls(self, make: "type[Driver]") -> "DirectCalls | None":
         """Return the direct calls, if the client makes any. Keep its class `make` for `_make_sibling` in any case."""
         # Creates a further client of the same cluster, with the same key.

@@ -30,10 +30,12 @@ _VERSIONS: Final = (1, 1)
 _HANDOVER: Final = "handover"
 
 
-def client_features(*, reconnects: bool, has_keys: bool) -> list[str]:
+def client_features(*, reconnects: bool, has_keys: bool, reads_notes: bool = True) -> list[str]:
     """Return the features that a client lists in its HELLO."""
     features = [FEATURE, CHUNKS, "paced_replies", DTYPES, "handled", "begun", "marks", "flows", "progress"]
-    features += "event_runs", "header_runs", "cast_runs", NOTES
+    features += "event_runs", "header_runs", "cast_runs"
+    if reads_notes:
+        features.append(NOTES)
     if reconnects:
         features.append(_HANDOVER)
     if has_keys:

@@ -1,6 +1,7 @@
 """The decoder of an annotation. A plain body takes msgspec's one pass, and a noted one is restored first."""
 
 import functools
+import re
 import typing
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -8,7 +9,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from fdn.messages.expectations import expectation_of
-from fdn.messages.json_forms.non_finite import may_have_non_finite
 from fdn.messages.model_decoder import BUILTINS
 from fdn.messages.pydantic_models import load_marked
 from fdn.values.type_notes import (
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 __all__ = ("TypedDecoder",)
 
+_may_have_non_finite: Final = re.compile(rb"NaN|Infinity").search
 _split_array: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _split_data: Final = msgspec.msgpack.Decoder(tuple[bytes, msgspec.Raw]).decode
 
@@ -70,7 +71,7 @@ class TypedDecoder:
         except msgspec.ValidationError:
             if may_have_notes(data):
                 return self._decode_nested(data)
-            if not may_have_non_finite(data):
+            if not _may_have_non_finite(data):
                 raise
         return self.convert(self._with_floats(self._decode_plain(data)), data)
 
@@ -84,7 +85,7 @@ class TypedDecoder:
         try:
             return self.convert(plain, data, restore)
         except msgspec.ValidationError:
-            if restore is not None or not may_have_non_finite(data):
+            if restore is not None or not _may_have_non_finite(data):
                 raise
         return self.convert(self._with_floats(plain), data)
 

@@ -24,6 +24,7 @@ import msgspec
 from fdn.events.patterns.grammar import ABSENT, PatternForm, field_of
 from fdn.events.patterns.sentences import FieldTest
 from fdn.messages.subject_matching import PatternTrie
+from fdn.values.wire_forms import wire_form
 
 __all__ = ("PatternMatch", "PatternMatcher")
 
@@ -212,7 +213,7 @@ class PatternMatcher:
 
 def _key(values: list[Any]) -> str:
     """Return the `by` values as one text. A key that is too long is cut, and ends with a digest."""
-    parts = [str(int(it) if isinstance(it, float) and it.is_integer() else it) for it in values]
+    parts = [str(int(it) if isinstance(it, float) and it.is_integer() else wire_form(it)) for it in values]
     key = parts[0] if len(parts) == 1 else ",".join(it.replace("\\", "\\\\").replace(",", "\\,") for it in parts)
     if len(key) <= _KEY_CHARACTERS_MAX:
         return key

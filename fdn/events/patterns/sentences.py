@@ -14,6 +14,7 @@ from fdn.errors import ConfigError
 from fdn.values.durations import NO_LIMIT_S
 from fdn.values.text import trim
 from fdn.values.units import AmbiguousValue, parse_duration, parse_long_duration, parse_number, parse_size
+from fdn.values.wire_forms import wire_form
 
 __all__ = ("AmbiguousSentence", "FieldTest", "SentenceReader")
 
@@ -64,11 +65,12 @@ class FieldTest(NamedTuple):
     written: str
 
     def passes(self, found: object) -> bool:
-        """Whether `found` satisfies the comparison. A message carries a `Decimal` or a `timedelta` as text."""
+        """Whether `found` satisfies the comparison. A `Decimal` or a `timedelta` may have come as text."""
         compare = _OPERATORS[self.sign]
         try:
             if type(self.value) in (int, float) and (number := self._number_of(found)) is not None:
                 return bool(compare(number, self.value))
+            found = wire_form(found)
             is_text = isinstance(found, str) and compare in (operator.eq, operator.ne)
             return bool(compare(found, self.written if is_text else self.value))
         except (TypeError, ValueError, ArithmeticError):

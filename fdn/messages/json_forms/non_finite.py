@@ -10,10 +10,9 @@ import msgspec
 
 from fdn.values.arrays import is_array, listed
 
-__all__ = ("NON_FINITE_TEXTS", "encode_json", "may_have_non_finite")
+__all__ = ("NON_FINITE_TEXTS", "encode_json")
 
 NON_FINITE_TEXTS: Final = frozenset(("NaN", "Infinity", "-Infinity"))  # `float` reads each of them
-may_have_non_finite: Final = re.compile(rb"NaN|Infinity").search  # whether MessagePack may hold such a text
 _NON_FINITE_FLOAT: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")  # a float 64 whose exponent has all its bits set
 
 

@@ -293,6 +293,7 @@ async def serve_as_client(
 
     authenticator = DashboardAuthenticator.of(settings, has_keys=bool(key_file), may_generate=True)
     client = Client(*seeds, cluster=cluster, key_file=key_file, timeout=timeout_s)
+    client._receive_plain_forms()
     async with contextlib.aclosing(ClientSource(client)) as source:
         server = DashboardServer(source, authenticator, settings)
         try:

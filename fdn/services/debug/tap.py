@@ -11,6 +11,7 @@ import msgspec
 from fdn.handlers.services import Method
 from fdn.scopes.context import scope_var
 from fdn.services.debug.traced_values import CallCondition, safe_preview
+from fdn.values.type_notes import without_notes
 
 __all__ = ("CallTap",)
 
@@ -94,7 +95,9 @@ class CallTap:
         arguments = dict(zip(self.method.signature.names, values, strict=False))
         if self._slot == "relay":  # a client or another cluster runs the handler: the node has only the message
             body = values[0].envelope.body
-            arguments = {"payload": msgspec.msgpack.decode(body) if isinstance(body, msgspec.Raw) else body}
+            arguments = {
+                "payload": msgspec.msgpack.decode(without_notes(body)) if isinstance(body, msgspec.Raw) else body
+            }
         holds = self._condition.evaluate(arguments)
         self.incomparable += holds is None
         if not holds or (left := next(self._left)) < 0:

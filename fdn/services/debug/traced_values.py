@@ -10,6 +10,7 @@ import decimal
 import enum
 import itertools
 import operator
+import pathlib
 import re
 import uuid
 from collections.abc import Callable, Iterator, Mapping
@@ -20,6 +21,7 @@ import msgspec
 from fdn.errors import BadRequest
 from fdn.runtime.diagnostics.log_ring import clipped
 from fdn.values.redaction import REDACTED, SECRET_WORDS, is_secret_name
+from fdn.values.wire_forms import wire_form
 
 __all__ = ("CallCondition", "safe_preview")
 
@@ -67,6 +69,8 @@ def safe_preview(value: Any, name: str = "", budget: Iterator[int] | None = None
         value = value.value
     if isinstance(value, decimal.Decimal | uuid.UUID | datetime.date | datetime.time):
         value = str(value)
+    if isinstance(value, datetime.timedelta | pathlib.PurePath):
+        value = wire_form(value)
     if isinstance(value, str):
         return REDACTED if _SECRET_TEXT.search(value[:1000]) else clipped(str(value), _CHARACTERS_MAX)
     if value is None or type(value) in (bool, float) or (type(value) is int and value.bit_length() < 64):

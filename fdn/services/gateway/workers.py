@@ -32,6 +32,7 @@ from fdn.scopes.background import TaskSet, cancel, cancel_all
 from fdn.scopes.context import current_scope
 from fdn.scopes.tracing import traceparent_of
 from fdn.services.gateway.bodies import write_json
+from fdn.values.type_notes import without_notes
 
 if TYPE_CHECKING:
     from fdn.assembly.kernel import Kernel
@@ -205,7 +206,7 @@ class PollingWorker(RemoteWorker):
     def _response_body(self, run: WorkerRun) -> dict[str, Any]:
         """Return the response body that describes a run to the HTTP worker."""
         # Encoding and decoding again yields a copy that consists of plain values.
-        body: dict[str, Any] = PLAIN.decode(encode_inline(run.body))
+        body: dict[str, Any] = PLAIN.decode(without_notes(encode_inline(run.body)))
         names, args = self._options.get("parameters", ()), body.get("args", ())
         # Pass positional arguments by name if the worker has listed its parameter names, and none collides.
         if 0 < len(args) <= len(names) and not body["kwargs"].keys() & names[: len(args)]:

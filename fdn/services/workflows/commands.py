@@ -196,7 +196,7 @@ def send_query(invocation: Invocation, /, task_id: str, query: str, name: str) -
 @click.pass_obj
 def export(invocation: Invocation, /, task_id: str, file: BinaryIO, name: str) -> None:
     """Write a workflow's arguments and history to a file, for fdn.testing.replay."""
-    with connected(invocation) as client:
+    with connected(invocation, keeps_types=True) as client:
         run = _run(client, task_id, name)
         history = run.export()
     file.write(history)

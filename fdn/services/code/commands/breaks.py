@@ -47,7 +47,7 @@ def breaks(
     from fdn.services.code.breaks.new_build import opened_build
     from fdn.services.code.commands.build_comparison import classify_findings, compare
 
-    with opened_build(build, apps) as opened, connected(invocation) as client:
+    with opened_build(build, apps) as opened, connected(invocation, keeps_types=True) as client:
         report = classify_findings(compare(client, opened, stored_max), allow, strict=strict)
     if invocation.is_json:
         invocation.emit(report)

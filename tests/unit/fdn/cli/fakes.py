@@ -95,6 +95,9 @@ class FakeClient:
     def __exit__(self, *exception: object) -> None:
         pass
 
+    def _receive_plain_forms(self) -> None:
+        pass
+
     def connect(self) -> None:
         if self.endpoint in self._world.refusals:
             raise self._world.refusals[self.endpoint]

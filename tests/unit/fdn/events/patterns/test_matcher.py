@@ -1,3 +1,8 @@
+import datetime
+import decimal
+import pathlib
+import uuid
+
 import pytest
 
 import fdn
@@ -22,3 +27,19 @@ def test_the_second_event_may_overtake_the_first_from_another_node(origin, at, m
     matcher.feed(fdn.Event("b", {"k": "7"}, origin), 0)
     matcher.feed(fdn.Event("a", {"k": 7.0}, "n1"), at)
     assert len(matcher.advance(100)) == missing
+
+
+@pytest.mark.parametrize(
+    ("value", "text"),
+    [
+        (uuid.UUID(int=7), str(uuid.UUID(int=7))),
+        (decimal.Decimal("19.90"), "19.90"),
+        (datetime.datetime(2030, 1, 31, 12), "2030-01-31T12:00:00"),
+        (datetime.timedelta(seconds=90), "PT90S"),
+        (pathlib.Path("a/b"), "a/b"),
+    ],
+)
+def test_a_value_and_its_text_pass_the_same_tests_and_share_a_key(value, text):
+    matcher = PatternMatcher("p", parse_pattern(f"a where k == '{text}' 2 times within 1m by k"), 10)
+    matcher.feed(fdn.Event("a", {"k": value}, "n1"), 0)
+    assert [it.key for it in matcher.feed(fdn.Event("a", {"k": text}, "n1"), 1)] == [text]
