@@ -10,3 +10,11 @@ def leave_unconfirmed(cluster, count):
         identity = establish_identity(f"n{number}", str(cluster.folder / f"n{number}.data"))
         identity.confirm(OLDEST_VERSION)
         identity.release()
+
+
+async def restart_unconfirmed(cluster, name):
+    """Restart the only node of a virtual `Cluster` as if it had been upgraded, and return it."""
+    identity = cluster[name]._identity
+    await cluster.stop(name)
+    identity.confirm(OLDEST_VERSION)
+    return await cluster.start(name)

@@ -25,12 +25,11 @@ from fdn.events.interests import LINK_GROUP_PREFIX
 from fdn.events.pubsub import Events
 from fdn.events.queue import Delivery
 from fdn.events.subscriptions import Subscription, meta_to_forward
-from fdn.messages.payloads import PLAIN
 from fdn.messages.subject_matching import PatternTrie
 from fdn.runtime.data.send_options import clusters_of, key_of
 from fdn.scopes.background import cancel_all, done_within, run_all, start_task
 from fdn.services.federation.export_summary import check_hop
-from fdn.services.federation.gateway_client import FederationClient
+from fdn.services.federation.gateway_client import ENCODED, FederationClient, inlined
 from fdn.services.federation.reverse_tunnel import TunnelHost
 from fdn.settings.federation import FederationSettings
 from fdn.transports.wire.envelope import Envelope, MetaKey
@@ -144,7 +143,7 @@ class EventForwarder:
     def _subscribe(self, pattern: str) -> None:
         events, group = self._host.events, LINK_GROUP_PREFIX + self._link
         subscription = events.add(
-            pattern, None, queue=group, policy="wait", queue_max=None, concurrency=1, decoder=PLAIN
+            pattern, None, queue=group, policy="wait", queue_max=None, concurrency=1, decoder=ENCODED
         )
         self._subscriptions.append(subscription)
         self._patterns.add(pattern, pattern)
@@ -236,7 +235,7 @@ class EventForwarder:
         subscription._take_receipt()
         meta = meta_to_forward(event) | self._routing_meta(delivery.envelope)
         try:
-            wait_stored = await connection.forward_event(event.subject, event.payload, meta, outgoing.id)
+            wait_stored = await connection.forward_event(event.subject, inlined(event.payload), meta, outgoing.id)
         except DeadlineExceeded as stall:
             if subscription.full:  # a stalled receiver must not stop this cluster's publishers
                 self._shed(stall.message)

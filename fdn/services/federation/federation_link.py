@@ -35,7 +35,7 @@ from fdn.errors import DeadlineExceeded, Error, Unreachable, to_wire
 from fdn.handlers.jobs import STREAMED, CallJob
 from fdn.handlers.request_stream import RequestItems
 from fdn.messages.offers import Beyond, Offer, cut_marker
-from fdn.messages.payloads import PLAIN, decode, encode
+from fdn.messages.payloads import encode
 from fdn.registry.instance import Instance
 from fdn.registry.match_expressions import resolve_names
 from fdn.runtime.data.send_options import clusters_of
@@ -44,7 +44,7 @@ from fdn.scopes.background import TaskSet, cancel_all, start_task
 from fdn.scopes.context import current_meta
 from fdn.services.federation.event_forwarder import EventForwarder, EventHost
 from fdn.services.federation.export_summary import EXPORTS, ExportedService, ExportSummary, check_hop, imported
-from fdn.services.federation.gateway_client import FederationClient
+from fdn.services.federation.gateway_client import ENCODED, FederationClient, accepted, inlined
 from fdn.services.federation.reverse_tunnel import ReverseGateway, ReverseTunnel, TunnelHost
 from fdn.settings.federation import FederationSettings
 from fdn.transports.wire.envelope import MetaKey
@@ -313,7 +313,7 @@ class FederationLink:
         if isinstance(match := (envelope.meta or {}).get(MetaKey.MATCH), str):
             here = Instance(self._service_of(envelope.to), self._host.node, self._host.node_name)
             meta[int(MetaKey.MATCH)] = resolve_names(match, here)
-        payload = decode(envelope.body, PLAIN)
+        payload = inlined(envelope.body)
         self.calls += 1
         try:
             if not isinstance(job, CallJob):
@@ -341,14 +341,14 @@ class FederationLink:
         sender, incoming = job.sender, job.incoming
         # neither side streams: a caller that accepts a streamed reply sends a flow-control window
         if sender is None or (incoming is None and MetaKey.WINDOW not in (job.envelope.meta or {})):
-            return await connection.ask(target, payload, left_s, meta)
-        items = None if incoming is None else RequestItems(incoming, PLAIN)
+            return accepted(await connection.ask(target, payload, left_s, meta), self._host.may_note)
+        items = None if incoming is None else (inlined(it) async for it in RequestItems(incoming, ENCODED))
         async with connection.forward_stream(target, payload, items, left_s, meta) as reply:
             if incoming is not None:
                 incoming.open()
             try:
                 async for item in reply:
-                    body = encode(item)
+                    body = accepted(item, self._host.may_note)
                     # the handler has replied with one value instead of a stream
                     if reply.one:
                         return body

@@ -3,26 +3,47 @@
 It uses only the configured remote gateways, because other remote nodes may be unreachable from here. When its
 connection is lost, everything in flight fails at once, and the next message dials again. Only the clients of a reverse
 tunnel reconnect by themselves, and keep their services.
+
+Payloads pass through a gateway encoded, so they keep their type notes. The client's send queue removes the notes that
+the remote cluster does not accept, and `accepted` those that this cluster does not.
 """
 
 from collections.abc import AsyncIterable, Awaitable, Callable, Mapping
 from typing import Any, Final, TypeVar
 
+import msgspec
+
+from fdn.calls.client_workers import inline_body
 from fdn.client.client import Client
 from fdn.client.client_operations import Steps
 from fdn.client.connection import Phase
 from fdn.client.pending import Pending
 from fdn.client.signals import Wait
 from fdn.client.streams import ClientStream
+from fdn.client.typed import node_body
 from fdn.errors import DeadlineExceeded, Error, Unreachable
+from fdn.messages.payloads import decoder_of
+from fdn.runtime.data.outlets import body_without_notes
 from fdn.scopes.context import DEADLINE_S_MAX
+from fdn.transports.parcel import Body
 
-__all__ = ("FederationClient",)
+__all__ = ("ENCODED", "FederationClient", "accepted", "inlined")
 
 T = TypeVar("T")
 _POLL_S: Final = 0.05
 _CONNECT_S_MAX: Final = 60.0
 _STORE_TIMEOUT_S: Final = 30.0  # for a remote stream, including the wait behind earlier events
+ENCODED: Final = decoder_of(msgspec.Raw)  # leaves a body as it is
+
+
+def inlined(body: Body) -> msgspec.Raw:
+    """Return a body without attachments, which a client cannot send, and a tunnel's request cannot hold."""
+    return body if isinstance(body, msgspec.Raw) else msgspec.Raw(inline_body(body))
+
+
+def accepted(body: Body, may_note: Callable[[], bool]) -> Body:
+    """Return a body from another cluster in the form that every member of this cluster reads."""
+    return body if may_note() else body_without_notes(body)
 
 
 class FederationClient(Client):
@@ -51,13 +72,12 @@ class FederationClient(Client):
         """Return whether this client serves a name."""
         return name in self._core.receivers.services
 
-    async def ask(self, target: str, payload: Any, left_s: float, meta: Mapping[int, Any]) -> Any:
+    async def ask(self, target: str, payload: Any, left_s: float, meta: Mapping[int, Any]) -> Body:
         """Forward a call with one reply. `left_s` is the time until its deadline."""
-        return await self._run_steps(
-            self._operations.call(
-                target, payload, timeout=left_s, headers=None, retry=None, channel="data", send_options=meta
-            )
+        call = self._operations.call_encoded(
+            target, payload, timeout=left_s, headers=None, retry=None, channel="data", send_options=meta
         )
+        return node_body(await self._run_steps(call))
 
     def forward_stream(
         self, target: str, payload: Any, items: AsyncIterable[Any] | None, left_s: float, meta: Mapping[int, Any]
@@ -73,7 +93,7 @@ class FederationClient(Client):
             send_options=meta,
             total_timeout_s=left_s,
         )
-        return ClientStream(self, opening, items, left_s)
+        return ClientStream(self, opening, items, left_s, node_body)
 
     async def forward_cast(self, target: str, payload: Any, meta: Mapping[int, Any]) -> None:
         """Forward a cast."""

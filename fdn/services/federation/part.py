@@ -59,6 +59,7 @@ class Federation(Part):
         self.caller = kernel.caller
         self.streams = kernel.streams
         self.events = kernel.events
+        self.may_note = kernel.identity.may_note
         self._dispatcher = kernel.dispatcher
         self._links: Mapping[str, FederationLink] = {}
         # the link that provides each imported service, by local name

@@ -21,6 +21,8 @@ from collections.abc import AsyncIterable, AsyncIterator, Callable, Mapping, Seq
 from types import TracebackType
 from typing import Any, Final, Protocol
 
+import msgspec
+
 from fdn.calls.caller import Caller
 from fdn.calls.retry import Retry
 from fdn.calls.stream_calls import OpenCall, StreamCaller
@@ -30,8 +32,9 @@ from fdn.runtime.data.send_options import SendOptions, clusters_of, options_from
 from fdn.scopes.background import cancel_all, start_task
 from fdn.scopes.context import forwarded_scope, scope_var
 from fdn.services.federation.export_summary import EXPORTS, GATE_PREFIX, ExportSummary, ServiceFilter
-from fdn.services.federation.gateway_client import FederationClient
+from fdn.services.federation.gateway_client import ENCODED, FederationClient, accepted, inlined
 from fdn.settings.federation import FederationSettings
+from fdn.transports.parcel import Body
 from fdn.transports.wire.envelope import MetaKey
 
 __all__ = ("ReverseGateway", "ReverseTunnel", "TunnelHost")
@@ -43,6 +46,10 @@ _GATE_TIMEOUT_S: Final = 5.0  # for the gate's handshakes and registrations
 _GATE_CONCURRENCY: Final = 1024  # concurrent calls from the remote side
 _CAST_S: Final = 30.0  # the timeout for sending a cast on from the gate
 _IS_CAST: Final = "cast"  # the key in a request's meta that makes the gate cast
+# The gate's requests: the target, the payload, the meta, the seconds left, and whether items follow.
+_CALL: Final = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw, Any, float])
+_STREAM: Final = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw, Any, float, bool])
+_ITEM: Final = msgspec.msgpack.Decoder(tuple[bool, msgspec.Raw])
 
 
 class TunnelHost(Protocol):
@@ -54,6 +61,7 @@ class TunnelHost(Protocol):
         loop: The event loop of the data plane.
         caller: Makes calls.
         streams: Makes streaming calls.
+        may_note: Returns whether every member reads type notes.
     """
 
     node: str
@@ -61,6 +69,7 @@ class TunnelHost(Protocol):
     loop: asyncio.AbstractEventLoop
     caller: Caller
     streams: StreamCaller
+    may_note: Callable[[], bool]
 
     def export_summary(self, payload: Any) -> ExportSummary:
         """Return the reply to an `EXPORTS` request."""
@@ -134,28 +143,30 @@ class ReverseGateway:
         if not client.is_serving(name):
             await client.serve(name, handler, concurrency=_GATE_CONCURRENCY)
 
-    async def handle_call(self, target: str, payload: object, meta: object, left_s: float) -> object:
+    async def handle_call(self, request: msgspec.Raw) -> object:
         """Serve a tunnelled call with one reply, a cast, or a request for the exports."""
+        target, payload, meta, left_s = decode(inlined(accepted(request, self._host.may_note)), _CALL)
         if target == EXPORTS:
-            return self._host.export_summary(payload)
+            return self._host.export_summary(decode(payload, PLAIN))
         options = self._admit(target, meta, left_s)
         with self._marking_errors():
             if isinstance(meta, dict) and meta.get(_IS_CAST):
                 await self._host.caller.cast_with(target, payload, options)
                 return None
-            return await self._host.caller.call(target, payload, left_s, PLAIN, _NO_RETRY, options)
+            return inlined(await self._host.caller.call(target, payload, left_s, ENCODED, _NO_RETRY, options))
 
-    async def handle_stream(
-        self, target: str, payload: object, meta: object, left_s: float, has_items: bool, items: AsyncIterator[object]
-    ) -> AsyncIterator[object]:
+    async def handle_stream(self, request: msgspec.Raw, items: AsyncIterator[msgspec.Raw]) -> AsyncIterator[object]:
         """Serve a tunnelled streaming call.
 
         Each yielded pair has a flag and an item. The flag is true if the handler has replied with one value instead of
         a stream.
         """
+        may_note = self._host.may_note
+        target, payload, meta, left_s, has_items = decode(inlined(accepted(request, may_note)), _STREAM)
         options = self._admit(target, meta, left_s)
+        bodies = (accepted(it, may_note) async for it in items) if has_items else None
         with self._marking_errors():
-            call = await self._host.streams.open(target, payload, items if has_items else None, left_s, (), options)
+            call = await self._host.streams.open(target, payload, bodies, left_s, (), options)
             try:
                 while (item := await _next_item(call, left_s)) is not None:
                     yield item
@@ -221,18 +232,17 @@ class ReverseTunnel:
             return False
         return True
 
-    async def ask(self, target: str, payload: Any, left_s: float, meta: Mapping[int, Any]) -> Any:
+    async def ask(self, target: str, payload: Any, left_s: float, meta: Mapping[int, Any]) -> Body:
         """Forward a call with one reply."""
         async with self._detecting_loss():
-            # the arguments of `ReverseGateway.handle_call`, by position
             request = [target, payload, meta, left_s]
-            return await self._host.caller.call(f"{self._gate}.ask", request, left_s, PLAIN, _NO_RETRY)
+            reply: Body = await self._host.caller.call(f"{self._gate}.ask", request, left_s, ENCODED, _NO_RETRY)
+            return reply
 
     def forward_stream(
         self, target: str, payload: Any, items: AsyncIterable[Any] | None, left_s: float, meta: Mapping[int, Any]
     ) -> "_TunnelReplyStream":
         """Forward a call whose request (`items`) or reply may be a stream."""
-        # the arguments of `ReverseGateway.handle_stream`, by position
         request = [target, payload, meta, left_s, items is not None]
         return _TunnelReplyStream(self, f"{self._gate}.converse", request, items, left_s)
 
@@ -321,11 +331,11 @@ class _TunnelReplyStream:
         if found is None:
             raise StopAsyncIteration
         # The outer flag describes the gate's own reply. The inner pair is the one that `handle_stream` has yielded.
-        _, (self.one, item) = found
+        self.one, item = decode(found[1], _ITEM)
         return item
 
 
-async def _next_item(call: OpenCall, left_s: float) -> tuple[bool, Any] | None:
+async def _next_item(call: OpenCall, left_s: float) -> tuple[bool, msgspec.Raw] | None:
     """Return a flag for a single-value reply and the next item, or None at the end of the stream."""
     try:
         body = await call.next_body(left_s)
@@ -334,7 +344,7 @@ async def _next_item(call: OpenCall, left_s: float) -> tuple[bool, Any] | None:
         if isinstance(late, Error):
             raise
         raise call.time_out(left_s) from None
-    return None if body is None else (call.received.is_single_reply, decode(body, PLAIN))
+    return None if body is None else (call.received.is_single_reply, inlined(body))
 
 
 async def _empty_stream() -> AsyncIterator[Any]:

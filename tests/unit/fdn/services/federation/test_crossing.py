@@ -6,6 +6,7 @@ import time
 import pytest
 
 from fdn.errors import Unreachable
+from fdn.messages.payloads import decode
 from fdn.services.federation.gateway_client import FederationClient
 from tests.unit.fdn.client.asking import hears, run
 from tests.unit.fdn.client.fake_node import CALL, CAST, EVENT, FakeNode
@@ -22,9 +23,9 @@ def test_a_forwarded_message_keeps_its_meta(node: FakeNode):
     async def main() -> None:
         west = crossing(node)
         async with west:
-            assert await west.ask("math.add", [2, 3], 5.0, META) == [2, 3]
+            assert decode(await west.ask("math.add", [2, 3], 5.0, META)) == [2, 3]
             async with west.forward_stream("math.add", 7, None, 5.0, META) as answer:
-                assert [item async for item in answer] == [7]
+                assert [decode(item) async for item in answer] == [7]
                 assert answer.one
             await west.forward_cast("log.line", "text", META)
             await west.forward_event("orders.eu", 1, META)
