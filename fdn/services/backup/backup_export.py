@@ -16,6 +16,8 @@ import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from typing import Final
 
+import msgspec
+
 from fdn import __version__
 from fdn.coordination.backup import ConsensusBackup
 from fdn.errors import Conflict, Denied, Error
@@ -114,6 +116,7 @@ class BackupExport:
         if not self.has_data:
             self.run.notes.append("the cluster held no data when this backup was made")
         self.manifest.cluster_id = self.run.kernel.identity.cluster_id
+        self.manifest.has_type_notes = self.run.kernel.identity.may_note() or msgspec.UNSET
         self.manifest.items = sorted(self._items.values(), key=lambda it: it.name)
         yield manifest_record(self.manifest)
 

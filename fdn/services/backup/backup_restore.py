@@ -93,8 +93,8 @@ class BackupRestore:
     async def check(self) -> None:
         """Raise if the restore must not start. This changes nothing.
 
-        The reasons are a clock behind the backup's time, a cluster without a disk, another unfinished restore, and
-        existing data without `--replace`.
+        The reasons are a clock behind the backup's time, a cluster without a disk, formats that the cluster has not
+        confirmed, another unfinished restore, and existing data without `--replace`.
         """
         request, manifest, now = self._request, self._request.manifest, self._kernel.wall()
         if now < manifest.at - _CLOCK_BEHIND_S_MAX:
@@ -107,6 +107,11 @@ class BackupRestore:
         former, self._revision = await self._record.read(_TIMEOUT_S)
         if not sees_disk(self._kernel.view().members):  # consensus has replied, so no disk is merely out of reach
             raise no_disk_error("the data of a backup")
+        if manifest.has_type_notes is True and not self._kernel.identity.may_note():
+            raise Conflict(
+                f"the backup has formats of fdn {manifest.version}, and this cluster has not confirmed that version",
+                hint="run `fdn upgrade confirm` first, or restore a backup from before the confirmation",
+            )
         self.run.is_same_cluster = manifest.cluster_id == self._kernel.identity.cluster_id
         is_repeated = former is not None and (former.backup, former.only) == (manifest.id, request.only)
         # Another unfinished restore may be overridden only by `--replace` of everything (`[]`), or of the same items.

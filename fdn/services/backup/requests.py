@@ -57,6 +57,7 @@ class BackupManifest(msgspec.Struct):
         notes: Warnings about data that the backup lacks.
         origins: The cluster's `LastBackup.origins`.
         follows_at: The cluster's `LastBackup.latest_at` before this backup; unset if the cluster keeps no such record.
+        has_type_notes: True if the cluster was allowed to store type notes; otherwise unset.
     """
 
     id: str
@@ -70,6 +71,7 @@ class BackupManifest(msgspec.Struct):
     notes: list[str] = []
     origins: dict[str, float] | msgspec.UnsetType = msgspec.UNSET
     follows_at: float | msgspec.UnsetType = msgspec.UNSET
+    has_type_notes: bool | msgspec.UnsetType = msgspec.UNSET
 
     def succeeds(self, former: "BackupManifest") -> bool:
         """Return whether this backup's state has developed from that of `former`, directly or through restores."""

@@ -16,6 +16,7 @@ from fdn.services.backup.backup_schedule import BackupSchedule
 from fdn.services.backup.commands.restore_command import _pattern
 from fdn.services.backup.file_format import RecordParser
 from fdn.testing import Cluster, until, virtual
+from tests.doubles.upgrades import restart_unconfirmed
 
 
 class Shop(fdn.Config):
@@ -477,3 +478,16 @@ async def test_a_dry_run_refuses_a_cluster_without_a_disk():
         await cluster.advance(1)
         with pytest.raises(fdn.ConfigError, match="the data of a backup, because no member has a data_dir"):
             await restored(cluster[0], blocks, dry_run=True)
+
+
+@virtual
+async def test_an_unconfirmed_cluster_takes_only_a_backup_from_before_a_confirmation():
+    async with Cluster(1) as cluster:
+        await cluster[0].kv.put("k", "v")
+        confirmed = await backed_up(cluster[0])
+        node = await restart_unconfirmed(cluster, "n1")
+        await restored(node, await backed_up(node), replace=True)
+        with pytest.raises(fdn.Conflict, match="fdn upgrade confirm"):
+            await restored(node, confirmed, replace=True)
+        await node.ask("n1", "fdn.upgrade.confirm")
+        await restored(node, confirmed, replace=True)
