@@ -53,6 +53,7 @@ __all__ = (
     "MESSAGE_BYTES_MAX",
     "TRACEBACK_BYTES_MAX",
     "UNANSWERED",
+    "UNFIT",
     "BadRequest",
     "Cancelled",
     "Compacted",
@@ -84,6 +85,7 @@ __all__ = (
 )
 
 E = TypeVar("E", bound=BaseException)
+UNFIT = "unfit"  # a fact: the target that has refused a message's arguments before its handler
 MESSAGE_BYTES_MAX: Final = 4 * 1024
 TRACEBACK_BYTES_MAX: Final = 16 * 1024
 _FACTS_MAX: Final = 16
@@ -413,6 +415,8 @@ def raised_by_handler(error: E) -> E:
     if isinstance(error, NotFound):
         _ensure_initialised(error)
         error.facts.pop("unoffered", None)  # a client would conclude from this fact that no handler ran
+    if isinstance(error, BadRequest) and getattr(error, "node", ""):
+        error.facts.pop(UNFIT, None)  # the caller would try another instance, although this handler has run
     if not isinstance(error, Error) or not error.retryable:
         return error
     _ensure_initialised(error)

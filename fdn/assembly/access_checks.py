@@ -36,6 +36,7 @@ def install_access_checks(
     acked.intake.check_permission = guard.check_acked_message
     kernel.events.check_permission = access.permissions.denial
     kernel.dispatcher.check_access = functools.partial(access.permissions.denial, kernel.identity.node, "serve")
+    kernel.caller.returned.may_cast = lambda peer, target: access.permissions.denial(peer, "call", target) is None
     kernel.events.restrict(access.permissions.checker_for_member)
 
     def recheck_permissions() -> None:

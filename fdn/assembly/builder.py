@@ -357,7 +357,7 @@ class Assembly:
             node_identity.node, settings.services, self._directory, self._loop, self._rng, self._facts.publish
         )
         self._streams = StreamCaller(self._caller, node_identity.node, settings, self._loop)
-        self._closers.append(self._close_streams)
+        self._closers += (self._close_streams, self._caller.returned.close)
         self._barrier = SendBarrier(self._caller, self._data.links)
         self._arrivals = Arrivals(node_identity.node, self._barrier, self._flush_members, settings.drain_timeout_s)
         self._closers.append(self._arrivals.close)

@@ -106,6 +106,7 @@ class ClientGateways:
             loop,
         )
         kernel.dispatcher.client_forwarder = self.calls
+        kernel.caller.returned.from_client = functools.partial(self.services.on_returned, kernel.caller.returned)
         kernel.events.for_clients = self.events
         holdups.sources += (self.services.holdups, self.events.subscriptions.holdups)
         holdups.bottlenecks = self.events.subscriptions.bottlenecks

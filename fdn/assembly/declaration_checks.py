@@ -56,7 +56,9 @@ def check_subscription(subscription: DeclaredSubscription) -> None:
             raise ConfigError(f"{name}={options[name]}", hint="expected at least 1")
     with annotations.unless_undefined():
         signature = signature_of(
-            f"of {subscription.pattern}", inject(subscription.handler, _injectable_types(subscription.handler))
+            f"of {subscription.pattern}",
+            inject(subscription.handler, _injectable_types(subscription.handler)),
+            selects=True,
         )
         if subscription.ordered_by is not None and not subscription.durability:
             key_function(subscription.ordered_by, signature, subscription.pattern, lambda *_: None)

@@ -210,6 +210,9 @@ class RemainingWork:
         while self._links.queued() or (backlogs is not None and backlogs.is_awaited):
             await self._kernel.caller.sleep(_FLUSH_POLL_S)
         await self._barrier.confirm_links()
+        if (returned := self._kernel.caller.returned).resent or returned.waiting_bytes:
+            await returned.drain()
+            await self._barrier.confirm_casts()
 
     def _on_stage_ended(self, stage: DrainStage) -> None:
         self._kernel.publish_fact(

@@ -38,6 +38,7 @@ from fdn.bridge.state_requests import ProgramConnection, StateRequests
 from fdn.client.client import Client
 from fdn.errors import Cancelled, Error, NotFound, Overloaded
 from fdn.system_requests.retry import with_retries
+from fdn.values.argument_notes import or_omitted
 from fdn.values.backoff import Backoff
 
 __all__ = ("serve_callers",)
@@ -252,7 +253,7 @@ class _Callers:
                 request.is_abandoned = True
                 raise Cancelled("the REQ has left")
             left_s = begun_at + client.timeout - socket.loop.time()
-            return await client.call(target, payload, retry=socket.options.retries, timeout=left_s)
+            return await client.call(target, or_omitted(payload), retry=socket.options.retries, timeout=left_s)
 
         def report(error: Error) -> None:
             self._unserved_at = socket.loop.time()

@@ -42,6 +42,7 @@ from fdn.errors import DeadlineExceeded, Error
 from fdn.messages.subject_matching import PatternTrie
 from fdn.scopes.background import cancel_all, start_task
 from fdn.system_requests.retry import with_retries
+from fdn.values.argument_notes import or_omitted
 from fdn.values.backoff import Backoff
 
 __all__ = ("forward", "submit")
@@ -145,9 +146,9 @@ class _Sender:
                             await self._open_window()
                         self._window_bytes -= socket.last_bytes + _MESSAGE_BYTES
                     if self._is_cast:
-                        await client.cast(name, payload)
+                        await client.cast(name, or_omitted(payload))
                     else:
-                        await client.publish(name, payload, headers=headers)
+                        await client.publish(name, or_omitted(payload), headers=headers)
                     self._unconfirmed += 1
                 except Error as error:
                     socket.drop(error)
@@ -285,7 +286,7 @@ async def _store(socket: BridgeSocket, client: Client, frames: MessageParts) -> 
     async def attempt() -> None:
         name, payload, headers = _read(socket, frames)
         if socket.options.durable:
-            await client.publish(name, payload, headers=headers, id=id)
+            await client.publish(name, or_omitted(payload), headers=headers, id=id)
         else:
             await submit(client, name, payload, socket.options.spread, id)
 

@@ -20,6 +20,7 @@ from fdn.client.client import Client
 from fdn.coordination.locks.claims import Hold
 from fdn.coordination.locks.lease import LeaseState
 from fdn.errors import BadRequest, Conflict, Error, NotFound, Overloaded, Unreachable
+from fdn.values.argument_notes import or_omitted
 from fdn.values.text import split_list
 
 __all__ = ("REQUESTS", "ProgramConnection", "StateRequests")
@@ -130,7 +131,7 @@ class StateRequests:
             case "fdn.task.submit", name, body:
                 return [await submit(client, name, self._socket.body.read([body]), self._socket.options.spread)]
             case "fdn.stream.publish", topic, body:
-                await client.publish(subject_of(topic), self._socket.body.read([body]), durable=True)
+                await client.publish(subject_of(topic), or_omitted(self._socket.body.read([body])), durable=True)
                 return []
         raise NotFound(f"there is no key {words[-1]!r}")
 

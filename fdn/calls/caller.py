@@ -3,8 +3,9 @@
 A node that cannot be dialled has certainly not received the request, so the next node is tried at once.
 `fdn.calls.pending_calls` matches replies to calls, and `fdn.calls.stream_calls` has the streaming calls.
 
-A failed attempt of a call is retried in three cases:
+A failed attempt of a call is retried in four cases:
 
+- An instance has refused the arguments, and another instance remains. This uses up no retry.
 - A stopping node has not begun the call, and an untried node remains. This retry is immediate.
 - `OpenAttempts` has abandoned the attempt, which needs a `Retry` with a retry left. This retry is immediate too.
 - `RetryDecider` allows it, and the deadline leaves time. A call that may have run needs its caller's `Retry` for that.
@@ -37,6 +38,7 @@ from fdn.calls.load_shedding import CallBacklogs
 from fdn.calls.loopback import DirectOutlet
 from fdn.calls.pending_calls import PendingCalls
 from fdn.calls.retry import Retry, RetryDecider
+from fdn.calls.returned_casts import ReturnedCasts
 from fdn.errors import BadRequest, DeadlineExceeded, Error, may_have_run, retry_needs_s
 from fdn.handlers.callees import note_callee
 from fdn.handlers.dispatch import PING, Dispatcher
@@ -62,6 +64,7 @@ from fdn.transports.open_run import BODY_HEADER_BYTES, CLOSED_RUN
 from fdn.transports.parcel import Body, Parcel
 from fdn.transports.transport import Connection
 from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.values.unfit_arguments import is_unfit
 
 if TYPE_CHECKING:
     from fdn.calls.stats import CallerStats
@@ -88,6 +91,7 @@ class Caller(PendingCalls):
         limited: The nodes with a full service; see `NodeAllowances.by_node`.
         links: The links that calls have used, by node.
         next_id: Returns an id that no open call has.
+        returned: The casts that an instance has refused.
         rng: The source of jitter for backoff.
         streams: The streaming calls. `StreamCaller` sets it before any message arrives.
     """
@@ -145,6 +149,7 @@ class Caller(PendingCalls):
         self._now = recorder.now
         self.rng = rng
         self._timeout_s = settings.calls.timeout_s
+        self._default_options = SendOptions(refuse=settings.data.when_full == "refuse")
         self._retries = RetryDecider(Retry(settings.calls.retries), loop.time())
         self._body_bytes_max = settings.data.body_bytes_max
         # A body above `_large_bytes` leaves the hot path of `cast`, and one above `_small_bytes` that of `call`.
@@ -167,6 +172,7 @@ class Caller(PendingCalls):
         self._last_headers: object = None
         self._last_meta: dict[int, Any] | None = None
         self.attempts = OpenAttempts(self.route)
+        self.returned = ReturnedCasts(self, links, loop)
         self._n_calls = self._n_casts = self._n_retried = 0
 
     def cast(self, target: str, payload: Any = None) -> Awaitable[None]:
@@ -214,6 +220,8 @@ class Caller(PendingCalls):
             return self._cast_when_ready(route, node, body, scope)
         if self._run_route is not None:
             self._leave_run()
+        if route.is_pinned:
+            self.returned.pin(route.to, node)
         self._n_casts = casts = self._n_casts + 1
         (self._cast_meters.known.get(target) or self._cast_meters[target]).untimed += 1
         if scope is not None:
@@ -229,7 +237,7 @@ class Caller(PendingCalls):
         if casts < self._yield_at:
             return self._sent
         note_callee(target)  # sampled here; `_cast_uncached` records the first cast to each target
-        return self._yield_now()
+        return self._yield_now(route.to)
 
     async def cast_many(
         self, target: str, payloads: Iterable[Any], cast: Callable[[str, Any], Awaitable[None]]
@@ -241,7 +249,7 @@ class Caller(PendingCalls):
             longest = max(map(len, payloads))
         rest = iter(payloads)
         for payload in rest:
-            is_open = run.free_bytes and run is self._run
+            is_open = payload is not None and run.free_bytes and run is self._run
             if is_open and run.add(payload if type(payload) is bytes else encode_value(payload, self.may_note)):
                 continue
             await cast(target, payload)
@@ -261,6 +269,12 @@ class Caller(PendingCalls):
             self._run_counted += joined
             self._cast_meters[self._run_route.to].untimed += joined
 
+    @property
+    def casts(self) -> int:
+        """The number of casts that this node has sent."""
+        self._count_run()
+        return self._n_casts
+
     def _leave_run(self) -> None:
         """Count the casts of the open run, and stop appending to it."""
         self._count_run()
@@ -276,16 +290,23 @@ class Caller(PendingCalls):
             Error: As `cast` raises.
         """
         note_callee(target)
-        route = self.route(target, options)
         body = self.checked_body(target, payload)
         if type(body) is Parcel and body is not payload and has_borrowed(body):
             await send_with_options(self._cast_with, target, body, options)
             return
-        scope = get_scope()
+        await self.send_cast(target, body, options)
+        self._n_casts += 1
+        if self._n_casts >= self._yield_at or self.returned.waiting_bytes:
+            await self._yield_now(target.partition("@")[0])
+
+    async def send_cast(self, target: str, body: Any, options: SendOptions) -> None:
+        """Send an encoded cast in the current scope. It raises as `cast_with` does."""
+        route, scope = self.route(target, options), get_scope()
+        if route.is_pinned:
+            self.returned.pin(route.to, route.only)
         expires_at = 0.0 if scope is None else expiry_of(scope)
         meta = None if scope is None else inherited_meta(scope)
         envelope = Envelope(_CAST, route.to, 0, 0, options.add_to(meta), body)
-        self._n_casts += 1
         ends_at = send_deadline(self._loop.time(), self._timeout_s)
         # one node per key keeps the order
         first = route.next() if options.key is None else node_of_key(options.key, route.nodes)
@@ -295,8 +316,6 @@ class Caller(PendingCalls):
         else:
             _, sender = await self._connector.lane(node, options, body, ends_at, cast=route.to)
             sender.send(envelope, expires_at)
-        if self._n_casts >= self._yield_at:
-            await self._yield_now()
 
     async def call(
         self,
@@ -423,11 +442,14 @@ class Caller(PendingCalls):
                     break
                 except Error as error:
                     self._backlogs.on_error(error, node, route.to, backlog, deadline_at - started, now())
-                    tried = (*tried, node)
-                    backoff_s = self._backoff_after(error, route, tried, retry, deadline_at)
-                    if backoff_s is None:
-                        raise
-                    may_have_begun = may_have_begun or not error.retryable
+                    backoff_s: float | None = 0.0
+                    if (elsewhere := self.after_refusal(error, target, node, options)) is not None:
+                        options = elsewhere
+                    else:
+                        tried = (*tried, node)
+                        if (backoff_s := self._backoff_after(error, route, tried, retry, deadline_at)) is None:
+                            raise
+                        may_have_begun = may_have_begun or not error.retryable
                     failure: BaseException = error
                 except asyncio.CancelledError as abandoned:
                     failure = abandoned
@@ -469,6 +491,17 @@ class Caller(PendingCalls):
             except Exception:
                 report_fault(observer)
         return result
+
+    def after_refusal(self, error: Error, target: str, node: str, options: SendOptions | None) -> SendOptions | None:
+        """Return the options of a call's next attempt, if `node` has refused its arguments and another remains."""
+        if not is_unfit(error, target):
+            return None
+        options = (options or self._default_options).avoiding(node)
+        try:
+            self.route(target, options)
+        except Error:
+            return None
+        return options
 
     def _backoff_after(
         self, error: Error, route: Route, tried: Sequence[str], retry: Retry | None, deadline_at: float
@@ -516,7 +549,7 @@ class Caller(PendingCalls):
         return CallPath(route, node, link, connection.send, lambda: LinkOutlet(link))
 
     def route(self, target: str, options: SendOptions | None) -> Route:
-        """Return the route to the nodes that offer `target` and satisfy `options.match`.
+        """Return the route to the nodes that offer `target` and satisfy `options.match`, without its refusers.
 
         Raises:
             NotFound: No node offers it, or none that matches.
@@ -525,7 +558,8 @@ class Caller(PendingCalls):
             return self._directory.route(target)
         match = options.match
         route = self._directory.route_matching(target, match) if match else self._directory.route(target)
-        return (route.for_imported or route) if options.clusters else route
+        route = (route.for_imported or route) if options.clusters else route
+        return route.without(options.refused_by) if options.refused_by else route
 
     def fast_route(self, target: str, body: Body) -> Route | None:
         """Return the route on which a client's message can be forwarded without a task, or None if it needs a task."""
@@ -536,6 +570,10 @@ class Caller(PendingCalls):
 
     def forward_casts(self, route: Route, bodies: Sequence[Body], scope: Scope | None) -> bool:
         """Send a client's casts at once. Return False, and send none, unless every node of the route has capacity."""
+        if self.returned.waiting_bytes and self.returned.is_backlogged(route.to):
+            return False
+        if route.is_pinned:
+            self.returned.pin(route.to, route.only)
         connections: dict[str, Connection] = {}
         for node in route.nodes:
             if self.limited and self.allowances.limits(node, route.to):
@@ -627,10 +665,9 @@ class Caller(PendingCalls):
     def stats(self) -> "CallerStats":
         from fdn.calls.stats import CallerStats
 
-        self._count_run()
         return CallerStats(
             calls=self._n_calls,
-            casts=self._n_casts,
+            casts=self.casts,
             in_flight=len(self._pending),
             deadline_exceeded=self._n_late,
             cancelled=self._n_cancelled,
@@ -665,6 +702,8 @@ class Caller(PendingCalls):
         meter, began = self._cast_meters.known.get(route.to) or self._cast_meters[route.to], self._now()
         wait_until = send_deadline(began, self._timeout_s)
         self._n_casts += 1
+        if route.is_pinned:
+            self.returned.pin(route.to, node)
         try:
             if connection is None or (self.limited and self.allowances.limits(node, route.to)):
                 node, connection = await self._connector.reach(route, node, (), wait_until)
@@ -681,12 +720,13 @@ class Caller(PendingCalls):
             meter.failed(began, scope, node, error)
             raise
         meter.done(began, scope, node)
-        if self._n_casts >= self._yield_at:
-            await self._yield_now()
+        if self._n_casts >= self._yield_at or self.returned.waiting_bytes:
+            await self._yield_now(route.to)
 
-    async def _yield_now(self) -> None:
+    async def _yield_now(self, target: str) -> None:
         self._yield_at = self._n_casts + self.sends_per_pass_max
         await yield_to_loop()
+        await self.returned.wait_capacity(target)
 
     async def sleep(self, seconds: float) -> None:
         """Sleep on the data plane's loop."""

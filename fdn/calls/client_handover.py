@@ -42,6 +42,7 @@ _FORMER_NODE_TIMEOUT_S: Final = 0.25
 _FLUSH_TIMEOUT_S: Final = 0.75  # less than a client without `handover` waits before it resumes sending
 _REPORT_S: Final = 0.2  # how long a report waits for the client's messages to leave
 _REPORTED_RECEIVERS_MAX: Final = 1024  # a longer report is nil, which means any receiver
+_FLUSHES_MAX: Final = 1024  # a further ping of one client gets its reply at once
 _POLL_S: Final = 0.01
 # A notice holds an id and the epoch of the former connection. Its reply holds the number of dropped messages,
 # or nil for none.
@@ -79,6 +80,7 @@ class ClientHandover:
         self._replies: dict[int, asyncio.Future[int]] = {}
         self._notifying: set[Session] = set()  # the sessions whose notice to a former node is in flight
         self._reports: dict[Session, int] = {}  # the id of each session's ping that awaits its report
+        self._flushes: dict[Session, list[int]] = {}  # the ids of each session's pings that await their casts
         self._callbacks: list[Callable[[Sequence[Link]], object]] = []
         self._tasks = TaskSet("fdn-handover")
 
@@ -131,6 +133,24 @@ class ClientHandover:
         if session not in self._reports:
             self._tasks.spawn(self._report(session))
         self._reports[session] = call_id
+
+    def reply_when_bound(self, session: Session, call_id: int) -> None:
+        """Reply to a client's ping after `SendBarrier.confirm_casts`. Its further pings share the next round."""
+        waiting = self._flushes.setdefault(session, [])
+        if len(waiting) >= _FLUSHES_MAX:
+            session.reply(Envelope(Kind.REPLY, "", call_id))
+            return
+        waiting.append(call_id)
+        if len(waiting) == 1:
+            self._tasks.spawn(self._confirm_casts(session, waiting))
+
+    async def _confirm_casts(self, session: Session, waiting: list[int]) -> None:
+        while count := len(waiting):
+            await self._barrier.confirm_casts(lambda: not self._queues.count_of(session))
+            for call_id in waiting[:count]:
+                session.reply(Envelope(Kind.REPLY, "", call_id))
+            del waiting[:count]
+        del self._flushes[session]
 
     def when_arrived(self, callback: Callable[[Sequence[Link]], object]) -> None:
         """Call `callback` with the result of `arrived`. Concurrent callers share one round of pings."""

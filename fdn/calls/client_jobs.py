@@ -33,7 +33,7 @@ import contextlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from fdn.calls.serving_clients import ServingClient, ServingClients
+from fdn.calls.serving_clients import ServingClient, ServingClients, routing_meta
 from fdn.calls.stream_calls import OpenCall, StreamCaller
 from fdn.calls.switch import SwitchedCall
 from fdn.errors import BadRequest
@@ -358,6 +358,8 @@ class ClientJobs(WorkerTasks):
         # True is `is_call`: it passes the scope's expiry on, here for casts too.
         meta = inherited_meta(scope, True) or {}
         meta[_ORIGIN] = forwarded.origin.peer
+        if job is not None and envelope.meta:
+            meta |= routing_meta(job)
         # `series` is set for a cast with `latest=`, and ends with that name.
         if job is not None and job.series is not None:
             meta[LATEST] = job.series[-1]

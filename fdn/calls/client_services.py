@@ -22,6 +22,7 @@ from fdn.calls.client_jobs import ClientJobs
 from fdn.calls.client_liveness import ClientLiveness
 from fdn.calls.client_probe import ClientProbe
 from fdn.calls.client_window import ClientWindow, warn_of_unconfirmed
+from fdn.calls.returned_casts import ReturnedCasts
 from fdn.calls.serving_clients import ServingClient, ServingClients
 from fdn.calls.stream_calls import StreamCaller
 from fdn.errors import BadRequest, Error, Overloaded, Unreachable, to_wire
@@ -37,7 +38,8 @@ from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import TaskSet, cancel, cancel_all, start_task
 from fdn.settings import Settings
-from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+from fdn.values.unfit_arguments import REFUSED_BY, refusers_of
 
 if TYPE_CHECKING:
     from fdn.calls.client_workers import ClientWorkers
@@ -190,6 +192,19 @@ class ClientServices:
         liveness = self._liveness.get(origin) if isinstance(origin, Session) else None
         if liveness is not None and (on_notice := liveness.unannounced.pop(envelope.id, None)):
             on_notice()
+
+    def on_returned(self, returns: ReturnedCasts, origin: Origin, returned: Envelope) -> None:
+        """Pass a cast that a serving client has refused back to its sender, with that client among its refusers."""
+        served, meta = self._served.get(returned.to), returned.meta or {}
+        clients = () if served is None else (*served.providers, *served.finishing)
+        sender = meta.pop(MetaKey.ORIGIN, None)
+        if served is None or not isinstance(sender, str) or all(it.session is not origin for it in clients):
+            return
+        if not served.note_refusal(meta, origin.peer):
+            meta[REFUSED_BY] = (*refusers_of(meta), self._node)
+        if not returns.may_cast(origin.peer, returned.to):
+            del meta[REFUSED_BY]  # so the cast fails at its sender
+        returns.pass_back(sender, returned)
 
     def on_notice(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Pass a client's returned mark, or its holdup report, to the flow-control window of its service."""

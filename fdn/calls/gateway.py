@@ -9,9 +9,9 @@ general path, and only there can it be cancelled or awaited. If a handler of thi
 goes straight into its mailbox, and its result straight to `forward_reply`.
 
 A *flow* is one client's traffic to one receiver. A cast that cannot be sent at once waits in its flow's queue, without
-a timeout: see `fdn.calls.flow_queues`. The node logs a cast that it must drop. It sends no ERROR, because that would
-make `flush` raise in clients. A call on the general path has its own task, for its deadline and its
-cancellation. That task waits behind the queued casts of the same flow.
+a timeout: see `fdn.calls.flow_queues`. The node logs a cast that it must drop. It sends an ERROR, which makes the
+client's `flush` raise, only if no instance accepts the arguments. A call on the general path has its own task, for its
+deadline and its cancellation. That task waits behind the queued casts of the same flow.
 
 A call belongs to the session on which it arrived, and not to the client's id. A client chooses its own id, so two
 clients may have the same id. Quotas also apply to the session's *owner*: the client's key, or without keys its id.
@@ -32,6 +32,7 @@ import msgspec
 
 from fdn.calls.caller import Caller
 from fdn.calls.cast_flows import CastFlows
+from fdn.calls.cast_senders import CastSenders
 from fdn.calls.client_handover import ClientHandover
 from fdn.calls.client_jobs import ClientJobs
 from fdn.calls.client_probe import ClientProbe
@@ -40,6 +41,7 @@ from fdn.calls.loopback import UNCOUNTED_BYTES_MAX
 from fdn.calls.pending_calls import decode_error
 from fdn.calls.reply_relay import relay
 from fdn.calls.retry import Retry, RetryDecider
+from fdn.calls.returned_casts import node_is_chosen_var
 from fdn.calls.stream_calls import OpenCall, StreamCaller
 from fdn.calls.switch import SwitchedCall
 from fdn.errors import BadRequest, DeadlineExceeded, Denied, Error, Overloaded, Unreachable, to_wire
@@ -77,6 +79,7 @@ _START_POLL_S: Final = 0.01
 _BURST_S: Final = 0.05  # for this long, equal refusals share one span
 # MessagePack `true`: the payload of a ping whose reply waits until the client's messages have reached their nodes
 _FLUSH_PING_BODY: Final = msgspec.Raw(b"\xc3")
+_CASTS_PING_BODY: Final = msgspec.Raw(b"\xa5casts")  # of a ping whose reply follows the ERRORs of refused casts
 _WAITING_PING_BODY: Final = msgspec.Raw(b"\xa7waiting")  # of a ping whose reply lists the client's queued messages
 _SYSTEM: Final = (*MEMBERS_ONLY, *DATA_REQUESTS)
 # A message with any other meta key needs the general path.
@@ -215,6 +218,8 @@ class Gateway:
         self._no_options = NO_OPTIONS if settings.data.parallelism > 1 else None
         self._drops = caller.recorder.drops
         self._series_senders = SeriesSenders(caller.recorder.warnings.warn)
+        self._cast_senders = CastSenders(self._now)
+        caller.returned.tell_clients = self._report_failed_cast
         self._n_calls = 0
         self.dropped = 0
         self.overruns = 0
@@ -276,6 +281,7 @@ class Gateway:
         bodies, scope = bodies_of(run), one_way_scope(run.meta, 0, now) if run.meta else None
         if not self._caller.forward_casts(route, bodies, scope):
             return 0
+        self._cast_senders.add(origin, run, now)
         if self.observe_rate is not None:
             for _ in bodies:
                 self.observe_rate(run.to, "clients' requests")
@@ -395,6 +401,8 @@ class Gateway:
         if ping.body == _FLUSH_PING_BODY:  # a later ping of this kind replaces a waiting one
             reply = Envelope(_REPLY, "", ping.id)
             self._queues.when_empty(origin, lambda: self._handover.when_arrived(lambda late: origin.reply(reply)))
+        elif ping.body == _CASTS_PING_BODY:
+            self._handover.reply_when_bound(origin, ping.id)
         elif ping.body == _WAITING_PING_BODY:
             self._handover.report_waiting(origin, ping.id)
         else:
@@ -481,6 +489,7 @@ class Gateway:
         if (meta := envelope.meta) and CLOCK in meta and not origin.client_transit.shorten_expiry(meta, now):
             self._drops.report("cast", envelope.to, EXPIRED)
             return
+        self._cast_senders.add(origin, envelope, now)
         if (route := self._fast_route(origin, envelope, now)) is not None:
             has_scope = envelope.meta or envelope.deadline_ms
             scope = one_way_scope(envelope.meta, envelope.deadline_ms, now) if has_scope else None
@@ -496,6 +505,12 @@ class Gateway:
             send = functools.partial(self._forward_cast_to, node) if node else self._forward_cast
             self._queues.put(origin, WaitingMessage(self._flows.of(envelope, node), envelope, ticket, send))
 
+    def _report_failed_cast(self, target: str, body: Body, error: Error) -> bool:
+        senders = self._cast_senders.of(target, body)
+        for sender in senders:
+            self._fail(sender, 0, error)
+        return bool(senders)
+
     async def _forward_cast_to(self, node: str, message: WaitingMessage) -> None:
         """Forward a cast to the node that was chosen at its arrival, or to another one if that node has gone."""
         if self._flows.is_offered(message.envelope, node):
@@ -508,6 +523,7 @@ class Gateway:
         envelope = message.envelope
         if node := node or self._flows.last_resort(message):
             envelope = msgspec.structs.replace(envelope, to=f"{envelope.to.partition('@')[0]}@{node}")
+        node_is_chosen_var.set("@" not in message.envelope.to)
         _check_public(envelope.to)
         await self._wait_for_start(envelope.to, message.arrived_at + self._start_wait_s)
         scope = one_way_scope(envelope.meta, envelope.deadline_ms, message.arrived_at)
@@ -692,6 +708,13 @@ class Gateway:
                 with begin(call.node, envelope.to, options) if has_retry else contextlib.nullcontext():
                     return await relay(call, sender, timeout_s, lambda error: encode(to_wire(error, node=self._node)))
             except Error as error:
+                if (
+                    call
+                    and incoming is None
+                    and (rest := self._caller.after_refusal(error, envelope.to, call.node, options))
+                ):
+                    call, options = None, rest
+                    continue
                 # "" stands for an attempt that failed before its call was open.
                 tried.append("" if call is None else call.node)
                 call = None

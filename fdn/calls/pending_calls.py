@@ -18,6 +18,7 @@ from typing import Any, Final
 from fdn.calls.connector import Connector, LaneSender
 from fdn.calls.loopback import Loopback
 from fdn.calls.open_calls import OpenCalls
+from fdn.calls.returned_casts import ReturnedCasts
 from fdn.errors import BadRequest, DeadlineExceeded, Error, Overloaded, Unreachable, from_wire
 from fdn.handlers.dispatch import Dispatcher
 from fdn.messages.payloads import decode
@@ -30,6 +31,7 @@ from fdn.transports.parcel import Body
 from fdn.transports.transport import Connection
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.values.request_ids import request_id_counter
+from fdn.values.unfit_arguments import REASON
 
 __all__ = ("PendingCalls", "decode_error", "lost_call")
 
@@ -71,6 +73,7 @@ class PendingCalls:
         self._links = connector.links  # the hot path checks this cache first
         self.loopback = Loopback(node, dispatcher, self)
         self.streams: OpenCalls
+        self.returned: ReturnedCasts
         # Counters for `Caller.stats`: missed deadlines, abandoned calls, and replies that match no call.
         self._n_late = self._n_cancelled = self._n_stray = 0
 
@@ -93,11 +96,13 @@ class PendingCalls:
                 self._fail(call_id, lost_call(node, reason))
 
     def on_reply(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """Handle a received REPLY: complete its plain or streaming call, or count it as stray."""
+        """Handle a received REPLY: complete its call, take its returned cast, or count it as stray."""
         call_id = envelope.id
         pending = self._pending.get(call_id)
         if pending is None or pending[0] != origin.peer or origin.is_client:
-            if not self.streams.on_reply(origin, envelope):
+            if not call_id and envelope.meta and REASON in envelope.meta:
+                self.returned.on_reply(origin, envelope)
+            elif not self.streams.on_reply(origin, envelope):
                 self._n_stray += 1
             return
         # `_forget`, inlined: `pending[3]` is the deadline's bucket, and `pending[1]` the future.

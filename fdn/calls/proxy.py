@@ -12,7 +12,7 @@ assert await math.add(2, 3) == 5
 
 A method's payload has the form that `fdn.messages.binding.Signature` reads: nothing, the value of the only argument,
 or a map of several arguments by name. Several arguments form a list instead if the Protocol makes them positional-only
-with `/`.
+with `/`. A note names that form and the method's parameters, so the handler's parameters may differ from them.
 """
 
 import inspect
@@ -34,12 +34,13 @@ from fdn.calls.reply_stream import Stream
 from fdn.calls.retry import Retry
 from fdn.errors import ConfigError
 from fdn.handlers.services import valid_name
+from fdn.messages.binding import context_class_of
 from fdn.messages.decodability import HINT, undecodable_class
 from fdn.messages.payloads import decoder_of
-from fdn.scopes.context import Context
 from fdn.settings.policy import Policy
 from fdn.values import annotations
 from fdn.values.annotations import own_annotations
+from fdn.values.argument_notes import Arguments, Form
 
 __all__ = ("ProxyTarget", "make_proxy")
 
@@ -54,7 +55,7 @@ class ProxyTarget(typing.Protocol):
     def call(
         self,
         target: str,
-        payload: Any = None,
+        payload: Any = ...,
         *,
         returns: Any = None,
         timeout: float | None = None,
@@ -67,7 +68,7 @@ class ProxyTarget(typing.Protocol):
     def stream(
         self,
         target: str,
-        payload: Any = None,
+        payload: Any = ...,
         *,
         items: Any = None,
         returns: Any = None,
@@ -211,7 +212,7 @@ class _ProtocolMethod:
             hint = hints.get(parameter.name, Any)
             if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
                 raise _not_callable_error(self._name, f"it takes {parameter}", "give each parameter a name")
-            if hint is Context or Context in typing.get_args(hint):
+            if context_class_of(hint) is not None:
                 context_names.add(parameter.name)
                 behind = parameters[place + 1 :]
                 # Python allows a default only if no required positional parameter follows.
@@ -231,6 +232,18 @@ class _ProtocolMethod:
         self._sent = tuple(p.name for p in kept if p.name not in context_names and p.name != self._items)
         self._by_position = all(p.kind is p.POSITIONAL_ONLY for p in kept if p.name in self._sent)
         self._signature = inspect.Signature(kept)
+        kinds = {name: hints.get(name, Any) for name in self._sent}
+        self._nothing: object = Arguments(None, (Form.NOTHING, *self._sent))
+        if len(kinds) == 1:
+            form = Form.POSITIONAL_VALUE if self._by_position else Form.VALUE
+            [self._kind] = kinds.values()
+            if self._signature.parameters[self._sent[0]].default is None:
+                self._nothing = ...  # no note: a handler without a default gets None, as the method says
+        elif self._by_position:
+            form, self._kind = Form.ARRAY, tuple[*kinds.values()]  # type: ignore[misc]
+        else:
+            form, self._kind = Form.MAP, typing.TypedDict("Arguments", kinds, total=False)  # type: ignore[operator]
+        self._shape = (form, *self._sent)
         self._plain = len(kept) == len(self._sent) and all(p.kind is not p.KEYWORD_ONLY for p in kept)
 
     def pack(self, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> tuple[Any, Any]:
@@ -242,23 +255,20 @@ class _ProtocolMethod:
         sent = self._sent
         if self._plain and not keywords and len(arguments) == len(sent):  # the usual case, without `bind`
             if len(sent) == 1:
-                return arguments[0], None
+                return Arguments(arguments[0], self._shape, self._kind), None
             if not sent:
-                return None, None
-            return (list(arguments) if self._by_position else dict(zip(sent, arguments, strict=True))), None
+                return self._nothing, None
+            payload = list(arguments) if self._by_position else dict(zip(sent, arguments, strict=True))
+            return Arguments(payload, self._shape, self._kind), None
         try:
             given = self._signature.bind(*arguments, **keywords).arguments
         except TypeError as error:
             raise TypeError(f"{self._name}(): {error}") from None
         items = given.get(self._items) if self._items else None
         values = {name: given[name] for name in sent if name in given}
-        if len(sent) == 1:
-            return next(iter(values.values()), None), items
-        if not values:
-            # No parameters give no payload. If all of several parameters are omitted, the payload is an empty list or
-            # map.
-            return None if not sent else [] if self._by_position else {}, items
-        return (list(values.values()) if self._by_position else values), items
+        if len(sent) <= 1:
+            return Arguments(values[sent[0]], self._shape, self._kind) if values else self._nothing, items
+        return Arguments(list(values.values()) if self._by_position else values, self._shape, self._kind), items
 
 
 def _make_stub(

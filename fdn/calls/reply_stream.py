@@ -46,11 +46,13 @@ class Stream(Generic[T]):
         timeout_s: float,
         loop: asyncio.AbstractEventLoop,
         tried: list[str] | None = None,
+        has_other: Callable[[Error], bool] = lambda error: False,
     ) -> None:
         self.target = target
         self._opener = opener
         # the nodes that have refused the call before it began; `opener` avoids them
         self._tried = [] if tried is None else tried
+        self._has_other = has_other  # whether the error is a refusal of the arguments, and an untried node remains
         self._decoder = decoder
         self._decode = decoder.decode
         self._timeout_s = timeout_s
@@ -137,9 +139,11 @@ class Stream(Generic[T]):
         return call
 
     def _may_fail_over(self, call: OpenCall, error: Error) -> bool:
-        """Return whether the instance has gone before it began the call, so that another instance may run it."""
-        is_unbegun = error.facts.get("not_begun") and error.node == call.node and not call.received.items_received
-        return bool(is_unbegun) and call.sender is None and call.node not in self._tried
+        """Note an instance that has not begun the call. Return whether another instance may run it."""
+        if call.received.items_received or call.sender is not None or call.node in self._tried:
+            return False
+        self._tried.append(call.node)
+        return bool(error.facts.get("not_begun") and error.node == call.node) or self._has_other(error)
 
     async def _wait(self, call: OpenCall) -> Body:
         """Wait for the next item. Reopen the call on another instance if this instance has not begun it."""
@@ -158,7 +162,6 @@ class Stream(Generic[T]):
         except Error as error:
             if not self._may_fail_over(call, error):
                 raise
-            self._tried.append(call.node)
             return await self._wait(await self._open())
         if body is None:
             if self._is_cut_short and not self._closed:

@@ -26,6 +26,8 @@ _POLL_S: Final = 0.005
 _POLL_S_MAX: Final = 0.1
 # A sender may wait twice for one message: for its link, and then for capacity on that link.
 _WAITS_MAX: Final = 2
+_REFUSALS_MAX: Final = 8  # the refusals of one cast that `confirm_casts` follows
+_CASTS_TIMEOUT_S: Final = 0.75  # a slow receiver must not hold up a flush
 
 
 class SendBarrier:
@@ -38,6 +40,7 @@ class SendBarrier:
     def __init__(self, caller: Caller, links: DataLinks) -> None:
         self._caller = caller
         self._links = links
+        self._flushed_casts = 0
         self.sources: list[Callable[[], Iterable[Unsent]]] = [lambda: links.senders]
 
     def unsent(self) -> Iterator[Unsent]:
@@ -69,8 +72,7 @@ class SendBarrier:
 
     async def confirm_links(self, timeout_s: float | None = None) -> list[Link]:
         """Wait until the reachable members have read all that is on the links. Return the links that are late."""
-        members = self._links.view.members
-        late = {it: None for it in self._links.all_links() if it.peer in members and members[it.peer].reachable}
+        late = dict.fromkeys(self._reachable_links())
 
         async def confirm(link: Link) -> None:
             await self._confirm(link)
@@ -78,6 +80,39 @@ class SendBarrier:
 
         await done_within(timeout_s, _all_of(map(confirm, late)))
         return list(late)
+
+    async def flush_casts(self, ends_at: float) -> int:
+        """Do `confirm_casts` if there are new casts. Return the number of failed casts since the last flush."""
+        returned, casts = self._caller.returned, self._caller.casts
+        if casts != self._flushed_casts:
+            await done_within(ends_at - asyncio.get_running_loop().time(), self.confirm_casts())
+            self._flushed_casts = casts
+        failed, returned.unflushed = returned.unflushed, 0
+        return failed
+
+    async def confirm_casts(self, until_sent: Callable[[], bool] = lambda: True) -> None:
+        """Wait briefly until each cast has failed, or a member has accepted its arguments or passed it to a client.
+
+        Args:
+            until_sent: Returns whether the casts have left the queues that this barrier does not know.
+        """
+        returned = self._caller.returned
+
+        async def confirm() -> None:
+            while not until_sent():
+                await self._caller.sleep(_POLL_S)
+            for _ in range(_REFUSALS_MAX):
+                resent = returned.resent
+                await _all_of(map(self._confirm, (it for it in self._reachable_links() if it.channel is Channel.DATA)))
+                await returned.drain()
+                if returned.resent == resent:
+                    return
+
+        await done_within(_CASTS_TIMEOUT_S, confirm())
+
+    def _reachable_links(self) -> list[Link]:
+        members = self._links.view.members
+        return [it for it in self._links.all_links() if it.peer in members and members[it.peer].reachable]
 
     async def _confirm(self, link: Link) -> None:
         """Ping behind the messages that a link holds now. A lost link delivers nothing late, so it counts as read."""

@@ -8,8 +8,8 @@ spec 0001, section 4.7.
 A cast never waits for a ping while later jobs pass, because it would be late at any other client. It goes to a client
 that needs no ping. If no such client has capacity, all jobs wait behind the cast until a ping ends.
 
-A key, a match or the header `fdn-instance` *selects* some of the clients. Such a job waits in the queue of one selected
-client, so it keeps its order there, and delays no job for another client.
+A key, a match, a refusal or the header `fdn-instance` *selects* some of the clients. Such a job waits in the queue of
+one selected client, so it keeps its order there, and delays no job for another client.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ from fdn.calls.client_liveness import ClientLiveness
 from fdn.calls.client_window import ClientWindow
 from fdn.calls.reply_relay import relay
 from fdn.calls.stream_calls import OpenCall, StreamCaller
-from fdn.errors import Unreachable, to_wire
+from fdn.errors import BadRequest, Unreachable, to_wire
 from fdn.handlers.dispatch import no_longer_served
 from fdn.handlers.jobs import CallJob, Job
 from fdn.handlers.request_stream import RequestItems
@@ -41,8 +41,9 @@ from fdn.scopes.background import start_task
 from fdn.scopes.context import current_meta, current_scope, nested, set_scope
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.values.transit_time import CLOCK, clock_ms
+from fdn.values.unfit_arguments import REFUSED_BY, is_unfit, refusers_of
 
-__all__ = ("ServingClient", "ServingClients")
+__all__ = ("ServingClient", "ServingClients", "routing_meta")
 
 # Stands for "no timeout", for a call without a deadline.
 _YEAR_S: Final = 86_400.0 * 365
@@ -51,6 +52,7 @@ _PING_TIMEOUT_S: Final = 0.25  # for that ping
 _PING_GRACE_S: Final = 0.05  # the wait for further replies after the first one, so that the clients share a burst
 _KEY: Final = int(MetaKey.PARTITION_KEY)
 _MATCH: Final = int(MetaKey.MATCH)
+_ROUTING: Final = (_KEY, _MATCH, REFUSED_BY, int(MetaKey.PRIORITY), int(MetaKey.CLUSTERS))
 _REFILL_CALLS_MIN: Final = 32  # a smaller batch costs both processes more than its head start gains
 _raw = msgspec.msgpack.Decoder(msgspec.Raw)
 
@@ -178,9 +180,10 @@ class ServingClients:
         """Return the clients that a job selects, which may be none. Return None if any client may take the job."""
         if named:
             return [it for it in self.providers if it.session.peer == named][:1]
-        if not meta or (_KEY not in meta and _MATCH not in meta):
+        if not meta or (_KEY not in meta and _MATCH not in meta and REFUSED_BY not in meta):
             return None
-        clients, scores = self.providers, {}
+        refusers = refusers_of(meta)
+        clients, scores = [it for it in self.providers if it.session.peer not in refusers], {}
         if isinstance(match := meta.get(_MATCH), str):
             scores = {it: score for it in clients if (score := self.score(match, it.variant)) is not None}
             clients = list(scores)
@@ -196,6 +199,13 @@ class ServingClients:
             return clients
         rank = rank_by(key)
         return [max(clients, key=lambda it: (rank(it.hash_id), it.joined_at))]
+
+    def note_refusal(self, meta: dict[int, Any], client: str) -> bool:
+        """Add a client to the refusers in a job's meta. Return whether another client may take the job."""
+        refusers = refusers_of(meta)
+        meta[REFUSED_BY] = (*refusers, client)
+        is_noted = client not in refusers and bool(refusers_of(meta))  # the list has a limit
+        return is_noted and bool(_or_all(self.select(meta), self.providers))
 
     def exchange(self, acquired: ServingClient, selected: list[ServingClient]) -> ServingClient | None:
         """Move the count of `acquire` to a selected client. Return None if the job must wait for that client."""
@@ -256,19 +266,27 @@ class ServingClients:
             provider: The result of `acquire`, if a client has been chosen already.
             call: The call, if it has been sent to that provider.
         """
-        if call is None:
-            self.sending += 1
+        while True:
+            if call is None:
+                self.sending += 1
+                try:
+                    provider, call = await self._send(job, provider)
+                finally:
+                    self.sending -= 1
+            if provider is None or call is None:
+                return None
+            assert isinstance(job, CallJob)
             try:
-                provider, call = await self._send(job, provider)
+                return await self._relay_reply(provider, job, call)
+            except BadRequest as error:
+                if not is_unfit(error, job.envelope.to) or not _may_move(job):
+                    raise
+                job.envelope.meta = {**(job.envelope.meta or {})}  # the calls of a batch may share theirs
+                if not self.note_refusal(job.envelope.meta, provider.session.peer):
+                    raise
             finally:
-                self.sending -= 1
-        if provider is None or call is None:
-            return None
-        assert isinstance(job, CallJob)
-        try:
-            return await self._relay_reply(provider, job, call)
-        finally:
-            self.release(provider)
+                self.release(provider)
+            provider = call = None
 
     async def _send(self, job: Job, provider: ServingClient | None) -> tuple[ServingClient | None, OpenCall | None]:
         """Send a job to a client. For a call, return that client, which still counts the job, and the open call."""
@@ -567,8 +585,20 @@ def _or_all(selected: list[ServingClient] | None, clients: list[ServingClient]) 
     return clients if selected is None else selected
 
 
+def routing_meta(job: Job) -> dict[int, Any]:
+    """Return the meta by which a cast finds another instance, if its client returns it."""
+    meta = job.envelope.meta
+    return {key: meta[key] for key in _ROUTING if key in meta} if meta and not job.is_call else {}
+
+
+def _may_move(job: CallJob) -> bool:
+    """Return whether a refused call may go to another client: it has no request stream, and names no client."""
+    headers = (job.envelope.meta or {}).get(MetaKey.HEADERS)
+    return job.incoming is None and not (isinstance(headers, dict) and NAMED_CLIENT in headers)
+
+
 def _meta_of(job: Job) -> dict[int, Any]:
-    meta: dict[int, Any] = {int(MetaKey.ORIGIN): job.origin.peer}
+    meta: dict[int, Any] = {int(MetaKey.ORIGIN): job.origin.peer, **routing_meta(job)}
     # `series` is set for a cast with `latest=`, and ends with that name.
     if job.series is not None:
         meta[int(MetaKey.LATEST)] = job.series[-1]

@@ -113,7 +113,7 @@ def call(
     payload = read_payload(body, fields, as_bytes)
     with connected(invocation) as client:
         # Where the handler takes a `Decimal`, a high-precision number is sent as text.
-        payload = preserve_decimals(client, target, payload)
+        payload = ... if body is None and not fields else preserve_decimals(client, target, payload)
         for _ in range(count):
             if to_all:
                 results = client.call_all(target, payload, headers=headers, match=match, timeout=invocation.timeout_s)

@@ -69,6 +69,8 @@ def command(
         raise click.UsageError("--id names one event: leave it out with --items")
     payload = read_payload(body, fields, as_bytes)
     note_rounded(payload)
+    if body is None and not fields:
+        payload = ...
     options: dict[str, Any] = {"headers": headers, "key": key, "priority": priority, "delivery": delivery}
     if event_id is not None or durable:
         options |= {"id": event_id, "durable": durable}

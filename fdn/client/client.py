@@ -45,6 +45,7 @@ from fdn.client.wait_timeouts import WaitTimeouts, delay_s
 from fdn.errors import Error, raised_by_handler
 from fdn.scopes.child_exit import run_at_child_exit
 from fdn.scopes.interruptions import start_daemon
+from fdn.values.argument_notes import payload_of
 from fdn.values.durations import Duration
 
 if TYPE_CHECKING:
@@ -244,7 +245,7 @@ class Client(ClientMethods):
     async def call(
         self,
         target: str,
-        payload: Any = None,
+        payload: Any = ...,
         *,
         items: Iterable[Any] | AsyncIterable[Any] | None = None,
         timeout: Duration | None = None,
@@ -279,6 +280,8 @@ class Client(ClientMethods):
             Unreachable: The connection was lost. `facts["maybe_carried_out"]` is true if the call had been sent.
         """
         decode: Callable[[Body], Decoded] = decode_as(returns)
+        if payload is None or payload is ...:
+            payload = payload_of(target, payload)
         send_options = meta_of(self, target, headers, key, priority, match)
         if channel == "data":
             timeout = within_deadline(target, timeout, self._operations.timeout_s)
@@ -324,7 +327,7 @@ class Client(ClientMethods):
     async def cast(
         self,
         target: str,
-        payload: Any = None,
+        payload: Any = ...,
         *,
         headers: Mapping[str, str] | None = None,
         key: str | bytes | None = None,
@@ -338,6 +341,8 @@ class Client(ClientMethods):
         `call` describes the arguments. `latest` conflates casts, as it conflates events in `publish`.
         `copy` has no effect here or in `publish`, because a client always copies its payload.
         """
+        if payload is None or payload is ...:
+            payload = payload_of(target, payload)
         send_options = meta_of(self, target, headers, key, priority, match, latest)
         if self._checked_on != get_ident():
             self._bind()
@@ -349,7 +354,7 @@ class Client(ClientMethods):
     async def publish(
         self,
         subject: str,
-        payload: Any = None,
+        payload: Any = ...,
         *,
         headers: Mapping[str, str] | None = None,
         key: str | bytes | None = None,
@@ -379,6 +384,8 @@ class Client(ClientMethods):
             NotFound: No stream stores the subject, although the call demands one or the client has known one.
             Overloaded: With `delivery`, the node's resend buffer is full.
         """
+        if payload is None or payload is ...:
+            payload = payload_of(subject, payload)
         send_options = meta_of(self, subject, headers, key, priority, None, latest)
         if delivery is not None or id is not None or durable:
             self._check_delivery(delivery, latest)

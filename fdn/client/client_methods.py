@@ -27,6 +27,7 @@ from fdn.events.handler_options import (
 )
 from fdn.messages.retries_argument import subscription_retries
 from fdn.system_requests.api_variants import add_handles
+from fdn.values.argument_notes import payload_of
 from fdn.values.durations import Duration, to_seconds
 
 if TYPE_CHECKING:
@@ -69,7 +70,7 @@ class CoordinationDriver(Driver, Generic[_Claim]):
     if TYPE_CHECKING:
 
         def call(
-            self, target: str, payload: Any = None, *, timeout: Duration | None = None, channel: str = "data"
+            self, target: str, payload: Any = ..., *, timeout: Duration | None = None, channel: str = "data"
         ) -> Any:
             """Call a service. Each client implements this method."""
 
@@ -174,7 +175,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
     async def call_all(
         self,
         target: str,
-        payload: Any = None,
+        payload: Any = ...,
         *,
         returns: TypeForm[Decoded] = UNTYPED,
         timeout: Duration | None = None,
@@ -205,13 +206,14 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         refuse_empty(match=match)
         decode = decode_as(returns)
         timeout = within_deadline(target, timeout, self._operations.timeout_s)
+        payload = payload_of(target, payload)
         steps = call_all(self, target, payload, timeout, headers, meta_of(self, target, headers, None, 0, match))
         return {name: decoded(it, decode) for name, it in (await self._await_steps(steps)).items()}
 
     def stream(
         self,
         target: str,
-        payload: Any = None,
+        payload: Any = ...,
         *,
         items: Iterable[Any] | AsyncIterable[Any] | None = None,
         timeout: Duration | None = None,
@@ -235,6 +237,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             match: Selects instances, such as `gpu & version>=1.2 & zone=eu`. `fdn.Registry.find` describes the syntax.
             returns: The type of each item. None yields plain values.
         """
+        payload = payload_of(target, payload)
         opening = self._operations.open(
             target,
             payload,
@@ -262,11 +265,13 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
     async def flush(self, timeout: Duration | None = None) -> None:
         """Wait until the node has received every event that this client has published.
 
-        It also waits for the earlier casts, but raises no error for a late or lost cast.
+        It also waits for the earlier casts, but raises no error for a late or lost cast. The node waits up to 0.75 s
+        for the receivers to accept their arguments.
 
         Raises:
             Unreachable: The connection was lost since the last flush, so events may be missing.
             Denied: The node has refused an event or cast since the last flush.
+            BadRequest: No instance has accepted the arguments of a cast since the last flush.
         """
         # `_run_steps` returns a coroutine on `fdn.Client`, and the result on `fdn.sync.Client`. `resolved` accepts
         # both, so this equals `_await_steps`.

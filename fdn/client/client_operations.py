@@ -42,6 +42,7 @@ from fdn.errors import (
 )
 from fdn.messages.subject_matching import valid_pattern, valid_queue, warn_of_mqtt
 from fdn.metrics.error_share import blame_caller, blame_handler
+from fdn.values.argument_notes import payload_of
 from fdn.values.durations import NO_LIMIT_S, Duration, to_seconds
 from fdn.values.type_notes import always_note, is_noted, without_notes
 
@@ -304,7 +305,8 @@ class ClientOperations:
 
     def cast_each(self, target: str, payloads: Iterable[Any], send_options: Mapping[int, Any]) -> Steps[None]:
         """Queue a cast for each payload. The driver sends when the queue is full, and at the end."""
-        for payload in payloads:
+        for given in payloads:
+            payload = payload_of(target, None) if given is None else given
             if not self.try_cast(target, payload, None, send_options):
                 yield from self.cast(target, payload, None, send_options)
 
@@ -397,7 +399,7 @@ class ClientOperations:
         ]
         data = self._connection.links["data"]
         has_casts = data.send_queue.unconfirmed or data.send_queue.has_queued_one_way
-        cast_pings = [self.core.confirm(data)] if channel != "data" and has_casts and data.ready else []
+        cast_pings = [self.core.confirm(data, "casts")] if channel != "data" and has_casts and data.ready else []
         try:
             for ping in pings:
                 ping.deadline_at = deadline_at

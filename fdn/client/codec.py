@@ -16,6 +16,7 @@ from fdn.client.attachment_decoding import on_ext
 from fdn.client.bodies import NIL, Run, plain, with_attachments
 from fdn.client.unpacking import UNDECODABLE, elements, unpack
 from fdn.errors import BadRequest, to_wire
+from fdn.values.argument_notes import Arguments
 from fdn.values.arrays import is_array, plain_integer
 
 __all__ = (
@@ -138,6 +139,8 @@ def encode(value: Any, may_note: Callable[[], bool] | None = None, kind: Any = A
     """
     if type(value) is bytes and len(value) < _SHORT_BYTES_MAX:  # faster than a packer
         return _SHORT_HEADS[len(value)] + value
+    if type(value) is Arguments:
+        return bytes(value.noted(encode(value.value, may_note, value.kind), may_note))
     try:
         if type(value) is bytes and len(value) >= 1 << 16:  # a packer would copy it twice
             return b"\xc6" + len(value).to_bytes(4) + value  # MessagePack's bin 32

@@ -31,6 +31,7 @@ from fdn.errors import (
 from fdn.messages.drop_log import EXPIRED, DropLog
 from fdn.metrics.error_share import blame_handler, is_handler_fault
 from fdn.values.transit_time import CLOCK
+from fdn.values.unfit_arguments import is_own_refusal, returned_meta
 
 __all__ = ("TO_CALLER", "CoreJobs", "refuse")
 
@@ -110,6 +111,7 @@ class CoreJobs:
                 self.notices.warn(f"the handler of {job.service.name} has failed after its cancellation: {failure}")
             else:
                 self.drops.report("cast", job.service.name, f"the handler has failed with {failure}")
+                _return_if_unfit(job, error)
         # Called for its side effect: it stores its verdict on the error.
         is_handler_fault(error)
         body = encode(to_wire(may_have_run(error) if job.streamed else error))
@@ -177,6 +179,7 @@ class CoreJobs:
         else:
             service.dropped += 1
             self.drops.report("cast", service.name, rejection or "too many requests wait for the handler")
+            _return_if_unfit(job, rejection)
 
     def _note_silence(self, link: ClientLink, now: float) -> None:
         """Record the pause before a call, and end the holds whose ping has got no reply."""
@@ -285,6 +288,15 @@ class CoreJobs:
 def refuse(link: ClientLink, number: int, error: Error) -> None:
     """Answer an incoming call with an error."""
     link.send_queue.put(QueuedEnvelope(Kind.ERROR, "", number, encode(to_wire(error))))
+
+
+def _return_if_unfit(cast: ClientJob, error: BaseException | None) -> None:
+    """Send a cast back to the node if the handler's parameters have refused it, so that another instance gets it."""
+    if error is not None and is_own_refusal(error, cast.service.name) and cast.link.ready:
+        from fdn.client.typed import inlined
+
+        body, meta = inlined(cast.body), returned_meta(cast.meta, error)
+        cast.link.send_queue.put(QueuedEnvelope(Kind.REPLY, cast.service.name, 0, body, cast.deadline_at, meta))
 
 
 def _is_failed_cleanup(job: ClientJob, error: BaseException) -> bool:

@@ -40,6 +40,11 @@ class ClientContext(NamedTuple):
     headers: Mapping[str, str]
     deadline_at: float
 
+    @classmethod
+    def _from_context(cls, context: Context) -> "ClientContext":
+        """Convert the context of a node's handler. The binder knows this class by this method."""
+        return cls(context.target, context.caller, context.headers, context.deadline_at)
+
 
 class RequestReader:
     """The request stream of an asyncio handler. Unlike an async generator, it outlives a cancelled or failed read."""

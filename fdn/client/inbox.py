@@ -81,6 +81,13 @@ class ClientEvent(_EventFields[Decoded]):
         # A node's id is its name, a dash and a suffix.
         return self.origin.rpartition("-")[0]
 
+    @classmethod
+    def _from_event(cls, event: Any) -> "ClientEvent":
+        """Convert an event of another class. The binder knows an event class by this method."""
+        converted = cls(event.subject, event.payload, event.origin, event.missed, event.headers, event.redelivered)
+        converted.attempt = event.attempt
+        return converted
+
     def _copy_with(self, **fields: Any) -> "ClientEvent":
         """Return a copy with other fields, which keeps the attributes outside the tuple."""
         event = self._replace(**fields)

@@ -19,6 +19,7 @@ from fdn.client.stream_windows import StreamReceiveWindow, StreamSendWindow
 from fdn.errors import BadRequest, Cancelled, ConfigError, Conflict, Denied, Error, NotFound, Overloaded
 from fdn.events.handler_options import own_subscription_var
 from fdn.messages.conflation import LATEST, Series, series_of
+from fdn.values.unfit_arguments import mark_unfit
 
 if TYPE_CHECKING:
     from fdn.client.client_link import ClientLink
@@ -270,7 +271,7 @@ class ServedName:
         if self.takes_items == (job.request is not None):
             return None
         wants = "takes a stream of items" if self.takes_items else "takes no stream of items"
-        return BadRequest(f"{self.name} {wants}", hint="see the handler's signature")
+        return mark_unfit(BadRequest(f"{self.name} {wants}", hint="see the handler's signature"), self.name)
 
     @property
     def backlog_weight(self) -> int:

@@ -16,7 +16,7 @@ from fdn.runtime.membership.view import Member
 from fdn.transports.parcel import Parcel
 from fdn.values.tables import TableTuple
 
-__all__ = ("decode_as", "decode_with", "make_proxy", "members_of", "node_body", "parse_match")
+__all__ = ("decode_as", "decode_with", "inlined", "make_proxy", "members_of", "node_body", "parse_match")
 
 
 def decode_as(kind: Any, selects: bool) -> Decode:
@@ -32,6 +32,11 @@ def decode_with(decoder: "msgspec.msgpack.Decoder[Any]", body: Body) -> Any:
 def node_body(body: Body) -> msgspec.Raw | Parcel:
     """Return a body in the form that a node's decoders take, without a copy."""
     return Parcel(msgspec.Raw(body.packed), body.attachments) if isinstance(body, Attached) else msgspec.Raw(body)
+
+
+def inlined(body: Body) -> bytes:
+    """Return a body in one buffer, with its attachments."""
+    return bytes(Parcel(msgspec.Raw(body.packed), body.attachments).inline()) if isinstance(body, Attached) else body
 
 
 def members_of(members: list[dict[str, Any]]) -> tuple[Member, ...]:

@@ -100,6 +100,8 @@ def key_function(ordered_by: OrderedBy, signature: "Signature", pattern: str, wa
     if not isinstance(ordered_by, str):
         return ordered_by
     name = ordered_by
+    if signature.event_class is not None:
+        return lambda event: field_of(name, pattern, warn, event.payload)
     if len(signature.names) > 1:
         if name not in signature.names:
             raise ConfigError(

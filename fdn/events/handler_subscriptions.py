@@ -33,7 +33,7 @@ import msgspec
 from fdn.events.handler_options import OrderedBy, check_concurrency, key_function, own_subscription_var
 from fdn.events.key_order import KeyOrder
 from fdn.events.queue import Delivery, Gap, OverflowPolicy, missed_of
-from fdn.events.subscriptions import Subscription, wake
+from fdn.events.subscriptions import Subscription, event_of, wake
 from fdn.handlers.handler_retries import run_with_retries
 from fdn.handlers.inline_runs import run_observed
 from fdn.handlers.jobs import scope_of
@@ -91,8 +91,8 @@ class HandledSubscription(Subscription[Any]):
     """A subscription that runs a handler for each event. It cannot be iterated over.
 
     Args:
-        handler: Takes the payload, or nothing, or several arguments from a map or list. A parameter that is annotated
-            as `Context` gets the context, whose `target` is the subject.
+        handler: Takes the payload, the event, nothing, or several arguments from a map or list. A parameter that is
+            annotated as `Context` gets the context, whose `target` is the subject.
         concurrency: The number of events handled at once. Above 1, events still begin in order.
         ordered_by: Selects an event's ordering key. A name means an attribute or map key of the payload, or a parameter
             if the handler has several. A function gets the handler's arguments, and returns the key.
@@ -158,14 +158,15 @@ class HandledSubscription(Subscription[Any]):
         self._warns_of_discards = self._has_long_drain = True
         self._now = self._meters.now
         check_concurrency(handler, concurrency, ordered_by)
-        self._signature = signature_of(f"of {pattern}", handler)
+        self._signature = signature_of(f"of {pattern}", handler, selects=True)
         self._function = self._signature.adapt(handler)
         self._node_name = node_name
         self._node_id = node_id
         self._intercept = intercept
         is_coroutine = is_async_handler(handler)
-        # the decoder of a handler that takes one argument and no context
-        single = self._signature.single if self._signature.context_name is None else None
+        # the decoder of a handler that takes only the payload
+        takes_payload = self._signature.context_name is None and self._signature.event_class is None
+        single = self._signature.single if takes_payload else None
         self._fast_decode = single.decode if single is not None and intercept is None and not retries else None
         if self._fast_decode is not None:
             after_autoreload(self, lambda it, _: setattr(it, "_fast_decode", it._signature.single.decode))
@@ -367,9 +368,12 @@ class HandledSubscription(Subscription[Any]):
     def _run_in_scope(self, delivery: Delivery, scope: Scope) -> Any:
         scope_var.set(scope)
         # An inline handler has no queue, so its policy has dropped 0 events.
-        keywords, decode = self._keywords(delivery, scope, 0), self._signature.arguments
+        keywords = self._keywords(delivery, scope, 0)
         if self._observer is None:
-            return self._function(*decode(delivery.envelope.body), **keywords)
+            return self._function(*self._arguments(delivery, 0), **keywords)
+
+        def decode(body: object) -> tuple[Any, ...]:
+            return self._arguments(delivery, 0)
 
         def handle(arguments: tuple[Any, ...]) -> Any:
             return self._function(*arguments, **keywords)
@@ -383,7 +387,7 @@ class HandledSubscription(Subscription[Any]):
         self._intercept = _call
         job = _EventJob(delivery.deadline_at, delivery, scope=scope)
         if self._order is not None and self._key_of is not None:
-            job.key = self._key_of(*self._signature.arguments(delivery.envelope.body))
+            job.key = self._key_of(*self._arguments(delivery, 0))
             self._order.begin(job.key)
         self._unfinished += 1
         self._returned[job] = coroutine
@@ -474,7 +478,7 @@ class HandledSubscription(Subscription[Any]):
             assert job.delivery is not None
             envelope = job.delivery.envelope
             try:
-                job.arguments = self._signature.arguments(envelope.body)
+                job.arguments = self._arguments(job.delivery, job.missed)
                 job.key = self._key_of(*job.arguments)
                 # `begin` marks the key as busy, and returns False if it already was.
                 if order.begin(job.key):
@@ -511,7 +515,7 @@ class HandledSubscription(Subscription[Any]):
         return run_with_retries(begin, delivery.envelope, self._retries)
 
     def _coroutine(self, job: _EventJob, delivery: Delivery, scope: Scope) -> Coroutine[Any, Any, Any]:
-        arguments = job.arguments if job.arguments is not None else self._signature.arguments(delivery.envelope.body)
+        arguments = job.arguments if job.arguments is not None else self._arguments(delivery, job.missed)
         keywords = self._keywords(delivery, scope, job.missed)
         if self._intercept is None:
             coroutine: Coroutine[Any, Any, Any] = self._function(*arguments, **keywords)
@@ -554,6 +558,12 @@ class HandledSubscription(Subscription[Any]):
             self._on_progress()
 
     # -- the handler's arguments
+
+    def _arguments(self, delivery: Delivery, missed: int) -> tuple[Any, ...]:
+        arguments = self._signature.arguments(delivery.envelope.body)
+        if self._signature.event_class is None:
+            return arguments
+        return (self._signature.as_annotated(event_of(delivery, arguments[0], missed)),)
 
     def _keywords(self, delivery: Delivery, scope: Scope, missed: int) -> dict[str, Context]:
         name = self._signature.context_name

@@ -50,7 +50,7 @@ from fdn.transports.wire.envelope import Envelope, MetaKey
 from fdn.values.durations import Duration, to_seconds
 from fdn.warnings.messages import DELIVERY_ENDS_EARLY
 
-__all__ = ("Event", "Subscription", "meta_to_forward", "policy_of", "wake")
+__all__ = ("Event", "Subscription", "event_of", "meta_to_forward", "policy_of", "wake")
 
 T = TypeVar("T")
 I_co = TypeVar("I_co", covariant=True)  # the item type of the iterator: `Event[T]`, or `Event[T] | Gap`
@@ -116,11 +116,45 @@ class Event(msgspec.Struct, Generic[T], frozen=True):
         """The number of earlier events dropped by publishers while this node was blocked, or by `latest=True`."""
         return 0
 
+    @classmethod
+    def _from_event(cls, event: Any) -> "Event[Any]":
+        """Convert an event of another class. The binder knows an event class by this method."""
+        made = _EventAfterGap if cls is Event and event.missed else cls
+        return made(**{name: getattr(event, name) for name in made.__struct_fields__ if hasattr(event, name)})
+
 
 class _EventAfterGap(Event[T], frozen=True):
     """An event with a count of missed events. A field of `Event` would shift the fields of `DurableEvent`."""
 
     missed: int = 0
+
+
+def event_of(delivery: Delivery, payload: Any, dropped: int = 0) -> Event[Any]:
+    """Return the event of a delivery. `dropped` counts the events that its queue has dropped just before it."""
+    meta = delivery.envelope.meta or {}
+    trace_id, parent_id = unpack_trace(meta.get(_TRACE))
+    # the trace meta is (trace id, span id, flags)
+    flags = meta[_TRACE][2] & 0xFF if trace_id else 0
+    state = unpack_tracestate(meta[_TRACESTATE]) if _TRACESTATE in meta else ""
+    headers = unpack_headers(meta.get(_HEADERS)) or _NO_HEADERS
+    attempt = attempt_of(meta)
+    clusters = clusters_of(meta) if _CLUSTERS in meta else ()
+    event = Event(
+        delivery.envelope.to,
+        payload,
+        delivery.origin,
+        trace_id.hex(),
+        headers,
+        attempt > 1,
+        clusters,
+        attempt,
+        parent_id.hex(),
+        flags,
+        state,
+    )
+    if missed := dropped + missed_of(meta):
+        return _EventAfterGap(**msgspec.structs.asdict(event), missed=missed)
+    return event
 
 
 def meta_to_forward(event: Event[Any]) -> dict[int, Any]:
@@ -546,29 +580,7 @@ class Subscription(Generic[I_co]):
         if LATEST in envelope.meta:
             self._series = delivery.series
         self._stamp = envelope.meta.get(_STAMP)
-        trace_id, parent_id = unpack_trace(envelope.meta.get(_TRACE))
-        # the trace meta is (trace id, span id, flags)
-        flags = envelope.meta[_TRACE][2] & 0xFF if trace_id else 0
-        state = unpack_tracestate(envelope.meta[_TRACESTATE]) if _TRACESTATE in envelope.meta else ""
-        headers = unpack_headers(envelope.meta.get(_HEADERS)) or _NO_HEADERS
-        attempt = attempt_of(envelope.meta)
-        clusters = clusters_of(envelope.meta) if _CLUSTERS in envelope.meta else ()
-        event = Event(
-            envelope.to,
-            payload,
-            delivery.origin,
-            trace_id.hex(),
-            headers,
-            attempt > 1,
-            clusters,
-            attempt,
-            parent_id.hex(),
-            flags,
-            state,
-        )
-        if _MISSED in envelope.meta:
-            return _EventAfterGap(**msgspec.structs.asdict(event), missed=missed_of(envelope.meta))
-        return event
+        return event_of(delivery, payload)
 
     def _put_observed(self, delivery: Delivery, ticket: Ticket) -> None:
         assert self._observer is not None

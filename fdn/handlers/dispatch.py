@@ -53,13 +53,14 @@ from fdn.messages.message_metrics import Recorder, RunTimer
 from fdn.messages.name_hints import NameHints
 from fdn.messages.observers import Observer, observe_instant
 from fdn.messages.offers import Offer, Offers
-from fdn.messages.payloads import DECODE_ERRORS, validation_error
+from fdn.messages.payloads import DECODE_ERRORS
 from fdn.runtime.data.data_plane import Handler, NoTicket, Origin, Ticket
 from fdn.scopes.background import start_task
 from fdn.scopes.context import Scope, end_deadline, get_callees, lift_callbacks, new_span, new_trace, set_scope
 from fdn.scopes.process_exits import from_signal
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.runs import bodies_of, run_length, split_run
+from fdn.values.unfit_arguments import REFUSED_BY, is_own_refusal, mark_unfit, refusers_of, returned_meta
 from fdn.warnings.messages import DELIVERY_ENDS_EARLY
 
 if TYPE_CHECKING:
@@ -369,7 +370,8 @@ class Dispatcher(QueuedJobs):
             self._drop_unserved(envelope.to, 1)
         elif method.inline:
             if method.fast_decode is None or envelope.meta is not None:
-                self._cast_inline(method, origin, envelope)
+                if (refusal := self._cast_inline(method, origin, envelope)) is not None:
+                    self._return_cast(origin, envelope, refusal)
                 return
             meter = self._cast_meters.known.get(method.target) or self._cast_meters[method.target]
             # Runs are timed by sampling; None means that this run is only counted.
@@ -384,13 +386,13 @@ class Dispatcher(QueuedJobs):
                         envelope,
                         origin.peer,
                         method.function,
-                        method.fast_decode,
+                        method.signature.only_argument,
                     )
                 else:
                     try:
                         argument = method.fast_decode(envelope.body)
                     except DECODE_ERRORS as invalid:
-                        raise validation_error(invalid) from invalid
+                        raise method.signature.refusal(invalid) from invalid
                     method.fresh_context().run(method.function, argument)
                 if began is None:
                     meter.untimed += 1
@@ -401,13 +403,17 @@ class Dispatcher(QueuedJobs):
                 self.results.report_failed_cast(envelope.to, error)
                 if from_signal(error):
                     raise
-        elif method.has_streams:
-            self.results.report_failed_cast(envelope.to, BadRequest("it has streams, and so needs a call"))
+                if is_own_refusal(error, method.target):
+                    self._return_cast(origin, envelope, error)
         else:
             assert method.workers is not None
             # A cast without a deadline has no time limit, because no caller waits for it.
             deadline_at = self._now() + envelope.deadline_ms / 1000 if envelope.deadline_ms else 0.0
             job = Job(method, origin, envelope, ticket, deadline_at)
+            if (failure := self._bind_cast(job)) is not None:
+                if is_own_refusal(failure, method.target):
+                    self._return_cast(origin, envelope, failure)
+                return
             if envelope.meta is not None and LATEST in envelope.meta and self._conflate(job):
                 return
             ticket.held += 1
@@ -518,12 +524,15 @@ class Dispatcher(QueuedJobs):
             detail = "a cast with delivery= counts as handled when it leaves for the client or the other cluster"
             self.recorder.warnings.warn(DELIVERY_ENDS_EARLY, f"service {method.target}", detail)
         if inline:
-            self._cast_inline(method, origin, envelope)
-        elif method.has_streams:
-            self.results.report_failed_cast(envelope.to, BadRequest("it has streams, and so needs a call"))
+            failure = self._cast_inline(method, origin, envelope)
         else:
-            self._enqueue(method, origin, envelope, ticket, receipt)
-            return DispatchOutcome.ACCEPTED
+            deadline_at = self._now() + envelope.deadline_ms / 1000 if envelope.deadline_ms else 0.0
+            job = Job(method, origin, envelope, ticket, deadline_at, receipt=receipt)
+            if (failure := self._bind_cast(job)) is None:
+                self._put(job)
+                return DispatchOutcome.ACCEPTED
+        if failure is not None and is_own_refusal(failure, method.target):
+            return DispatchOutcome.REFUSED  # its sender has a copy, and tries another instance
         if receipt is not None:
             receipt.handled()
         return DispatchOutcome.ACCEPTED
@@ -620,17 +629,12 @@ class Dispatcher(QueuedJobs):
         else:
             scope = scope_of(envelope, deadline_at)
         try:
-            decode = method.fast_decode
-            if decode is None or self.observer is not None or type(envelope.body) is not Raw:
+            if method.fast_decode is None or self.observer is not None or type(envelope.body) is not Raw:
                 body = fresh_context().run(self._run_inline, method, peer, envelope, scope, "call.in")
             else:  # the hot path: `JobRunner.run_inline`, without its other cases
                 run = fresh_context().run
                 run(set_scope, scope)
-                try:
-                    argument = run(decode, envelope.body)
-                except DECODE_ERRORS as invalid:
-                    raise validation_error(invalid) from invalid
-                body = run(method.function, argument)
+                body = run(method.function, run(method.signature.only_argument, envelope.body))
                 if type(body) is not bytes or len(body) >= self._plain_bytes:
                     body = run(self.results.body_of, body)
         except BaseException as error:
@@ -650,7 +654,8 @@ class Dispatcher(QueuedJobs):
         else:  # `end_deadline`, inlined for the common case
             force_setattr(scope, "deadline_at", 0.0)
 
-    def _cast_inline(self, method: Method, origin: Origin, envelope: Envelope) -> None:
+    def _cast_inline(self, method: Method, origin: Origin, envelope: Envelope) -> BaseException | None:
+        """Run a plain `def` handler for a cast. Return the error if the handler's parameters have refused it."""
         meter, began = self._cast_meters.known.get(method.target) or self._cast_meters[method.target], self._now()
         scope = scope_of(envelope, began + envelope.deadline_ms / 1000 if envelope.deadline_ms else 0.0)
         try:
@@ -661,6 +666,34 @@ class Dispatcher(QueuedJobs):
             self.results.report_failed_cast(envelope.to, error)
             if from_signal(error):
                 raise
+            if is_own_refusal(error, method.target):
+                return error
+        return None
+
+    # -- refused casts
+
+    def _bind_cast(self, job: Job) -> BaseException | None:
+        """Decode a cast's arguments at its arrival, so that a refusal precedes its sender's flush. Return any error."""
+        method = job.method
+        try:
+            if method.has_streams:
+                raise mark_unfit(BadRequest("it has streams, and so needs a call"), method.target)
+            if method.relay is None:
+                job.arguments = method.signature.arguments(job.envelope.body)
+        except BaseException as error:  # a payload's `__post_init__` may raise anything
+            if from_signal(error):
+                raise
+            if self._all_observers is not None:
+                job.report_not_started(self._all_observers, error)
+            self.results.report_failed_cast(method.target, error)
+            return error
+        return None
+
+    def _return_cast(self, origin: Origin, cast: Envelope, refusal: BaseException) -> None:
+        """Send a refused cast back to its sender: see `fdn.calls.returned_casts`."""
+        meta = returned_meta(cast.meta, refusal)
+        meta[REFUSED_BY] = (*refusers_of(meta), self._node)
+        origin.reply(Envelope(_REPLY, cast.to, 0, cast.deadline_ms, meta, cast.body))
 
     # -- unknown targets
 

@@ -21,7 +21,7 @@ from fdn.messages.conflation import Series
 from fdn.messages.delivery_receipt import attempt_of
 from fdn.messages.interceptors import Dispatch, FunctionRun, Incoming, Interceptor, compose_dispatch
 from fdn.messages.observers import Activity, Observer, end, report_fault
-from fdn.messages.payloads import DECODE_ERRORS, decode, encode_value, validation_error
+from fdn.messages.payloads import encode_value
 from fdn.metrics.error_share import is_handler_fault
 from fdn.runner.call_admission import admission_refusal
 from fdn.runner.run_limits import RunLimits
@@ -29,7 +29,6 @@ from fdn.runtime.data.send_options import key_of
 from fdn.scopes.background import TimeSlice
 from fdn.scopes.context import Context, Scope, set_scope
 from fdn.scopes.process_exits import ends_task
-from fdn.transports.parcel import Parcel
 from fdn.transports.wire.envelope import Envelope
 
 __all__ = ("JobRunner",)
@@ -79,7 +78,8 @@ class JobRunner:
         method = job.method
         if method.relay is not None:
             return self._run_relay(job, method.relay, scope)
-        arguments = method.signature.arguments(envelope.body)
+        arguments = method.signature.arguments(envelope.body) if job.arguments is None else job.arguments
+        job.arguments = None  # a retry gets a fresh decoding
         # `plain` means an `async def` without a context or a request stream, not a plain `def`.
         if self._intercept is None and method.plain:
             coroutine: Coroutine[Any, Any, Any] = method.function(*arguments)
@@ -100,7 +100,7 @@ class JobRunner:
     def run_inline(self, method: Method, peer: str, envelope: Envelope, scope: Scope, activity: Activity) -> Any:
         """Run a plain handler in the current context, which must be a fresh one. Returns the body of a call's reply."""
         set_scope(scope)
-        observer, body, fast_decode = self._observer, envelope.body, method.fast_decode
+        observer, body = self._observer, envelope.body
         if observer is not None:
             try:
                 token = observer.begin(activity, envelope.to, envelope)
@@ -108,16 +108,11 @@ class JobRunner:
                 # An observer's failure must not fail the handler. `token` links `begin` to `end`.
                 token = report_fault(observer)
         try:
-            if fast_decode is not None and type(body) is not Parcel:
-                try:
-                    argument = fast_decode(body)
-                except DECODE_ERRORS as invalid:
-                    raise validation_error(invalid) from invalid
+            if method.fast_decode is not None:
                 function = method.function
-                result = function(argument)
+                result = function(method.signature.only_argument(body))
             else:
-                single, name = method.signature.single, method.signature.context_name
-                arguments = method.signature.arguments(body) if single is None else (decode(body, single),)
+                arguments, name = method.signature.arguments(body), method.signature.context_name
                 if name is None:
                     result = method.function(*arguments)
                 else:

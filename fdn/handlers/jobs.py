@@ -52,6 +52,7 @@ class Job(msgspec.Struct, eq=False):  # made for every message: a plain class co
     scope: Scope | None = None  # of the handler
     series: Series | None = None  # of a cast with `latest=`
     is_ticket_kept: bool = False
+    arguments: tuple[Any, ...] | None = None  # of a cast, until its handler's first run takes them
 
     def keep_ticket(self) -> None:
         """Keep holding the sender's credit after the job has left the mailbox, until `release_kept`."""
@@ -64,7 +65,7 @@ class Job(msgspec.Struct, eq=False):  # made for every message: a plain class co
             self.is_ticket_kept = False
             self.ticket.release()
 
-    def report_not_started(self, observer: Observer, error: Exception) -> None:
+    def report_not_started(self, observer: Observer, error: BaseException) -> None:
         """Report to `observer`, in this job's span, the error because of which the handler will not run."""
         context = self.method.fresh_context()
         context.run(scope_var.set, scope_of(self.envelope, self.deadline_at))

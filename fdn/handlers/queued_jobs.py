@@ -39,25 +39,22 @@ from fdn.handlers.services import Method
 from fdn.handlers.stream_flow_control import REPLY_STREAM, StreamSender, Window, read_window
 from fdn.handlers.worker_tasks import WorkerTasks
 from fdn.messages.conflation import series_of
-from fdn.messages.delivery_receipt import Receipt
 from fdn.messages.drop_log import EXPIRED
 from fdn.messages.message_metrics import Recorder
 from fdn.messages.observers import Observer, observed_items
-from fdn.messages.payloads import DECODE_ERRORS, validation_error
 from fdn.runner.call_admission import WAITED_SHARE, admission_refusal
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.send_options import key_of, reply_ms_of
 from fdn.scopes.context import end_deadline, get_scope, set_scope
 from fdn.settings import CallSettings
-from fdn.transports.parcel import Parcel
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+from fdn.values.unfit_arguments import mark_unfit
 
 __all__ = ("QueuedJobs",)
 
 # the metrics target of calls that were forwarded to another node and run there
 _FORWARDED_TARGET = "fdn.forwarded.call"
 # Plain numbers: looking up an enum member costs as much as making an envelope.
-_CALL = int(Kind.CALL)
 _REPLY = int(Kind.REPLY)
 _ERROR = int(Kind.ERROR)
 _DEFAULT_MAILBOX_MAX = CallSettings().mailbox_max
@@ -168,36 +165,33 @@ class QueuedJobs:
                 self._reply_error(job.origin, job.envelope.id, not_started)
         await workers.close()
 
-    def _enqueue(
-        self, method: Method, origin: Origin, envelope: Envelope, ticket: Ticket, receipt: Receipt | None = None
-    ) -> None:
-        """Create the job of a call or cast, and queue it. Refuse it if it is invalid or the mailbox is full."""
-        assert method.workers is not None
-        job: Job
-        if envelope.kind == _CALL:
-            now = self._now
-            deadline_at = now() + (envelope.deadline_ms / 1000 or self._default_timeout_s)
-            job = CallJob(method, origin, envelope, ticket, deadline_at)
-            if method.has_streams or method.relay is not None or (envelope.meta and has_request_stream(envelope)):
-                misuse = None if method.is_switched and not has_request_stream(envelope) else self.attach_streams(job)
-                if misuse is not None:
-                    self._reply_error(origin, envelope.id, misuse)
-                    return
-            elif envelope.deadline_ms > _OPEN_ENDED_MS and (reply_ms := reply_ms_of(envelope.meta)):
-                # The caller allowed for a stream, but this method replies once, so the caller's timeout for a single
-                # reply applies.
-                job.deadline_at = min(deadline_at, now() + reply_ms / 1000)
-            if self._calls.setdefault((origin.peer, envelope.id), job) is not job:
-                duplicate = BadRequest(f"call {envelope.id} is under way", hint="give each call an id of its own")
-                self._reply_error(origin, envelope.id, duplicate)
+    def _enqueue(self, method: Method, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+        """Create the job of a call, and queue it. Refuse it if it is invalid or the mailbox is full."""
+        now = self._now
+        deadline_at = now() + (envelope.deadline_ms / 1000 or self._default_timeout_s)
+        job = CallJob(method, origin, envelope, ticket, deadline_at)
+        if method.has_streams or method.relay is not None or (envelope.meta and has_request_stream(envelope)):
+            misuse = None if method.is_switched and not has_request_stream(envelope) else self.attach_streams(job)
+            if misuse is not None:
+                self._reply_error(origin, envelope.id, misuse)
                 return
-        else:
-            # A cast without a deadline has no time limit, because no caller waits for it.
-            deadline_at = self._now() + envelope.deadline_ms / 1000 if envelope.deadline_ms else 0.0
-            job = Job(method, origin, envelope, ticket, deadline_at, receipt=receipt)
-        ticket.held += 1  # first, because a switched job begins inside `put`
+        elif envelope.deadline_ms > _OPEN_ENDED_MS and (reply_ms := reply_ms_of(envelope.meta)):
+            # The caller allowed for a stream, but this method replies once, so the caller's timeout for a single
+            # reply applies.
+            job.deadline_at = min(deadline_at, now() + reply_ms / 1000)
+        if self._calls.setdefault((origin.peer, envelope.id), job) is not job:
+            duplicate = BadRequest(f"call {envelope.id} is under way", hint="give each call an id of its own")
+            self._reply_error(origin, envelope.id, duplicate)
+            return
+        self._put(job)
+
+    def _put(self, job: Job) -> None:
+        """Queue a job, or refuse it if the mailbox is full."""
+        workers = job.method.workers
+        assert workers is not None
+        job.ticket.held += 1  # first, because a switched job begins inside `put`
         self._unfinished += 1
-        if not method.workers.put(job) and (job.is_call or not self._queue_overflow(job, method.workers)):
+        if not workers.put(job) and (job.is_call or not self._queue_overflow(job, workers)):
             self._refuse(job)
 
     def _takes_excess(self, method: Method, origin: Origin, ticket: Ticket) -> bool:
@@ -231,6 +225,7 @@ class QueuedJobs:
         # The older job keeps its place in the mailbox, and takes the newer cast's content and credit.
         older_ticket, older.ticket = older.ticket, job.ticket
         older.envelope = job.envelope
+        older.arguments = job.arguments
         older.deadline_at = job.deadline_at
         job.method.counts.superseded += 1
         older_ticket.release()
@@ -266,10 +261,11 @@ class QueuedJobs:
         method, origin, envelope = job.method, job.origin, job.envelope
         sends, takes = has_request_stream(envelope), method.signature.stream_name is not None
         if sends != takes and method.relay is None:
-            return BadRequest(
+            misuse = BadRequest(
                 f"{method.target} {'takes a' if takes else 'takes no'} request stream",
                 hint="give it one: call(..., items=...)" if takes else "call it without items",
             )
+            return mark_unfit(misuse, method.target)
         try:
             if method.is_stream or method.relay is not None:
                 window = read_window((envelope.meta or {}).get(MetaKey.WINDOW))
@@ -333,12 +329,13 @@ class QueuedJobs:
         if self.observer is not None:
             job.peer = job.origin.peer
         # the hot path: a cast without deadline or meta needs no scope
-        if fast_decode is not None and not job.deadline_at and envelope.meta is None:
+        arguments = job.arguments
+        if fast_decode is not None and arguments is not None and not job.deadline_at and envelope.meta is None:
             try:
-                cast: Coroutine[Any, Any, Any] = function(fast_decode(envelope.body))
+                cast: Coroutine[Any, Any, Any] = function(*arguments)
                 return cast
             except BaseException as error:
-                return _raise(validation_error(error) if isinstance(error, DECODE_ERRORS) else error)
+                return _raise(error)
         if job.series is not None:
             del method.service.latest_jobs[job.series]
         if job.cancelled or (job.receipt is not None and not job.receipt.begin()):
@@ -354,14 +351,11 @@ class QueuedJobs:
                 return None
         scope = job.scope = scope_of(envelope, job.deadline_at)
         set_scope(scope)
-        # A method with streams or a relay has no fast decoder.
-        if fast_decode is not None and type(envelope.body) is not Parcel:
-            try:
-                call: Coroutine[Any, Any, Any] = function(fast_decode(envelope.body))
-                return call
-            except BaseException as error:
-                return _raise(validation_error(error) if isinstance(error, DECODE_ERRORS) else error)
         try:
+            # A method with streams or a relay has no fast decoder.
+            if fast_decode is not None and arguments is None:
+                call: Coroutine[Any, Any, Any] = function(method.signature.only_argument(envelope.body))
+                return call
             return self._runner.run(job, scope)
         except BaseException as error:
             return _raise(error)

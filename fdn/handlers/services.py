@@ -39,7 +39,6 @@ from fdn.scopes.context import scope_var
 from fdn.scopes.scope_blocks import warn_in_process
 from fdn.values.imported_modules import after_autoreload
 from fdn.warnings.log import WarningLog
-from fdn.warnings.messages import UNKNOWN_ARGUMENT
 
 if TYPE_CHECKING:
     from fdn.runner.function_executor import FunctionExecutor
@@ -153,10 +152,8 @@ class Method:
         underlying = function.func if isinstance(function, functools.partial) else function
         self.idempotent = bool(getattr(underlying, _IDEMPOTENT_ATTRIBUTE, False))
         warn = warn_in_process if service.warnings is None else service.warnings.warn_or_refuse
-        self.signature: Signature = signature_of(target, function, strict=False, warn=warn)
-        if service.warnings is not None:
-            report = functools.partial(service.warnings.warn_or_refuse, UNKNOWN_ARGUMENT, f"service {target}")
-            self.signature.report_unknown(report)
+        # fdn's own services ignore unknown arguments, because newer peers may add some.
+        self.signature: Signature = signature_of(target, function, strict=False, warn=warn, selects=service.system)
         # `is_plain` means a plain `def`. The attribute `plain` below means something else: see the class docstring.
         is_plain = not (is_async_handler(function) or inspect.isasyncgenfunction(inspect.unwrap(underlying)))
         self.executor = service.executor if is_plain else None
@@ -226,8 +223,7 @@ class Service:
         has_node: Whether the node was injected into `target`.
         sheds: Whether late calls are refused under overload.
         learns_run_times: Whether run times count in those refusals. The service of an actor leaves that to each key.
-        warnings: Receives the warnings about unknown arguments. fdn's own services have none, because newer peers may
-            add fields.
+        warnings: Receives the findings of validators. fdn's own services have none.
         timeout_s: The time limit of one run, or None.
 
     Raises:

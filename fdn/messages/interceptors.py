@@ -16,6 +16,7 @@ from fdn.messages.payloads import PLAIN
 from fdn.runtime.data.send_options import SendOptions
 from fdn.scopes.context import Context
 from fdn.values import annotations
+from fdn.values.argument_notes import Arguments
 from fdn.values.unset_marks import has_json_mark, with_json_mark
 
 __all__ = (
@@ -195,6 +196,11 @@ def compose_send(interceptors: Sequence[Interceptor], last: Send) -> Send:
         return last(dataclasses.replace(out, payload=msgspec.Raw(with_json_mark(encode_inline(out.payload)))))
 
     def send(out: Outgoing) -> Any:
+        if type(given := out.payload) is Arguments:
+            around = compose_send(
+                interceptors, lambda it: last(dataclasses.replace(it, payload=given.replaced(it.payload)))
+            )
+            return around(dataclasses.replace(out, payload=given.value))
         # The gateway's payload is encoded already. The interceptors get its value.
         if type(out.payload) is msgspec.Raw and has_json_mark(out.payload):
             return marking_chain(dataclasses.replace(out, payload=PLAIN.decode(out.payload)))

@@ -23,6 +23,7 @@ from fdn.messages.value_notes import Unfit, describer_of, note_of
 from fdn.transports.buffer_ownership import owned_parcel
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, Body, Parcel
 from fdn.transports.wire.envelope import NIL, Envelope
+from fdn.values.argument_notes import Arguments
 from fdn.values.imported_modules import clear_after_autoreload
 from fdn.values.type_notes import with_note
 
@@ -99,6 +100,11 @@ def encode_value(value: Any, may_note: Callable[[], bool], kind: Any = Any, is_r
         return value
     if (cls is dict or cls is list) and cls not in _bulky and (packed := plain_packed(value)) is not None:
         return msgspec.Raw(packed)
+    if cls is Arguments:
+        body = received_form(encode_value(value.value, may_note, value.kind))
+        if type(body) is Parcel:
+            return Parcel(msgspec.Raw(value.noted(body.body, may_note)), body.attachments)
+        return msgspec.Raw(value.noted(body, may_note))
     if kind is Any and describer_of(cls, True) is None:
         return encode(value)
     try:

@@ -9,6 +9,7 @@ import itertools
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Protocol
 
+from fdn.errors import NotFound
 from fdn.runtime.data.send_options import Key, node_of_key
 
 __all__ = ("BalancingPolicy", "Directory", "Route")
@@ -42,11 +43,23 @@ class Route:
         only: The node id if there is exactly one; else empty.
         watch: Called for each call; None if calls are not watched.
         is_actor: Whether the target is an actor's method on every node, so that it never replies with a stream.
+        is_pinned: Whether the target has named its node.
         fallback: The route to farther clusters, for a message that can dial none of `nodes`; or None.
         for_imported: The route for a message from another cluster, if it differs from this route; or None.
     """
 
-    __slots__ = ("_balance", "fallback", "for_imported", "is_actor", "next", "nodes", "only", "to", "watch")
+    __slots__ = (
+        "_balance",
+        "fallback",
+        "for_imported",
+        "is_actor",
+        "is_pinned",
+        "next",
+        "nodes",
+        "only",
+        "to",
+        "watch",
+    )
 
     def __init__(self, to: str, nodes: Sequence[str], first: int = 0, balance: BalancingPolicy | None = None) -> None:
         self.to = to
@@ -55,9 +68,24 @@ class Route:
         self.next: Callable[[], str] = itertools.cycle(self.nodes).__next__ if balance is None else balance.next
         self.watch = None if balance is None else balance.watch
         self.is_actor = False
+        self.is_pinned = False
         self.fallback: Route | None = None
         self.for_imported: Route | None = None
         self._balance = balance
+
+    def without(self, refusers: Collection[str]) -> "Route":
+        """Return the route for one message that some instances have refused. It begins at this route's next choice.
+
+        Raises:
+            NotFound: No other node offers the target.
+        """
+        if not (nodes := [it for it in self.nodes if it not in refusers]):
+            raise NotFound(f"each instance of {self.to!r} has refused the arguments", hint="deploy the service first")
+        first = self.next_but(refusers)
+        route = Route(self.to, nodes, nodes.index(first) if first in nodes else 0)
+        route.watch = self.watch
+        route.is_pinned = self.is_pinned
+        return route
 
     def of_key(self, key: Key) -> str:
         """Return the node for a call with this key."""

@@ -290,9 +290,12 @@ class RegistryDirectory:
             )
         if all(instance.node != member.node for instance in self.index.serving(target)):
             # that node replies with the error; caching such routes would be unbounded
-            return Route(target, [member.node])
+            route = Route(target, [member.node])
+            route.is_pinned = True
+            return route
         kept = f"{target}@{node}"
         route = self.routes[kept] = self._make(target, [member.node])
+        route.is_pinned = True
         self._node_routes.setdefault(node, set()).add(kept)
         return route
 

@@ -28,6 +28,7 @@ from fdn.sync.blocking import add_blocking_forms, at_once, blocking_proxy, run_a
 from fdn.sync.client_driver import BlockingDriver
 from fdn.sync.client_streams import ClientService, ClientStream, ClientSubscription
 from fdn.sync.deferred_sends import POLL_S
+from fdn.values.argument_notes import payload_of
 from fdn.values.durations import Duration
 from fdn.values.monotonic_clock import monotonic
 
@@ -119,7 +120,7 @@ class Client(BlockingDriver, BlockingClientVerbs):
     def call(
         self,
         target: str,
-        payload: Any = None,
+        payload: Any = ...,
         *,
         items: Iterable[Any] | None = None,
         timeout: Duration | None = None,
@@ -133,6 +134,8 @@ class Client(BlockingDriver, BlockingClientVerbs):
     ) -> Decoded:
         """Blocking form of `fdn.Client.call`: call a service anywhere in the cluster, and return the result."""
         decode: Callable[[Body], Decoded] = decode_as(returns)
+        if payload is None or payload is ...:
+            payload = payload_of(target, payload)
         send_options = meta_of(self, target, headers, key, priority, match)
         if channel == "data":
             timeout = within_deadline(target, timeout, self._operations.timeout_s)
@@ -164,7 +167,7 @@ class Client(BlockingDriver, BlockingClientVerbs):
     def cast(
         self,
         target: str,
-        payload: Any = None,
+        payload: Any = ...,
         *,
         headers: Mapping[str, str] | None = None,
         key: str | bytes | None = None,
@@ -174,6 +177,8 @@ class Client(BlockingDriver, BlockingClientVerbs):
         copy: bool = True,
     ) -> None:
         """Blocking form of `fdn.Client.cast`: send a one-way message, at most once and in order."""
+        if payload is None or payload is ...:
+            payload = payload_of(target, payload)
         send_options = meta_of(self, target, headers, key, priority, match, latest)
         # The fast path never waits. The slow path is a full operation, which may wait.
         if not self._post(self._operations.try_cast, target, payload, headers, send_options):
@@ -182,7 +187,7 @@ class Client(BlockingDriver, BlockingClientVerbs):
     def publish(
         self,
         subject: str,
-        payload: Any = None,
+        payload: Any = ...,
         *,
         headers: Mapping[str, str] | None = None,
         key: str | bytes | None = None,
@@ -194,6 +199,8 @@ class Client(BlockingDriver, BlockingClientVerbs):
         copy: bool = True,
     ) -> Published | None:
         """Blocking form of `fdn.Client.publish`: publish an event to all subscribers of `subject`."""
+        if payload is None or payload is ...:
+            payload = payload_of(subject, payload)
         send_options = meta_of(self, subject, headers, key, priority, None, latest)
         if delivery is not None or id is not None or durable:
             self._check_delivery(delivery, latest)

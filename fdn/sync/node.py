@@ -488,7 +488,7 @@ class Node(BlockingNodeVerbs):
     def _send(self, name: str, method: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         """Run `cast` or `publish`, also on a thread that must not wait for the loop."""
         target = arguments[0] if arguments else options.get("subject", options.get("target", ""))
-        payload = arguments[1] if len(arguments) > 1 else options.pop("payload", None)
+        payload = arguments[1] if len(arguments) > 1 else options.pop("payload", ...)
         # An error must not reach the node's own code that logs, also while the node starts or stops.
         is_own_log = (
             self._pid == os.getpid() and bool(self._wait_obstacle() or self._log.current) and holds_logging_lock()
@@ -526,6 +526,8 @@ class Node(BlockingNodeVerbs):
         return self._node._state == "running"
 
     def _snapshot(self, payload: Any) -> tuple[Any, int]:
+        if payload is None or payload is ...:
+            return payload, 1
         identity = self._node._identity
         body = encode_value(payload, lambda: identity is not None and identity.may_note())
         return owned_parcel(body) if type(body) is Parcel else body, wire_size(body)

@@ -71,6 +71,7 @@ class NoteKind:
     FINISHED: Final = 22  # (kind, the record's note): its `__post_init__` has run
     SUBCLASS: Final = 23  # (kind, the record's note, the places of the fields that its class adds to its base)
     UNFIT: Final = 24  # (kind, None, the reason): no Python reader gets this result equal
+    ARGUMENTS: Final = 25  # (kind, the payload's note, its form, the names of parameters): see `argument_notes`
 
 
 def always_note() -> bool:

@@ -38,6 +38,7 @@ from fdn.runtime.data.send_options import NO_OPTIONS, Key, SendOptions
 from fdn.scopes.context import Scope, joined, nested, scope_var
 from fdn.scopes.scope_blocks import ScopeBlock
 from fdn.settings.policy import Policy
+from fdn.values.argument_notes import payload_of
 from fdn.values.arrays import plain_integer
 from fdn.values.durations import Duration, to_seconds
 from fdn.verbs.options import T, WhenFull, check_timeout, send_options, with_headers
@@ -65,13 +66,13 @@ class NodeCallMethods(Assembly):
     _cast_with: Callable[[str, Any, SendOptions], Awaitable[None]]
 
     @overload
-    def cast(self, target: str, payload: Any = None) -> Awaitable[None]: ...
+    def cast(self, target: str, payload: Any = ...) -> Awaitable[None]: ...
 
     @overload
     def cast(
         self,
         target: str,
-        payload: Any = None,
+        payload: Any = ...,
         *,
         delivery: DeliveryClass | None = None,
         confirm: bool = False,
@@ -84,7 +85,7 @@ class NodeCallMethods(Assembly):
         copy: bool = True,
     ) -> Awaitable[None]: ...
 
-    def cast(self, target: str, payload: Any = None, **options: Any) -> Awaitable[None]:
+    def cast(self, target: str, payload: Any = ..., **options: Any) -> Awaitable[None]:
         """Send a one-way message to one instance of a service. The default delivery is at most once.
 
         One task's casts to one service begin in sending order, whatever their size, unless they differ in `priority`.
@@ -92,7 +93,8 @@ class NodeCallMethods(Assembly):
 
         Args:
             target: `service.method`, or the name of a function service. Append `@NODE` to pick a node by name or id.
-            payload: The handler's argument. Pass a dict or list to a handler with several parameters.
+            payload: The handler's argument. Pass a dict or list to a handler with several parameters. Omit it for
+                the handler's defaults; None arrives as None.
             delivery: `at_most_once`, `at_least_once` or `effectively_once`. The last two redeliver an unhandled cast to
                 another instance when its receiver dies or leaves.
             confirm: Wait until every receiver has queued the message. Implies at-least-once delivery.
@@ -115,6 +117,8 @@ class NodeCallMethods(Assembly):
         """
         if get_ident() != self._thread:
             self._check_running()
+        if payload is None or payload is ...:
+            payload = payload_of(target, payload)
         if options:  # not named parameters, whose defaults would cost each message as much as building its envelope
             if headers := options.pop("headers", None):
                 return with_headers(headers, self._cast_by_options, target, payload, **options)
@@ -141,7 +145,7 @@ class NodeCallMethods(Assembly):
     def call(
         self,
         target: str,
-        payload: Any = None,
+        payload: Any = ...,
         *,
         returns: "TypeForm[T]" = UNTYPED,
         timeout: Duration | None = None,
@@ -158,7 +162,8 @@ class NodeCallMethods(Assembly):
 
         Args:
             target: `service.method`, or the name of a function service. Append `@NODE` to pick a node by name or id.
-            payload: The handler's argument. Pass a dict or list to a handler with several parameters.
+            payload: The handler's argument. Pass a dict or list to a handler with several parameters. Omit it for
+                the handler's defaults; None arrives as None.
             returns: The type of the result. None returns plain values.
             timeout: The time limit for all attempts together. None uses `calls.timeout_s`. An earlier `fdn.deadline`
                 wins.
@@ -185,6 +190,8 @@ class NodeCallMethods(Assembly):
         """
         if get_ident() != self._thread:
             self._check_running()
+        if payload is None or payload is ...:
+            payload = payload_of(target, payload)
         if timeout is not None:
             timeout = check_timeout(timeout)
         decoder = PLAIN if returns is None else decoder_for(returns)  # type: ignore[arg-type]
@@ -214,7 +221,7 @@ class NodeCallMethods(Assembly):
     async def call_all(
         self,
         target: str,
-        payload: Any = None,
+        payload: Any = ...,
         *,
         returns: "TypeForm[T]" = UNTYPED,
         timeout: Duration | None = None,
@@ -246,12 +253,12 @@ class NodeCallMethods(Assembly):
         timeout_s = self.settings.calls.timeout_s if (timeout := check_timeout(timeout)) is None else timeout
         valid_target(target)
         refuse_empty(match=match)
-        body = self._caller.checked_body(target, payload)
+        body = self._caller.checked_body(target, payload_of(target, payload))
         results: dict[str, T | Error] = {}
 
         async def call(pinned: str, left_s: float) -> T:
             # interceptors must see the payload; without them, all calls share one encoding
-            sent = payload if self._interceptors else body
+            sent = payload if self._interceptors or body is None else body
             return await self.call(pinned, sent, returns=returns, timeout=left_s)
 
         async def report(name: str, result: T | Error) -> None:
@@ -263,7 +270,7 @@ class NodeCallMethods(Assembly):
     def stream(
         self,
         target: str,
-        payload: Any = None,
+        payload: Any = ...,
         *,
         items: Items | None = None,
         returns: "TypeForm[T] | None" = None,
@@ -284,7 +291,8 @@ class NodeCallMethods(Assembly):
 
         Args:
             target: `service.method`, or the name of a function service. Append `@NODE` to pick a node by name or id.
-            payload: The handler's argument. Pass a dict or list to a handler with several parameters.
+            payload: The handler's argument. Pass a dict or list to a handler with several parameters. Omit it for
+                the handler's defaults; None arrives as None.
             items: A request stream, which is sent while the reply is read.
             returns: The type of each item. None yields plain values.
             timeout: The longest wait for each item. None uses `calls.timeout_s`. Use `fdn.deadline` to limit the whole
@@ -305,12 +313,18 @@ class NodeCallMethods(Assembly):
             options = send_options(key, priority, None, when_full, self.settings.data.when_full, match)
         # the `Stream` adds each node on which it gives up, and the next opening avoids those nodes
         tried: list[str] = []
-        opener = functools.partial(self._open_call, target, payload, items, timeout_s, options, tried)
+        opener = functools.partial(
+            self._open_call, target, payload_of(target, payload), items, timeout_s, options, tried
+        )
         if headers:
             opener = functools.partial(with_headers, headers, opener)
         if (scope := scope_var.get()) is not None:
             opener = functools.partial(_open_in, scope, opener)
-        return Stream(target, opener, decoder, timeout_s, self._loop, tried)
+
+        def has_other(error: Error) -> bool:
+            return self._caller.after_refusal(error, target, "", (options or NO_OPTIONS).avoiding(*tried)) is not None
+
+        return Stream(target, opener, decoder, timeout_s, self._loop, tried, has_other)
 
     def proxy(
         self,

@@ -27,6 +27,7 @@ from fdn.runner.ownership import current_owner
 from fdn.runtime.data.send_options import NO_OPTIONS, Key, SendOptions
 from fdn.runtime.diagnostics.call_site import call_site
 from fdn.transports.buffer_ownership import in_sockets
+from fdn.values.argument_notes import payload_of
 from fdn.values.durations import Duration, to_seconds
 from fdn.verbs.notebook_handlers import note_on_node
 from fdn.verbs.options import T, WhenFull, check_timeout, send_options, with_headers
@@ -61,13 +62,13 @@ class NodeEventMethods(PoolOwner):
     _publish_with: Callable[[str, Any, SendOptions], Awaitable[int]]
 
     @overload
-    def publish(self, subject: str, payload: Any = None) -> Awaitable[int]: ...
+    def publish(self, subject: str, payload: Any = ...) -> Awaitable[int]: ...
 
     @overload
     def publish(
         self,
         subject: str,
-        payload: Any = None,
+        payload: Any = ...,
         *,
         delivery: DeliveryClass | None = None,
         causal: str | None = None,
@@ -86,7 +87,7 @@ class NodeEventMethods(PoolOwner):
     def publish(
         self,
         subject: str,
-        payload: Any = None,
+        payload: Any = ...,
         *,
         delivery: DeliveryClass | None = None,
         causal: str | None = None,
@@ -105,7 +106,7 @@ class NodeEventMethods(PoolOwner):
     def publish(
         self,
         subject: str,
-        payload: Any = None,
+        payload: Any = ...,
         *,
         delivery: DeliveryClass | None = None,
         causal: str | None = None,
@@ -120,7 +121,7 @@ class NodeEventMethods(PoolOwner):
         copy: bool = True,
     ) -> Awaitable[int]: ...
 
-    def publish(self, subject: str, payload: Any = None, **options: Any) -> Awaitable[int]:
+    def publish(self, subject: str, payload: Any = ..., **options: Any) -> Awaitable[int]:
         """Publish an event to all subscribers of `subject`. The default delivery is at most once.
 
         If a durable stream has the subject, the call returns once a majority of the stream's copies has the event on
@@ -168,6 +169,8 @@ class NodeEventMethods(PoolOwner):
         """
         if get_ident() != self._thread:
             self._check_running()
+        if payload is None or payload is ...:
+            payload = payload_of(subject, payload)
         if options:  # not named parameters, whose defaults would cost each message as much as building its envelope
             if headers := options.pop("headers", None):
                 return with_headers(headers, self._publish_by_options, subject, payload, **options)
@@ -178,7 +181,8 @@ class NodeEventMethods(PoolOwner):
     async def flush(self, timeout: Duration | None = None) -> int:
         """Wait until every message sent with `delivery=` is acknowledged or abandoned.
 
-        It does not wait for the copies that the node keeps for a silent or wedged member.
+        It does not wait for the copies that the node keeps for a silent or wedged member. After casts, it waits up to
+        0.75 s for their receivers to accept the arguments.
 
         Afterwards, the sender may change the arrays and buffers that it has lent with `copy=False`.
 
@@ -187,7 +191,8 @@ class NodeEventMethods(PoolOwner):
 
         Returns:
             The number of copies abandoned since the last flush, because a receiver died, or stayed silent, or a
-            deadline passed. `DeliveryGivenUp` facts give the details.
+            deadline passed. `DeliveryGivenUp` facts give the details. A cast counts too if no instance has accepted its
+            arguments, and the log gives the reason.
 
         Raises:
             DeadlineExceeded: Receivers did not acknowledge in time. The error names them.
@@ -208,7 +213,7 @@ class NodeEventMethods(PoolOwner):
                 )
                 break
             await self._caller.sleep(_SOCKET_POLL_S)
-        return abandoned
+        return abandoned + await self._barrier.flush_casts(ends_at)
 
     @overload
     async def subscribe(
@@ -373,7 +378,7 @@ class NodeEventMethods(PoolOwner):
     def _check_payload_option(self, pattern: str, handler: Callable[..., Any], payload: Any) -> None:
         """Warn, or refuse under `strict`, if `payload=` differs from the type in the handler's annotation."""
         # the handler's single payload parameter, or None
-        declared = signature_of(f"of {pattern}", handler).single
+        declared = signature_of(f"of {pattern}", handler, selects=True).single
         if declared is None or declared.type != decoder_for(payload).type:
             detail = "payload= has no effect, because the handler's annotation selects the type"
             self._warnings.warn_or_refuse(MESSAGE_OPTION_IGNORED, f"the subscription to {pattern}", detail, ConfigError)

@@ -21,15 +21,8 @@ __all__ = (
     "POLICY_VARIES",
     "PUBLISHED_WHILE_CUT_OFF",
     "RATE_MAX_EXCEEDED",
-    "UNKNOWN_ARGUMENT",
 )
 
-UNKNOWN_ARGUMENT: Final = WarningKind(
-    id="unknown_argument",
-    harm="A call or cast has an argument for which its service has no parameter. The handler runs without it.",
-    remedy="correct the caller's argument, or add the parameter before the callers use it",
-    is_refused=True,
-)
 MESSAGE_OPTION_IGNORED: Final = WarningKind(
     id="message_option_ignored",
     harm="An option has no effect: `retry` or `policy` beside `items`, `payload` beside a node's handler, "

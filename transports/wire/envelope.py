@@ -76,6 +76,8 @@ class MetaKey(enum.IntEnum):
     STAMP = 31
     SERVED = 32
     CLOCK = 33
+    REFUSED_BY = 34
+    REASON = 35
 
 
 class Envelope(msgspec.Struct, array_like=True, gc=False):

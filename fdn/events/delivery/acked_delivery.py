@@ -338,8 +338,8 @@ class AckedDelivery:
             others = tuple(each for each in self._directory.route(target).nodes if each != self._node)
             if not others:
                 raise NotFound(
-                    f"this node does not serve {target!r} any more",
-                    hint="`fdn service ls` lists the nodes that serve it",
+                    f"this node does not serve {target!r} any more, or its handler refuses the arguments",
+                    hint="`fdn service ls` lists the nodes that serve it, and the log names a refusal",
                 )
             node = node_of_key(guarantees.key, others) if guarantees.key else others[0]
         # The group of a cast is its target, and a cast has no causal label.

@@ -32,6 +32,7 @@ from fdn.runtime.membership.view import EMPTY_VIEW, View
 from fdn.scopes.background import start_task
 from fdn.scopes.context import scope_var
 from fdn.settings.policy import Policy
+from fdn.values.unfit_arguments import is_unfit
 from fdn.warnings.messages import POLICY_VARIES, RATE_MAX_EXCEEDED
 
 __all__ = ("ResilientCaller", "ServiceStats", "ServicesStats")
@@ -109,6 +110,11 @@ class _Call:
         self.options = None if options is None else options.without_match()
         self.match = "" if options is None else options.match
         self.tried: list[str] = []
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether an instance has refused the arguments."""
+        return self.options is not None and bool(self.options.refused_by)
 
 
 class ResilientCaller:
@@ -260,8 +266,8 @@ class ResilientCaller:
     async def _with_retries(self, call: _Call, retry: Retry | None) -> Any:
         """Retry until there is a reply, or no further attempt is allowed.
 
-        If a request never reached its instance, an untried instance gets it at once, and no retry is counted. Any other
-        error is retried only if all of these hold:
+        If a request never reached its instance, or the instance has refused its arguments, another instance gets it at
+        once, and no retry is counted. Any other error is retried only if all of these hold:
 
         1. A retry is left.
         2. `may_retry` accepts the error. An attempt that may have run needs `may_run_twice`.
@@ -275,7 +281,7 @@ class ResilientCaller:
         may_run_twice = call.guarded.idempotent or retry is not None
         failed_attempts = 0
         while True:
-            before = len(call.tried)
+            before, options = len(call.tried), call.options
             try:
                 hedge_after_s = safeguard.hedge_after_s(self._now()) if call.guarded.idempotent else 0.0
                 has_retry = may_run_twice and failed_attempts < tries.retries
@@ -284,6 +290,8 @@ class ResilientCaller:
                 return await self._attempt(call, has_retry)
             except Error as error:
                 now = self._now()
+                if call.options is not options and is_unfit(error, call.target):
+                    continue
                 if not error.node and len(call.tried) > before and was_not_begun(error, "") and self._has_untried(call):
                     continue
                 failed_attempts += 1
@@ -315,6 +323,7 @@ class ResilientCaller:
         limit_s = min(left_s, safeguard.policy.try_timeout_s or left_s)
         is_dropped = False
         failed: bool | None = None
+        target = ""
         try:
             target = self._next(call)
             if call.guarded.omits_rate and len(call.tried) == 1:
@@ -324,6 +333,11 @@ class ResilientCaller:
             failed = False
             return reply
         except Error as error:
+            if is_unfit(error, target):
+                if "@" not in call.target:
+                    node = target.partition("@")[2]
+                    call.options = self._caller.after_refusal(error, call.target, node, call.options) or call.options
+                raise  # it says nothing about the service's health
             call.may_have_run = call.may_have_run or not error.retryable
             # An error that is raised locally, before any instance got the request, says nothing about the service.
             # `error.node` names the node that raised the error; it is empty for a local error.
@@ -373,7 +387,7 @@ class ResilientCaller:
             call.tried.append("")
             return call.target
         route = self._route(call)
-        choice = self._choice(call, route) if call.guarded.is_per_call else None
+        choice = self._choice(call, route) if call.guarded.is_per_call and not call.is_refused else None
         key = None if call.options is None else call.options.key
         if call.tried:
             node = (choice or route).next_but(call.tried)
@@ -397,6 +411,8 @@ class ResilientCaller:
         return choice
 
     def _route(self, call: _Call) -> Route:
+        if call.is_refused:
+            return self._caller.route(call.target, call.options)
         if call.match:
             return self._directory.route_matching(call.target, call.match)
         return self._directory.route(call.target)

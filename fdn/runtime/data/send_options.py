@@ -1,8 +1,9 @@
 """The send options of one message: partition key, priority, conflation name, and whether to wait at a full queue.
 
-They travel as meta fields 2, 3, 23, 24, 28, 30 and 32. A message without options bypasses this module.
+They travel as meta fields 2, 3, 23, 24, 28, 30, 32 and 34. A message without options bypasses this module.
 """
 
+import copy
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
@@ -11,6 +12,7 @@ import blake3
 from fdn.errors import BadRequest
 from fdn.transports.wire.envelope import MetaKey
 from fdn.values.arrays import plain_integer
+from fdn.values.unfit_arguments import refusers_of
 
 __all__ = (
     "KEY_BYTES_MAX",
@@ -32,7 +34,15 @@ KEY_BYTES_MAX: Final = 256
 PRIORITIES: Final = range(-4, 5)
 _CLUSTERS_MAX: Final = 16
 _FORWARDED: Final = frozenset(
-    {MetaKey.PARTITION_KEY, MetaKey.PRIORITY, MetaKey.CLUSTERS, MetaKey.REPLY_MS, MetaKey.MATCH, MetaKey.LATEST}
+    {
+        MetaKey.PARTITION_KEY,
+        MetaKey.PRIORITY,
+        MetaKey.CLUSTERS,
+        MetaKey.REPLY_MS,
+        MetaKey.MATCH,
+        MetaKey.LATEST,
+        MetaKey.REFUSED_BY,
+    }
 )
 
 
@@ -49,10 +59,22 @@ class SendOptions:
         served: The names of the clusters that get the event over other links.
         reply_ms: The deadline of a stream call if its handler returns a single reply; 0 for none.
         lends: Whether the sender lends its buffers until `flush`.
+        refused_by: The ids of the nodes and clients that have refused the message's arguments, and do not get it again.
         is_counted: Whether this node's metrics count the call.
     """
 
-    __slots__ = ("clusters", "key", "latest", "lends", "match", "priority", "refuse", "reply_ms", "served")
+    __slots__ = (
+        "clusters",
+        "key",
+        "latest",
+        "lends",
+        "match",
+        "priority",
+        "refuse",
+        "refused_by",
+        "reply_ms",
+        "served",
+    )
     id: str | None = None  # see `with_id`
     is_counted = True
 
@@ -90,6 +112,13 @@ class SendOptions:
         self.served: tuple[str, ...] = ()
         self.reply_ms = reply_ms
         self.lends = lends
+        self.refused_by: tuple[str, ...] = ()
+
+    def avoiding(self, *ids: str) -> "SendOptions":
+        """Return these options for a message that further instances have refused."""
+        options = copy.copy(self)
+        options.refused_by += ids
+        return options
 
     def with_id(self, id: str) -> "SendOptions":
         """Return these options for an event that a stream must store. The stream deduplicates by a non-empty `id`."""
@@ -105,10 +134,13 @@ class SendOptions:
             return self
         options = _RoutedOptions(self.key, self.priority, self.latest, self.refuse, "", self.clusters, self.reply_ms)
         options.applied_match = self.match
+        options.refused_by = self.refused_by
         return options
 
     def add_to(self, meta: dict[int, Any] | None) -> dict[int, Any] | None:
         """Return `meta` with the options that the receiver needs."""
+        if self.refused_by:
+            meta = {**(meta or {}), int(MetaKey.REFUSED_BY): self.refused_by}
         # `latest` needs no test here, because it implies a key.
         if self.key is None and not self.priority and not self.clusters and not self.reply_ms and not self.match:
             return meta
@@ -170,6 +202,7 @@ def options_from_wire(meta: dict[int, Any] | None) -> SendOptions | None:
         return None
     if options.clusters:
         options.served = clusters_of(meta, MetaKey.SERVED)
+    options.refused_by = refusers_of(meta)
     return options
 
 

@@ -111,7 +111,8 @@ def _methods(name: str, target: Any) -> Iterator[tuple[str, Callable[..., Any]]]
 
 
 def _contract(kind: str, name: str, owner: str, app: str, handler: Callable[..., Any]) -> Contract:
-    signature, hints = signature_of(name, handler, strict=False), annotations.hints_of(handler)
+    signature = signature_of(name, handler, strict=False, selects=kind == "subscription")
+    hints = signature.hints
     parameters = _fields(handler, signature.names, hints)
     reply, is_stream = hints.get("return", Any), inspect.isasyncgenfunction(handler)
     if is_stream:

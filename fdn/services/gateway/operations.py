@@ -47,6 +47,7 @@ from fdn.services.tasks.requests import (
 from fdn.services.tasks.value_encoding import pack_arguments, pack_value
 from fdn.system_requests.typed import Request
 from fdn.transports.wire.handshake import Role
+from fdn.values.argument_notes import or_omitted
 from fdn.values.json_numbers import refuse_rounded
 from fdn.values.unset_marks import TEXT_MARK, has_json_mark, with_json_mark
 
@@ -143,7 +144,9 @@ class GatewayOperations:
         name = target.partition("@")[0]
         payload = await self._payload("services", name, incoming.body)
         try:
-            reply = await self._node.call(target, payload, timeout=incoming.query.timeout_s, returns=msgspec.Raw)
+            reply = await self._node.call(
+                target, or_omitted(payload), timeout=incoming.query.timeout_s, returns=msgspec.Raw
+            )
         except BadRequest as error:
             if name in self._document["streams"] and name not in self._document["services"]:
                 raise BadRequest(error.message, hint=f"read its stream with POST /v1/calls/{name}/items") from None
@@ -153,7 +156,9 @@ class GatewayOperations:
     async def stream(self, incoming: GatewayRequest) -> Events:
         target = self._target(incoming)
         payload = await self._payload("streams", name := target.partition("@")[0], incoming.body)
-        async with self._node.stream(target, payload, timeout=incoming.query.timeout_s, returns=msgspec.Raw) as items:
+        async with self._node.stream(
+            target, or_omitted(payload), timeout=incoming.query.timeout_s, returns=msgspec.Raw
+        ) as items:
             async for item in items:
                 yield "item", await self._result("streams", name, item)
         yield "end", None
@@ -262,7 +267,9 @@ class GatewayOperations:
         options = {"key": incoming.query.key, "id": self._own_id(incoming) or None, "durable": incoming.query.durable}
         # One signature does not speak for every subscriber, so an event always gets the mark.
         payload = await self._convert_body("events", pattern, incoming.body)
-        published = await self._node.publish(subject, self._marked(payload, f"the event {subject}"), **options)
+        published = await self._node.publish(
+            subject, or_omitted(self._marked(payload, f"the event {subject}")), **options
+        )
         return {"duplicate": getattr(published, "duplicate", False)}
 
     async def subscribe(self, incoming: GatewayRequest) -> Events:

@@ -52,11 +52,6 @@ async def refresh(page: int) -> int:
     return page
 
 
-@app.service("total")
-async def total(first: int, second: int = 0) -> int:
-    return first + second
-
-
 @app.actor("clock")
 class Clock:
     state: int
@@ -160,11 +155,6 @@ async def txn_ignores_field(face, cluster):
 async def type_lost(face, cluster):
     await face.submit(take, uuid.uuid4(), name=None)
     await face.submit(book_seat, "ann", {"pair": (1, 2), "at": ZONED.astimezone(datetime.UTC)})
-
-
-async def unknown_argument(face, cluster):
-    for payload in ({"first": 3}, {"first": 1, "second": 2}, [1, 2]):
-        assert await face.call("total", payload) == 3
 
 
 async def validator_result_unused(face, cluster):

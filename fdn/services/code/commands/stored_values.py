@@ -225,7 +225,7 @@ class StoredValueCheck:
                     self._report.breaks.append(BuildBreak("stored events", gone[group], [reason], count=lag))
 
     def _event_verdicts(self, contract: Contract, handler: Callable[..., Any]) -> Iterator[_Verdict]:
-        read = signature_of(contract.name, handler, strict=False).arguments
+        read = signature_of(contract.name, handler, strict=False, selects=True).arguments
         former = [it for it in self._running if it.kind == "subscription" and it.owner == contract.owner]
         loss = renamed_field(former, contract)
         if send_request(self._client, FindStreams(contract.name)):

@@ -4,6 +4,8 @@ import inspect
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+import msgspec
+
 from fdn.messages.binding import signature_of
 from fdn.messages.interceptors import Incoming
 from fdn.messages.observers import begin, end
@@ -22,11 +24,15 @@ __all__ = ("event_handler", "payload_handler", "stored_handler")
 
 def payload_handler(handler: Callable[..., Any], pattern: str, kernel: "Kernel") -> StoredHandler:
     """Adapt a node's handler, whose annotations declare the payload's type and any `Context` parameter."""
-    signature = signature_of(f"of {pattern}", handler, checks=False)  # an event may be older than a constraint
+    # An event may be older than a constraint, so it gets no checks.
+    signature = signature_of(f"of {pattern}", handler, checks=False, selects=True)
     function, intercept, identity = signature.adapt(handler), kernel.events.intercept, kernel.identity
 
     def call(stream: str, event: StoredEvent, attempt: int, scope: Scope) -> Any:
         arguments = signature.arguments(event.body)
+        if signature.event_class is not None:
+            encoded = decode_event(stream, event, decoder_for(msgspec.Raw), attempt)
+            arguments = (signature.as_annotated(msgspec.structs.replace(encoded, payload=arguments[0])),)
         if intercept is None and signature.context_name is None:
             return function(*arguments)
         context = Context(

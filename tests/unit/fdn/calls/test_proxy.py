@@ -131,10 +131,10 @@ class Heard:
         self.calls: list[Any] = []
 
     def call(self, target: str, payload: Any = None, **options: Any) -> Any:
-        self.calls.append((target, payload, options))
+        self.calls.append((target, payload.value, options))
 
     def stream(self, target: str, payload: Any = None, **options: Any) -> Any:
-        self.calls.append((target, payload, options))
+        self.calls.append((target, payload.value, options))
 
 
 def test_options_and_types_are_handed_on():

@@ -38,7 +38,7 @@ def test_no_one_and_several_parameters():
     ],
 )
 def test_payloads_that_do_not_fit(function: Any, payload: Any):
-    with pytest.raises(BadRequest, match=r"takes|does not fit"):
+    with pytest.raises(BadRequest, match=r"takes|needs|does not fit"):
         call(function, payload)
 
 

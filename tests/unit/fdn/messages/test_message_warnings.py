@@ -29,28 +29,6 @@ def reported(caplog, id, strict=False):
 
 
 @STRICT
-@pytest.mark.parametrize("payload", [{"tenant": "a", "dryrun": "secret"}, ["a", False, "secret"]])
-@virtual
-async def test_an_unknown_argument_of_a_service(strict, payload, caplog):
-    runs = []
-
-    def purge(tenant: str, dry_run: bool = False) -> None:
-        runs.append(dry_run)
-
-    async with Cluster(1, strict=strict) as cluster, cluster.client() as client:
-        cluster[0].serve("purge", purge)
-        await client.serve("on_client", purge)
-        await client.call("purge", {"tenant": "a", "dry_run": True})
-        await client.call("purge", ["a", True])
-        for target, refused in (("purge", {"tenant": 1}), ("purge", {"tenat": "a"}), ("on_client", payload)):
-            with pytest.raises(fdn.BadRequest, match="tenant"):
-                await client.call(target, refused)
-        with reported(caplog, "unknown_argument", strict):
-            await client.call("purge", payload)
-        assert runs == [True, True, *([] if strict else [False])]
-
-
-@STRICT
 @virtual
 async def test_options_without_an_effect(strict, caplog):
     async def count(items: AsyncIterator[int]) -> int:

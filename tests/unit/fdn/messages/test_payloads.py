@@ -111,7 +111,7 @@ def test_several_parameters_by_name_and_by_position():
     assert arguments(f, {"a": 1, "point": {"x": 2}}) == (1, Point(2), "c")
     assert arguments(f, [1, {"x": 2, "y": 3}, "d"]) == (1, Point(2, 3), "d")
     assert arguments(f, [1, {"x": 2}]) == (1, Point(2), "c")
-    assert arguments(f, {"a": 1, "point": {"x": 2}, "unknown": 5})[0] == 1
+    assert arguments(f, {"a": 1, "point": {"x": 2}})[0] == 1
     for misfit in ({"a": 1}, [1], {"a": "1", "point": {"x": 2}}, 5, "text", None):
         with pytest.raises(BadRequest):
             arguments(f, misfit)
@@ -121,7 +121,7 @@ def test_several_parameters_by_name_and_by_position():
 def test_long_arrays_are_arrays_too(count: int):
     def f(a: int, b: int = 0) -> None: ...
 
-    assert arguments(f, [1] * count) == (1, 1)
+    assert signature_of("f", f, selects=True).arguments(raw([1] * count)) == (1, 1)
 
 
 def test_constraints_in_annotations_hold():
