@@ -186,6 +186,7 @@ class ActorContext:
             args,
             named,
             id=id,
+            may_note=effects.may_note,
             after=after,
             at=at,
             priority=priority,

@@ -31,7 +31,7 @@ def task_entry(
     kwargs: Mapping[str, Any],
     *,
     id: str,
-    may_note: bool = False,
+    may_note: bool,
     after: Duration | None = None,
     at: StartTime | None = None,
     priority: int | None = None,

@@ -327,7 +327,7 @@ async def test_notes_begin_with_the_confirmation_and_an_older_workflow_replays_a
         assert msgspec.msgpack.decode(msgspec.msgpack.decode(row, type=NewTask).packed) == [["19.90"], {}]
         await client.tasks.schedule(take, id="soon", args=(PRICE,), every="1h")
         await client.tasks.submit_many(take, [(PRICE,)])
-        await client.submit(take, PRICE)
+        await client.actor(Cart, "ann").close()
         await cluster.skip("61m")
         await until(lambda: len(seen) == 4)
         await client.tasks.unschedule(take, "soon")

@@ -340,7 +340,7 @@ async def test_an_outbox_entry_submits_once_also_above_the_limit_of_unfinished_t
     async with Cluster(1, parts={"tasks": {"unfinished_max": 1}}) as cluster:
         node = cluster[0]
         await node.submit(measure, b"")
-        entry = task_entry(measure, [bytes(100_000)], {}, id="once")
+        entry = task_entry(measure, [bytes(100_000)], {}, id="once", may_note=True)
         for _ in range(2):
             await node._parts.get("partitions").request_tenant(entry.partition, entry.tenant, entry.request)
         await cluster.start("worker", app, data_dir="")
