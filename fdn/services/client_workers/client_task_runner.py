@@ -249,6 +249,7 @@ class ClientTaskRunner(TaskRunner):
                 # the worker has streamed new arguments for the retry, which `_next_arguments` reads
                 error.facts["retry_arguments"] = given.chunks
                 error.facts["retry_parameters"] = parameters
+                vars(error)["_local_facts"] = ("retry_arguments",)
             raise
         return msgspec.Raw(result)
 

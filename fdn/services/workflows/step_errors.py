@@ -5,12 +5,13 @@ remote call.
 """
 
 import contextlib
+import itertools
 from collections.abc import Callable, Iterator
 from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from fdn.errors import BadRequest, RemoteError, from_wire, to_wire
+from fdn.errors import BadRequest, Error, RemoteError, from_wire, to_wire
 from fdn.messages.payloads import PLAIN
 from fdn.services.tasks.value_encoding import pack_value
 
@@ -19,6 +20,7 @@ __all__ = ("ErrorClasses", "pack_error", "pop_classes", "replaced_arguments", "u
 ErrorClasses: TypeAlias = tuple[type[BaseException], ...]
 _VALUE_BYTES_MAX: Final = 16 * 1024
 _ATTRIBUTES_MAX: Final = 16
+_REASON_CHARACTERS_MAX: Final = 256
 
 
 def pop_classes(options: dict[str, Any], key: str) -> ErrorClasses:
@@ -46,9 +48,15 @@ def pack_error(
     if replaced:
         body["replaced"] = replaced
     if isinstance(error, raises):
-        public = [(key, it) for key, it in vars(error).items() if not key.startswith("_")][:_ATTRIBUTES_MAX]
-        body["args"] = _storable(error.args, may_note)
-        body["attributes"] = {key: raw for key, it in public if (raw := _storable(it, may_note)) is not None}
+        public = {"args": error.args} | {key: it for key, it in vars(error).items() if not key.startswith("_")}
+        stored = {key: _storable(it, may_note) for key, it in itertools.islice(public.items(), _ATTRIBUTES_MAX + 1)}
+        absent = {f"attributes.{key}": it for key, it in stored.items() if isinstance(it, str)}
+        if surplus := list(public)[len(stored) :]:
+            absent[f"attributes.{surplus[0]}"] = f"only the first {_ATTRIBUTES_MAX} attributes are stored"
+        body["attributes"] = {key: it for key, it in stored.items() if not isinstance(it, str)}
+        body["args"] = body["attributes"].pop("args", None)
+        if absent and not isinstance(error, Error) and may_note is not None and may_note():
+            body["absent"] = absent  # `to_wire` has given the reasons of an `Error`
     return msgspec.msgpack.encode(body)
 
 
@@ -67,16 +75,18 @@ def unpack_error(packed: bytes, raises: ErrorClasses = ()) -> BaseException:
                 own = kind.__new__(kind, *args)
                 own.args = tuple(args)
                 vars(own).update(body.get("attributes", {}))
-                own.__cause__ = error  # shows the step's traceback
+                own.__cause__ = error  # shows the step's traceback, and why an attribute is absent
                 return own
     return error
 
 
-def _storable(value: Any, may_note: Callable[[], bool] | None) -> msgspec.Raw | None:
-    with contextlib.suppress(BadRequest):
-        if len(packed := pack_value("an error", value, may_note)) <= _VALUE_BYTES_MAX:
-            return msgspec.Raw(packed)
-    return None
+def _storable(value: Any, may_note: Callable[[], bool] | None) -> msgspec.Raw | str:
+    """Return the MessagePack of a value, or the reason why it cannot be stored."""
+    try:
+        packed = pack_value("it", value, may_note)
+    except BadRequest as error:
+        return error.message[:_REASON_CHARACTERS_MAX]
+    return msgspec.Raw(packed) if len(packed) <= _VALUE_BYTES_MAX else f"it exceeds {_VALUE_BYTES_MAX} bytes"
 
 
 def _with_subclasses(kinds: ErrorClasses) -> Iterator[type[BaseException]]:

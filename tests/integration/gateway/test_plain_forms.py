@@ -251,6 +251,7 @@ def test_the_commands_for_events(gateway, typed):
     node.publish("kept.cli", VALUE)
     assert typed("sub kept.cli --durable cli --count 1 --json")["payload"] == SHOWN
     assert typed("stream replay kept.cli --json")["payload"] == SHOWN
+    assert SHOWN["at"] in json.dumps(typed(f"events story {uuid.UUID(int=7)} --json"))
     with node.subscribe("kept.cli", durable="dead", retries=0) as kept:
         sequence = kept.next(PATIENCE_S).sequence
         kept.mark_failed(KeyError())

@@ -37,6 +37,7 @@ VALUES = {
     "type": "visa",
 }
 app = fdn.App("shop")
+passes = []
 
 
 class SoldOut(fdn.Conflict):
@@ -231,11 +232,22 @@ async def failing_step() -> None:
     fail()
 
 
+async def foreign_step() -> None:
+    error = LookupError(Decimal(1))
+    vars(error).update(tags={"red"}, lock=threading.Lock())
+    raise error
+
+
 @app.workflow
 async def order(flow: fdn.Flow) -> None:
+    passes.append(flow.is_replaying)
+    with pytest.raises(LookupError) as foreign:
+        await flow.step(foreign_step, retries=0, raises=LookupError)
+    assert (foreign.value.args, vars(foreign.value)) == ((Decimal(1),), {"tags": {"red"}})
+    assert "'lock' has not arrived: it cannot be stored" in "".join(traceback.format_exception(foreign.value))
     with pytest.raises(SoldOut) as step:
         await flow.step(failing_step, retries=0)
-    await flow.signal("go")
+    await flow.answer("refuse", lambda is_refused: is_refused and fail())
     assert_arrived(step.value)
     await flow.child(failing_task)
 
@@ -255,14 +267,17 @@ async def all_items(stream):
 
 @virtual
 async def test_the_values_arrive_through_every_carrier():
-    async with Cluster(3, app=app) as cluster:
-        serving = cluster.client(1)
+    async with Cluster(1, app=app) as cluster:
+        serving = cluster.client()
         await serving.serve("client.fail", fail)
         await cluster.advance(1)
-        for face in (cluster[1], cluster.client(2)):
+        for face in (cluster[0], cluster.client()):
             workflow = await face.submit(order)
-            await cluster.advance(5)
-            await workflow.signal("go")
+            await cluster.skip(600)  # the waiting workflow leaves the memory, and is replayed
+            with pytest.raises(SoldOut) as raised:
+                await workflow.update("refuse", True)
+            assert_arrived(raised.value)
+            await workflow.update("refuse", False)
             for request in (
                 face.call("fail"),
                 face.call("relay"),
@@ -280,3 +295,4 @@ async def test_the_values_arrive_through_every_carrier():
             with pytest.raises(fdn.Conflict) as conflict:
                 await face.call("swap")
             assert "row" not in conflict.value.facts
+    assert any(passes)
