@@ -91,8 +91,18 @@ def field_of(name: str, pattern: str, warn: "Warn", payload: object = None) -> H
         from fdn.warnings.messages import ORDER_FIELD_MISSING  # here, so that a client's import stays light
 
         warn(ORDER_FIELD_MISSING, f"the subscription to {pattern}", f"events without {name!r} run one at a time")
-    key: Hashable = payload.get(name) if isinstance(payload, Mapping) else getattr(payload, name)
+    key: Hashable = _comparable(payload.get(name)) if isinstance(payload, Mapping) else getattr(payload, name)
     return key
+
+
+def _comparable(key: Hashable) -> Hashable:
+    """Return a key that equals its own text, because a publisher without type notes sends a `UUID` as text."""
+    if type(key) is str or type(key) is int:
+        return key
+    from fdn.values.wire_forms import wire_form  # here, so that a client's import stays light
+
+    plain: Hashable = wire_form(key)
+    return plain
 
 
 def key_function(ordered_by: OrderedBy, signature: "Signature", pattern: str, warn: "Warn") -> Callable[..., Hashable]:
@@ -108,5 +118,5 @@ def key_function(ordered_by: OrderedBy, signature: "Signature", pattern: str, wa
                 f"ordered_by={name!r}: the handler of {pattern} takes {', '.join(signature.names)}",
                 hint="name one of its parameters, or give a function of them",
             )
-        return lambda *arguments: arguments[signature.names.index(name)]
+        return lambda *arguments: _comparable(arguments[signature.names.index(name)])
     return functools.partial(field_of, name, pattern, warn)

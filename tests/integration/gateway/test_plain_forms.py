@@ -284,3 +284,8 @@ def test_the_events_on_a_dashboard_outside_the_cluster(gateway):
             return feed.state["events"]["1"]["payload"]
 
     assert asyncio.run(asyncio.wait_for(first_row(), PATIENCE_S)) == repr([["1"], dict(sorted(MASKED.items()))])
+
+
+def test_a_command_without_a_body_omits_the_argument(gateway, typed):
+    gateway.node.serve("limit", lambda limit=100: limit)
+    assert [typed(f"request limit {body} --json") for body in ("", "null")] == [100, None]

@@ -6,6 +6,7 @@ import uuid
 import pytest
 
 import fdn
+from fdn.events.handler_options import field_of
 from fdn.events.patterns.grammar import parse_pattern
 from fdn.events.patterns.matcher import PatternMatcher
 
@@ -43,3 +44,4 @@ def test_a_value_and_its_text_pass_the_same_tests_and_share_a_key(value, text):
     matcher = PatternMatcher("p", parse_pattern(f"a where k == '{text}' 2 times within 1m by k"), 10)
     matcher.feed(fdn.Event("a", {"k": value}, "n1"), 0)
     assert [it.key for it in matcher.feed(fdn.Event("a", {"k": text}, "n1"), 1)] == [text]
+    assert field_of("k", "a", print, {"k": value}) == text  # the key of `ordered_by`
