@@ -82,6 +82,7 @@ __all__ = (
     "raised_by_handler",
     "retry_needs_s",
     "to_wire",
+    "without_values",
 )
 
 E = TypeVar("E", bound=BaseException)
@@ -489,6 +490,11 @@ def to_wire(error: BaseException, *, node: str = "", may_note: Callable[[], bool
             "type": kind.__qualname__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}"
         },
     }
+
+
+def without_values(body: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the body of an ERROR for a client without the feature `notes`, because its bins may hold type notes."""
+    return {key: it for key, it in body.items() if key not in ("values", "absent")}
 
 
 def _fdn_error_to_wire(error: Error, node: str, may_note: Callable[[], bool] | None) -> dict[str, Any]:

@@ -10,24 +10,29 @@ import msgspec
 
 from fdn.assembly.fan_out import FanOut
 from fdn.assembly.kernel import Kernel
-from fdn.errors import BadRequest, Error, to_wire
+from fdn.errors import BadRequest, Error, to_wire, without_values
 from fdn.handlers.stream_flow_control import StreamSender
 from fdn.messages.payloads import encode
 from fdn.messages.preferred_client import EVERY_INSTANCE
 from fdn.runtime.data.send_options import options_from_wire, reply_ms_of
+from fdn.runtime.links.sessions import Session
 from fdn.transports.wire.envelope import Envelope
+from fdn.values.type_notes import NOTES
 
 __all__ = ("call_all_for_client",)
 
 _raw = msgspec.msgpack.Decoder(msgspec.Raw)
 
 
-async def call_all_for_client(kernel: Kernel, envelope: Envelope, sender: StreamSender, timeout_s: float) -> None:
+async def call_all_for_client(
+    kernel: Kernel, session: Session, envelope: Envelope, sender: StreamSender, timeout_s: float
+) -> None:
     """Call every instance, and stream the results to the client.
 
     Raises:
         Error: As `FanOut.run` raises it, before the first item.
     """
+    is_plain = session.is_client_without(NOTES)
     if reply_ms := reply_ms_of(envelope.meta):
         timeout_s = min(timeout_s, reply_ms / 1000)
     options = options_from_wire(envelope.meta)
@@ -46,7 +51,8 @@ async def call_all_for_client(kernel: Kernel, envelope: Envelope, sender: Stream
                     error = unreadable
             if error is not None:
                 await sender.send(None)
-            await sender.send(encode([name, None if error is None else to_wire(error, node=kernel.identity.node)]))
+            body = None if error is None else to_wire(error, node=kernel.identity.node)
+            await sender.send(encode([name, body and (without_values(body) if is_plain else body)]))
 
     target = envelope.to.removesuffix(EVERY_INSTANCE)
     await FanOut(kernel, target, None if options is None else options.match, timeout_s, call, report).run()

@@ -152,10 +152,10 @@ class ClientGateways:
         """Stop probing the clients."""
         self.probe.close()
 
-    async def _call_all(self, envelope: Envelope, sender: StreamSender, timeout_s: float) -> None:
+    async def _call_all(self, session: Session, envelope: Envelope, sender: StreamSender, timeout_s: float) -> None:
         from fdn.assembly.client_fan_out import call_all_for_client
 
-        await call_all_for_client(self._kernel, envelope, sender, timeout_s)
+        await call_all_for_client(self._kernel, session, envelope, sender, timeout_s)
 
     def _sent_to(self) -> dict[Session, int | None]:
         """See `ClientGoodbyes`."""

@@ -152,7 +152,7 @@ class Gateway:
     Attributes:
         dropped: The casts without credit that were dropped, because `calls.in_flight_max` messages of their client
             waited.
-        call_all: Serves a CALL to `TARGET@*`, given its reply stream and its timeout.
+        call_all: Serves a CALL to `TARGET@*`, given its session, its reply stream and its timeout.
         is_starting: Returns whether this node has yet to offer its own services.
         is_joining: Returns whether this node has yet to join its cluster.
         is_last_to_stop: Returns whether this node stops, and no other member can take over its clients.
@@ -160,7 +160,7 @@ class Gateway:
         overruns: The items of clients' request streams that exceeded the granted credit.
     """
 
-    call_all: Callable[[Envelope, StreamSender, float], Awaitable[None]]
+    call_all: Callable[[Session, Envelope, StreamSender, float], Awaitable[None]]
 
     def __init__(
         self,
@@ -607,7 +607,7 @@ class Gateway:
                 forwarded.release()
                 reply = await self._serve_data_request(forwarded, sender, timeout_s)
             elif envelope.to.endswith(EVERY_INSTANCE) and MetaKey.WINDOW in (envelope.meta or ()):
-                await self.call_all(envelope, sender, timeout_s)
+                await self.call_all(forwarded.origin, envelope, sender, timeout_s)
                 reply = STREAMED
             elif not forwarded.node and options is self._no_options and self._may_forward_as_call(forwarded):
                 reply = await self._caller.call(envelope.to, envelope.body, timeout_s, _raw, None, options)

@@ -44,7 +44,7 @@ from fdn.messages.subject_matching import valid_pattern, valid_queue, warn_of_mq
 from fdn.metrics.error_share import blame_caller, blame_handler
 from fdn.values.argument_notes import payload_of
 from fdn.values.durations import NO_LIMIT_S, Duration, to_seconds
-from fdn.values.type_notes import always_note, is_noted, without_notes
+from fdn.values.type_notes import always_note
 
 if TYPE_CHECKING:
     from fdn.client.flow_waits import FlowWaits
@@ -129,12 +129,8 @@ class ClientOperations:
         return 0.0 if has_deadline() else self.progress_timeout_s
 
     def body_of(self, target: str, payload: Any) -> bytes:
-        """Encode a payload before the wait for a connection. Afterwards, pass the body through `readable`."""
+        """Encode a payload for any node. The send queue removes the notes that its node refuses."""
         return encode(payload, None if target.startswith("fdn.") else always_note)
-
-    def readable(self, body: bytes) -> bytes:
-        """Return a body without its type notes if a node may not read them. Only a connected client knows that."""
-        return without_notes(body) if is_noted(body) and not self.core.may_note() else body
 
     def connect(self, wait: Duration = 0.0) -> Steps[None]:
         """Wait until the handshake with a node has succeeded. Dial unreachable seeds again for the time `wait`."""
@@ -211,7 +207,7 @@ class ClientOperations:
                     link = yield from self.wait_sendable(channel, deadline_at, target)
                     pending = Pending(target, link.name, self.core.new_number(), deadline_at)
                     options = retries.with_retries_left(send_options)
-                    self.core.call(pending, self.readable(body), headers=headers, send_options=options)
+                    self.core.call(pending, body, headers=headers, send_options=options)
                 try:
                     return (yield from self.wait_for_reply(pending))
                 finally:
@@ -301,7 +297,7 @@ class ClientOperations:
         valid_target(target)
         body, headers = self.body_of(target, payload), headers_of(headers)
         yield from self.wait_sendable_one_way("data", target)
-        self.core.cast(target, self.readable(body), headers, send_options)
+        self.core.cast(target, body, headers, send_options)
 
     def cast_each(self, target: str, payloads: Iterable[Any], send_options: Mapping[int, Any]) -> Steps[None]:
         """Queue a cast for each payload. The driver sends when the queue is full, and at the end."""
@@ -341,9 +337,7 @@ class ClientOperations:
                 **(send_options or {}),
                 Meta.REPLY_MS: int(1000 * min(self.timeout_of(timeout), NO_LIMIT_S)),
             }
-        self.core.call(
-            pending, self.readable(body), headers=headers, streams=streams_request, send_options=send_options
-        )
+        self.core.call(pending, body, headers=headers, streams=streams_request, send_options=send_options)
         return pending
 
     def next_item(self, stream: ReplyStream, timeout: Duration | None) -> Steps[Any]:

@@ -87,7 +87,6 @@ class PublishOperations:
         body, headers = encode(payload, always_note), headers_of(headers)
         if not self._operations.can_send_now("events", subject):
             yield from self._operations.wait_sendable_one_way("events", subject)
-        body = self._operations.readable(body)
         if (
             not self._core.stream_changes
             # No id and no redelivery. None means that no stream stores the subject.
@@ -168,7 +167,6 @@ class PublishOperations:
         yield from self._operations.wait_unfenced("events", subject)
         deadline_at = self._operations.deadline_at(None)
         yield from self._operations.wait_sendable("events", deadline_at, subject, is_one_way=True, is_acknowledged=True)
-        body = self._operations.readable(body)
         if (
             self._operations.current_progress_timeout_s()
         ):  # the wait for the receiver leaves the acknowledgement its time

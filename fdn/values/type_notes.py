@@ -25,6 +25,7 @@ __all__ = (
     "always_note",
     "is_noted",
     "may_have_notes",
+    "plain_spans",
     "read_note",
     "split_note",
     "split_packed_note",
@@ -120,21 +121,28 @@ def without_notes(packed: Any) -> bytes:
     if not may_have_notes(data):
         return data
     try:
-        return b"".join(_bodies(memoryview(data)))
+        view = memoryview(data)
+        return b"".join([view[start:end] for start, end in plain_spans(view)])
     except (ValueError, RecursionError):
         return data
 
 
-def _bodies(packed: memoryview) -> Iterator[memoryview]:
+def plain_spans(packed: memoryview, offset: int = 0) -> Iterator[tuple[int, int]]:
+    """Yield the ranges of MessagePack that remain without its notes. `offset` is added to each position.
+
+    Raises:
+        ValueError, RecursionError: The MessagePack is invalid.
+    """
     done = 0
     for start, end in sized_tokens(packed):
         if is_noted(packed, start, end):
-            yield packed[done:start]
+            yield offset + done, offset + start
             body = split_packed_note(packed[start:end])[1]
             _require_one_value(body)
-            yield from _bodies(body) if may_have_notes(body) else (body,)
+            begin = offset + end - len(body)
+            yield from plain_spans(body, begin) if may_have_notes(body) else ((begin, offset + end),)
             done = end
-    yield packed[done:]
+    yield offset + done, offset + len(packed)
 
 
 def _require_one_value(body: memoryview) -> None:

@@ -53,7 +53,7 @@ class Sample:
             yield typed()
 
     async def refuse(self) -> None:
-        raise fdn.Conflict("sold out", price=decimal.Decimal("19.90"))
+        _refuse()
 
     async def break_off(self) -> AsyncIterator[Any]:
         yield 0
@@ -80,13 +80,22 @@ async def make(size: int, argument: Any = None) -> Any:
     return typed(size)
 
 
+@app.task(name="show")
+async def show(value: Any) -> str:
+    return shown(value)
+
+
 @app.task(name="reject")
 async def reject() -> None:
-    raise fdn.Conflict("sold out", price=decimal.Decimal("19.90"))
+    _refuse()
 
 
 async def _keep(value: Any) -> Any:
     return value
+
+
+def _refuse() -> None:
+    raise fdn.Conflict("sold out", price=decimal.Decimal("19.90"))
 
 
 @app.workflow(name="cart")
@@ -94,7 +103,7 @@ async def cart(argument: Any, flow: fdn.Flow) -> None:
     flow.expose("value", typed())
     await flow.step(_keep, typed())
     await flow.answer("value", lambda _: typed())
-    await flow.signal("end")
+    await flow.answer("refused", lambda _: _refuse())
 
 
 @app.actor("shelf")

@@ -8,8 +8,9 @@ import fdn
 from fdn.client.connection import Phase
 from fdn.messages.payloads import packed_value
 from fdn.services.tasks.requests import NewTask, SubmitTasks
+from fdn.services.tasks.value_encoding import noted_arguments
 from fdn.testing import Cluster, until, virtual
-from fdn.values.type_notes import always_note, without_notes
+from fdn.values.type_notes import always_note
 from tests.doubles.upgrades import restart_unconfirmed
 from tests.interop.exits_app import CHUNKS, SMALL, app, plain, shown, typed
 from tests.unit.fdn.services.federation.bridges import World
@@ -73,12 +74,12 @@ async def test_queued_messages_lose_their_notes_for_an_unconfirmed_node():
 
 @virtual
 async def test_the_bins_of_a_system_request_lose_their_notes_for_an_unconfirmed_node():
-    packed = packed_value(([0, typed()], {}), always_note)
+    packed = noted_arguments("task show", [typed()], {})
     async with Cluster(1, app=app) as cluster:
         node = await restart_unconfirmed(cluster, "n1")
-        request = SubmitTasks("later", [NewTask("one", packed=packed)])
+        request = SubmitTasks("show", [NewTask("one", packed=packed)])
         await cluster.client()._port.send_request(request)
-        assert (await node.tasks.run("later", "one").info()).arguments_bytes == len(without_notes(packed))
+        assert await node.tasks.run("show", "one").result() == expected(False)
 
 
 @virtual

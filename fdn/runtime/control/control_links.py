@@ -27,7 +27,7 @@ import msgspec
 
 from fdn.runtime.control.idle_links import REOPEN_TIMEOUT_FACTOR, RestingLinks, TransientLinks
 from fdn.runtime.control.return_paths import RETURN_FEATURE, ReturnPaths, may_return
-from fdn.runtime.data.outlets import body_without_notes
+from fdn.runtime.data.outlets import remove_notes
 from fdn.runtime.diagnostics.facts import DialFailed, Fact, HandshakeRefused, LinkDown, LinkUp, SettingsDiffer
 from fdn.runtime.links.greeter import Greeter
 from fdn.runtime.links.link import JOIN_STORM_TIMEOUT_FACTOR, Link
@@ -753,4 +753,5 @@ class ControlLinks:
 
 
 def _reply_without_notes(session: Session, envelope: Envelope) -> None:
-    session.listener.send(session.source, msgspec.structs.replace(envelope, body=body_without_notes(envelope.body)))
+    remove_notes(envelope := msgspec.structs.replace(envelope))  # a notice also goes to other clients
+    session.listener.send(session.source, envelope)

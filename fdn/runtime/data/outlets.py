@@ -6,18 +6,19 @@ the stream must not have a gap.
 
 import asyncio
 import contextlib
+import re
 from collections.abc import Callable, Collection
 from typing import Any, Final, Protocol
 
 import msgspec
 
-from fdn.errors import BadRequest, Unreachable
+from fdn.errors import BadRequest, Unreachable, without_values
 from fdn.runtime.links.link import Link
 from fdn.runtime.loops.loop_sleep import sleep_on
 from fdn.transports.errors import OversizedEnvelope
 from fdn.transports.parcel import EXT_ARRAY, Parcel
 from fdn.transports.transport import ATTACHMENTS, CHUNKS, Listener
-from fdn.transports.wire.envelope import Envelope
+from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.values.backoff import Backoff
 from fdn.values.dtypes import FEATURE as DTYPES
 from fdn.values.dtypes import find_extended, is_extended
@@ -30,11 +31,15 @@ __all__ = (
     "body_without_notes",
     "does_not_fit_frame",
     "needs_dtypes",
+    "remove_notes",
     "send_to_client",
 )
 
 _BACKOFF: Final = Backoff(0.002, 0.1)  # between retries to a client whose queue is full
 _READ_TIMEOUT_S: Final = 30.0  # a client that reads nothing for this long counts as gone, even if connected
+_FAILURES: Final = (int(Kind.ERROR), int(Kind.END))  # the kinds whose body may be an error
+_may_have_values: Final = re.compile(b"values|absent").search
+_split_map: Final = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
 
 
 class Outlet(Protocol):
@@ -199,6 +204,14 @@ def body_without_notes(body: Any) -> Any:
     return parcel
 
 
+def remove_notes(envelope: Envelope) -> None:
+    """Give an envelope the body that a client without the feature `notes` reads."""
+    envelope.body = body = body_without_notes(envelope.body)
+    if envelope.kind in _FAILURES and type(body) is msgspec.Raw and _may_have_values(body):
+        with contextlib.suppress(ValueError, RecursionError):  # the receiver reports a malformed body
+            envelope.body = msgspec.Raw(msgspec.msgpack.encode(without_values(_split_map(body))))
+
+
 def send_to_client(listener: Listener, source: bytes, features: Collection[str], envelope: Envelope) -> bool:
     """Send an envelope on a client's connection, in a form that the client supports. See `Listener.send`.
 
@@ -208,7 +221,7 @@ def send_to_client(listener: Listener, source: bytes, features: Collection[str],
         BadRequest: The envelope is too large for a client, or holds an array that this client cannot read.
     """
     if NOTES not in features:
-        envelope.body = body_without_notes(envelope.body)
+        remove_notes(envelope)
     if DTYPES not in features and needs_dtypes(envelope.body):  # the client would return it as an unknown extension
         raise BadRequest(
             "a client cannot read an array of text or of structures",

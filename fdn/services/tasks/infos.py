@@ -110,8 +110,8 @@ class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
         args: The positional arguments as plain values, with None for a large one. A list leaves it empty.
         kwargs: The keyword arguments, in the form of `args`.
         result: The result as a plain value; None in a list, and for a result above 16 KiB.
-        arguments_bytes: The stored size of the arguments.
-        result_bytes: The stored size of the result.
+        arguments_bytes: The size of the arguments' MessagePack.
+        result_bytes: The size of the result's MessagePack.
         trace_id: The trace that the task's runs belong to, or empty.
         labels: The labels that a workflow has set with `flow.label`.
         waits_for: What a `scheduled` workflow waits for, such as `signal picked_up`; at most five entries.
@@ -171,7 +171,7 @@ class StepInfo(msgspec.Struct, frozen=True, kw_only=True):
         key: The stable key that a step or an undo gets as `TaskContext.id`, or empty.
         arguments: The arguments as plain values, by parameter. A text with its size stands for a large argument.
         result: The result or the signal's value as a plain value. None above 16 KiB, and past 2 MiB in one history.
-        result_bytes: The stored size of the result.
+        result_bytes: The size of the result's MessagePack.
     """
 
     name: str

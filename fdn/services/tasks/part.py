@@ -32,6 +32,7 @@ from fdn.services.tasks.face.definition import TaskDefinition, read_timing, vali
 from fdn.services.tasks.face.submission import new_task_id, valid_task_id
 from fdn.services.tasks.maintenance_pacer import MaintenancePacer
 from fdn.services.tasks.messages import TENANT
+from fdn.services.tasks.plain_replies import PlainReplies
 from fdn.services.tasks.problems import deadlock_problem, queue_problems, refusal_problem
 from fdn.services.tasks.records import UPDATE
 from fdn.services.tasks.requests import STATES, NewTask, TaskCounts, TaskEnd, TaskInfo, TaskPage
@@ -42,6 +43,7 @@ from fdn.services.tasks.value_encoding import chunks_of, move_to_file, noted_arg
 from fdn.services.tasks.warning_rejections import KINDS, accept_warning, warning_kind_of
 from fdn.services.tasks.worker.run_state import RunnerHost
 from fdn.services.tasks.worker.task_runner import TaskRunner
+from fdn.system_requests.typed import Request
 from fdn.values.redaction import redacted
 from fdn.values.type_notes import without_notes
 from fdn.warnings.problems import Problem
@@ -111,6 +113,7 @@ class TasksPart(Part):
         self._definitions: dict[str, TaskDefinition] = {}
         self._runners: dict[str, TaskRunner] = {}
         self._pacer = MaintenancePacer()
+        self._plain_replies = PlainReplies(self)
         self._is_ready = False
 
     async def start(self) -> None:
@@ -249,6 +252,10 @@ class TasksPart(Part):
                 yield deadlock_problem(name, *runner.deadlocks.deadlocked)
 
     # -- users' requests
+
+    async def respond_without_notes(self, request: Request[_T]) -> _T:
+        reply: _T = await self._plain_replies.respond(request)
+        return reply
 
     @responds_to(requests.SubmitTasks, requests.EnqueueTasks)
     async def _submit(self, request: requests.SubmitTasks) -> list[str]:

@@ -28,6 +28,7 @@ __all__ = (
     "choose_form",
     "chunks_of",
     "file_of",
+    "is_inline",
     "join_file_chunks",
     "move_to_file",
     "noted_arguments",
@@ -61,11 +62,16 @@ def choose_form(task: NewTask, may_note: bool) -> NewTask:
     return task
 
 
+def is_inline(packed: bytes) -> bool:
+    """Return whether a value needs no file. Its plain form decides, unless its notes are larger than such a value."""
+    return len(packed) <= 2 * INLINE_BYTES_MAX and len(without_notes(packed)) <= INLINE_BYTES_MAX
+
+
 def move_to_file(task: NewTask, may_note: bool) -> bytes:
     """Do `choose_form`, and replace large arguments by a file and an outline. Return the new file's content, if any."""
     plain = task.packed
     content = choose_form(task, may_note).packed
-    if len(content) <= INLINE_BYTES_MAX or task.file is not None:
+    if is_inline(content) or task.file is not None:
         return b""
     task.file = file_of(content, plain=plain)
     task.packed = outline_of(content)

@@ -24,9 +24,9 @@ from fdn.services.tasks.decisions.task_assignment import Granter
 from fdn.services.tasks.decisions.task_store import TaskStore
 from fdn.services.tasks.decisions.unique_keys import QUEUED_MAX, UniqueKeys, debounced_until, expiry_of
 from fdn.services.tasks.records import TaskRecord
-from fdn.services.tasks.requests import INLINE_BYTES_MAX, NewSchedule, NewTask, TaskState
+from fdn.services.tasks.requests import NewSchedule, NewTask, TaskState
 from fdn.services.tasks.settings import TaskSettings
-from fdn.services.tasks.value_encoding import outline_of
+from fdn.services.tasks.value_encoding import is_inline, outline_of
 from fdn.warnings import WarningKind
 from fdn.warnings.work import TASK_ID_REUSED
 
@@ -184,7 +184,7 @@ class TaskAdmission:
 
     def put_arguments(self, record: TaskRecord, packed: bytes, now: float) -> None:
         record.packed, record.file = packed, None
-        if len(packed) > INLINE_BYTES_MAX:
+        if not is_inline(packed):
             record.file = self._store.files.store(f"{self._store.next_stamp(now):016x}", packed)
             record.packed = outline_of(packed)
 

@@ -32,6 +32,7 @@ from fdn.services.tasks.requests import (
     STATES,
     ListTasks,
     StepInfo,
+    StoredFile,
     TaskCounts,
     TaskEnd,
     TaskInfo,
@@ -41,6 +42,7 @@ from fdn.services.tasks.requests import (
 from fdn.services.tasks.time_filter import TaskTimeFilter
 from fdn.values.redaction import redacted
 from fdn.values.secret_marks import masked
+from fdn.values.type_notes import without_notes
 from fdn.values.units import format_duration
 
 __all__ = (
@@ -89,8 +91,8 @@ def info_of(store: TaskStore, record: TaskRecord, *, is_full: bool) -> TaskInfo:
         finished_at=record.finished_at,
         progress=record.progress,
         error=error_text(record.error),
-        arguments_bytes=record.file.size if record.file else len(record.packed),
-        result_bytes=record.result_file.size if record.result_file else len(record.result),
+        arguments_bytes=_plain_size(record.packed, record.file),
+        result_bytes=_plain_size(record.result, record.result_file),
         # `trace` is the 16 bytes of the trace id, followed by the span id.
         trace_id=record.trace[:16].hex(),
         **details,
@@ -102,7 +104,7 @@ def step_infos(name: str, task_id: str, head: WorkflowRow, steps: Iterable[StepR
     infos, bytes_left = [], _DETAILS_BYTES_MAX
     for step in sorted(steps, key=lambda it: (it.started_at, it.sequence)):
         kind, title = step.title
-        result = step.packed if step.state == "succeeded" else b""
+        result = without_notes(step.packed) if step.state == "succeeded" else b""
         shown = result if len(result) <= INLINE_BYTES_MAX else b""
         bytes_left -= len(shown) + len(step.arguments)
         value = _plain(shown, int(kind == "update")) if bytes_left > 0 else None
@@ -271,6 +273,10 @@ def _plain(packed: bytes, depth: int = 0) -> Any:
         )
     except (ValueError, TypeError, RecursionError):
         return None
+
+
+def _plain_size(packed: bytes, file: StoredFile | None) -> int:
+    return len(without_notes(packed)) if file is None else file.plain_size or file.size
 
 
 def _waits_since(record: TaskRecord, now: float) -> float:

@@ -58,8 +58,8 @@ from fdn.services.tasks.context import RetryAfter, TaskContext
 from fdn.services.tasks.face.definition import TaskDefinition
 from fdn.services.tasks.face.retries import next_arguments
 from fdn.services.tasks.messages import ISOLATED_FROM_CRASHES, PULL_WAIT_S, PullReply, RunReport, TaskGrant
-from fdn.services.tasks.requests import INLINE_BYTES_MAX, STEP_BYTES_MAX, StoredFile, TaskProgress
-from fdn.services.tasks.value_encoding import chunks_of, file_of, join_file_chunks, outline_of, too_large
+from fdn.services.tasks.requests import STEP_BYTES_MAX, StoredFile, TaskProgress
+from fdn.services.tasks.value_encoding import chunks_of, file_of, is_inline, join_file_chunks, outline_of, too_large
 from fdn.services.tasks.worker.context_registry import register_context
 from fdn.services.tasks.worker.deadlocks import DeadlockDetector
 from fdn.services.tasks.worker.execution import function_of, limits_of, reporter, slots_of
@@ -683,7 +683,7 @@ class TaskRunner:
 
     async def _result_report(self, token: int, packed: bytes) -> RunReport:
         """Return the report of a result, after the upload of a large one."""
-        if len(packed) <= min(INLINE_BYTES_MAX, self._host.settings.value_bytes_max):
+        if is_inline(packed) and len(packed) <= self._host.settings.value_bytes_max:
             return RunReport(token, "succeeded", packed)
         return RunReport(token, "succeeded", file=await self._upload(packed))
 
