@@ -20,7 +20,7 @@ encode(N) when is_integer(N) -> <<16#cf, N:64>>;
 encode(Text) when is_atom(Text) -> encode(atom_to_binary(Text));
 encode(Text) when is_binary(Text) -> [head(byte_size(Text), 16#a0, 32, 16#d9, 16#da), Text];
 encode({octets, Octets}) -> [head(byte_size(Octets), 0, 0, 16#c4, 16#c5), Octets];
-encode({ext, Type, Data}) -> [head(byte_size(Data), 0, 0, 16#c7, 16#c8), Type, Data];
+encode({ext, Type, Data}) -> [head(byte_size(Data), 0, 0, 16#c7, 16#c8), <<Type/signed>>, Data];
 encode(Items) when is_list(Items) -> [head(length(Items), 16#90, 16, none, 16#dc) | lists:map(fun encode/1, Items)];
 encode(Map) when is_map(Map) ->
     [head(map_size(Map), 16#80, 16, none, 16#de) | [[encode(Key), encode(Item)] || {Key, Item} <- maps:to_list(Map)]].
