@@ -59,6 +59,13 @@ def test_a_client_in_another_language_gets_plain_values(start, nodes, script):
         assert is_plain(peer.ask("call", to="fdn.task.get", body=request)["result"], size)
 
 
+@pytest.mark.parametrize("language", ["typescript"])
+def test_the_typescript_package_gets_plain_results(start, nodes):
+    peer = start(nodes[0])
+    for size in (SMALL, FILE, CHUNKS):
+        assert is_plain(peer.ask("result", to="make", body={"size": size}), size)
+
+
 def test_a_durable_worker_gets_plain_values(start, nodes, script):
     peer = start(nodes[0])
     subject = f"stored.{peer.name('paid')}"

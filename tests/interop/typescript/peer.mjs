@@ -49,6 +49,9 @@ const COMMANDS = {
     else if (kind === "durable") await client.consume(pattern, () => {}, { group: name });
     else await client.serve(to, as === "sample" ? sample : (body) => body);
   },
+  async result({ to, body }) {
+    return (await client.submit(to, body)).result();
+  },
   nothing: () => null,
   bye: () => client.close(),
 };
