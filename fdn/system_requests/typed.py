@@ -207,6 +207,8 @@ def _fields_without_notes(value: Any, names: Collection[str]) -> Any:
         return {key: _fields_without_notes(it, names) for key, it in value.items()}
     if not isinstance(value, msgspec.Struct):
         return value
+    if hasattr(value, "without_notes"):  # it keeps its notes in a field of their own
+        return value.without_notes()
     fields = {
         name: _bins_without_notes(it) if name in names else _fields_without_notes(it, names)
         for name, it in msgspec.structs.asdict(value).items()

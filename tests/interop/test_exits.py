@@ -187,7 +187,8 @@ async def alarm(cluster, client, size):
 async def child(cluster, client, size):
     await cluster[0].spawn(idle, typed(), name="idle")
     listed = await system(client, "fdn.child.ls", name="idle", has_tree=True)
-    return [unpacked(listed["tree"]["children"][0]["arguments"])[0][0]]
+    [spec] = listed["tree"]["children"]
+    return [unpacked(spec.get("noted", spec["arguments"]))[0][0]]
 
 
 def unpacked(packed):

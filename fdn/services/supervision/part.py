@@ -104,6 +104,8 @@ class SupervisionPart(Part):
         """
         if isinstance(request, SpawnTree | ChangeTree):
             self._check(request.tree, depth=0)
+            if not self.kernel.identity.may_note():  # a member of another cluster knows only its own gate
+                request.tree = request.tree.without_notes()
         partitions = await self.kernel.load(PartitionsPart)
         if not isinstance(request, SpawnTree | ChangeTree) and not await partitions.exists():
             if name := getattr(request, "name", ""):

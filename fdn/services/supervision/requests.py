@@ -144,6 +144,8 @@ class SpawnTree(Request[None]):
     keeps its headers, and still equals its description from before a scaling.
     """
 
+    PACKED = ("noted",)
+
     tree: ChildSpec
     token: Annotated[str, msgspec.Meta(max_length=64)] = ""
     headers: dict[str, str] = {}
@@ -153,6 +155,8 @@ class SpawnTree(Request[None]):
 @request("fdn.child.change", ADMIN, "never", audited=True)
 class ChangeTree(Request[None]):
     """Gives the running tree of the same name this specification. Unchanged children keep running."""
+
+    PACKED = ("noted",)
 
     tree: ChildSpec
 
@@ -169,6 +173,8 @@ class ScaleTree(Request[None]):
 @request("fdn.child.ls", _READ, "read")
 class ListChildren(Request[ChildList]):
     """Lists one tree, or all trees. `has_tree` adds the description of one tree, with its children's arguments."""
+
+    PACKED = ("noted",)
 
     name: str = ""
     has_tree: bool = False
