@@ -708,12 +708,9 @@ class Gateway:
                 with begin(call.node, envelope.to, options) if has_retry else contextlib.nullcontext():
                     return await relay(call, sender, timeout_s, lambda error: encode(to_wire(error, node=self._node)))
             except Error as error:
-                if (
-                    call
-                    and incoming is None
-                    and (rest := self._caller.after_refusal(error, envelope.to, call.node, options))
-                ):
-                    call, options = None, rest
+                elsewhere = call and self._caller.after_refusal(error, envelope.to, call.node, options)
+                if elsewhere and incoming is None:
+                    call, options = None, elsewhere
                     continue
                 # "" stands for an attempt that failed before its call was open.
                 tried.append("" if call is None else call.node)

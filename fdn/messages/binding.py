@@ -42,6 +42,7 @@ _NIL = b"\xc0"
 _EMPTY = (b"\x80", b"\x90")
 _MAPS = frozenset((*range(0x80, 0x90), 0xDE, 0xDF))
 _ARRAYS = frozenset((*range(0x90, 0xA0), 0xDC, 0xDD))
+_EXT_32 = 0xC9  # the first byte of a noted value
 _NAMES_SHOWN_MAX = 8
 _STREAMS = (AsyncIterator, AsyncIterable)
 
@@ -138,9 +139,14 @@ class Signature:
             BadRequest: The body does not match the parameters. The error has the mark of `mark_unfit`.
         """
         try:
-            declared, bare = _declared_in(body if type(body) is not Parcel else body.body)
-            if declared is not None:
-                return self._bind_declared(body, bare, declared)
+            bare = memoryview(body if type(body) is not Parcel else body.body)
+            if bare[0] == _EXT_32 and is_noted(bare):
+                note, bare = split_packed_note(bare)
+                if not bare:
+                    raise ValueError("a noted value has no body")
+                read = _read_declared if len(note) <= SHARED_NOTE_BYTES_MAX else _read_declared.__wrapped__
+                if (declared := read(note)) is not None:
+                    return self._bind_declared(body, bare, declared)
             if self._value is not None:
                 return () if not self._required and bare == _NIL else (decode(body, self._value),)
             if bare == _NIL:
@@ -148,11 +154,11 @@ class Signature:
             if not self.names:
                 raise BadRequest(f"{self._name} takes no payload", hint="call it without one")
             return self._bind_all(body, bare)
-        except (BadRequest, *DECODE_ERRORS) as error:
-            if isinstance(error, BadRequest):
-                mark_unfit(error, self._name)
-                raise
-            raise self.refusal(error) from error
+        except BadRequest as error:
+            mark_unfit(error, self._name)
+            raise
+        except DECODE_ERRORS as invalid:
+            raise self.refusal(invalid) from invalid
 
     def only_argument(self, body: Body) -> Any:
         """Do `arguments` for a handler that has `single`, and return its argument."""
@@ -364,16 +370,9 @@ def _event_in(hint: Any) -> tuple[type, Any] | None:
     return None
 
 
-def _declared_in(packed: Any) -> tuple[_Declared | None, memoryview]:
-    """Return a body's note on its arguments, or None, and the body without any outermost note."""
-    if not is_noted(packed):
-        return None, memoryview(packed)
-    note, bare = split_packed_note(packed)
-    return (_read_declared if len(note) <= SHARED_NOTE_BYTES_MAX else _read_declared.__wrapped__)(note), bare
-
-
 @functools.lru_cache(maxsize=1024)
 def _read_declared(packed_note: bytes) -> _Declared | None:
+    """Return what a body's outermost note says about its arguments, or None."""
     match read_note(packed_note):
         case (NoteKind.ARGUMENTS, note, int(form), *names) if all(type(it) is str for it in names):
             return _Declared(note, form, tuple(names))

@@ -166,12 +166,19 @@ class ReverseGateway:
         options = self._admit(target, meta, left_s)
         bodies = (accepted(it, may_note) async for it in items) if has_items else None
         with self._marking_errors():
-            call = await self._host.streams.open(target, payload, bodies, left_s, (), options)
-            try:
-                while (item := await _next_item(call, left_s)) is not None:
-                    yield item
-            finally:
-                call.close()
+            while True:
+                call = await self._host.streams.open(target, payload, bodies, left_s, (), options)
+                try:
+                    while (item := await _next_item(call, left_s)) is not None:
+                        yield item
+                    return
+                except Error as error:
+                    elsewhere = self._host.caller.after_refusal(error, target, call.node, options)
+                    if elsewhere is None or has_items or call.received.items_received:
+                        raise
+                    options = elsewhere
+                finally:
+                    call.close()
 
     def _admit(self, target: str, meta: object, left_s: float) -> SendOptions:
         """Admit a call, attribute its work to its original caller, and return the options for sending it on.

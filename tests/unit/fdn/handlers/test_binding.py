@@ -12,6 +12,7 @@ import fdn
 from fdn.messages.binding import signature_of
 from fdn.runtime.membership.version_gate import OLDEST_VERSION
 from fdn.testing import Cluster, virtual
+from fdn.values.type_notes import with_note
 
 REFUSED = object()
 LARGE = bytes(200_000)
@@ -264,7 +265,7 @@ async def test_a_refused_message_stays_within_its_node_and_its_match():
         cluster[1].serve("purge", rollout.old, version="1")
         cluster[2].serve("purge", rollout.new, version="2")
         await settled(cluster)
-        for target, options in ((("purge"), {"match": "version=1"}), (f"purge@{cluster[1].name}", {})):
+        for target, options in (("purge", {"match": "version=1"}), (f"purge@{cluster[1].name}", {})):
             with pytest.raises(fdn.BadRequest):
                 await cluster[0].call(target, new, **options)
             await cluster[0].cast(target, new, **options)
@@ -371,3 +372,29 @@ async def test_an_annotation_decides_what_a_nodes_subscriber_gets():
         }
         with pytest.raises(fdn.ConfigError, match="an event and further arguments"):
             await node.subscribe("orders.new", handler_of("event: fdn.Event, count"))
+
+
+@pytest.mark.parametrize(
+    "note", [(25,), (25, None, 9), (25, None, 2, "a"), (25, 99, 1, "z"), (25, None, 4), (25, None, 3, 1)]
+)
+@pytest.mark.parametrize("body", [b"", b"\xc0", b"\x81", b"\x81\x90\x01", b"\x91\x01", b"\xc1"])
+def test_a_malformed_note_on_arguments_binds_or_is_refused(note, body):
+    for parameters in ("", "a", "a: Order", "a, b=1", "a, b"):
+        signature = signature_of("f", handler_of(parameters))
+        try:
+            arguments = signature.arguments(msgspec.Raw(with_note(body, note)))
+        except fdn.BadRequest:
+            continue
+        assert len(arguments) == len(signature.names)
+
+
+@virtual
+async def test_a_cast_fails_at_its_sender_if_its_refuser_may_not_cast():
+    rollout = Rollout(False)
+    async with Cluster(3) as cluster:
+        await rollout.serve(cluster, "mixed")
+        for node in cluster.nodes:
+            node._caller.returned.may_cast = lambda peer, target: False
+        await cluster[0].cast_many("purge", [{"number": 1, "force": True}] * 3)
+        await settled(cluster)
+        assert (await cluster[0].flush(), rollout.runs) == (2, [1])
