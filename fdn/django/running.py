@@ -31,6 +31,7 @@ from fdn.services.tasks.face.definition import TaskDefinition, define_task, pars
 from fdn.services.tasks.face.signature import TaskSignature
 from fdn.services.tasks.worker.soft_timeout import with_soft_timeout
 from fdn.values.exception_reports import traceback_text
+from fdn.values.type_notes import without_notes
 
 __all__ = ("current_task", "define")
 
@@ -92,7 +93,7 @@ class _PlainSignature(TaskSignature):
         super().report_renamings(warn, packed, parameters, {})  # plain values lose no field
 
     def read(self, packed: bytes, *, checks: bool = False, warn: object = None) -> dict[str, Any]:
-        args, kwargs = PLAIN.decode(packed)
+        args, kwargs = PLAIN.decode(without_notes(packed))  # Django takes only JSON's types
         self.bind(args, kwargs)
         return {"args": args, "kwargs": kwargs}
 

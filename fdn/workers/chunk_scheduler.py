@@ -47,6 +47,7 @@ from fdn.messages.value_notes import Unfit
 from fdn.runner.run_hooks import node_classes
 from fdn.scopes.background import cancel, done_within, start_task
 from fdn.values import annotations
+from fdn.values.argument_notes import Arguments, Form
 from fdn.values.imported_modules import clear_after_autoreload
 from fdn.values.stored_arguments import parameter_at
 from fdn.warnings.work import MAP_RUNS_OTHER_CODE
@@ -62,6 +63,7 @@ _log = logging.getLogger(__name__)
 # the run time that a chunk should have
 _CHUNK_S: Final = 0.05
 _CALL_PATH: Final = re.compile(r"^\.calls\[\d+]\[[01]]")
+_RECORD: Final[Any] = TypedDict  # called with computed fields
 _CHUNK_ITEMS_MAX: Final = 512
 _CHUNK_BYTES_MAX: Final = 1024 * 1024
 _ATTEMPTS_MAX: Final = 3  # attempts of a call that is alone in its chunk when its worker dies
@@ -233,16 +235,7 @@ class ChunkScheduler:
 
     async def _call_plainly(self, node: str, calls: Sequence[Call]) -> list[Any]:
         """Make the first call as an ordinary call of the service."""
-        arguments, keywords = calls[0]
-        signature = _passed_parameters(self._function)
-        try:
-            named = {} if signature is None else signature.bind(*arguments, **keywords).arguments
-        except TypeError as error:
-            raise BadRequest(f"the arguments do not fit {self._name}: {error}", hint=f"it takes {signature}") from None
-        self._encode(calls[:1])  # only for its refusals, which need the annotations
-        # a handler with several parameters takes a dict, and any other its one value
-        is_named = signature is not None and len(signature.parameters) > 1
-        payload = dict(named) if is_named else next(iter((*arguments, *keywords.values())), None)
+        payload = self._payload_of(*calls[0])
         try:
             return [await self._node.call(f"{self._name}@{node}", payload, returns=self._returns, timeout=math.inf)]
         except Error as error:
@@ -250,6 +243,22 @@ class ChunkScheduler:
             if isinstance(error, Unreachable | Overloaded) and (error.retryable or not error.node):
                 raise
             return [ItemFailure(_with_builtin_class(error))]
+
+    def _payload_of(self, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> Any:
+        """Return the payload of an ordinary call, as a proxy sends it. Raise `BadRequest` for unfit arguments."""
+        if (signature := _passed_parameters(self._function)) is None:
+            if len(values := [*arguments, *keywords.values()]) > 1:
+                hint = "pass the function in place of its name, or declare it with processes="
+                raise BadRequest(f"{self._name} has no workers, so a call by name takes one argument", hint=hint)
+            return Arguments(values[0], (Form.VALUE, *keywords)) if values else ...
+        try:
+            named = dict(signature.bind(*arguments, **keywords).arguments)
+        except TypeError as error:
+            raise BadRequest(f"the arguments do not fit {self._name}: {error}", hint=f"it takes {signature}") from None
+        kinds = {key: it.annotation for key, it in signature.parameters.items()}
+        if len(kinds) > 1:
+            return Arguments(named, (Form.MAP, *kinds), _keywords_type(self._function, frozenset(kinds)))
+        return next((Arguments(it, (Form.VALUE, key), kinds[key]) for key, it in named.items()), ...)
 
     async def _acquire(self) -> str:
         """Wait for a node with a free worker, count a chunk for it, and return its id."""
@@ -384,11 +393,18 @@ def _request_type(function: Callable[..., Any] | None, positions: int, keywords:
     clear_after_autoreload(_request_type)
     if (signature := _passed_parameters(function)) is None:
         return Any
-    kinds = {key: Any if it.annotation is it.empty else it.annotation for key, it in signature.parameters.items()}
-    record: Any = TypedDict
-    by_position = tuple.__class_getitem__(tuple(kinds.get(parameter_at(signature, it), Any) for it in range(positions)))
-    by_name = record("keywords", {it: kinds.get(parameter_at(signature, it), Any) for it in keywords})
-    return record("request", {"calls": list[tuple[by_position, by_name]]})  # type: ignore[valid-type]
+    by_position = tuple.__class_getitem__(tuple(_kind_at(signature, it) for it in range(positions)))
+    return _RECORD("request", {"calls": list[tuple[by_position, _keywords_type(function, keywords)]]})  # type: ignore[valid-type]
+
+
+@functools.lru_cache(256)
+def _keywords_type(function: Callable[..., Any], keywords: frozenset[str]) -> Any:
+    clear_after_autoreload(_keywords_type)
+    return _RECORD("keywords", {it: _kind_at(_passed_parameters(function), it) for it in keywords})
+
+
+def _kind_at(signature: Any, place: int | str) -> Any:
+    return signature.parameters[name].annotation if (name := parameter_at(signature, place)) else Any
 
 
 @functools.lru_cache(256)
@@ -404,7 +420,7 @@ def _passed_parameters(function: Callable[..., Any] | None) -> inspect.Signature
     except (TypeError, NameError):
         return None
     injected = (Context, TaskContext, *node_classes())
-    passed = [it.replace(annotation=hints.get(key, it.empty)) for key, it in signature.parameters.items()]
+    passed = [it.replace(annotation=hints.get(key, Any)) for key, it in signature.parameters.items()]
     return inspect.Signature(
         [it for it in passed if not any(kind in injected for kind in (it.annotation, *get_args(it.annotation)))]
     )

@@ -44,6 +44,7 @@ from fdn.system_requests.typed import Port
 from fdn.values.durations import Duration
 from fdn.values.raw_values import refuse_empty
 from fdn.values.time_parsing import Moment, read_moment
+from fdn.values.type_notes import without_notes
 from fdn.warnings.work import TASK_MERGED_INTO_ITSELF
 
 if TYPE_CHECKING:
@@ -216,7 +217,7 @@ async def _warn_of_lost_successor(port: Port, task: Callable[..., Any] | str, ow
     name, definition = definition_of(task)
 
     def by_parameter(packed: bytes) -> object:
-        args, kwargs = msgspec.msgpack.decode(packed)
+        args, kwargs = msgspec.msgpack.decode(without_notes(packed))
         if definition is None:
             return args, kwargs
         call = definition.signature.stored.bind(*args, **kwargs)

@@ -395,6 +395,10 @@ async def test_a_map_carries_equal_values_and_runs_no_call_again_for_a_refused_r
     async def double(number: Decimal) -> Any:
         return number * 2
 
+    @app.service("pay")
+    async def pay(tip: int | None = 5, payment: Payment | None = None) -> Any:
+        return tip, payment.cents
+
     async with Cluster(1, app=app) as cluster:
         node, orders = cluster[0], [Order("tea") for _ in range(3)]
         assert repr([it async for it in node.map(price, orders)]) == repr([(it, VALUE) for it in orders])
@@ -411,6 +415,14 @@ async def test_a_map_carries_equal_values_and_runs_no_call_again_for_a_refused_r
             for function, keywords in ((price, {"order": orders[0]}), (double, {"numbr": 1})):
                 with pytest.raises(fdn.BadRequest, match="do not fit"):
                     await asyncio.wrap_future(executor.submit(function, orders[0], **keywords))
+            assert await asyncio.wrap_future(executor.submit(pay, None, payment=payments[1])) == [None, 1]
+            for call, keywords, reason in [
+                ((pay, 1, CARD), {}, "base Payment"),
+                (("double", 1, 2), {}, "takes one argument"),
+                (("pay",), {"tipp": 1}, "no parameter 'tipp'"),
+            ]:
+                with pytest.raises(fdn.BadRequest, match=reason):
+                    await asyncio.wrap_future(executor.submit(*call, **keywords))
 
 
 @virtual
