@@ -4,7 +4,7 @@
 |---|---|
 | `seq` | the row's number, which orders the tasks of one name |
 | `token` | a random text that no other row ever has, also after a restore of the database |
-| `name`, `task` | the task's name, and the MessagePack of its `Submission` |
+| `name`, `task` | the task's name, and the MessagePack of its `EncodedTask` |
 | `created_at` | seconds since 1970 |
 | `error` | empty, or why the cluster has refused the row |
 """
@@ -20,7 +20,7 @@ import msgspec
 
 from fdn.errors import Error
 from fdn.services.tasks.face.submission import read_call
-from fdn.services.tasks.value_encoding import Submission
+from fdn.services.tasks.value_encoding import EncodedTask
 
 __all__ = ("TABLE", "OutboxRow", "OutboxTable", "RowCount", "address_of", "columns_of", "new_row", "read_task")
 
@@ -31,7 +31,7 @@ _EXPIRES_AT_MAX: Final = 1e10  # that of `NewTask`
 _SCHEMAS_MAX: Final = 1000
 _MYSQL: Final = ("mysql", "mariadb")
 
-read_task: Final = msgspec.msgpack.Decoder(Submission).decode
+read_task: Final = msgspec.msgpack.Decoder(EncodedTask).decode
 
 
 def new_row(
@@ -46,7 +46,7 @@ def new_row(
     return new.id, columns_of(name, new, secrets.token_hex(16))
 
 
-def columns_of(name: str, new: Submission, token: str) -> dict[str, Any]:
+def columns_of(name: str, new: EncodedTask, token: str) -> dict[str, Any]:
     """Return the row of a submission."""
     now = time.time()
     if new.after_s:  # the delay runs while the row waits

@@ -19,12 +19,12 @@ from fdn.messages.encoding import encode_inline
 from fdn.services.tasks.arguments import split_arguments
 from fdn.services.tasks.requests import CHUNK_BYTES, INLINE_BYTES_MAX, NewTask, StoredFile
 from fdn.values.entropy import random_bytes
-from fdn.values.type_notes import always_note, split_note, with_note, without_notes
+from fdn.values.type_notes import NoteKind, always_note, is_noted, split_note, with_note, without_notes
 from fdn.values.units import format_size
 from fdn.values.unset_marks import SCALARS
 
 __all__ = (
-    "Submission",
+    "EncodedTask",
     "choose_form",
     "chunks_of",
     "file_of",
@@ -35,6 +35,7 @@ __all__ = (
     "outline_of",
     "pack_arguments",
     "pack_value",
+    "refuse_unfit_result",
     "too_large",
 )
 
@@ -44,7 +45,7 @@ _UNCHECKED_BYTES_MAX: Final = 1024 if sys.version_info >= (3, 12) else sys.maxsi
 _SETS: Final = frozenset((set, frozenset))
 
 
-class Submission(NewTask):
+class EncodedTask(NewTask):
     """A `NewTask` before `choose_form`: at its submitter, or in a database's outbox. `packed` is the plain form.
 
     Attributes:
@@ -56,7 +57,7 @@ class Submission(NewTask):
 
 def choose_form(task: NewTask, may_note: bool) -> NewTask:
     """Give a submission the arguments that its cluster may store, and return it."""
-    if isinstance(task, Submission) and task.noted:
+    if isinstance(task, EncodedTask) and task.noted:
         task.packed = task.noted if may_note else task.packed
         task.noted = b""
     return task
@@ -114,6 +115,12 @@ def pack_value(
             "bytes, because an open file or a blob does not outlive its node; return None if no result is needed",
         ) from None
     return packed
+
+
+def refuse_unfit_result(title: str, packed: bytes) -> None:
+    """Raise the `BadRequest` that `pack_value` has stored in the note of a result, if there is one."""
+    if is_noted(packed) and type(note := split_note(packed)[0]) is tuple and note[0] == NoteKind.UNFIT:
+        raise BadRequest(f"the result of {title} cannot be read: {note[2]}")
 
 
 def pack_arguments(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:

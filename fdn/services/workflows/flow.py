@@ -31,7 +31,7 @@ from fdn.services.tasks.face.signature import TaskSignature
 from fdn.services.tasks.face.submission import new_task, valid_task_id
 from fdn.services.tasks.records import BEFORE, MARKER, NEVER, UNDO, UPDATE, StepRow
 from fdn.services.tasks.requests import STEP_BYTES_MAX, NewTask, WorkflowReply
-from fdn.services.tasks.value_encoding import choose_form, pack_value
+from fdn.services.tasks.value_encoding import choose_form, pack_value, refuse_unfit_result
 from fdn.services.tasks.worker.context_registry import register_context
 from fdn.services.workflows.call_identity import Call, digests_of, tag_of
 from fdn.services.workflows.call_types import typed_as_child, typed_as_race, typed_as_step
@@ -44,7 +44,7 @@ from fdn.services.workflows.visibility import display_arguments
 from fdn.services.workflows.workflow_pass import Undo, WorkflowPass, is_broken_code
 from fdn.values.durations import Duration, refuse_months, to_seconds
 from fdn.values.redaction import redacted
-from fdn.values.type_notes import NoteKind, always_note, split_note, without_notes
+from fdn.values.type_notes import always_note, without_notes
 from fdn.values.units import format_size
 from fdn.warnings.work import STEP_IGNORES_LIMITS, STEP_NOT_REPEATED, STEPS_CONFUSED
 
@@ -660,8 +660,8 @@ class Flow:
             self._replay.raised[row.key] = error = unpack_error(row.packed, raises)
             call.failed_after = len(self._history.calls)
             raise error
-        if row.kind == "child" and type(note := split_note(row.packed)[0]) is tuple and note[0] == NoteKind.UNFIT:
-            raise BadRequest(f"the result of the child {row.name} does not fit: {note[2]}")
+        if row.kind == "child":
+            refuse_unfit_result(f"the child {row.name}", row.packed)
         return await self._result(row, read)
 
     def _result_reader(self, signature: TaskSignature) -> Callable[[bytes], Any]:

@@ -32,6 +32,7 @@ class StoredUser(User):
 
 
 STORED = StoredUser(name="Ada", token="private")
+SENT = {"name": "Ada", "token": "private", "password_hash": "private"}  # a `StoredUser` would be refused
 SHOWN = {"name": "Ada", "token": MASK}
 
 
@@ -98,9 +99,13 @@ async def copy(user: User, other: Any = None) -> User:
     return STORED
 
 
+async def stored_user() -> StoredUser:
+    return STORED
+
+
 @app.workflow
 async def enrol(flow: fdn.Flow) -> User:
-    await flow.step(user)
+    assert (await flow.step(stored_user)).token.get_secret_value() == "private"
     return STORED
 
 
@@ -116,6 +121,12 @@ class Profile(Repository[User]):
 @app.subscribe("typed.user")
 async def on_user(user: User) -> None:
     pass
+
+
+def wait_for_success(run):
+    """Wait for a task whose result is a `StoredUser` under the annotation `User`, which a program cannot read."""
+    with pytest.raises(fdn.BadRequest, match="cannot be read: a StoredUser would arrive as its base"):
+        run.result(timeout=60)
 
 
 def node_with_gateway(folder, app=app):
@@ -162,7 +173,7 @@ def test_a_result_that_cannot_be_shown_gives_an_error_without_secrets(gateway):
 @pytest.mark.parametrize("body", [[{"name": "Ada", "token": "private"}], {"user": {"name": "Ada", "token": "private"}}])
 def test_a_secret_from_json_is_stored_with_its_mark(gateway, body):
     run = gateway.node.tasks.run("copy", gateway.ask("POST /v1/tasks/copy", body)[1]["id"])
-    run.result(timeout=60)
+    wait_for_success(run)
     assert [*run.info().args, *run.info().kwargs.values()] == [SHOWN]
 
 
@@ -179,11 +190,11 @@ def test_the_items_of_a_stream_are_filtered(gateway):
 
 
 @pytest.mark.slow
-def test_the_arguments_and_results_of_tasks_and_workflows_are_filtered_and_a_program_gets_them_whole(gateway):
-    task = gateway.node.submit(copy, STORED, other=User(name="Ada", token="private"))
+def test_the_arguments_and_results_of_tasks_and_workflows_are_filtered(gateway):
+    task = gateway.node.submit(copy, SENT, other=User(name="Ada", token="private"))
     workflow = gateway.node.submit(enrol)
     for run in (task, workflow):
-        assert run.result(timeout=60).token.get_secret_value() == "private"
+        wait_for_success(run)
         assert run.info().result["token"] == MASK
         with gateway.open(f"GET /v1/tasks/{run.name}/{run.id}/events") as response:
             assert dict(events(response))["end"]["result"] == SHOWN
@@ -208,8 +219,8 @@ def test_an_event_is_masked_by_its_mark_or_by_a_subscribers_class(gateway):
 def test_a_name_is_refused_while_its_member_tells_no_signature(tmp_path, monkeypatch):
     monkeypatch.setattr(schema_part, "describe_apps", lambda *_: 1 / 0)
     with node_with_gateway(tmp_path) as node:
-        task = node.submit(copy, STORED)
-        task.result(timeout=60)
+        task = node.submit(copy, SENT)
+        wait_for_success(task)
         for line in ("POST /v1/calls/user", "POST /v1/actors/profile/a/get", f"GET /v1/tasks/copy/{task.id}"):
             assert Gateway(node).ask(line)[0] == 503
 
@@ -217,9 +228,9 @@ def test_a_name_is_refused_while_its_member_tells_no_signature(tmp_path, monkeyp
 @pytest.mark.slow
 def test_a_stored_task_shows_no_fields_while_no_node_declares_it(tmp_path):
     with node_with_gateway(tmp_path) as node:
-        node.submit(copy, STORED, id="a").result(timeout=60)
+        wait_for_success(node.submit(copy, SENT, id="a"))
         node.submit(count, False, id="a").result(timeout=60)
-        node.submit(copy, STORED, id="later", after=900)
+        node.submit(copy, SENT, id="later", after=900)
     with node_with_gateway(tmp_path, fdn.App("idle")) as node:
         gateway = Gateway(node)
         status, refusal = gateway.ask("GET /v1/tasks/copy/a")

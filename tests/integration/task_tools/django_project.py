@@ -167,6 +167,7 @@ def check_options():
     assert [name for name, it in counts.items() if it.schedule] == ["night"]
     with pytest.raises(fdn.BadRequest, match="add is a task of Django"):
         fdn.django.client().submit(add, 1)
+    assert fdn.django.client().submit(add.module_path, decimal.Decimal(1), "0").result(60) == "10"
     assert fdn.django.client().tasks.get(finished(nightly.enqueue()).id).priority == 500
 
     queues = ("default", "slow") * 2

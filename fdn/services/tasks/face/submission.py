@@ -1,4 +1,4 @@
-"""Validation and encoding of a submission, on the submitter's side: a call with its options becomes a `Submission`."""
+"""Validation and encoding of a submission, at its submitter: a call with its options becomes an `EncodedTask`."""
 
 import datetime
 import logging
@@ -21,7 +21,7 @@ from fdn.services.tasks.face.definition import (
     warn_if_date,
 )
 from fdn.services.tasks.requests import FILLED_MAX, INLINE_BYTES_MAX, NewTask
-from fdn.services.tasks.value_encoding import Submission, noted_arguments
+from fdn.services.tasks.value_encoding import EncodedTask, noted_arguments
 from fdn.values.durations import Duration, refuse_months, to_seconds
 from fdn.values.entropy import random_bytes, wall_ms
 from fdn.values.type_notes import without_notes
@@ -50,7 +50,7 @@ def read_call(
     options: dict[str, Any],
     wall: Callable[[], float],
     warn: Warn = warn_in_process,
-) -> tuple[str, Submission]:
+) -> tuple[str, EncodedTask]:
     """Return the task's name and the submission for the arguments of `submit`.
 
     `options` mixes the options of `submit` with the function's keyword arguments. The former are removed from it.
@@ -100,7 +100,7 @@ def new_task(
     unique: bool | str | int | uuid.UUID = False,
     debounce: Duration | None = None,
     expires: Duration | datetime.datetime | None = None,
-) -> Submission:
+) -> EncodedTask:
     """Check and encode one submission. Its `packed` may be too large for a request.
 
     `checks` enables the validation of new input, such as pydantic's constraints outside a model. `warn` gets their
@@ -109,7 +109,7 @@ def new_task(
     Raises:
         BadRequest: An option is invalid, or an argument does not fit the definition or would not arrive equal.
     """
-    task = Submission(new_task_id() if id is None or id == "" else valid_task_id(id))
+    task = EncodedTask(new_task_id() if id is None or id == "" else valid_task_id(id))
     if definition is None:
         noted = noted_arguments(f"task {name}", args, kwargs)
     else:

@@ -33,7 +33,7 @@ from fdn.services.tasks.requests import (
     UpdateWorkflow,
     WorkflowReply,
 )
-from fdn.services.tasks.value_encoding import pack_value
+from fdn.services.tasks.value_encoding import pack_value, refuse_unfit_result
 from fdn.system_requests.handle import Handle
 from fdn.system_requests.typed import Port
 from fdn.values.durations import Duration, to_seconds
@@ -109,6 +109,7 @@ class TaskRun(Handle, Generic[_R]):
         if end.state != "succeeded":
             raise NotFound(f"no task {self.name} has the id {self.id!r}", hint="a finished task is kept for keep=")
         packed = end.packed if end.file is None else await self._sender.download(self.name, end.file)
+        refuse_unfit_result(f"task {self.name}", packed)
         signature = None if self._definition is None else self._definition.signature
         result: _R = _plain(packed) if signature is None else signature.read_result(packed, self._port.warnings.warn)
         return result

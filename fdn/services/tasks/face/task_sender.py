@@ -42,7 +42,7 @@ from fdn.services.tasks.requests import (
     SubmitTasks,
     TaskEnd,
 )
-from fdn.services.tasks.value_encoding import Submission, choose_form, chunks_of, join_file_chunks, move_to_file
+from fdn.services.tasks.value_encoding import EncodedTask, choose_form, chunks_of, join_file_chunks, move_to_file
 from fdn.services.tasks.warning_rejections import accept_warning
 from fdn.system_requests.retry import with_retries
 from fdn.system_requests.typed import Port, Request
@@ -358,12 +358,12 @@ def _settle(future: "asyncio.Future[Any]", outcome: object) -> None:
 
 def _is_undecided(task: NewTask) -> bool:
     """Return whether a submission has two forms, between which `choose_form` has yet to choose."""
-    return isinstance(task, Submission) and bool(task.noted)
+    return isinstance(task, EncodedTask) and bool(task.noted)
 
 
 def _size_of(task: NewTask) -> int:
     """Return the size of the larger form of a submission's arguments."""
-    return len((isinstance(task, Submission) and task.noted) or task.packed)
+    return len((isinstance(task, EncodedTask) and task.noted) or task.packed)
 
 
 def _batches(tasks: Sequence[NewTask]) -> Iterator[tuple[int, int]]:

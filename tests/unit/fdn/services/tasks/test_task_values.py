@@ -194,7 +194,7 @@ KEYED = {
     "map": ({"at": [MOMENT], "ids": {uuid.UUID(int=1)}}, "80960800e790"),
     "texts": ({"b", "c", "a", "d"}, "b05e4196fb2f"),
     "model": (Payment(cents=1), "8230fe74c4e5"),
-    "inline until it is noted": ([PRICE, dt.date(2030, 1, 1)] * 950, "930e52ee6521"),
+    "inline until it is noted": ([Decimal(1), dt.timedelta()] * 2600, "dcb206c31a8f"),
     "file": ([PRICE] * 10_000, "8150981c7766"),
     "compared until it is noted": ([PRICE, dt.date(2030, 1, 1), "x" * 997] * 1030, "c02df3e56555"),
     "above the compared size": ([PRICE, Payment(cents=1), "x" * 1_100_000], "4cef9b8ec5b6"),
