@@ -145,9 +145,9 @@ class Tally:
     state: list[str]
 
     async def enter(self, value: Any) -> Any:
-        """Enter a value's name, and answer the value."""
+        """Enter a value's name, and answer with a small value, because an actor keeps no large reply."""
         self.state.append(value["name"])
-        return _answer("actor", value)
+        return typed(_judge("actor", value) + "0")
 
     async def entries(self) -> list[str]:
         """Return the state."""
