@@ -282,7 +282,7 @@ class Client(ClientMethods):
         decode: Callable[[Body], Decoded] = decode_as(returns)
         if payload is None or payload is ...:
             payload = payload_of(target, payload)
-        send_options = meta_of(self, target, headers, key, priority, match)
+        send_options = meta_of(self, key, priority, match)
         if channel == "data":
             timeout = within_deadline(target, timeout, self._operations.timeout_s)
             # `_direct` is None without `direct=True`. Only a call without routing options or retries may bypass the
@@ -343,7 +343,7 @@ class Client(ClientMethods):
         """
         if payload is None or payload is ...:
             payload = payload_of(target, payload)
-        send_options = meta_of(self, target, headers, key, priority, match, latest)
+        send_options = meta_of(self, key, priority, match, latest)
         if self._checked_on != get_ident():
             self._bind()
         if not self._operations.try_cast(target, payload, headers, send_options):
@@ -386,7 +386,7 @@ class Client(ClientMethods):
         """
         if payload is None or payload is ...:
             payload = payload_of(subject, payload)
-        send_options = meta_of(self, subject, headers, key, priority, None, latest)
+        send_options = meta_of(self, key, priority, None, latest)
         if delivery is not None or id is not None or durable:
             self._check_delivery(delivery, latest)
             return await self._run_steps(
@@ -686,7 +686,7 @@ class Client(ClientMethods):
 
     def _run_inline(self, job: ClientJob) -> None:
         try:
-            enter(job.meta, job.deadline_at)
+            enter(job.meta, job.deadline_at, self._core.connection.known_cluster)
             result = job.service.handler.call(job, None)
             replied()
         except BaseException as error:

@@ -207,7 +207,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         decode = decode_as(returns)
         timeout = within_deadline(target, timeout, self._operations.timeout_s)
         payload = payload_of(target, payload)
-        steps = call_all(self, target, payload, timeout, headers, meta_of(self, target, headers, None, 0, match))
+        steps = call_all(self, target, payload, timeout, headers, meta_of(self, None, 0, match))
         return {name: decoded(it, decode) for name, it in (await self._await_steps(steps)).items()}
 
     def stream(
@@ -245,7 +245,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             headers=headers,
             streams_reply=True,
             streams_request=items is not None,
-            send_options=meta_of(self, target, headers, key, priority, match),
+            send_options=meta_of(self, key, priority, match),
             total_timeout_s=remaining_s(target),
         )
         return self._STREAM(self, opening, items, timeout, decode_as(returns), target)
@@ -260,7 +260,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         # `zip` wraps each payload in a batch of one.
         for batch in [payloads] if type(payloads) in (list, tuple) else zip(payloads):
             # `_await_steps` runs an operation on either client. The casts have no headers, no key and the priority 0.
-            await self._await_steps(self._operations.cast_each(target, batch, meta_of(self, target, None, None, 0)))
+            await self._await_steps(self._operations.cast_each(target, batch, meta_of(self, None, 0)))
 
     async def flush(self, timeout: Duration | None = None) -> None:
         """Wait until the node has received every event that this client has published.

@@ -20,6 +20,7 @@ from fdn.values.argument_notes import Arguments
 from fdn.values.arrays import is_array, plain_integer
 
 __all__ = (
+    "INHERITED",
     "TO_CALLEE",
     "Encoded",
     "Kind",
@@ -34,12 +35,12 @@ __all__ = (
     "encode_send_options",
     "envelope",
     "headers_of",
-    "meta_of",
     "pair_of",
     "valid_target",
 )
 
 TO_CALLEE: Final = "request"  # the `to` field of the envelopes of a request stream
+INHERITED: Final = -1  # never on the wire: the send option with a scope whose headers may be another cluster's
 _VERSION_OCTET: Final = b"\x01"
 _KEY_BYTES_MAX: Final = 256
 _PRIORITY_MAX: Final = 4
@@ -216,14 +217,6 @@ def valid_target(target: object) -> None:
         raise BadRequest(
             f"{target!r:.200} is not a target", hint=f"expected UTF-8 text of at most {_TARGET_LENGTH_MAX} characters"
         )
-
-
-def meta_of(headers: Mapping[str, str] | None, send_options: Mapping[int, Any] | None) -> dict[int, Any] | None:
-    """Join headers and send options into the meta of an envelope."""
-    meta = {**send_options} if send_options else {}
-    if headers:
-        meta[Meta.HEADERS] = {**meta.get(Meta.HEADERS, {}), **headers}
-    return meta or None
 
 
 def pair_of(value: Any) -> tuple[int, int] | None:

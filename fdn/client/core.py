@@ -25,7 +25,7 @@ from fdn.client.addresses import SeedAddresses
 from fdn.client.bodies import Body
 from fdn.client.client_link import MOVED, ClientLink
 from fdn.client.client_send_queue import QueuedEnvelope
-from fdn.client.codec import TO_CALLEE, Kind, Meta, ReceivedEnvelope, encode, meta_of
+from fdn.client.codec import INHERITED, TO_CALLEE, Kind, Meta, ReceivedEnvelope, encode
 from fdn.client.connection import ClientConnection, ConnectionEffect, ConnectionListener
 from fdn.client.core_jobs import TO_CALLER, CoreJobs
 from fdn.client.core_notices import CLOSED, TOO_SLOW, UNSUBSCRIBED, CoreNotices
@@ -332,7 +332,7 @@ class Core(CoreJobs, ConnectionListener):
             deadline_at: The deadline that the callee gets. None uses the deadline of `pending`.
             send_options: Further meta, such as the key, priority and trace.
         """
-        meta = (meta_of(headers, send_options) if headers or send_options else None) or {}
+        meta = self._meta_of(headers, send_options) if headers or send_options else {}
         if isinstance(pending, ReplyStream):
             meta[Meta.WINDOW] = pending.reply.window
         if streams:
@@ -395,7 +395,7 @@ class Core(CoreJobs, ConnectionListener):
         """Queue a CAST."""
         self.casts += 1
         if send_options:
-            self._put("data", QueuedEnvelope(Kind.CAST, target, 0, body, meta=meta_of(headers, send_options)))
+            self._put("data", QueuedEnvelope(Kind.CAST, target, 0, body, meta=self._meta_of(headers, send_options)))
         elif headers:
             self._send_queues["data"].put_with_headers(Kind.CAST, target, body, headers)
         else:
@@ -415,7 +415,7 @@ class Core(CoreJobs, ConnectionListener):
         if headers and not send_options:
             self._send_queues["events"].put_with_headers(Kind.EVENT, subject, body, headers)
             return
-        meta = meta_of(headers, send_options)
+        meta = self._meta_of(headers, send_options)
         self._put("events", QueuedEnvelope(Kind.EVENT, subject, 0, body, meta=meta))
 
     def publish_acknowledged(
@@ -430,14 +430,23 @@ class Core(CoreJobs, ConnectionListener):
 
         With `redelivers`, the node is asked for at-least-once delivery.
         """
-        meta = {**(send_options or {}), Meta.DELIVERY: [0]} if redelivers else send_options
-        if headers:
-            meta = meta_of(headers, meta)
+        meta = self._meta_of(headers, send_options)
+        if redelivers:
+            meta[Meta.DELIVERY] = [0]
         pending.outgoing = QueuedEnvelope(
             Kind.EVENT, pending.target, pending.number, body, meta=meta, on_sent=pending.on_sent
         )
         self._send_queues[pending.channel].put(pending.outgoing)
         self._calls[pending.number] = pending
+
+    def _meta_of(self, headers: Mapping[str, str] | None, send_options: Mapping[int, Any] | None) -> dict[int, Any]:
+        """Join headers and send options into the meta of an envelope."""
+        meta = {**send_options} if send_options else {}
+        if INHERITED in meta and (inherited := self.connection.known_cluster.headers_in(meta.pop(INHERITED))):
+            meta[Meta.HEADERS] = inherited
+        if headers:
+            meta[Meta.HEADERS] = {**meta.get(Meta.HEADERS, {}), **headers}
+        return meta
 
     # -- connection events
 

@@ -52,6 +52,7 @@ class EventReader(Generic[_Event]):
     _runner: Any = None  # the task or thread of the handler's loop
     _ended: Any = None  # with a handler, a flag that is set when its loop ends
     _reported: object = None  # identifies the event of the last warning in `_begin_loop`
+    _source: object = None  # that of the handler's `Scope`
     _has_looped = False  # whether the program has begun a `for` loop
 
     if TYPE_CHECKING:
@@ -187,7 +188,7 @@ class EventReader(Generic[_Event]):
         while True:
             self._begun += 1
             if meta := meta_of(event):
-                enter(meta)
+                enter(meta, 0.0, self._source)
             backoffs = None
             while True:
                 try:

@@ -42,6 +42,7 @@ class JobTasks:
 
     def __init__(self, client: "Client") -> None:
         self._client = client
+        self._cluster = client._core.connection.known_cluster
         self._queued: collections.deque[ClientJob] = collections.deque()
         # the task of the current batch, until its first step has ended
         self._batch_task: asyncio.Task[None] | None = None
@@ -91,7 +92,7 @@ class JobTasks:
                 return
             job = queued.popleft()
             self.running[job] = task
-            _enter_scope(job)
+            _enter_scope(job, self._cluster)
             before = contextvars.copy_context()
             try:
                 await (self._serve_run(job, task, ends_at) if job.leads_run else serve_job(client, job))
@@ -132,7 +133,7 @@ class JobTasks:
 
     def _start_alone(self, job: ClientJob) -> None:
         context = job.service.context.copy()
-        context.run(_enter_scope, job)
+        context.run(_enter_scope, job, self._cluster)
         task = start_task(serve_job(self._client, job), name=f"fdn-client-{job.service.name}", context=context)
         self.running[job] = task
         task.add_done_callback(lambda _: self._on_done(job))
@@ -153,7 +154,7 @@ def _differ(one: contextvars.Context, other: contextvars.Context) -> bool:
         return True
 
 
-def _enter_scope(job: ClientJob) -> None:
+def _enter_scope(job: ClientJob, source: object) -> None:
     if own_service_var.get() is not job.service.title:
         own_service_var.set(job.service.title)
-    set_scope(client_scope(job.meta, job.deadline_at) if needs_scope(job.meta, job.deadline_at) else None)
+    set_scope(client_scope(job.meta, job.deadline_at, source) if needs_scope(job.meta, job.deadline_at) else None)

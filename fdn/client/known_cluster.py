@@ -8,12 +8,16 @@ for `_AVOID_S`, because an operator may have undone the recovery.
 """
 
 import math
+import sys
 from collections.abc import Callable, Mapping
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from fdn.client.handshake import features_of
 from fdn.errors import Unreachable
 from fdn.values.type_notes import NOTES
+
+if TYPE_CHECKING:
+    from fdn.scopes.context import Scope
 
 __all__ = ("KnownCluster",)
 
@@ -38,6 +42,8 @@ class KnownCluster:
         self.takes_notes = False
         self._warn = warn
         self._id = ""
+        self._node = ""  # the id of the present node
+        self._members: set[object] = set()  # the ids in the last list of members
         self._avoids_until = math.inf  # infinite while the client avoids no node
 
     def refusal(self, endpoint: str, cluster_id: object, now: float) -> Unreachable | None:
@@ -61,11 +67,30 @@ class KnownCluster:
     def on_welcome(self, welcome: Mapping[str, Any]) -> None:
         """Record the ids that the client's node reports. They are empty before it knows of a consensus group."""
         self.on_store(welcome.get("store"))
+        self._node = welcome["identity"].get("node", "")
         self.takes_notes = NOTES in features_of(welcome)
         self.is_store_confirmed = self.store == welcome.get("cluster_id")
         if cluster_id := welcome.get("cluster_id"):
             self._id = str(cluster_id)
             self._avoids_until = math.inf
+
+    def on_members(self, members: list[Any]) -> None:
+        """Record the members, which identify a cluster without a consensus group."""
+        self._members = {str(it.get("node")) for it in members if isinstance(it, dict)}
+
+    def headers_in(self, scope: "Scope") -> Mapping[str, str] | None:
+        """Return the headers of a scope that this cluster may get. Those of another cluster's message are omitted."""
+        if scope.source is not None:
+            is_own = self._is_same(scope.source)
+        else:  # a node of this process has received the message
+            nodes = list(getattr(sys.modules.get("fdn.node"), "_running", ()))
+            is_own = bool(nodes) and all(self._node in it._view.members for it in nodes)
+        return scope.headers if is_own else getattr(scope, "added", None)
+
+    def _is_same(self, other: "KnownCluster") -> bool:
+        if self._id and other._id:
+            return self._id == other._id
+        return self._node == other._node or self._node in other._members or other._node in self._members
 
     def on_store(self, store: object) -> None:
         """Record a store id from a WELCOME or from the notice `fdn.store`."""

@@ -184,6 +184,7 @@ class ClientMoves:
             connection = self._core.connection
             connection.addresses.on_members(members)
             if isinstance(members, list):
+                connection.known_cluster.on_members(members)
                 self._retry_at_newcomer(members, now)
             # The cluster may be starting, so poll again soon.
             if len(connection.addresses.remembered) == 1:

@@ -4,26 +4,24 @@ A *scope* is the context variable of `fdn.scopes.context` that holds these value
 module has no scope. So a client that only sends does not import it.
 """
 
-import contextlib
 import functools
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
-from fdn.client.codec import Meta, conflated, encode_send_options
+from fdn.client.codec import INHERITED, Meta, conflated, encode_send_options
 from fdn.errors import DeadlineExceeded
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.imported_modules import imported
 from fdn.values.transit_time import CLOCK, clock_ms
 
 if TYPE_CHECKING:
+    from fdn.client.driver import Driver
     from fdn.scopes.context import Scope
-    from fdn.warnings.log import WarningLog
 
 __all__ = (
     "enter",
-    "handling",
     "has_deadline",
     "has_own_expiry",
     "meta_of",
@@ -34,28 +32,17 @@ __all__ = (
 )
 
 
-class _HasWarnings(Protocol):
-    """A client, whose log of warnings is created at its first use."""
-
-    _clock: Callable[[], float]
-
-    @property
-    def _warnings(self) -> "WarningLog": ...
-
-
 def meta_of(
-    client: _HasWarnings,
-    target: str,
-    headers: object,
+    client: "Driver",
     key: str | bytes | None,
     priority: int,
     match: str | None = None,
     latest: str | None = None,
 ) -> dict[int, Any]:
-    """Return the meta of a message sent now: its options, trace, expiry and the headers of `fdn.headers`.
+    """Return the meta of a message sent now: its options, and the trace, expiry and headers of the running code.
 
-    The headers of the message that is being handled are not forwarded, because a client may talk to another cluster.
-    The client warns of their omission, unless the sender passes its own `headers`.
+    The headers of the handled message stay within its cluster. Another client may not know its own cluster yet, so the
+    core decides on them when it queues the message.
     """
     is_plain = key is None and priority == 0 and type(priority) is int
     meta, scope = {} if is_plain else encode_send_options(key, priority), _scope()
@@ -67,11 +54,13 @@ def meta_of(
         meta[Meta.MATCH] = parse_match(match).text
     if scope is None:
         return meta
-    # `added` holds the headers of `fdn.headers`. `scope.headers` also has those of the incoming message.
-    if added := getattr(scope, "added", None):
-        meta[Meta.HEADERS] = added
-    if scope.headers and headers is None:
-        _report_omitted(client, target, scope.headers.keys() - (added or ()))
+    if scope.headers:
+        # `added` holds the headers of `fdn.headers`. `scope.headers` also has those of the incoming message.
+        added = getattr(scope, "added", None)
+        if scope.source is client._core.connection.known_cluster or scope.headers == added:
+            meta[Meta.HEADERS] = scope.headers
+        else:
+            meta[INHERITED] = scope
     if scope.expires_at or scope.inherited_expiry_at:
         from fdn.scopes.context import expiry_ms
 
@@ -82,16 +71,6 @@ def meta_of(
         if scope.tracestate:
             meta[Meta.TRACESTATE] = scope.tracestate
     return meta
-
-
-def _report_omitted(client: _HasWarnings, target: str, names: set[str]) -> None:
-    """Warn of omitted headers. System requests and fdn's own headers do not concern the program."""
-    omitted = sorted(name for name in names if not name.startswith(("fdn.", "fdn-")))
-    if omitted and not str(target).startswith("fdn."):
-        from fdn.warnings.messages import HEADERS_NOT_FORWARDED
-
-        detail = f"it omits the incoming header(s) {', '.join(omitted)}"
-        client._warnings.warn(HEADERS_NOT_FORWARDED, f"a client's message to {target}", detail)
 
 
 def has_deadline() -> bool:
@@ -131,28 +110,11 @@ def within_deadline(target: str, timeout: Duration | None, default_s: float) -> 
     return min(left_s, default_s if timeout is None else to_seconds("timeout", timeout))
 
 
-def enter(meta: Mapping[int, Any], deadline_at: float = 0.0) -> Callable[[], object] | None:
-    """Set the scope to the trace and deadline of a message.
-
-    Return a function that restores the previous scope, or None if no scope was set.
-    """
-    outer = _scope()
-    if outer is None and not ((meta or deadline_at) and needs_scope(meta, deadline_at)):
-        return None
-    context = _context()
-    context.set_scope(context.client_scope(meta, deadline_at))
-    return functools.partial(context.set_scope, outer)
-
-
-@contextlib.contextmanager
-def handling(meta: Mapping[int, Any], deadline_at: float = 0.0) -> Iterator[None]:
-    """Run a handler in the trace and under the deadline of its message."""
-    leave = enter(meta, deadline_at)
-    try:
-        yield
-    finally:
-        if leave is not None:
-            leave()
+def enter(meta: Mapping[int, Any], deadline_at: float = 0.0, source: object = None) -> None:
+    """Set the scope to the trace, headers and deadline of a message. `source` is that of `Scope`."""
+    if _scope() is not None or ((meta or deadline_at) and needs_scope(meta, deadline_at)):
+        context = _context()
+        context.set_scope(context.client_scope(meta, deadline_at, source))
 
 
 def needs_scope(meta: Mapping[int, Any], deadline_at: float) -> bool:

@@ -101,6 +101,7 @@ class Scope(msgspec.Struct, frozen=True):  # created for every call; a frozen da
         call_id: The id of the message that is being handled, or 0.
         arrived_at: Loop time at which a message with a deadline entered the mailbox, or None.
         inherited_expiry_at: The expiry of the handled message, or 0.0. At-least-once messages do not inherit it.
+        source: In a client's handler with headers, the `KnownCluster` of that client. Otherwise None.
     """
 
     trace_id: bytes = b""
@@ -114,6 +115,7 @@ class Scope(msgspec.Struct, frozen=True):  # created for every call; a frozen da
     call_id: int = 0
     arrived_at: float | None = None
     inherited_expiry_at: float = 0.0
+    source: Any = None
 
 
 class NestedScope(Scope, frozen=True):
@@ -125,7 +127,7 @@ class NestedScope(Scope, frozen=True):
     Attributes:
         until: The deadline that `deadline` blocks have set, or 0.0.
         call: The scope of the enclosing call, or another object with a `deadline_at`; None outside a call.
-        added: The headers that `headers` blocks have set, or None. A client sends only these.
+        added: The headers that `headers` blocks have set, or None. A client sends only these to another cluster.
     """
 
     until: float = 0.0
@@ -170,7 +172,7 @@ def plain_scope() -> Scope | None:
         return None
     plain = Scope(*(getattr(scope, name) for name in Scope.__struct_fields__))
     baggage = dict(scope.headers) if scope.headers else None
-    return msgspec.structs.replace(plain, headers=baggage, inherited_expiry_at=expiry_of(scope))
+    return msgspec.structs.replace(plain, headers=baggage, inherited_expiry_at=expiry_of(scope), source=None)
 
 
 def expiry_of(scope: Scope) -> float:
@@ -403,7 +405,7 @@ def one_way_scope(meta: Mapping[int, Any] | None, deadline_ms: int, arrived_at: 
     return msgspec.structs.replace(scope, deadline_at=deadline_at, span_id=scope.parent_id, parent_id=b"")
 
 
-def client_scope(meta: Mapping[int, Any], deadline_at: float) -> Scope:
+def client_scope(meta: Mapping[int, Any], deadline_at: float, source: object = None) -> Scope:
     """Return the scope of a client's handler. It shares the span that the client's node has made, if there is one."""
     parent_id = meta.get(_PARENT_SPAN)
     if type(parent_id) is bytes and _BESIDE_TRACE.isdisjoint(meta):  # the fast path: most calls carry only a trace
@@ -411,7 +413,8 @@ def client_scope(meta: Mapping[int, Any], deadline_at: float) -> Scope:
         if trace_id:  # None is `headers`, and 0.0 is `expires_at`
             return Scope(trace_id, span_id, deadline_at, None, 0.0, parent_id, meta[_TRACE][2] & 0xFF)
     scope = received_scope(meta, deadline_at)
-    if type(parent_id) is bytes:  # the scope is new, so no other code sees the change
+    _force_setattr(scope, "source", source)  # the scope is new, so no other code sees the change
+    if type(parent_id) is bytes:
         _force_setattr(scope, "span_id", scope.parent_id)
         _force_setattr(scope, "parent_id", parent_id)
     return scope

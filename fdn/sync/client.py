@@ -136,7 +136,7 @@ class Client(BlockingDriver, BlockingClientVerbs):
         decode: Callable[[Body], Decoded] = decode_as(returns)
         if payload is None or payload is ...:
             payload = payload_of(target, payload)
-        send_options = meta_of(self, target, headers, key, priority, match)
+        send_options = meta_of(self, key, priority, match)
         if channel == "data":
             timeout = within_deadline(target, timeout, self._operations.timeout_s)
             if (direct := self._direct) and items is None and key is None and not (retry or priority or match):
@@ -179,7 +179,7 @@ class Client(BlockingDriver, BlockingClientVerbs):
         """Blocking form of `fdn.Client.cast`: send a one-way message, at most once and in order."""
         if payload is None or payload is ...:
             payload = payload_of(target, payload)
-        send_options = meta_of(self, target, headers, key, priority, match, latest)
+        send_options = meta_of(self, key, priority, match, latest)
         # The fast path never waits. The slow path is a full operation, which may wait.
         if not self._post(self._operations.try_cast, target, payload, headers, send_options):
             self._send("cast", self._operations.cast, target, payload, headers, send_options)
@@ -201,7 +201,7 @@ class Client(BlockingDriver, BlockingClientVerbs):
         """Blocking form of `fdn.Client.publish`: publish an event to all subscribers of `subject`."""
         if payload is None or payload is ...:
             payload = payload_of(subject, payload)
-        send_options = meta_of(self, subject, headers, key, priority, None, latest)
+        send_options = meta_of(self, key, priority, None, latest)
         if delivery is not None or id is not None or durable:
             self._check_delivery(delivery, latest)
             publish = functools.partial(
@@ -338,7 +338,7 @@ class Client(BlockingDriver, BlockingClientVerbs):
             self._workers = WorkerThreads(f"fdn-{self.id}")
 
         def serve() -> None:
-            enter(effect.job.meta, effect.job.deadline_at)
+            enter(effect.job.meta, effect.job.deadline_at, self._core.connection.known_cluster)
             own_service_var.set(effect.job.service.title)
             self._threads[effect.job] = threading.get_ident()
             try:

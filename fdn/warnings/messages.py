@@ -8,7 +8,6 @@ __all__ = (
     "BLOCK_LOSES_CONTEXT",
     "BUFFER_IN_USE",
     "DELIVERY_ENDS_EARLY",
-    "HEADERS_NOT_FORWARDED",
     "LATEST_NAME_SHARED",
     "LIMIT_SKIPS_STREAMS",
     "MATCH_DECIMAL_ORDER",
@@ -89,12 +88,6 @@ BLOCK_LOSES_CONTEXT: Final = WarningKind(
     "copy of the context. FastAPI runs a plain `def` dependency in that way, so the block misses the endpoint. "
     "An async generator loses its block if each read is a task, or if it is read in turn with another such generator.",
     remedy="open the block around the sending code, without a `yield` inside, or write a dependency as `async def`",
-)
-HEADERS_NOT_FORWARDED: Final = WarningKind(
-    id="headers_not_forwarded",
-    harm="A handler calls, casts or publishes through a client, which omits the headers of the handled message. "
-    "A node forwards them.",
-    remedy="pass the incoming headers to fdn.headers or as headers=, or pass headers={} to send none",
 )
 PUBLISHED_WHILE_CUT_OFF: Final = WarningKind(
     id="published_while_cut_off",
