@@ -586,9 +586,9 @@ def _or_all(selected: list[ServingClient] | None, clients: list[ServingClient]) 
 
 
 def routing_meta(job: Job) -> dict[int, Any]:
-    """Return the meta by which a cast finds another instance, if its client returns it."""
-    meta = job.envelope.meta
-    return {key: meta[key] for key in _ROUTING if key in meta} if meta and not job.is_call else {}
+    """Return the meta by which a cast finds another instance, if its client returns it. A call gets its key."""
+    meta, keys = job.envelope.meta, (int(MetaKey.PARTITION_KEY),) if job.is_call else _ROUTING
+    return {key: meta[key] for key in keys if key in meta} if meta else {}
 
 
 def _may_move(job: CallJob) -> bool:

@@ -12,13 +12,13 @@ from fdn.client.attachment_decoding import BODY, index_of, insert_attachments, o
 from fdn.client.unpacking import UNDECODABLE, elements, unpack
 from fdn.errors import BadRequest
 
-__all__ = ("NIL", "Attached", "Body", "Decode", "Run", "plain", "plain_or_none", "with_attachments")
+__all__ = ("NIL", "Body", "ClientParcel", "Decode", "Run", "plain", "plain_or_none", "with_attachments")
 
 NIL: Final = b"\xc0"
 _REFERENCE_BYTES_MAX: Final = 8  # an extension's longest header, and an attachment's index
 
 
-class Attached:
+class ClientParcel:
     """A body whose extensions refer to attachments by their index."""
 
     __slots__ = ("attachments", "packed")
@@ -32,7 +32,7 @@ class Attached:
         return len(self.packed) + sum(map(len, self.attachments))
 
 
-Body: TypeAlias = bytes | Attached
+Body: TypeAlias = bytes | ClientParcel
 Decode: TypeAlias = Callable[[Body], Any]  # returns a new value each time, or raises `BadRequest`
 
 
@@ -70,7 +70,7 @@ def plain(body: Body) -> Any:
         BadRequest: Python has no value for the body.
     """
     try:
-        if isinstance(body, Attached):
+        if isinstance(body, ClientParcel):
             return insert_attachments(unpack(body.packed, on_ext), body.attachments)
         return unpack(body, on_ext)
     except (*UNDECODABLE, ImportError) as error:
@@ -97,9 +97,9 @@ def with_attachments(packed: bytes, indexes: Any, frames: Sequence[bytes]) -> Bo
     is_valid = isinstance(indexes, list) and all(type(it) is int and 0 <= it < len(frames) for it in indexes)
     attachments = [frames[it] for it in indexes] if is_valid and len({*indexes}) == len(indexes) else []
     if (index := _index_of_body(packed)) is None or index >= len(attachments):
-        return Attached(packed, attachments)
+        return ClientParcel(packed, attachments)
     packed = attachments.pop(index)
-    return Attached(packed, attachments) if attachments else packed
+    return ClientParcel(packed, attachments) if attachments else packed
 
 
 def _index_of_body(packed: bytes) -> int | None:

@@ -686,7 +686,7 @@ class Client(ClientMethods):
 
     def _run_inline(self, job: ClientJob) -> None:
         try:
-            enter(job.meta, job.deadline_at, self._core.connection.known_cluster)
+            enter(job.meta, job.deadline_at, self._cluster)
             result = job.service.handler.call(job, None)
             replied()
         except BaseException as error:

@@ -14,6 +14,7 @@ from fdn.client.awaitables import resolved
 from fdn.client.client_operations import node_timeout_s
 from fdn.client.decoded import UNTYPED, Decoded
 from fdn.client.driver import Driver, decode_as
+from fdn.client.inbox import ClientEvent
 from fdn.client.scopes import meta_of, remaining_s, within_deadline
 from fdn.client.shared_methods import SharedCoordinationMethods
 from fdn.errors import ConfigError, Error
@@ -22,6 +23,7 @@ from fdn.events.handler_options import (
     SubscribeOptions,
     check_concurrency,
     check_latest,
+    has_annotations,
     limited_handler,
     own_subscription_var,
 )
@@ -39,13 +41,11 @@ if TYPE_CHECKING:
         Acquisition,
         ClientClaim,  # noqa: F401  # a base class names it
     )
-    from fdn.client.inbox import ClientEvent
     from fdn.client.kv import ClientKv
     from fdn.client.port import ClientPort
     from fdn.client.streams import ClientStream, ClientSubscription
     from fdn.face_types import ClientHandles
     from fdn.runtime.membership.view import Member
-    from fdn.services.streams.consumers.event import DurableEvent
     from fdn.services.streams.consumers.moments import Moment
     from fdn.services.streams.consumers.subscription import DurableSubscription
 else:
@@ -281,7 +281,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
     async def subscribe(
         self,
         pattern: str,
-        handler: Callable[[ClientEvent[Decoded]], Any] | None = None,
+        handler: Callable[..., Any] | None = None,
         *,
         payload: TypeForm[Decoded] | None = None,
         on_gap: Callable[[], object] | None = None,
@@ -292,7 +292,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
     async def subscribe(
         self,
         pattern: str,
-        handler: Callable[[DurableEvent[Decoded]], Any] | None = None,
+        handler: Callable[..., Any] | None = None,
         *,
         payload: TypeForm[Decoded] | None = None,
         durable: str,
@@ -304,7 +304,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
     async def subscribe(
         self,
         pattern: str,
-        handler: Callable[[Any], Any] | None = None,
+        handler: Callable[..., Any] | None = None,
         *,
         payload: Any = None,
         queue: str = "",
@@ -325,15 +325,16 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
 
         Args:
             pattern: A subject. `*` matches one token, and a final `>` matches one or more tokens.
-            handler: A `def` or `async def` that receives each event in turn. Its exceptions are logged. On
+            handler: A `def` or `async def` that runs for each event in turn. Its annotations ask for the payload, an
+                event or `fdn.Context`, as on a node. Without any, it receives the event. Its exceptions are logged. On
                 `fdn.sync.Client`, it is a `def`, and runs on its own thread.
-            payload: The payload type for iteration. None yields plain values. Events of another type are logged and
+            payload: The type of each event's payload. None yields plain values. Events of another type are logged and
                 dropped.
             queue: A consumer group. Each event reaches one member of the group in the whole cluster.
             concurrency: The number of concurrent runs of the handler, in tasks or on threads. Above 1, events start in
                 order and may finish in any order.
             ordered_by: Keeps events with one key sequential under `concurrency`. Pass the name of a payload field, or
-                a function of the event.
+                a function of the handler's arguments.
             retries: The number of reruns after the handler raises. The pauses double from 0.1 s to 5 s.
                 None is 0, or 5 with `durable`.
             timeout: The time limit for the members' confirmations. None uses the node's `events.subscribe_timeout_s`; 0
@@ -355,20 +356,34 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         check_latest(latest, is_durable=bool(durable))
         # The last argument is the number of handler threads; 0 on an event loop.
         handler = limited_handler(pattern, handler, handler_timeout, max(1, concurrency) if self._BLOCKS else 0)
+        is_durable = bool(durable) or since is not None or backoff is not None
+        bound = None
+        if handler is not None and has_annotations(handler):
+            from fdn.events.event_handlers import annotated_handler  # imports msgspec
+
+            own = None if is_durable else ClientEvent
+            bound = annotated_handler(pattern, handler, payload, self._receiver(), is_durable, own)
         concurrency_options: dict[str, Any] = {"concurrency": concurrency, "ordered_by": ordered_by}
-        if durable or since is not None or backoff is not None:
+        if is_durable:
             if on_gap is not None:
                 raise ConfigError("on_gap= with a durable subscription", hint="omit it: the stream keeps the events")
             options = {"queue": queue, "retries": retries, "durable": durable, "since": since, "backoff": backoff}
+            function, payload = (handler, payload) if bound is None else bound.for_stored_events()
             opening = self._subscribe_durably(
-                pattern, handler, payload=payload, timeout=timeout, **options, **concurrency_options
+                pattern, function, payload=payload, timeout=timeout, **options, **concurrency_options
             )
             subscription = await resolved(opening)
             self._note_handler(f"the subscription to {pattern}", handler, subscription, lambda it: not it.closed)
             return cast("DurableSubscription[Any]", subscription)
         check_concurrency(handler, concurrency, ordered_by)
         retries = subscription_retries(retries, handler)
-        decode = decode_as(payload, selects=True)
+        if bound is None:
+            decode = decode_as(payload, selects=True)
+        else:
+            from fdn.client.typed import decoding
+
+            decode = decoding(bound.decode)
+            concurrency_options["ordered_by"] = bound.key_of(ordered_by, pattern, self._warnings.warn)
         notify: Callable[[], object] = bool
         if on_gap is not None:
             from fdn.client.gap_notices import GapNotices
@@ -379,7 +394,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         self._note_handler(
             f"the subscription to {pattern}", handler, inbox, lambda it: not (it.closed or it.is_draining)
         )
-        return self._SUBSCRIPTION(self, inbox, handler, retries, decode, **concurrency_options)
+        return self._SUBSCRIPTION(self, inbox, bound or handler, retries, decode, **concurrency_options)
 
     async def drain(self) -> None:
         """End all services, workers and subscriptions without loss. Return when their handlers have finished.

@@ -301,19 +301,19 @@ def _split_regular(frame: bytes) -> list[ReceivedEnvelope]:
     """Split a frame as a node writes it, in one pass. Raise one of `UNDECODABLE` for any other frame."""
     unpacker = msgpack.Unpacker(None, max_buffer_size=len(frame), strict_map_key=False, timestamp=3)
     unpacker.feed(frame)
-    read_count, read, skip, tell = unpacker.read_array_header, unpacker.unpack, unpacker.skip, unpacker.tell
+    read_count, read, skip, position = unpacker.read_array_header, unpacker.unpack, unpacker.skip, unpacker.tell
     skip()  # the version
     found = []
     for _ in range(read_count()):
         fields = read_count()
         kind, to, number, deadline_ms, meta = read(), read(), read(), read(), read()
-        start = tell()
+        start = position()
         skip()
         if fields != 6 or type(to) is not str or not type(kind) is type(number) is type(deadline_ms) is int:
             raise ValueError("an irregular envelope")
         meta = meta if type(meta) is dict else {}
-        found.append(_new_tuple(ReceivedEnvelope, (kind, to, number, deadline_ms, meta, frame[start : tell()])))
-    if tell() != len(frame):
+        found.append(_new_tuple(ReceivedEnvelope, (kind, to, number, deadline_ms, meta, frame[start : position()])))
+    if position() != len(frame):
         raise ValueError("bytes follow the batch")
     return found
 

@@ -125,6 +125,7 @@ class Driver:
             # The first request id.
             number=random_bits(56),
         )
+        self._cluster = self._core.connection.known_cluster  # the `source` of its handlers' scopes
         # a program's own `fdn.Node()` ignores `FDN_CLUSTER`, and so has the default name
         if may_be_default and cluster != DEFAULT_CLUSTER:
             self._core.connection.fallback_cluster = str(DEFAULT_CLUSTER)
@@ -325,8 +326,7 @@ class Driver:
                 functools.partial(with_thread_time_limit, concurrency=concurrency) if self._BLOCKS else with_time_limit
             )
             function = limit(what, function, seconds)
-        core = self._core
-        handler = Handler(name, function, lambda: core.node)
+        handler = Handler(name, function, self._receiver())
         if self._BLOCKS and handler.is_async:
             raise ConfigError(f"handler {name} is an `async def`", hint="serve it with fdn.Client, or make it a `def`")
         if not self._BLOCKS and handler.takes_items and not handler.may_suspend:
@@ -340,6 +340,11 @@ class Driver:
             handler=handler,
         )
         return self._noting(offering, f"service {name}", function)
+
+    def _receiver(self) -> Callable[[], tuple[str, str]]:
+        """Return the source of the name and the id in a handler's `Context`. A fork changes them."""
+        core = self._core
+        return lambda: (core.node, core.node)
 
     def _offer_task(self, task: Callable[..., Any]) -> Steps[ServedName]:
         """Validate a task, and return the steps that offer its worker."""

@@ -13,20 +13,20 @@ from fdn.client.codec import Meta
 from fdn.client.serving import ClientJob
 from fdn.client.typed import decode_with, node_body
 from fdn.errors import BadRequest, ConfigError
+from fdn.events.event_handlers import Receiver, context_of
 from fdn.messages.binding import handler_hints, signature_of
 from fdn.messages.delivery_receipt import attempt_of
 from fdn.metrics.error_share import blame_caller
-from fdn.scopes.context import Context, Scope, get_scope
+from fdn.scopes.context import Context
 from fdn.values.imported_modules import after_autoreload
 
-__all__ = ("ClientContext", "Handler", "RequestReader", "context_of", "node_hint")
+__all__ = ("ClientContext", "Handler", "RequestReader")
 
 _BLOCKING_STREAMS: Final = (collections.abc.Iterator, collections.abc.Iterable)
-_NO_SCOPE: Final = Scope()
 
 
 class ClientContext(NamedTuple):
-    """A short form of `fdn.Context` for a client's handler. Annotate a parameter with this class to receive it.
+    """A short form of `fdn.Context` for a handler. Annotate a parameter with this class to receive it.
 
     Attributes:
         target: The name that was called.
@@ -69,10 +69,7 @@ class RequestReader:
 class Handler:
     """A function that a client serves, with the result of inspecting its signature.
 
-    It takes its arguments as on a node. It may also take a `ClientContext`, and its request stream as an `Iterator[T]`.
-
-    Args:
-        client_id: Returns the id of the serving client, which a fork changes.
+    It takes its arguments as on a node. It may also take its request stream as an `Iterator[T]`.
 
     Attributes:
         takes_items: Whether the function takes a request stream.
@@ -86,14 +83,13 @@ class Handler:
         ConfigError: The function takes `*args`, `**kwargs` or two streams, or an annotation cannot be decoded.
     """
 
-    def __init__(self, name: str, function: Callable[..., Any], client_id: Callable[[], str] = str) -> None:
+    def __init__(self, name: str, function: Callable[..., Any], receiver: Receiver = lambda: ("", "")) -> None:
         if not callable(function):
             raise ConfigError(f"handler {name} cannot be served: {function!r} is no function", hint="serve a function")
         hints = handler_hints(name, function)
-        self._signature = signature = signature_of(name, function, hints={k: node_hint(it) for k, it in hints.items()})
+        self._signature = signature = signature_of(name, function, hints={k: _node_hint(it) for k, it in hints.items()})
         self._function = signature.adapt(function)
-        self._client_id = client_id
-        self._takes_short_context = hints.get(signature.context_name or "") is ClientContext
+        self._receiver = receiver
         self.takes_items = signature.stream_name is not None
         called = _annotated(function)
         self.is_generator = inspect.isgeneratorfunction(called) or inspect.isasyncgenfunction(called)
@@ -102,7 +98,7 @@ class Handler:
         self.wraps_async = inspect.iscoroutinefunction(inner)
         self.wraps_generator = inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner)
         self.may_suspend = self.is_async or self.wraps_async or inspect.isasyncgenfunction(inner)
-        after_autoreload(self, lambda it, _: vars(it).update(vars(Handler(name, function, client_id))))
+        after_autoreload(self, lambda it, _: vars(it).update(vars(Handler(name, function, receiver))))
 
     def call(self, job: ClientJob, items: Any) -> Any:
         """Call the function for a job, and return its result: a value, a coroutine or a generator.
@@ -122,40 +118,17 @@ class Handler:
         if signature.stream_name is not None:
             injected[signature.stream_name] = _decoded(items, signature.stream_decoder)
         if signature.context_name is not None:
-            injected[signature.context_name] = self._context(job)
+            key, attempt = job.meta.get(Meta.PARTITION_KEY), attempt_of(job.meta)
+            context = context_of(self._receiver(), job.caller, job.service.name, attempt, key=key)
+            injected[signature.context_name] = context
         return self._function(*arguments, **injected)
 
-    def _context(self, job: ClientJob) -> Context | ClientContext:
-        if self._takes_short_context:
-            return ClientContext(job.service.name, job.caller, job.headers, job.deadline_at)
-        key = job.meta.get(Meta.PARTITION_KEY)
-        return context_of(self._client_id(), job.caller, job.service.name, attempt_of(job.meta), key=key)
 
-
-def context_of(client_id: str, caller: str, target: str, attempt: int, **fields: Any) -> Context:
-    """Return the context of the message in whose scope a client's handler runs."""
-    scope = get_scope() or _NO_SCOPE
-    return Context(
-        node=client_id,
-        node_id=client_id,
-        caller=caller,
-        target=target,
-        trace_id=scope.trace_id.hex(),
-        span_id=scope.span_id.hex(),
-        parent_id=scope.parent_id.hex(),
-        deadline_at=scope.deadline_at,
-        headers=scope.headers or {},
-        redelivered=attempt > 1,
-        attempt=attempt,
-        **fields,
-    )
-
-
-def node_hint(hint: Any) -> Any:
-    """Return the annotation that a node's handler has in place of one that only a client knows."""
+def _node_hint(hint: Any) -> Any:
+    """Return the annotation that a node's handler has in place of a blocking stream's."""
     if hint in _BLOCKING_STREAMS or typing.get_origin(hint) in _BLOCKING_STREAMS:
         return AsyncIterator[next(iter(typing.get_args(hint)), Any)]  # type: ignore[misc]
-    return Context if hint is ClientContext else hint
+    return hint
 
 
 def _decoded(items: Any, decoder: Any) -> Any:

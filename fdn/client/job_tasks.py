@@ -42,7 +42,6 @@ class JobTasks:
 
     def __init__(self, client: "Client") -> None:
         self._client = client
-        self._cluster = client._core.connection.known_cluster
         self._queued: collections.deque[ClientJob] = collections.deque()
         # the task of the current batch, until its first step has ended
         self._batch_task: asyncio.Task[None] | None = None
@@ -92,7 +91,7 @@ class JobTasks:
                 return
             job = queued.popleft()
             self.running[job] = task
-            _enter_scope(job, self._cluster)
+            _enter_scope(job, self._client._cluster)
             before = contextvars.copy_context()
             try:
                 await (self._serve_run(job, task, ends_at) if job.leads_run else serve_job(client, job))
@@ -133,7 +132,7 @@ class JobTasks:
 
     def _start_alone(self, job: ClientJob) -> None:
         context = job.service.context.copy()
-        context.run(_enter_scope, job, self._cluster)
+        context.run(_enter_scope, job, self._client._cluster)
         task = start_task(serve_job(self._client, job), name=f"fdn-client-{job.service.name}", context=context)
         self.running[job] = task
         task.add_done_callback(lambda _: self._on_done(job))

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from fdn.client.awaitables import resolved
 from fdn.client.client_operations import node_timeout_s
 from fdn.client.connection import Phase
+from fdn.client.known_cluster import KnownCluster
 from fdn.errors import Error, NotFound, Unreachable, is_outage
 from fdn.system_requests.port import Port
 from fdn.values.durations import Duration
@@ -46,11 +47,22 @@ class ClientPort(Port):
         return reply
 
     async def may_note(self, timeout: Duration | None = None) -> bool:
+        return (await self._known_cluster(timeout)).takes_notes
+
+    async def own_headers(self, headers: dict[str, str]) -> dict[str, str]:
+        from fdn.scopes.context import get_scope  # loaded already, because the code has headers
+
+        if (scope := get_scope()) is None or scope.source in (None, self.client._cluster):
+            return headers
+        return dict((await self._known_cluster(None)).headers_in(scope) or {})
+
+    async def _known_cluster(self, timeout: Duration | None) -> KnownCluster:
+        """Connect if necessary, and return what the client then knows of its cluster."""
         core, operations = self.client._core, self.client._operations
         if core.connection.phase is not Phase.READY:
             connecting = operations.wait_sendable("coordination", operations.deadline_at(timeout))
             await resolved(self.client._run_steps(connecting))
-        return core.connection.known_cluster.takes_notes
+        return core.connection.known_cluster
 
     async def _confirm_store(self, timeout_s: float | None) -> None:
         """Raise if a new cluster has replaced the client's. A node cannot tell a call of an actor from other calls."""

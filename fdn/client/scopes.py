@@ -6,9 +6,9 @@ module has no scope. So a client that only sends does not import it.
 
 import functools
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from types import ModuleType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from fdn.client.codec import INHERITED, Meta, conflated, encode_send_options
 from fdn.errors import DeadlineExceeded
@@ -17,7 +17,6 @@ from fdn.values.imported_modules import imported
 from fdn.values.transit_time import CLOCK, clock_ms
 
 if TYPE_CHECKING:
-    from fdn.client.driver import Driver
     from fdn.scopes.context import Scope
 
 __all__ = (
@@ -32,8 +31,17 @@ __all__ = (
 )
 
 
+class _Sender(Protocol):
+    """A client."""
+
+    _clock: Callable[[], float]
+
+    @property
+    def _cluster(self) -> object: ...
+
+
 def meta_of(
-    client: "Driver",
+    client: _Sender,
     key: str | bytes | None,
     priority: int,
     match: str | None = None,
@@ -57,7 +65,7 @@ def meta_of(
     if scope.headers:
         # `added` holds the headers of `fdn.headers`. `scope.headers` also has those of the incoming message.
         added = getattr(scope, "added", None)
-        if scope.source is client._core.connection.known_cluster or scope.headers == added:
+        if scope.source is client._cluster or scope.headers == added:
             meta[Meta.HEADERS] = scope.headers
         else:
             meta[INHERITED] = scope

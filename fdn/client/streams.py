@@ -251,7 +251,7 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
         self._client = client
         self._decode = decode
         self._inbox = inbox
-        self._source = client._core.connection.known_cluster
+        self._source = client._cluster
         # A retry decodes its event again, and an event that waits for its key counts with its size.
         self._keeps_bodies = bool(retries) or ordered_by is not None
         inbox.decodes_on_arrival = decode is plain and not self._keeps_bodies

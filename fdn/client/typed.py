@@ -4,19 +4,20 @@ They need msgspec, so a client imports this module on first use.
 """
 
 import functools
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
 
 from fdn.calls.proxy import make_proxy
-from fdn.client.bodies import Attached, Body, Decode
+from fdn.client.bodies import Body, ClientParcel, Decode
 from fdn.messages.payloads import decode, decoder_for
 from fdn.registry.match_expressions import parse_match
 from fdn.runtime.membership.view import Member
 from fdn.transports.parcel import Parcel
 from fdn.values.tables import TableTuple
 
-__all__ = ("decode_as", "decode_with", "inlined", "make_proxy", "members_of", "node_body", "parse_match")
+__all__ = ("decode_as", "decode_with", "decoding", "inlined", "make_proxy", "members_of", "node_body", "parse_match")
 
 
 def decode_as(kind: Any, selects: bool) -> Decode:
@@ -29,14 +30,21 @@ def decode_with(decoder: "msgspec.msgpack.Decoder[Any]", body: Body) -> Any:
     return decode(node_body(body), decoder)
 
 
+def decoding(decode_body: Callable[[msgspec.Raw | Parcel], Any]) -> Decode:
+    """Adapt a function that decodes a node's bodies."""
+    return lambda body: decode_body(node_body(body))
+
+
 def node_body(body: Body) -> msgspec.Raw | Parcel:
     """Return a body in the form that a node's decoders take, without a copy."""
-    return Parcel(msgspec.Raw(body.packed), body.attachments) if isinstance(body, Attached) else msgspec.Raw(body)
+    return Parcel(msgspec.Raw(body.packed), body.attachments) if isinstance(body, ClientParcel) else msgspec.Raw(body)
 
 
 def inlined(body: Body) -> bytes:
     """Return a body in one buffer, with its attachments."""
-    return bytes(Parcel(msgspec.Raw(body.packed), body.attachments).inline()) if isinstance(body, Attached) else body
+    return (
+        bytes(Parcel(msgspec.Raw(body.packed), body.attachments).inline()) if isinstance(body, ClientParcel) else body
+    )
 
 
 def members_of(members: list[dict[str, Any]]) -> tuple[Member, ...]:

@@ -36,11 +36,11 @@ def elements(packed: bytes) -> list[bytes]:
 def _split(packed: bytes, skip: Callable[[Any], object]) -> list[bytes]:
     unpacker = msgpack.Unpacker(None, max_buffer_size=len(packed))
     unpacker.feed(packed)
-    count, tell, found = unpacker.read_array_header(), unpacker.tell, []
-    start = tell()
+    count, position, found = unpacker.read_array_header(), unpacker.tell, []
+    start = position()
     for _ in range(count):
         skip(unpacker)
-        found.append(packed[start : (start := tell())])
+        found.append(packed[start : (start := position())])
     if start != len(packed):
         raise ValueError("bytes follow the array")
     return found

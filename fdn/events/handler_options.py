@@ -22,6 +22,7 @@ __all__ = (
     "check_concurrency",
     "check_latest",
     "field_of",
+    "has_annotations",
     "key_function",
     "limited_handler",
     "own_subscription_var",
@@ -83,6 +84,18 @@ def limited_handler(pattern: str, handler: Any, handler_timeout: Duration | None
     if threads and not inspect.iscoroutinefunction(handler):
         return with_thread_time_limit(what, handler, seconds, threads)
     return with_time_limit(what, handler, seconds)
+
+
+def has_annotations(handler: Any) -> bool:
+    """Return whether a subscription has a handler with an annotated parameter. Only such a handler needs the binder."""
+    if handler is None:
+        return False
+    from fdn.values.annotations import signature
+
+    try:
+        return any(it.annotation is not it.empty for it in signature(handler).parameters.values())
+    except (TypeError, ValueError):  # a built-in function may have no signature
+        return False
 
 
 def field_of(name: str, pattern: str, warn: "Warn", payload: object = None) -> Hashable:

@@ -46,11 +46,11 @@ from fdn.scopes.background import is_task
 from fdn.scopes.context import Scope, inherited_meta, unpack_headers, unpack_trace, unpack_tracestate
 from fdn.scopes.tracing import parse_trace, traceparent_of
 from fdn.transports.parcel import Parcel
-from fdn.transports.wire.envelope import Envelope, MetaKey
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.values.durations import Duration, to_seconds
 from fdn.warnings.messages import DELIVERY_ENDS_EARLY
 
-__all__ = ("Event", "Subscription", "event_of", "meta_to_forward", "policy_of", "wake")
+__all__ = ("Event", "Subscription", "after_gap", "event_of", "meta_to_forward", "policy_of", "wake")
 
 T = TypeVar("T")
 I_co = TypeVar("I_co", covariant=True)  # the item type of the iterator: `Event[T]`, or `Event[T] | Gap`
@@ -120,7 +120,11 @@ class Event(msgspec.Struct, Generic[T], frozen=True):
     def _from_event(cls, event: Any) -> "Event[Any]":
         """Convert an event of another class. The binder knows an event class by this method."""
         made = _EventAfterGap if cls is Event and event.missed else cls
-        return made(**{name: getattr(event, name) for name in made.__struct_fields__ if hasattr(event, name)})
+        fields = {name: getattr(event, name) for name in made.__struct_fields__ if hasattr(event, name)}
+        if meta := getattr(event, "_trace_meta", None):  # a client's event keeps its trace encoded
+            traced = event_of(Delivery(Envelope(Kind.EVENT, event.subject, meta=meta), event.origin), None)
+            fields = {name: getattr(traced, name) for name in Event.__struct_fields__} | fields
+        return made(**fields)
 
 
 class _EventAfterGap(Event[T], frozen=True):
@@ -152,9 +156,12 @@ def event_of(delivery: Delivery, payload: Any, dropped: int = 0) -> Event[Any]:
         flags,
         state,
     )
-    if missed := dropped + missed_of(meta):
-        return _EventAfterGap(**msgspec.structs.asdict(event), missed=missed)
-    return event
+    return after_gap(event, missed) if (missed := dropped + missed_of(meta)) else event
+
+
+def after_gap(event: Event[Any], dropped: int) -> Event[Any]:
+    """Return an event whose `missed` also counts the `dropped` events before it."""
+    return _EventAfterGap(**{**msgspec.structs.asdict(event), "missed": event.missed + dropped})
 
 
 def meta_to_forward(event: Event[Any]) -> dict[int, Any]:
@@ -593,12 +600,15 @@ class Subscription(Generic[I_co]):
 
     def _report_invalid(self, delivery: Delivery) -> None:
         """Count and log an invalid payload. It is decoded again to obtain the full error."""
-        self.failed += 1
-        self._meters[delivery.envelope.to].count_error("BadRequest")
         try:
             decode(delivery.envelope.body, self._decoder)
         except BadRequest as invalid:
-            self._log.report(delivery.envelope.to, invalid)
+            self._count_invalid(delivery.envelope.to, invalid)
+
+    def _count_invalid(self, subject: str, error: BadRequest) -> None:
+        self.failed += 1
+        self._meters[subject].count_error("BadRequest")
+        self._log.report(subject, error)
 
     def _on_more(self) -> None:
         self._queue.on_more = None  # until a reader waits again

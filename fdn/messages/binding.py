@@ -33,7 +33,7 @@ from fdn.values.type_notes import (
 from fdn.values.unfit_arguments import mark_unfit
 from fdn.warnings.kinds import Warn
 
-__all__ = ("Signature", "context_class_of", "handler_hints", "signature_of")
+__all__ = ("Signature", "context_class_of", "event_in", "handler_hints", "signature_of")
 
 # splits a body into its arguments, still encoded
 _arguments_decoder = msgspec.msgpack.Decoder(dict[Any, msgspec.Raw] | list[msgspec.Raw])
@@ -110,7 +110,7 @@ class Signature:
         self._by_keyword = _needs_keywords(parameters, injected)
         self._selects = selects
         self.event_class: type | None = None
-        if selects and (events := [(it.name, event) for it in taken if (event := _event_in(hints.get(it.name, Any)))]):
+        if selects and (events := [(it.name, event) for it in taken if (event := event_in(hints.get(it.name, Any)))]):
             if len(taken) > 1:
                 raise TypeError(f"it takes an event and further arguments ({', '.join(self.names)}); expected one")
             parameter_name, (self.event_class, payload) = events[0]
@@ -361,7 +361,7 @@ def context_class_of(hint: Any) -> Any:
     return next((it for it in classes if it is Context or hasattr(it, "_from_context")), None)
 
 
-def _event_in(hint: Any) -> tuple[type, Any] | None:
+def event_in(hint: Any) -> tuple[type, Any] | None:
     """Return the event class that an annotation names, also in a union with `Gap`, and the type of its payload."""
     for member in expectation_of(hint).members:
         if isinstance(cls := typing.get_origin(member) or member, type) and hasattr(cls, "_from_event"):

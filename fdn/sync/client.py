@@ -338,7 +338,7 @@ class Client(BlockingDriver, BlockingClientVerbs):
             self._workers = WorkerThreads(f"fdn-{self.id}")
 
         def serve() -> None:
-            enter(effect.job.meta, effect.job.deadline_at, self._core.connection.known_cluster)
+            enter(effect.job.meta, effect.job.deadline_at, self._cluster)
             own_service_var.set(effect.job.service.title)
             self._threads[effect.job] = threading.get_ident()
             try:

@@ -16,17 +16,25 @@ import weakref
 from collections.abc import AsyncIterable, Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, TypeVar, Unpack, overload
 
+import msgspec
+
 from fdn import node as async_node
 from fdn.app import App
 from fdn.calls.retry import Retry
 from fdn.client.awaitables import resolved
 from fdn.errors import Error
-from fdn.events.handler_options import OrderedBy, SubscribeOptions, check_concurrency, check_latest, limited_handler
-from fdn.events.queue import Gap
-from fdn.events.subscriptions import Event
+from fdn.events.event_handlers import annotated_handler
+from fdn.events.handler_options import (
+    OrderedBy,
+    SubscribeOptions,
+    check_concurrency,
+    check_latest,
+    has_annotations,
+    limited_handler,
+)
 from fdn.handlers.thread_construction import blocks_loop
 from fdn.messages.blob import Blob, Progress
-from fdn.messages.payloads import encode_value, wire_size
+from fdn.messages.payloads import decode, decoder_for, encode_value, wire_size
 from fdn.messages.retries_argument import subscription_retries
 from fdn.parts import resolve
 from fdn.registry.check import CheckSpec
@@ -50,7 +58,7 @@ from fdn.sync.blocking import Blocking, Run, add_blocking_forms, at_once, blocki
 from fdn.sync.deferred_sends import LOGGING_DEADLOCK, POLL_S, DeferredSends
 from fdn.sync.log_queue import LogQueue
 from fdn.sync.loop_calls import LoopCall, threads_in_logging
-from fdn.sync.node_streams import NodeStream, NodeSubscription, iterate_on_thread
+from fdn.sync.node_streams import DecodingSubscription, NodeStream, NodeSubscription, iterate_on_thread
 from fdn.transports.buffer_ownership import owned_parcel
 from fdn.transports.parcel import Parcel
 from fdn.values.durations import Duration
@@ -62,7 +70,7 @@ from fdn.verbs.worker_pools import MapProgress
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
-    from fdn import Config, DurableEvent
+    from fdn import Config
     from fdn.face_types import BlockingLiveConfig, BlockingNodeVerbs, NodeOptions
     from fdn.services.streams.consumers.blocking import BlockingDurableSubscription
     from fdn.services.streams.consumers.moments import Moment
@@ -252,7 +260,7 @@ class Node(BlockingNodeVerbs):
     def subscribe(
         self,
         pattern: str,
-        handler: Callable[["Event[T] | Gap"], Any] | None = None,
+        handler: Callable[..., Any] | None = None,
         *,
         payload: "TypeForm[T] | None" = None,
         policy: str = "wait",
@@ -264,7 +272,7 @@ class Node(BlockingNodeVerbs):
     def subscribe(
         self,
         pattern: str,
-        handler: Callable[["DurableEvent[T]"], Any] | None = None,
+        handler: Callable[..., Any] | None = None,
         *,
         payload: "TypeForm[T] | None" = None,
         policy: str = "wait",
@@ -278,7 +286,7 @@ class Node(BlockingNodeVerbs):
     def subscribe(
         self,
         pattern: str,
-        handler: Callable[[Any], Any] | None = None,
+        handler: Callable[..., Any] | None = None,
         *,
         payload: "TypeForm[T] | None" = None,
         queue: str = "",
@@ -296,14 +304,21 @@ class Node(BlockingNodeVerbs):
     ) -> "NodeSubscription[T] | BlockingDurableSubscription[T]":
         """Blocking form of `fdn.Node.subscribe`. Iterate over the result, or pass `handler`.
 
-        The handler receives each event or `Gap` in turn, on its own thread. Its exceptions are logged.
-        With `concurrency`, it runs on that many threads. A function in `ordered_by` receives the event.
+        The handler runs for each event in turn, on its own thread, or with `concurrency` on that many threads. Its
+        annotations ask for the payload, an event or `fdn.Context`. Without any, it receives each event or `Gap`. A
+        function in `ordered_by` receives the handler's arguments. The handler's exceptions are logged.
         """
         check_latest(latest, is_durable=bool(durable))
         handler = limited_handler(pattern, handler, handler_timeout, max(1, concurrency))
+        is_durable, node = bool(durable) or since is not None or backoff is not None, self._node
+        bound = None
+        if handler is not None and has_annotations(handler):
+            bound = annotated_handler(pattern, handler, payload, lambda: (node.name, node.node_id), is_durable, None)
+        if is_durable and bound is not None:
+            handler, payload = bound.for_stored_events()
         options: dict[str, Any] = {"payload": payload, "queue": queue, "policy": policy, "queue_max": queue_max}
         concurrency_options: dict[str, Any] = {"concurrency": concurrency, "ordered_by": ordered_by}
-        if durable or since is not None or backoff is not None:
+        if is_durable:
             from fdn.services.streams.consumers.blocking import subscribe_node
 
             options |= {
@@ -316,8 +331,19 @@ class Node(BlockingNodeVerbs):
             return self._do(lambda: subscribe_node(self._node, pattern, handler, timeout=timeout, **options))
         check_concurrency(handler, concurrency, ordered_by)
         retries = subscription_retries(retries, handler)
-        subscription = self._do(lambda: self._node.subscribe(pattern, timeout=timeout, latest=latest, **options))
-        return NodeSubscription(self, subscription, handler, retries, **concurrency_options)
+        if handler is None or (bound is None and not retries):
+            subscription = self._do(lambda: node.subscribe(pattern, timeout=timeout, latest=latest, **options))
+            return NodeSubscription(self, subscription, handler, **concurrency_options)
+        if bound is None:
+            kind: Any = Any if payload is None else payload
+            decode_body: Callable[[Any], Any] = functools.partial(decode, decoder=decoder_for(kind, selects=True))
+        else:
+            handler, decode_body = bound, bound.decode
+            concurrency_options["ordered_by"] = bound.key_of(ordered_by, pattern, node._warnings.warn)
+        options["payload"] = msgspec.Raw
+        subscription = self._do(lambda: node.subscribe(pattern, timeout=timeout, latest=latest, **options))
+        concurrency_options["takes_gaps"] = bound is None or bound.takes_gaps
+        return DecodingSubscription(self, subscription, handler, retries, decode_body, **concurrency_options)
 
     def serve(
         self,

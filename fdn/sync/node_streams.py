@@ -12,29 +12,30 @@ import contextvars
 import functools
 import logging
 import threading
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from collections.abc import AsyncIterator, Callable, Hashable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
 from fdn.calls.reply_stream import Stream
 from fdn.errors import BadRequest, Error
-from fdn.events.handler_options import OrderedBy, own_subscription_var
+from fdn.events.handler_options import OrderedBy, field_of, own_subscription_var
 from fdn.events.queue import Gap
-from fdn.events.subscriptions import Event, Subscription, meta_to_forward
+from fdn.events.subscriptions import Event, Subscription, after_gap, meta_to_forward
 from fdn.messages.conflation import Series
 from fdn.messages.delivery_receipt import Receipt
 from fdn.messages.drop_log import describe_drop
 from fdn.runner.on_thread import on_thread
 from fdn.runner.thread_pool import WorkerThreads
 from fdn.sync.readers import BlockingReader, BlockingStream
+from fdn.transports.parcel import Body
 from fdn.values.durations import Duration, to_seconds
 from fdn.warnings.log import WarningLog
 
 if TYPE_CHECKING:
     from fdn.sync.node import Node
 
-__all__ = ("NodeStream", "NodeSubscription", "iterate_on_thread")
+__all__ = ("DecodingSubscription", "NodeStream", "NodeSubscription", "iterate_on_thread")
 
 _log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -206,11 +207,6 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
     def _size_of(self, event: Event[T] | Gap) -> int:
         return self._size
 
-    def _retried(self, event: Event[T] | Gap) -> Event[T] | Gap:
-        if isinstance(event, Gap):
-            return event
-        return msgspec.structs.replace(event, redelivered=True, attempt=event.attempt + 1)
-
     async def _read(self) -> Event[T] | Gap | None:
         with contextlib.suppress(Error):  # the node has stopped, which is no failure of the handler's loop
             return self._next()
@@ -272,6 +268,74 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
             receipt.begun = False  # until the reader's thread takes the event
             self._receipts[receipt] = None
         self._fetched.append((event, receipt, self._subscription._take_series(), self._subscription._size))
+
+
+class _Payload(NamedTuple):
+    """The payload of an event on its way to the handler of a `DecodingSubscription`."""
+
+    body: Body
+    value: Any
+
+
+class DecodingSubscription(NodeSubscription[T]):
+    """A subscription whose handler has annotations or retries. It reads encoded events, and decodes one for each run.
+
+    Args:
+        handler: Takes an event whose payload is a result of `decode`.
+        takes_gaps: Whether it also takes a `Gap`. Otherwise the next event's `missed` counts the dropped events.
+    """
+
+    def __init__(
+        self,
+        node: "Node",
+        subscription: Subscription[Event[T] | Gap],
+        handler: Callable[[Any], Any],
+        retries: int,
+        decode: Callable[[Body], Any],
+        *,
+        takes_gaps: bool,
+        concurrency: int,
+        ordered_by: OrderedBy | None,
+    ) -> None:
+        def key_of(event: Event[_Payload]) -> Hashable:
+            if callable(ordered_by):
+                return ordered_by(_opened(event))
+            return field_of(str(ordered_by), subscription.pattern, subscription._warnings.warn, event.payload.value)
+
+        self._decode = decode
+        self._takes_gaps = takes_gaps
+        options: dict[str, Any] = {"concurrency": concurrency, "ordered_by": None if ordered_by is None else key_of}
+        super().__init__(node, subscription, lambda event: handler(_opened(event)), retries, **options)
+
+    async def _read(self) -> Event[Any] | Gap | None:
+        dropped = 0
+        while (event := await super()._read()) is not None:
+            if not isinstance(event, Gap):
+                try:
+                    return self._decoded(after_gap(event, dropped) if dropped else event, event.payload)
+                except BadRequest as error:
+                    self._node._do_unless_stopped(functools.partial(self._count_invalid, event.subject, error))
+            elif self._takes_gaps:
+                return event
+            else:
+                dropped += event.count
+        return None
+
+    async def _count_invalid(self, subject: str, error: BadRequest) -> None:
+        self._subscription._count_invalid(subject, error)
+
+    def _retried(self, event: Event[Any] | Gap) -> Event[Any] | Gap:
+        if isinstance(event, Gap):
+            return event
+        retried = msgspec.structs.replace(event, redelivered=True, attempt=event.attempt + 1)
+        return self._decoded(retried, event.payload.body)
+
+    def _decoded(self, event: Event[Any], body: Any) -> Event[_Payload]:
+        return msgspec.structs.replace(event, payload=_Payload(body, self._decode(body)))
+
+
+def _opened(event: Event[Any] | Gap) -> Event[Any] | Gap:
+    return event if isinstance(event, Gap) else msgspec.structs.replace(event, payload=event.payload.value)
 
 
 async def iterate_on_thread(items: Iterator[Any]) -> AsyncIterator[Any]:

@@ -79,6 +79,10 @@ class Port(RetryClock):
         """Return whether every node reads the type notes of values. A client first connects, within `timeout`."""
         return False
 
+    async def own_headers(self, headers: dict[str, str]) -> dict[str, str]:
+        """Return the running code's `headers` for stored work, less those that another cluster has sent."""
+        return headers
+
     async def send_request(self, request: "Request[A]", timeout: Duration | None = None) -> A:
         """Send a typed request, and return its reply. A `timeout` of None uses the API variant's default."""
         timeout_s = to_seconds("timeout", timeout)

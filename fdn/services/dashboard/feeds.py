@@ -14,13 +14,13 @@ import urllib.parse
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
+from fdn.client.codec import Meta
 from fdn.client.inbox import ClientEvent
-from fdn.client.scopes import handling
 from fdn.errors import BadRequest, ConfigError, DeadlineExceeded, Error, NotFound, Overloaded
 from fdn.messages.payloads import decode_masked
 from fdn.runtime.loops.loop_sleep import sleep_on
 from fdn.scopes.background import TaskSet, start_task
-from fdn.scopes.context import scope_var
+from fdn.scopes.context import unpack_trace
 from fdn.services.dashboard.cluster_access import DashboardSource
 from fdn.services.dashboard.feed_registry import FEEDS
 from fdn.values.redaction import redacted, redacted_tree
@@ -194,6 +194,4 @@ def _event_row(event: Any) -> dict[str, Any]:
 def _trace_id(event: Any) -> str:
     if not isinstance(event, ClientEvent):
         return str(event.trace_id)
-    # a client's event has only encoded trace data, which `handling` turns into the current scope
-    with handling(event._trace_meta):
-        return scope.trace_id.hex() if event._trace_meta and (scope := scope_var.get()) else ""
+    return unpack_trace(event._trace_meta.get(Meta.TRACE))[0].hex()

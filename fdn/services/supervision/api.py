@@ -377,8 +377,9 @@ async def spawn(  # type: ignore[misc]  # mypy does not match `*args: Any` with 
     if may_be_copy:
         await warn_of_earlier_copy(port, spec)
     scope = get_scope()
+    headers = await port.own_headers(dict(scope.headers)) if scope is not None and scope.headers else {}
     try:
-        await tree._send_request(SpawnTree(spec, token, dict(scope.headers or {}) if scope is not None else {}))
+        await tree._send_request(SpawnTree(spec, token, headers))
     except Conflict:
         if not change:
             raise

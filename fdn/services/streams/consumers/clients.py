@@ -49,7 +49,7 @@ async def client_subscription(
     """Open a durable subscription. `options` are those of `durable_options`."""
     checked = durable_options(pattern, handler, **options)
     consumer = f"{os.uname().nodename} pid {os.getpid()}//{random_bytes(5).hex()}"
-    adapted = None if handler is None else event_handler(handler, payload)
+    adapted = None if handler is None else event_handler(handler, payload, source=port.client._cluster)
     has_no_key = not port.client.key_file  # in a cluster with CURVE keys, only an operator may list groups
     subscription = DurableSubscription[Any](
         port, checked, consumer, adapted, payload, on_closed, may_list_groups=has_no_key

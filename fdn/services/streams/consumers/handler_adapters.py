@@ -62,10 +62,18 @@ def payload_handler(handler: Callable[..., Any], pattern: str, kernel: "Kernel")
     return _scoped(call, kernel)
 
 
-def event_handler(handler: Callable[..., Any], payload: Any, kernel: "Kernel | None" = None) -> StoredHandler:
-    """Adapt a handler that takes a `DurableEvent`, as on clients and blocking nodes."""
+def event_handler(
+    handler: Callable[..., Any], payload: Any, kernel: "Kernel | None" = None, source: object = None
+) -> StoredHandler:
+    """Adapt a handler that takes a `DurableEvent`, as on clients and blocking nodes. `source` is that of `Scope`."""
     decoder = PLAIN if payload is None else decoder_for(payload, selects=True)
-    return _scoped(lambda stream, event, attempt, _: handler(decode_event(stream, event, decoder, attempt)), kernel)
+
+    def call(stream: str, event: StoredEvent, attempt: int, scope: Scope) -> Any:
+        if scope.headers and source is not None:
+            scope_var.set(msgspec.structs.replace(scope, source=source))
+        return handler(decode_event(stream, event, decoder, attempt))
+
+    return _scoped(call, kernel)
 
 
 def stored_handler(handler: StoredHandler, kernel: "Kernel") -> StoredHandler:

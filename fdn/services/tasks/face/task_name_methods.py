@@ -100,7 +100,7 @@ class TaskNameMethods(Handle):
         if len((await self._sender.choose_form(new)).packed) > INLINE_BYTES_MAX:
             raise BadRequest(f"the arguments of a schedule of {name} exceed 16 KiB", hint="pass a key to the data")
         given = NewSchedule(valid_task_id(id), new.packed, timing.cron, timezone, timing.every_s, new.is_checked)
-        given.headers = new.headers
+        given.headers = new.headers and await self._port.own_headers(new.headers)
         given.parameters = new.parameters
         await self._sender.send_request(PutSchedule(name, given))
         if definition is None and (call := (name, len(args), sorted(kwargs or ()))) != self._checked_call:

@@ -132,6 +132,7 @@ class TaskSender:
         # `blocks` marks a port of the blocking API, whose calls are not batched.
         if self._port.blocks:
             return (await self.submit_all(name, [task]))[0]
+        task.headers = task.headers and await self._port.own_headers(task.headers)
         return await self.enqueue(name, task, has_generated_id)
 
     def enqueue(self, name: str, task: NewTask, has_generated_id: bool = False) -> "asyncio.Future[str]":
@@ -153,6 +154,7 @@ class TaskSender:
         if earlier := self._submissions.get(name):
             await asyncio.wait([stored for _, stored, _ in earlier])
         for task in tasks:
+            task.headers = task.headers and await self._port.own_headers(task.headers)
             if _size_of(task) > INLINE_BYTES_MAX:
                 await self._upload(name, task)
         ids = []

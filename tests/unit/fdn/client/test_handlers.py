@@ -1,3 +1,4 @@
+import contextvars
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
@@ -5,13 +6,16 @@ import pytest
 
 from fdn.client.codec import ReceivedEnvelope, encode
 from fdn.client.handlers import ClientContext, Handler
+from fdn.client.scopes import enter
 from fdn.client.serving import ClientJob, ServedName
 from fdn.errors import BadRequest, ConfigError
 
 
 def call(function: Any, payload: Any = None, items: Any = None, **meta: Any) -> Any:
     received = ReceivedEnvelope(5, "x", 1, 0, {7: "n1-1", 11: {"h": "1"}}, encode(payload))
-    return Handler("x", function).call(ClientJob(ServedName("x", 1), received, 1, 0.0), items)
+    context = contextvars.Context()
+    context.run(enter, received.meta)
+    return context.run(Handler("x", function).call, ClientJob(ServedName("x", 1), received, 1, 0.0), items)
 
 
 def test_no_one_and_several_parameters():

@@ -31,10 +31,11 @@ SENDS = {
     "call": lambda client: client.call("end"),
     "cast": lambda client: client.cast("end"),
     "cast_many": lambda client: client.cast_many("end", [None]),
-    "call_all": lambda client: client.call_all("end@n1"),
+    "call_all": lambda client: client.call_all("end"),
     "stream": lambda client: anext(client.stream("end")),
     "publish": lambda client: client.publish("end"),
     "at_least_once": lambda client: client.publish("end", delivery="at_least_once"),
+    "submit_many": lambda client: client.tasks.submit_many(last, [()]),
     "submit": lambda client: client.submit(last),
 }
 
@@ -81,9 +82,10 @@ async def test_the_headers_stay_within_their_cluster(way):
         with fdn.headers({"step": "2"}):
             await SENDS[verb](sender)
 
-    count = way == "another cluster"
-    async with Cluster(2, app=app) as cluster, Cluster(count, app=app, seed=1) as other:
-        client, target = cluster.client(cluster[0]), other[0] if count else cluster[1]
+    async with Cluster(2, app=app) as cluster, Cluster(app=app, seed=1) as other:
+        client, target = cluster.client(cluster[0]), cluster[1]
+        if way == "another cluster":
+            target = await other.start("far")  # both clusters have the default name
         cluster[0].serve("relay", relay) if way == "from a node" else await client.serve("relay", relay)
         for verb in SENDS:
             inherited = {} if way == "another cluster" else {"tenant": "acme"}

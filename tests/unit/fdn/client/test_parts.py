@@ -8,7 +8,7 @@ import numpy
 import pytest
 
 from fdn.client.attachment_decoding import on_ext
-from fdn.client.bodies import Attached, plain
+from fdn.client.bodies import ClientParcel, plain
 from fdn.client.codec import decode, encode
 from fdn.errors import BadRequest
 from fdn.values.arrays import describe
@@ -100,10 +100,10 @@ def test_a_value_that_is_not_an_array_is_unchanged(data: bytes):
 )
 def test_a_body_cannot_take_what_is_not_there_or_take_it_twice(body: Any):
     with pytest.raises(BadRequest, match="cannot decode"):
-        plain(Attached(msgpack.packb(body), [b"abcd"]))
+        plain(ClientParcel(msgpack.packb(body), [b"abcd"]))
 
 
 def test_an_array_lies_over_what_came():
     dtype, shape, order, octets = describe(numpy.arange(3.0))
-    body = plain(Attached(msgpack.packb(Ext(2, msgpack.packb([dtype, shape, order, 0]))), [bytes(octets)]))
+    body = plain(ClientParcel(msgpack.packb(Ext(2, msgpack.packb([dtype, shape, order, 0]))), [bytes(octets)]))
     assert body.tolist() == [0.0, 1.0, 2.0]

@@ -1,11 +1,12 @@
 import asyncio
+import contextvars
 from unittest import mock
 
 import pytest
 
 import fdn
 from fdn.client.codec import Meta
-from fdn.client.scopes import handling, meta_of, within_deadline
+from fdn.client.scopes import enter, meta_of, within_deadline
 from fdn.testing import virtual
 
 
@@ -19,9 +20,12 @@ async def test_a_timeout_shrinks_to_the_deadline():
             within_deadline("a", None, 5)
 
 
-def test_a_handler_passes_on_its_trace_but_no_headers():
-    with handling({Meta.TRACE: [b"t" * 16, b"s" * 8, 1], Meta.HEADERS: {"user": "ada"}}):
+def test_a_handler_passes_on_its_trace():
+    def handle():
+        enter({Meta.TRACE: [b"t" * 16, b"s" * 8, 1]})
         span = fdn.current_span()
         assert span.parent_id == (b"s" * 8).hex()
-        assert meta_of(mock.Mock(), "x", {}, None, 0) == {Meta.TRACE: (b"t" * 16, bytes.fromhex(span.span_id), 1)}
-    assert meta_of(mock.Mock(), "x", {}, None, 0) == {}
+        assert meta_of(mock.Mock(), None, 0) == {Meta.TRACE: (b"t" * 16, bytes.fromhex(span.span_id), 1)}
+
+    contextvars.copy_context().run(handle)
+    assert meta_of(mock.Mock(), None, 0) == {}

@@ -1,9 +1,12 @@
 """`concurrency`, `ordered_by`, `drain` and `cast_many` mean on each class what they mean on a node."""
 
 import asyncio
+import functools
 import queue
 import threading
+from typing import Any
 
+import msgspec
 import pytest
 
 import fdn
@@ -219,3 +222,41 @@ async def test_missed_counts_the_events_that_do_not_fit_the_payload_type(pause_s
         publishing = asyncio.create_task(publish())
         assert [(await subscription.next(5)).missed for _ in range(3)] == [0, 2, 0]
         await publishing
+
+
+class Load(msgspec.Struct):
+    running: int
+
+
+def _handlers(seen):
+    def with_default(event: fdn.ClientEvent, into: list = seen):
+        into.append(event.payload)
+
+    def open_annotation(event: Any, retries: int = 3):
+        seen.append(event.payload)
+
+    def with_keyword(event: fdn.ClientEvent[Load], *, into: list):
+        into.append(event.payload)
+
+    def only_context(context: fdn.Context, load):
+        seen.append(load)
+
+    return {
+        "a further default": (with_default, None, {"running": 1}),
+        "an open annotation": (open_annotation, Load, Load(1)),
+        "a partial": (functools.partial(with_keyword, into=seen), None, Load(1)),
+        "payload= beside an event's type": (functools.partial(with_keyword, into=seen), dict, {"running": 1}),
+        "payload= beside a context": (only_context, Load, Load(1)),
+    }
+
+
+@pytest.mark.parametrize("form", _handlers([]))
+@virtual
+async def test_a_handlers_further_parameters_and_payload_option(form):
+    seen = []
+    handler, payload, expected = _handlers(seen)[form]
+    async with Cluster(1) as cluster, cluster.client() as client:
+        await client.subscribe("load", handler, payload=payload)
+        await cluster[0].publish("load", Load(1))
+        await asyncio.sleep(1)
+    assert seen == [expected]

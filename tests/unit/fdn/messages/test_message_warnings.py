@@ -126,34 +126,6 @@ async def test_a_block_whose_steps_run_in_copies_of_the_context(caplog):
             assert "dependency" in caplog.text
 
 
-@pytest.mark.parametrize("verb", ["call", "cast", "publish"])
-@pytest.mark.parametrize("place", ["node", "client", "subscription"])
-@virtual
-async def test_a_client_inside_a_handler_drops_the_incoming_headers(verb, place, caplog):
-    async def relay(given):
-        way = getattr(given, "payload", given)
-        await client.members()
-        with fdn.headers({"tenant": "a"} if way == "block" else {}):
-            await getattr(client, verb)("end", headers={} if way == "argument" else None)
-
-    async def send(way, **headers):
-        await (node.publish if place == "subscription" else node.cast)("relay", way, headers=headers)
-        await asyncio.sleep(1)
-
-    async with Cluster(1) as cluster, cluster.client(strict=True) as client:
-        node = cluster[0]
-        node.serve("end", lambda: None)
-        if place == "node":
-            node.serve("relay", relay)
-        else:
-            await (client.serve if place == "client" else client.subscribe)("relay", relay)
-        await send("plain")
-        await send("block", tenant="secret")
-        await send("argument", tenant="secret")
-        with reported(caplog, "headers_not_forwarded"):
-            await send("plain", tenant="secret")
-
-
 @pytest.mark.parametrize("delivery", [None, "at_least_once"])
 @virtual
 async def test_a_client_publishes_through_a_node_that_is_cut_off(delivery, caplog):

@@ -15,7 +15,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from fdn.client.scopes import meta_of
 
 span = TracerProvider().get_tracer("t").start_as_current_span
-parent = lambda: [int.from_bytes(it[1]) for it in meta_of(None, "x", {}, None, 0).values()]
+parent = lambda: [int.from_bytes(it[1]) for it in meta_of(None, None, 0).values()]
 with span("open before the first message") as outer:
     assert parent() == [outer.context.span_id]
     with span("inner") as inner:
