@@ -21,7 +21,7 @@ STAYING: Final = {
     "Calls, casts and events keep their own paths and policies.": (
         "calls/caller:call",
         "calls/gateway:_call",
-        "client/client_operations:call",
+        "client/client_operations:call_encoded",
         "client/client_operations:connect",
         "client/publish_operations:_fetch_stream_subjects",
         "client/publish_operations:_send_until_acknowledged",

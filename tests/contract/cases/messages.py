@@ -166,7 +166,7 @@ async def case_each_run_of_a_handler_gets_a_fresh_payload(api, scene):
 
 async def case_a_served_function_gets_its_context(api, scene):
     async def about(number: int, context: fdn.Context):
-        has_deadline = 0 < context.remaining_s() < 2 * PATIENCE_S
+        has_deadline = context.deadline_at > 0
         return [number, context.target, context.headers, context.key, context.attempt, has_deadline]
 
     await resolved(api.serve(scene.name, about))
