@@ -27,13 +27,13 @@ from fdn.coordination.key_value.results import PLAIN_TYPES
 from fdn.errors import BadRequest
 from fdn.messages.attachments import on_ext_writable
 from fdn.messages.encoding import are_equal, encode_fields
+from fdn.messages.expectations import fields_of
 from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.messages.pydantic_models import load_stored, reveal_secrets, stand_in_for
 from fdn.messages.read_back import ChangedValue, is_record, record_class
 from fdn.messages.type_descriptions import bare_type, type_at
 from fdn.messages.unset_fields import is_model_instance
 from fdn.services.actors.messages import pack
-from fdn.values.annotations import hints_of
 from fdn.values.arrays import is_array
 from fdn.values.unset_marks import SCALARS, copy_marks
 
@@ -59,8 +59,12 @@ _NAMES: Final = {kind: name for name, kind in _KINDS.items()}
 _ZONE: Final = "zone"
 _ABSENT: Final = object()
 
-_hints_of: Final = functools.lru_cache(maxsize=1024)(hints_of)
+_fields_of: Final = functools.lru_cache(maxsize=1024)(fields_of)
 decode_writable: Final = msgspec.msgpack.Decoder(ext_hook=on_ext_writable).decode
+
+
+class _MissingField(ChangedValue):
+    """A model under `Any` lacks a field in its stored form, as a subclass does in a field that names its base."""
 
 
 class HeldField(msgspec.Struct, array_like=True):
@@ -89,6 +93,7 @@ class TypeNote(msgspec.Struct, array_like=True, omit_defaults=True):
         keys: The notes of a mapping's keys or a set's elements, by their MessagePack.
         held: A record's fields that replace those of the copy, by name.
         aliases: The stored keys of a record's noted fields, by name. The root of a `RootModel` has None.
+        gap_s: For a time of day that its zone skips, its seconds after the zone's reading of that instant.
     """
 
     kind: str = ""
@@ -97,6 +102,7 @@ class TypeNote(msgspec.Struct, array_like=True, omit_defaults=True):
     keys: dict[bytes, "TypeNote"] = {}
     held: dict[str, HeldField] = {}
     aliases: dict[str, str | None] = {}
+    gap_s: int = 0
 
 
 def describe(value: Any, copy: Any, path: str, losses: list[str]) -> TypeNote | None:
@@ -148,12 +154,27 @@ def _describe_plain_form(value: Any, copy: Any, path: str, losses: list[str]) ->
         name = type(value).__name__
         remedy = f"annotate that place as {name}, or as a union of tagged Structs or of models"
         raise ChangedValue(path, f"is of type {name}, and comes back as {type(copy).__name__}", remedy)
-    if is_record(value) and type(copy) is dict:
-        fields = {it: getattr(value, it) for it in copy if type(it) is str and it in _field_names(value)}
-        with contextlib.suppress(ChangedValue):  # a model's serializer may give a field another form
-            return _describe_mapping(fields, {it: copy[it] for it in fields}, path, losses)
     _require((value is None) == (copy is None) or isinstance(value, enum.Enum), path)
-    return TypeNote()
+    note = TypeNote()
+    if isinstance(value, enum.Enum):
+        return describe(value.value, copy, path, []) or note
+    if getattr(type(value), "__pydantic_root_model__", False):
+        return describe(value.root, copy, path, []) or note
+    if is_record(value) and type(copy) in (dict, list):
+        places = copy if type(copy) is dict else range(len(copy))
+        stored = {it.name for it in _fields_of(value.__class__) if it.place in places}
+        for name, info in getattr(type(value), "model_fields", {}).items():
+            if name not in stored and not info.exclude:
+                raise _MissingField(f"{path}.{name}", "is not stored", f"annotate {path} as {type(value).__name__}")
+        for name, place, _ in _fields_of(value.__class__):
+            try:
+                if place in places and (found := describe(getattr(value, name), copy[place], f"{path}.{name}", [])):
+                    note.parts[place] = found
+            except _MissingField:
+                raise
+            except ChangedValue:
+                pass  # a model's serializer may give a field another form
+    return note
 
 
 def _describe_zone(value: datetime.datetime, copy: datetime.datetime, path: str, losses: list[str]) -> TypeNote | None:
@@ -162,7 +183,8 @@ def _describe_zone(value: datetime.datetime, copy: datetime.datetime, path: str,
     if value.tzinfo == copy.tzinfo or (offset := value.utcoffset()) is None:
         return None
     if isinstance(value.tzinfo, zoneinfo.ZoneInfo) and value.tzinfo.key:
-        return TypeNote(_ZONE, value.tzinfo.key)
+        gap = value - copy.astimezone(value.tzinfo)  # within one zone, this compares the times of day
+        return TypeNote(_ZONE, value.tzinfo.key, gap_s=int(gap.total_seconds()))
     # A zone has no offset without a date only if its offset varies, as with daylight saving time.
     if value.tzinfo is not None and value.tzinfo.utcoffset(None) is None:
         losses.append(f"{path} keeps its offset, and loses the rules of its {type(value.tzinfo).__name__}")
@@ -212,7 +234,7 @@ def _describe_attributes(value: Any, copy: Any, path: str, losses: list[str]) ->
     note = TypeNote()
     if not is_record(value) and (kind.__eq__ is not object.__eq__ or isinstance(value, enum.Enum)):
         _require(are_equal(value, copy), path)
-    fields = _field_names(value)
+    fields: Any = getattr(kind, "__struct_fields__", None) or getattr(kind, "__dataclass_fields__", ())
     others: Any = () if value is copy else getattr(value, "__dict__", None) or getattr(kind, "__slots__", ())
     for name in dict.fromkeys((*fields, *(it for it in others if it[:2] != "__"))):
         item, decoded = getattr(value, name, _ABSENT), getattr(copy, name, _ABSENT)
@@ -232,12 +254,6 @@ def _describe_attributes(value: Any, copy: Any, path: str, losses: list[str]) ->
     keys = zip(fields, getattr(kind, "__struct_encode_fields__", ()), strict=False)
     note.aliases = {name: key for name, key in keys if name != key and (name in note.held or name in note.parts)}
     return note
-
-
-def _field_names(record: Any) -> Any:
-    kind = type(record)
-    fields = getattr(kind, "__struct_fields__", None) or getattr(kind, "__dataclass_fields__", None)
-    return fields or getattr(kind, "model_fields", ())
 
 
 def _part_key(key: Any) -> str | bytes:
@@ -265,7 +281,10 @@ def restore(copy: Any, note: TypeNote, declared: Any, path: str, losses: list[st
         if note.kind == _ZONE:
             is_named = isinstance(note.detail, str)
             zone = zoneinfo.ZoneInfo(note.detail) if is_named else datetime.timezone(datetime.timedelta(0, note.detail))
-            return value.astimezone(zone)
+            local = value.astimezone(zone)
+            return (
+                (local + datetime.timedelta(0, note.gap_s)).replace(fold=int(note.gap_s > 0)) if note.gap_s else local
+            )
         # The note's class applies only where the annotation leaves the type open. Otherwise the decoded type stays.
         if not note.kind or not isinstance(
             bare_type(declared), msgspec.inspect.AnyType | msgspec.inspect.CustomType | None
@@ -393,7 +412,8 @@ def _encode_held(record: Any, name: str) -> HeldField | None:
 def _decode_held(held: HeldField, record: Any, name: str) -> Any:
     """Decode a held value for the field `name` of `record`."""
     if held.is_typed and not is_model_instance(record):
-        value = decoder_for(_hints_of(record.__class__)[name]).decode(held.packed)
+        annotations = {it.name: it.annotation for it in _fields_of(record.__class__)}
+        value = decoder_for(annotations[name]).decode(held.packed)
     else:
         value = decode_writable(held.packed)
         if held.is_typed:

@@ -126,6 +126,7 @@ def reloaded(kind: Any, value: Any, *, saves: int = 0) -> tuple[Any, list[str]]:
         (Batch, closed_batch()),
         (Till, Till(last=Payment(cents=3))),
         (list[datetime.datetime], [datetime.datetime(2027, 10, 31, 2, 30, tzinfo=SUMMER.tzinfo, fold=1)]),
+        (Any, [datetime.datetime(2027, 3, 28, 2, 30, tzinfo=SUMMER.tzinfo, fold=it) for it in (0, 1)]),  # skipped
     ],
 )
 @pytest.mark.parametrize("saves", [0, 1000])
@@ -137,11 +138,12 @@ def test_state_comes_back_with_its_types(kind: Any, value: Any, saves: int):
 def test_state_that_changes_its_form_is_named_and_state_that_changes_its_content_is_refused():
     assert reloaded(Any, {"a": [Colour.RED]})[1] == ["state['a'][0] is of type Colour, and comes back as str"]
     assert reloaded(Any, {Entry(1)}) == ([{"at": 1}], ["state[0] is of type Entry, and comes back as dict"])
-    assert reloaded(Any, [Entry(PRICE)])[0] == [{"at": PRICE}]
+    assert repr(reloaded(Any, [Entry(PRICE), Booking(SUMMER)])[0]) == repr([{"at": PRICE}, {"dueAt": SUMMER}])
     assert reloaded(dict[str, float], {"a": 1, "b": float("nan")})[1] == []
     for kind, value, finding in (
         (list[Entry], [Refund(1)], r"`state\[0\]` is of type Refund, and comes back as Entry"),
         (Till, Till(last=Card()), r"`state\.last` is of type Card"),
+        (Any, Till(last=Card()), r"`state\.last\.token` is not stored"),
         (list[float], [2**60 + 1], r"`state\[0\]` comes back with another value"),
     ):
         with pytest.raises(fdn.BadRequest, match=finding):
