@@ -6,6 +6,7 @@ Each write decodes its own JSON, and is refused unless the value reads back equa
 import collections
 import contextlib
 import functools
+import sys
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
@@ -16,7 +17,7 @@ from fdn.messages.decodability import HINT, undecodable_class
 from fdn.messages.encoding import is_lazy_text
 from fdn.messages.post_decode import completing
 from fdn.messages.pydantic_models import decodable, dump_model, is_model, is_path, load_stored
-from fdn.messages.read_back import ChangedValue, check_read_back
+from fdn.messages.read_back import ChangedValue, check_read_back, parts_of
 from fdn.messages.renamed_fields import renamed_fields
 from fdn.messages.unset_fields import fields_by_key, is_model_instance
 from fdn.values.arrays import plain_scalar
@@ -28,6 +29,7 @@ from fdn.warnings.state import KEY_FIELD_RENAMED
 __all__ = ("encode_kv_value", "json_of", "kv_value_decoder", "type_of")
 
 _CODEC_ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError)
+_DEPTH_MAX: Final = 32  # of the path in a refusal
 
 
 def encode_kv_value(value: Any, kind: Any, may_omit: bool = False) -> bytes:
@@ -53,7 +55,7 @@ def encode_kv_value(value: Any, kind: Any, may_omit: bool = False) -> bytes:
             else:
                 return data
     except _CODEC_ERRORS as error:
-        failure = error
+        failure = error if kind in (bytes, str) else _unencodable(value, error)
     raise _unstorable(value, kind, failure) from failure
 
 
@@ -71,15 +73,41 @@ def json_of(value: Any) -> bytes:
     try:
         return _encode(value)
     except _CODEC_ERRORS as error:
-        raise _unstorable(value, type(value), error) from error
+        raise _unstorable(value, type(value), _unencodable(value, error)) from error
 
 
 def _unstorable(value: Any, kind: Any, error: Exception | None) -> BadRequest:
-    hint = "store a value that fits the annotations; JSON holds no NaN and no infinity"
+    hint = "store a value that fits the annotations, without NaN or infinity; a model's numeric enum keys need IntEnum"
     return BadRequest(
         f"a {type(value).__name__} cannot be stored as {_name(kind)}: {error}",
         hint=error.remedy if isinstance(error, ChangedValue) else hint,
     )
+
+
+def _unencodable(value: Any, error: Exception) -> Exception:
+    """Add the path and the remedy to an error of the encoder, which names neither."""
+    if isinstance(error, RecursionError):
+        return error
+    path, encode = "$", _encode
+    for _ in range(_DEPTH_MAX):
+        if is_model_instance(value):  # pydantic writes everything within a model
+            mode = value.model_config.get("ser_json_bytes", "utf8")
+            encode = functools.partial(sys.modules["pydantic_core"].to_jsonable_python, bytes_mode=mode)
+        if (found := next((it for it in parts_of(value) if _fails(encode, it[1])), None)) is None:
+            break
+        path, value = path + found[0], found[1]
+    if isinstance(error, UnicodeDecodeError):
+        remedy = 'give the model ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")'
+        return ChangedValue(path, "holds bytes that are no UTF-8 text", remedy)
+    remedy = "use a text or a number as each key" if isinstance(value, Mapping) else "convert it to a plain value"
+    return ChangedValue(path, f"cannot be written: {error}", remedy)
+
+
+def _fails(encode: Callable[[Any], Any], value: Any) -> bool:
+    with contextlib.suppress(*_CODEC_ERRORS):
+        encode(value)
+        return False
+    return True
 
 
 def _spellings(value: Any, may_omit: bool) -> Iterator[bytes]:

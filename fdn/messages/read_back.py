@@ -20,11 +20,11 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.messages.encoding import are_equal, is_lazy_text
-from fdn.messages.unset_fields import is_model_instance
+from fdn.messages.encoding import are_equal, encode_inline, is_lazy_text
+from fdn.messages.unset_fields import borrows_name, is_model_instance
 from fdn.values.arrays import plain_scalar
 
-__all__ = ("ChangedValue", "check_read_back", "is_record", "record_class")
+__all__ = ("ChangedValue", "check_read_back", "is_record", "parts_of", "record_class")
 
 _SEQUENCES: Final = (list, tuple, collections.deque)
 _ABSENT: Final = object()
@@ -52,8 +52,21 @@ def check_read_back(sent: Any, read: Any, path: str = "$") -> None:
     elif isinstance(sent, _SEQUENCES) and isinstance(read, _SEQUENCES) and len(sent) == len(read):
         for index, (item, twin) in enumerate(zip(sent, read, strict=True)):
             check_read_back(item, twin, f"{path}[{index}]")
+    elif isinstance(sent, set | frozenset) and isinstance(read, set | frozenset) and len(sent) == len(read):
+        twins = {encode_inline(it): it for it in read - sent}
+        for item in sent - read:
+            check_read_back(item, twins.get(encode_inline(item), _ABSENT), f"{path}[]")
     elif not (are_equal(sent, read) or _is_converted(sent, read)):
         raise _change_of(sent, read, path)
+
+
+def parts_of(value: Any) -> Iterable[tuple[str, Any]]:
+    """Return the fields or items of a value, each with its step in a path."""
+    if is_record(value):
+        return [(f".{name}", getattr(value, name, None)) for name, _ in _fields_of(value)]
+    if isinstance(value, Mapping):
+        return [(f"[{key!r:.40}]", it) for key, it in value.items()]
+    return [(f"[{at}]", it) for at, it in enumerate(value)] if isinstance(value, (*_SEQUENCES, set, frozenset)) else []
 
 
 def record_class(record: Any) -> Any:
@@ -95,7 +108,12 @@ def _fields_of(record: Any) -> Iterable[tuple[str, str]]:
 def _check_record(sent: Any, read: Any, path: str) -> None:
     if is_record(read) and record_class(read) is record_class(sent):
         for name, _ in _fields_of(sent):
-            check_read_back(getattr(sent, name, _ABSENT), getattr(read, name, _ABSENT), f"{path}.{name}")
+            try:
+                check_read_back(getattr(sent, name, _ABSENT), getattr(read, name, _ABSENT), f"{path}.{name}")
+            except ChangedValue as change:
+                if name in getattr(type(sent), "model_fields", ()) and borrows_name(type(sent), name):
+                    change.remedy = "an alias is another field's name; rename that field"
+                raise
     elif type(read) is dict:
         for name, key in _fields_of(sent):
             # A Struct may omit a default.

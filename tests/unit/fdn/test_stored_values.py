@@ -88,6 +88,19 @@ class Form(pydantic.BaseModel):
     cache: str = pydantic.Field("", exclude=True)
 
 
+class Level(enum.IntEnum):
+    LOW = 1
+
+
+class Palette(pydantic.BaseModel):
+    shares: dict[Colour, int] = {}
+    levels: dict[Level, int] = {}
+
+
+class Picture(pydantic.BaseModel, ser_json_bytes="base64", val_json_bytes="base64"):
+    data: bytes
+
+
 class Doubled(pydantic.BaseModel):
     cents: int = 1
 
@@ -110,6 +123,9 @@ def read_back(kind: Any, value: Any) -> Any:
         (list[decimal.Decimal], [decimal.Decimal("NaN")], ...),
         (Form, Form(patches={1: [Patch(age=3)]}, either=Other()), ...),
         (Doubled, Doubled(), ...),
+        (Palette, Palette(levels={Level.LOW: 2}), ...),
+        (set[datetime.datetime], {REPEATED_HOUR}, {datetime.datetime.fromisoformat("2027-10-31T02:30+01:00")}),
+        (Picture, Picture(data=b"\xff"), ...),
         (datetime.datetime, REPEATED_HOUR, datetime.datetime.fromisoformat("2027-10-31T02:30+01:00")),
         (Any, [(1, 2), Colour.RED, Payment(), Row(2), numpy.int8(3)], [[1, 2], 1, {"cents": 1}, ["Row", 2], 3]),
         (Form, Form(cache="x", loose=Patch(age=3)), Form(loose={"name": None, "age": 3})),
@@ -133,6 +149,9 @@ def test_a_key_keeps_what_its_annotation_describes(kind: Any, value: Any, expect
         (Form, Form(either=Secretive()), "`$.either` is of type Secretive", "as Secretive"),
         (Order, Order(), "`$.number` reads back with another value", "default_factory"),
         (Doubled, Doubled(cents=2), "`$.cents` reads back with another value", "validators"),
+        (list[Row], [Row({(1, 2): 3})], "`$[0].first` cannot be written", "as each key"),
+        (Form, Form(loose=[b"\xff"]), "`$.loose[0]` holds bytes that are no UTF-8", "val_json_bytes"),
+        (Palette, Palette(shares={Colour.RED: 2}), "Palette.shares", "IntEnum"),
         (list[float | None], [float("inf")], "`$[0]` is inf", "None"),
     ],
 )
@@ -274,12 +293,18 @@ async def test_a_stream_keeps_types_and_lets_a_subscriber_select_fields(is_clien
         await face.publish("orders.rich", RICH, durable=True)
         await face.publish("orders.rich", RICH)
         await face.publish("orders.paid", Card(5), id="a")
+
+        async def on_paid(payment: Payment) -> None:
+            seen.append(payment)
+
+        await cluster[0].subscribe("orders.paid", on_paid, durable="books")
         async with await face.subscribe("orders.rich", durable="rich") as events:
             assert [repr((await anext(events)).payload) for _ in range(2)] == [repr(RICH)] * 2
         async with await face.subscribe("orders.paid", durable="paid", payload=Payment) as events:
             seen.append((await anext(events)).payload)
         seen += [it.payload async for it in face.replay("orders.paid", payload=Payment)]
-        assert seen == [Payment(5)] * 2
+        await cluster.advance(1)
+        assert seen == [Payment(5)] * 3
 
 
 @pytest.mark.parametrize("key", [PRICE, FEBRUARY, {uuid.UUID(int=1)}])

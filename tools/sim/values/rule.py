@@ -124,16 +124,15 @@ class Expectation:
         if isinstance(value, enum.Enum) and kind is Any:
             return exact(value.value)
         if isinstance(value, datetime.datetime) and self._reading.is_json:
-            with_offset = datetime.datetime.fromisoformat(value.isoformat())
-            if with_offset == value:
-                return exact(with_offset)
-            self.excuses.append(Excuse("only its zone tells the moment", path))
+            return exact(datetime.datetime.fromisoformat(value.isoformat()))
         return exact(value)
 
     def _record(self, value: Any, kind: Any, path: _Path) -> Form:
         own: Any = type(value)
         if hasattr(own, "is_unstable"):
             self.excuses.append(Excuse("its hook changes a field", path))
+        if self._reading.is_json and isinstance(value, pydantic.BaseModel) and _defies_pydantic(value):
+            self.excuses.append(Excuse("pydantic cannot read its own JSON of it", path))
         if kind not in (Any, own):
             self.excuses.append(Excuse("it has a subclass", path))
         is_unseen = self._reading.is_by_name and not path and kind is not Any and _fields(kind) == _fields(own)
@@ -194,6 +193,19 @@ def _member(kind: Any, value: Any) -> Any:
     if value is None:
         return type(None)
     return members[0] if len(members) == 1 else next(it for it in members if isinstance(value, it))
+
+
+def _defies_pydantic(value: Any) -> bool:
+    """Whether a value holds bytes that are no UTF-8 text, or a key that is a plain `Enum` of a number."""
+    keys = value if isinstance(value, dict) else ()
+    if any(isinstance(it, enum.Enum) and not isinstance(it, int) and type(it.value) is int for it in keys):
+        return True
+    if isinstance(value, bytes):
+        return value.decode(errors="ignore").encode() != value
+    if is_record(value):
+        return any(_defies_pydantic(getattr(value, it)) for it in _fields(type(value)))
+    parts = value.items() if isinstance(value, dict) else value
+    return isinstance(value, dict | list | tuple | set | frozenset) and any(map(_defies_pydantic, parts))
 
 
 def _fits_json(value: Any, kind: Any) -> bool:

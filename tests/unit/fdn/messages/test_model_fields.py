@@ -6,7 +6,8 @@ from typing import Any
 import pydantic
 import pytest
 
-from fdn.messages.lossy_values import stored_changes
+from fdn.errors import BadRequest
+from fdn.messages.kv_codec import encode_kv_value
 from fdn.messages.payloads import decode, decoder_for, encode
 
 
@@ -66,9 +67,10 @@ def test_input_by_aliases_is_read_by_aliases():
     assert vars(there_and_back({"key": 1, "token": 2}, Renamed)) == {"id": 1, "key": 2}
 
 
-def test_the_warning_for_swapped_aliases_names_its_remedy():
-    [(_, _, detail)] = stored_changes(Swapped(a=1, b=2), "a key")
-    assert "an alias is another field's name; rename that field" in detail
+def test_a_keys_refusal_of_swapped_aliases_names_its_remedy():
+    with pytest.raises(BadRequest) as refusal:
+        encode_kv_value(Swapped(a=1, b=2), Swapped)
+    assert "an alias is another field's name; rename that field" in refusal.value.hint
 
 
 @pytest.mark.parametrize("fields", [{}, {"Note": "a"}, {"id": uuid.UUID(int=1)}, {"parent": {"Note": "b"}}])
