@@ -14,8 +14,8 @@ __all__ = ("plain_packed",)
 _idle_packers: Final[list[tuple[Any, list[Any]]]] = []
 
 
-def plain_packed(value: Any) -> bytes | None:
-    """Return the MessagePack of a small value of exactly the plain types. Otherwise return None."""
+def plain_packed(value: Any, may_be_large: bool = False) -> bytes | None:
+    """Return the MessagePack of a value of exactly the plain types, or None. A large one may have parts to attach."""
     try:
         pack, others = packer = _idle_packers.pop()
     except IndexError:
@@ -25,7 +25,7 @@ def plain_packed(value: Any) -> bytes | None:
     except (ValueError, BufferError, RecursionError):  # msgspec encodes the value, or names its fault
         return None
     if len(packed) >= ATTACHED_BYTES_MIN:  # the packer is dropped, because it keeps its largest buffer
-        return None
+        return packed if may_be_large and not others else None
     if others:
         others.clear()
         _idle_packers.append(packer)

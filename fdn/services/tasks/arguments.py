@@ -19,6 +19,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 
 from fdn.errors import BadRequest
+from fdn.messages.payloads import PLAIN
 from fdn.migrations.dataclass_defaults import legacy_variants
 from fdn.services.tasks.canonical_values import COMPARED_BYTES_MAX, canonical, plain_value, read_shape
 from fdn.services.tasks.records import HEADER, QueuePolicy, TaskRecord
@@ -235,8 +236,6 @@ def _have_equal_noted_values(known: TaskRecord | NewTask, task: NewTask) -> bool
     """Compare arguments with their notes, which reveal the sets that have no annotation. Each process has its order."""
     if known.parameters != task.parameters or not (may_have_notes(known.packed) and may_have_notes(task.packed)):
         return False
-    from fdn.messages.payloads import PLAIN  # here, so that a script that only submits need not import it
-
     with contextlib.suppress(ValueError, TypeError, RecursionError):  # an array has no truth value
         return bool(PLAIN.decode(known.packed) == PLAIN.decode(task.packed))
     return False

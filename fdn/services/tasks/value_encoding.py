@@ -16,6 +16,9 @@ import msgspec
 
 from fdn.errors import BadRequest, Corrupt
 from fdn.messages.encoding import encode_inline
+from fdn.messages.payloads import packed_value
+from fdn.messages.plain_values import plain_packed
+from fdn.messages.value_notes import Unfit
 from fdn.services.tasks.arguments import split_arguments
 from fdn.services.tasks.requests import CHUNK_BYTES, INLINE_BYTES_MAX, NewTask, StoredFile
 from fdn.values.entropy import random_bytes
@@ -96,19 +99,17 @@ def pack_value(
     try:
         if may_note is None or type(value) in SCALARS:
             packed = encode_inline(value)
+        elif type(value) in (dict, list) and (plain := plain_packed(value, may_be_large=True)) is not None:
+            packed = plain
         else:
-            from fdn.messages.payloads import (
-                packed_value,
-            )  # here, so that a script with plain values need not import it
-
             packed = packed_value(value, may_note, kind, is_result)
         if len(packed) > _UNCHECKED_BYTES_MAX:
             from fdn.client.codec import check_depth
 
             check_depth(without_notes(packed))
+    except Unfit as unfit:
+        raise BadRequest(f"{what} cannot be stored: {unfit.finding}", hint=unfit.remedy) from None
     except (TypeError, OverflowError, ValueError, RecursionError, NotImplementedError) as error:
-        if remedy := getattr(error, "remedy", ""):  # an `Unfit`
-            raise BadRequest(f"{what} cannot be stored: {error.finding}", hint=remedy) from None  # type: ignore[union-attr]
         raise BadRequest(
             f"{what} cannot be stored: {error}",
             hint="use plain values, dataclasses, Structs, pydantic models or arrays; pass a file or an fdn.Blob as "

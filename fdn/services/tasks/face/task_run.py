@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
 import msgspec
 
 from fdn.errors import BadRequest, Cancelled, DeadlineExceeded, Denied, NotFound, from_wire
+from fdn.messages.payloads import DECODE_ERRORS, PLAIN, decode, decoder_of
 from fdn.runner.slot_lending import with_lent_slot
 from fdn.services.tasks.face.definition import definition_of
 from fdn.services.tasks.face.submission import new_task, new_task_id, valid_task_id
@@ -111,7 +112,11 @@ class TaskRun(Handle, Generic[_R]):
         packed = end.packed if end.file is None else await self._sender.download(self.name, end.file)
         refuse_unfit_result(f"task {self.name}", packed)
         signature = None if self._definition is None else self._definition.signature
-        result: _R = _plain(packed) if signature is None else signature.read_result(packed, self._port.warnings.warn)
+        result: _R = (
+            decode(msgspec.Raw(packed))
+            if signature is None
+            else signature.read_result(packed, self._port.warnings.warn)
+        )
         return result
 
     async def status(self) -> TaskState:
@@ -286,8 +291,6 @@ class TaskRun(Handle, Generic[_R]):
         self, request: QueryWorkflow | UpdateWorkflow, what: str, returns: Any, timeout: Duration | None, hint: str
     ) -> Any:
         """Long-poll for a workflow's reply to an update or a query, and decode it as `returns`."""
-        from fdn.messages.payloads import DECODE_ERRORS, decoder_of
-
         timeout_s = self._port.timeout_s if timeout is None else to_seconds("timeout", timeout, required=True)
 
         def poll_once(wait_s: float) -> Awaitable[WorkflowReply]:
@@ -302,9 +305,9 @@ class TaskRun(Handle, Generic[_R]):
             text = f"workflow {self.name} {self.id} has not answered {what} within {timeout_s:g} s"
             raise DeadlineExceeded(text, hint=hint)
         if reply.state == "failed":
-            raise from_wire(_plain(reply.packed))
+            raise from_wire(PLAIN.decode(reply.packed))
         try:
-            return _plain(reply.packed) if returns is Any else decoder_of(returns).decode(reply.packed)
+            return decoder_of(returns).decode(reply.packed)
         except DECODE_ERRORS as error:
             raise BadRequest(f"the answer to {what} does not fit returns=: {error}") from None
 
@@ -325,9 +328,3 @@ class TaskRun(Handle, Generic[_R]):
         with contextlib.suppress(Denied):  # a caller that may cancel or retry need not have the permission to read
             await self.info()
         return False
-
-
-def _plain(packed: bytes) -> Any:
-    from fdn.messages.payloads import decode  # here, so that a script that only submits need not import it
-
-    return decode(msgspec.Raw(packed))
