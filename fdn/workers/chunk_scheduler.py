@@ -220,12 +220,15 @@ class ChunkScheduler:
         self.chunk_items = max(1, int(min(by_time, by_size, 4 * self.chunk_items, _CHUNK_ITEMS_MAX)))
         return [ItemFailure(_error(reply.errors[at])) if at in reply.errors else next(results) for at in range(count)]
 
+    def _may_note(self) -> bool:
+        return self._node._identity is not None and self._node._identity.may_note()
+
     def _encode(self, calls: Sequence[Call]) -> Any:
         """Return the request for a chunk, or raise `BadRequest` if an argument would not arrive equal."""
         keywords = frozenset(name for _, named in calls for name in named)
         kind = _request_type(self._function, max(len(it) for it, _ in calls), keywords)
         try:
-            return encode_value({"name": self._name, "calls": calls}, self._node._identity.may_note, kind)
+            return encode_value({"name": self._name, "calls": calls}, self._may_note, kind)
         except BadRequest as error:
             cause = error.__cause__
             if isinstance(cause, Unfit):  # only the path within the call means something to the caller
@@ -394,7 +397,8 @@ def _request_type(function: Callable[..., Any] | None, positions: int, keywords:
     if (signature := _passed_parameters(function)) is None:
         return Any
     by_position = tuple.__class_getitem__(tuple(_kind_at(signature, it) for it in range(positions)))
-    return _RECORD("request", {"calls": list[tuple[by_position, _keywords_type(function, keywords)]]})  # type: ignore[valid-type]
+    call = tuple.__class_getitem__((by_position, _keywords_type(function, keywords)))
+    return _RECORD("request", {"calls": list.__class_getitem__(call)})
 
 
 @functools.lru_cache(256)

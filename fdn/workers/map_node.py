@@ -27,7 +27,7 @@ class MapNode(Protocol):
     _loop: asyncio.AbstractEventLoop
     _thread: int  # the id of the thread that runs `_loop`
     _state: str
-    _identity: NodeIdentity
+    _identity: NodeIdentity | None
     _warnings: WarningLog
     _directory: "RegistryDirectory"
 

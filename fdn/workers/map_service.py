@@ -30,6 +30,7 @@ __all__ = ("MapService", "MappedFunction")
 
 # marks an argument that a call does not pass
 _UNSET: Final = msgspec.UNSET
+_RECORD: Final[Any] = typing.TypedDict  # called with computed fields
 _VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 
 
@@ -74,7 +75,7 @@ class MappedFunction:
         hints = annotations.hints_of(function) if inspect.isroutine(function) else {}
         self._signature = annotations.signature(function)
         self.returns = hints.get("return", Any)
-        self.reply_type = typing.TypedDict("reply", {"results": list[self.returns]})  # type: ignore[misc, name-defined, operator]
+        self.reply_type = _RECORD("reply", {"results": list.__class_getitem__(self.returns)})
         self._supplied: dict[str, object] = {}
         # name, type and default of each parameter that callers pass
         self._fields = []
