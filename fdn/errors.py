@@ -46,8 +46,8 @@ import itertools
 import sys
 import types
 import weakref
-from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
+from collections.abc import Callable, Hashable, Mapping
+from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar, cast
 
 __all__ = (
     "MESSAGE_BYTES_MAX",
@@ -416,7 +416,7 @@ def raised_by_handler(error: E) -> E:
     if isinstance(error, NotFound):
         _ensure_initialised(error)
         error.facts.pop("unoffered", None)  # a client would conclude from this fact that no handler ran
-    if isinstance(error, BadRequest) and getattr(error, "node", ""):
+    if isinstance(error, BadRequest) and vars(error).get("node"):
         error.facts.pop(UNFIT, None)  # the caller would try another instance, although this handler has run
     if not isinstance(error, Error) or not error.retryable:
         return error
@@ -503,7 +503,7 @@ def _fdn_error_to_wire(error: Error, node: str, may_note: Callable[[], bool] | N
     body: dict[str, Any] = {
         "code": error.wire_code,
         "message": _head(str(error.message), MESSAGE_BYTES_MAX),
-        "node": (isinstance(error.node, str) and error.node) or node,
+        "node": node if _clashes(error, "node", error.node) else error.node or node,
         "retryable": bool(error.retryable),
     }
     if error.hint:
@@ -685,7 +685,7 @@ def _rebuilt(kind: type[Error], error: Error, fields: Mapping[Any, Any]) -> Erro
     hidden = [name for name in _named(_ATTRIBUTE, absent) if name != "args" and _is_attribute(kind, name)]
     broken = [name for name in ("__str__", "__repr__") if _raises(getattr(rebuilt, name))]
     if replaced := (*(name for name in hidden if hasattr(rebuilt, name)), *broken):
-        rebuilt = _instance_of(_stand_in(kind, replaced), error.args, state)
+        rebuilt = _instance_of(_stand_in(cast(Hashable, kind), replaced), error.args, state)
     getattr(rebuilt, "__notes__", None)  # a traceback reads this attribute too
     return rebuilt
 
@@ -701,7 +701,7 @@ def _instance_of(kind: type[Error], args: tuple[Any, ...], state: Mapping[str, A
 
 
 @functools.lru_cache(128)
-def _stand_in(kind: type[Error], names: tuple[str, ...]) -> type[Error]:
+def _stand_in(kind: Any, names: tuple[str, ...]) -> type[Error]:
     """Return a subclass of the same name that has the methods `names` of `Error`, and lacks the attributes `names`."""
 
     def absent(name: str) -> Any:

@@ -1,5 +1,6 @@
 """NaN and the infinities in JSON, which has no such numbers. They are written as text. Pure."""
 
+import contextlib
 import json
 import math
 import re
@@ -20,9 +21,10 @@ def encode_json(value: Any, enc_hook: Callable[[Any], Any]) -> bytes:
     """Return the JSON of a value, with NaN and the infinities as text. msgspec alone writes them as null."""
     written = msgspec.json.encode(value, enc_hook=enc_hook)
     # A search in MessagePack is much faster than the walk, which most values with a null do not need.
-    if b"null" in written and _NON_FINITE_FLOAT.search(msgspec.msgpack.encode(value, enc_hook=enc_hook)):
-        return msgspec.json.encode(_with_texts(value), enc_hook=enc_hook)
-    return written
+    with contextlib.suppress(OverflowError):  # an integer beyond 64 bits
+        if b"null" not in written or not _NON_FINITE_FLOAT.search(msgspec.msgpack.encode(value, enc_hook=enc_hook)):
+            return written
+    return msgspec.json.encode(_with_texts(value), enc_hook=enc_hook)
 
 
 def _with_texts(value: Any) -> Any:

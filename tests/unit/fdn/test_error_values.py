@@ -270,6 +270,7 @@ async def test_the_values_arrive_through_every_carrier():
     async with Cluster(1, app=app) as cluster:
         serving = cluster.client()
         await serving.serve("client.fail", fail)
+        await serving.work(fdn.App("outside").task(name="outside", retries=0)(failing_step))
         await cluster.advance(1)
         for face in (cluster[0], cluster.client()):
             workflow = await face.submit(order)
@@ -284,6 +285,7 @@ async def test_the_values_arrive_through_every_carrier():
                 face.call("client.fail"),
                 all_items(face.stream("items")),
                 (await face.submit(failing_task)).result(),
+                (await face.submit("outside")).result(),
                 workflow.result(),
                 face.actor(Till, "a").fail(),
             ):

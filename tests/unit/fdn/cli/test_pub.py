@@ -50,7 +50,7 @@ def test_more_than_at_most_once(capsys: pytest.CaptureFixture[str]) -> None:
 def test_several_and_bytes_and_nothing(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["pub", "a.b", "raw", "--bytes", "--count", "3"]) == 0
     assert run(["pub", "a.b"]) == 0
-    assert published == [("a.b", b"raw", None)] * 3 + [("a.b", None, None)]
+    assert published == [("a.b", b"raw", None)] * 3 + [("a.b", ..., None)]
     assert "published  3" in capsys.readouterr().out
 
 
