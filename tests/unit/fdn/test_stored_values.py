@@ -297,7 +297,7 @@ async def test_a_stream_keeps_types_and_lets_a_subscriber_select_fields(is_clien
         async def on_paid(payment: Payment) -> None:
             seen.append(payment)
 
-        await cluster[0].subscribe("orders.paid", on_paid, durable="books")
+        await face.subscribe("orders.paid", on_paid, durable="books")
         async with await face.subscribe("orders.rich", durable="rich") as events:
             assert [repr((await anext(events)).payload) for _ in range(2)] == [repr(RICH)] * 2
         async with await face.subscribe("orders.paid", durable="paid", payload=Payment) as events:

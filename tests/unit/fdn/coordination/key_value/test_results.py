@@ -3,7 +3,6 @@
 import copy
 import json
 import pickle
-import re
 from typing import Any
 
 import msgspec
@@ -69,8 +68,7 @@ async def test_results_travel_as_their_plain_values(is_client, caplog):
                 await face.publish("found", found)
                 assert (await events.next(5)).payload == arrived
         assert type(await (await face.submit(flowing)).result()) is int
-        # A node lists Structs, which the unannotated task returns as maps.
-        assert re.findall(r"fdn warning (\w+)", caplog.text) == ([] if is_client else ["type_lost"])
+        assert "fdn warning" not in caplog.text
 
 
 @faces
