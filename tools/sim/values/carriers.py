@@ -4,6 +4,7 @@ All parties run in one process, so a handler takes the value to send from its tr
 The carriers use only the documented API.
 """
 
+import asyncio
 import dataclasses
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -122,6 +123,7 @@ def _proxy(trip: Trip) -> Send:
 
 
 def _reply(trip: Trip) -> Send:
+    trip.expect(_BY_NAME)
     _serve_at_sender(trip, _giver(trip))
 
     async def send() -> None:
@@ -131,6 +133,7 @@ def _reply(trip: Trip) -> Send:
 
 
 def _reply_item(trip: Trip) -> Send:
+    trip.expect(_BY_NAME)
     async def give() -> AsyncIterator[Any]:
         yield trip.value
 
@@ -172,11 +175,18 @@ def _request_item(trip: Trip) -> Send:
 
 
 def _cast(trip: Trip) -> Send:
+    """A receiver's refusal shows at the sender's `flush`: a client raises it, and a node counts it."""
     trip.expect(_BY_NAME)
     trip.prepare("serve", trip.name, _taker(trip))
 
     async def send() -> None:
-        await trip.sender.do(trip.sender.api.cast, trip.name, trip.value)
+        async with trip.sender.casting:
+            await trip.sender.do(trip.sender.api.cast, trip.name, trip.value)
+            while not trip.arrivals:
+                if await trip.sender.do(trip.sender.api.flush):
+                    trip.excuses = [it._replace(path=()) for it in trip.excuses]
+                    raise fdn.BadRequest("flush has counted the cast")
+                await asyncio.sleep(0.01)
 
     return send
 
@@ -380,7 +390,7 @@ def _workflow(
 def _step_argument(trip: Trip) -> Send:
     """A step runs in its workflow's process, so its argument may also stay as it is."""
     _may_retry(trip)
-    trip.forms.append(exact(trip.value))
+    trip.forms.insert(0, exact(trip.value))
     take = _taker(trip)
     return _workflow(trip, lambda flow: flow.step(take, trip.value, **_QUICK_RETRY))
 

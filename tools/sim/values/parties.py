@@ -24,6 +24,7 @@ class Party:
     Attributes:
         app: The tasks, workflows and actors of this party. A node starts with it.
         api: The node or client, while the cluster runs.
+        casting: Held for each cast, so that `flush` reports on that cast alone.
     """
 
     def __init__(self, name: str) -> None:
@@ -32,6 +33,7 @@ class Party:
         self.is_blocking = name.startswith("sync.")
         self.app = fdn.App(name.lower().replace(".", "-"))
         self.api: Any = None
+        self.casting = asyncio.Lock()
 
     async def do(self, function: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
         """Call a method of `api`, or of one of its handles, and return the result."""
