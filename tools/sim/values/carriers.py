@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 import fdn
+from tools.sim.values.draws import LARGE
 from tools.sim.values.parties import CLASSES, NODES, PATIENCE_S
 from tools.sim.values.rule import Excuse, Reading, exact, is_record
 from tools.sim.values.trips import Trip
@@ -31,12 +32,6 @@ class Carrier(NamedTuple):
     declare: Callable[[Trip], Send]
     senders: tuple[str, ...] = CLASSES
     receivers: tuple[str, ...] = CLASSES
-
-
-class DeclinedError(fdn.Conflict):
-    """An application's error, which holds a value in a fact or in an attribute."""
-
-    detail: Any
 
 
 def _annotated(function: _F, **kinds: Any) -> _F:
@@ -280,8 +275,6 @@ def _queue_item(trip: Trip) -> Send:
         trip.source = repr(trip.value)
     trip.forms = [exact(trip.value.encode() if isinstance(trip.value, str) else trip.value)]
     trip.excuses = [] if type(trip.value) in (bytes, str) else [Excuse("a queue holds bytes", ())]
-    if len(trip.forms[0].text) > 2**16:
-        trip.excuses.append(Excuse("the item is too large", ()))
 
     async def send() -> None:
         try:
@@ -295,23 +288,33 @@ def _queue_item(trip: Trip) -> Send:
 
 
 def _raiser(trip: Trip) -> tuple[Callable[[], None], Callable[[Awaitable[Any]], Awaitable[None]]]:
-    """Return a handler that raises the value in an error, and a function that catches that error."""
-    trip.kind = Any
+    """Return a handler that raises the value in an error, and a function that catches that error.
+
+    An error arrives even if its value is refused. The refusal then shows when the receiver reads that value.
+    """
+    is_fact = trip.kind is Any and trip.rng.random() < 0.7
     trip.expect()
-    is_fact = trip.rng.random() < 0.5
+    if LARGE in trip.source:
+        trip.excuses.append(Excuse("an error's values are limited to 32 KiB", ()))
+    declined: Any = type(trip.name, (fdn.Conflict,), {"__annotations__": _typed(trip, "detail")})
 
     def fail() -> None:
         if is_fact:
-            raise DeclinedError("the card was declined", detail=trip.value)
-        error = DeclinedError("the card was declined")
+            raise declined("the card was declined", detail=trip.value)
+        error = declined("the card was declined")
         error.detail = trip.value
         raise error
 
     async def catch(request: Awaitable[Any]) -> None:
         try:
             await request
-        except DeclinedError as error:
-            trip.arrive((error.facts if is_fact else vars(error)).get("detail", "nothing"))
+        except declined as error:
+            try:
+                trip.arrive(error.facts["detail"] if is_fact else error.detail)
+            except (KeyError, AttributeError) as absence:
+                if "has not arrived" in str(absence):
+                    raise fdn.BadRequest(str(absence)) from None
+                trip.arrive("nothing")
 
     return fail, catch
 

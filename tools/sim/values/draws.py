@@ -4,7 +4,7 @@ import random
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-__all__ = ("FEATURES", "Drawer", "Shape")
+__all__ = ("FEATURES", "LARGE", "Drawer", "Shape")
 
 _RECORDS: Final = ("Struct", "dataclass", "TypedDict", "NamedTuple", "BaseModel")
 _CONTAINERS: Final = ("sequence", "fixed_tuple", "any_set", "mapping", "optional", "tagged")
@@ -53,7 +53,7 @@ _LEAVES: Final = {
 }
 _LEAF_NAMES: Final = (*_LEAVES, "Decimal", "datetime", "datetime")
 _KEY_NAMES: Final = tuple(it for it in _LEAF_NAMES if it not in ("float", "bool"))
-_LARGE: Final = "bytes(70_000)"  # beyond the size from which a payload travels in other frames
+LARGE: Final = "bytes(70_000)"  # beyond the size from which a payload travels in other frames
 _WORDS: Final = ("total", "owner", "due", "lines", "extra")
 _HEADERS: Final = {
     "Struct": "class {name}({base}{options}):",
@@ -145,7 +145,7 @@ class Drawer:
         def draw() -> str:
             if name == "bytes" and self.may_be_large:
                 self.may_be_large = False
-                return _LARGE
+                return LARGE
             return self.rng.choice(_LEAVES[name])
 
         return Shape(name, draw)
