@@ -129,6 +129,7 @@ def _reply(trip: Trip) -> Send:
 
 def _reply_item(trip: Trip) -> Send:
     trip.expect(_BY_NAME)
+
     async def give() -> AsyncIterator[Any]:
         yield trip.value
 

@@ -4,6 +4,7 @@ import asyncio
 import concurrent.futures
 import contextlib
 import contextvars
+import dataclasses
 import functools
 import gc
 import re
@@ -12,6 +13,7 @@ from typing import Any
 from unittest import mock
 
 import anyio
+import msgspec
 import pytest
 
 import fdn
@@ -323,6 +325,27 @@ async def test_a_step_cannot_change_the_workflows_objects():
     source = "items = [1]; await flow.step(spoil, items); return items"
     async with Cluster(1, app=app_of(source, spoil=spoil)) as cluster:
         assert await (await cluster[0].submit("order")).result(10) == [1]
+
+
+@virtual
+async def test_a_step_gets_a_struct_without_another_run_of_its_hook():
+    class Ticket(msgspec.Struct, frozen=True):
+        stamps: list[int]
+
+        def __post_init__(self) -> None:
+            self.stamps.append(len(self.stamps))
+
+    @dataclasses.dataclass
+    class Trip:
+        legs: dict[str, tuple[Ticket]]
+
+    async def stamp(trip: Trip) -> list[int]:
+        trip.legs["out"][0].stamps.append(7)
+        return trip.legs["out"][0].stamps
+
+    source = "it = Ticket([]); return await flow.step(stamp, Trip({'out': (it,)})), it.stamps"
+    async with Cluster(1, app=app_of(source, stamp=stamp, Ticket=Ticket, Trip=Trip)) as cluster:
+        assert await (await cluster[0].submit("order")).result(10) == [[0, 7], [0]]
 
 
 @pytest.mark.parametrize(
