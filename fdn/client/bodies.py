@@ -23,7 +23,7 @@ class ClientParcel:
 
     __slots__ = ("attachments", "packed")
 
-    def __init__(self, packed: bytes, attachments: Sequence[bytes]) -> None:
+    def __init__(self, packed: bytes | memoryview, attachments: Sequence[bytes]) -> None:
         self.packed = packed
         self.attachments = attachments
 
@@ -32,7 +32,7 @@ class ClientParcel:
         return len(self.packed) + sum(map(len, self.attachments))
 
 
-Body: TypeAlias = bytes | ClientParcel
+Body: TypeAlias = bytes | memoryview | ClientParcel
 Decode: TypeAlias = Callable[[Body], Any]  # returns a new value each time, or raises `BadRequest`
 
 
@@ -45,7 +45,7 @@ class Run:
 
     __slots__ = ("_count", "packed")
 
-    def __init__(self, packed: bytes) -> None:
+    def __init__(self, packed: bytes | memoryview) -> None:
         self.packed = packed
         if 0x90 <= packed[0] <= 0x9F:  # fixarray
             self._count = packed[0] & 0x0F
@@ -60,7 +60,7 @@ class Run:
 
     def bodies(self) -> list[bytes]:
         """Return the body of each cast or event."""
-        return elements(self.packed)
+        return elements(bytes(self.packed))
 
 
 def plain(body: Body) -> Any:
@@ -87,7 +87,7 @@ def plain_or_none(body: Body) -> Any:
         return None
 
 
-def with_attachments(packed: bytes, indexes: Any, frames: Sequence[bytes]) -> Body:
+def with_attachments(packed: bytes | memoryview, indexes: Any, frames: Sequence[bytes]) -> Body:
     """Give a body the attachments that its envelope lists. After an invalid list, its decoding misses them.
 
     Args:
@@ -102,7 +102,7 @@ def with_attachments(packed: bytes, indexes: Any, frames: Sequence[bytes]) -> Bo
     return ClientParcel(packed, attachments) if attachments else packed
 
 
-def _index_of_body(packed: bytes) -> int | None:
+def _index_of_body(packed: bytes | memoryview) -> int | None:
     """Return the index of the attachment that stands for a whole body, or None."""
     try:
         value = msgpack.unpackb(packed) if len(packed) <= _REFERENCE_BYTES_MAX else None

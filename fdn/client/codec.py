@@ -7,6 +7,7 @@ imports msgspec.
 """
 
 import operator
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -55,6 +56,8 @@ _SHORT_BYTES_MAX: Final = 256  # the size limit of MessagePack's bin 8
 _SHORT_HEADS: Final = [b"\xc4%c" % size for size in range(_SHORT_BYTES_MAX)]
 _kind_of: Final = operator.itemgetter(0)
 _new_tuple: Final = tuple.__new__  # a third of the cost of a named tuple's own constructor
+_HEAD_BYTES_MAX: Final = 16 * 1024  # enough for the fields before a body, with their headers
+_ARRAY_OF_ONE: Final = 0x91
 # The MessagePack header of an array with six elements.
 _ENVELOPE_OF_SIX: Final = b"\x96"
 
@@ -299,19 +302,24 @@ def check_depth(packed: bytes) -> None:
 
 def _split_regular(frame: bytes) -> list[ReceivedEnvelope]:
     """Split a frame as a node writes it, in one pass. Raise one of `UNDECODABLE` for any other frame."""
-    unpacker = msgpack.Unpacker(None, max_buffer_size=len(frame), strict_map_key=False, timestamp=3)
-    unpacker.feed(frame)
+    # The unpacker copies what it is fed. The body of a lone envelope is the frame's rest, so a large one needs no copy.
+    is_large = len(frame) > _HEAD_BYTES_MAX and frame[1] == _ARRAY_OF_ONE
+    fed = frame[:_HEAD_BYTES_MAX] if is_large else frame
+    unpacker = msgpack.Unpacker(None, max_buffer_size=len(fed), strict_map_key=False, timestamp=3)
+    unpacker.feed(fed)
     read_count, read, skip, position = unpacker.read_array_header, unpacker.unpack, unpacker.skip, unpacker.tell
     skip()  # the version
     found = []
     for _ in range(read_count()):
         fields = read_count()
         kind, to, number, deadline_ms, meta = read(), read(), read(), read(), read()
-        start = position()
-        skip()
         if fields != 6 or type(to) is not str or not type(kind) is type(number) is type(deadline_ms) is int:
             raise ValueError("an irregular envelope")
         meta = meta if type(meta) is dict else {}
+        start = position()
+        if is_large:
+            return [ReceivedEnvelope(kind, to, number, deadline_ms, meta, memoryview(frame)[start:])]
+        skip()
         found.append(_new_tuple(ReceivedEnvelope, (kind, to, number, deadline_ms, meta, frame[start : position()])))
     if position() != len(frame):
         raise ValueError("bytes follow the batch")
@@ -383,7 +391,7 @@ def _packed(value: Any, may_note: Callable[[], bool] | None, kind: Any, is_resul
     return packed
 
 
-def _plain(value: Any) -> list[Any] | dict[Any, Any]:
+def _plain(value: Any) -> Any:
     """Convert a value that msgpack's `strict_types` refuses, or raise `_NotPlain` for the node's encoder."""
     if type(value) is tuple:
         return list(value)
@@ -391,4 +399,8 @@ def _plain(value: Any) -> list[Any] | dict[Any, Any]:
         return dict(value.items())  # a subclass, such as Django's `QueryDict`, may store other values than it shows
     if type(value) is int:
         raise OverflowError("an integer is outside -2**63 to 2**64 - 1; send it as text")
+    if type(value) is getattr(sys.modules.get("fdn.messages.blob"), "Blob", None):  # which a handler has received
+        from fdn.messages.blob_reference import EXT_BLOB, pack_reference
+
+        return msgpack.ExtType(EXT_BLOB, pack_reference(value.reference))
     raise _NotPlain

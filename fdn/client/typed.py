@@ -42,9 +42,7 @@ def node_body(body: Body) -> msgspec.Raw | Parcel:
 
 def inlined(body: Body) -> bytes:
     """Return a body in one buffer, with its attachments."""
-    return (
-        bytes(Parcel(msgspec.Raw(body.packed), body.attachments).inline()) if isinstance(body, ClientParcel) else body
-    )
+    return bytes(parcel.inline() if isinstance(parcel := node_body(body), Parcel) else parcel)
 
 
 def members_of(members: list[dict[str, Any]]) -> tuple[Member, ...]:

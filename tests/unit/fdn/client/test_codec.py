@@ -72,6 +72,13 @@ def test_an_odd_envelope_changes_no_other_of_its_batch(odd: Any):
     ]
 
 
+@pytest.mark.parametrize("meta", [None, {11: {"long": "x" * 20_000}}])
+@pytest.mark.parametrize("further", [(), ("a further field",)])
+def test_a_large_body_arrives_whole(meta: Any, further: Any):
+    value = bytes(range(256)) * 200
+    assert [it.body for it in decode_whole(frame([6, "", 1, 0, meta, value, *further]))] == [value]
+
+
 def test_a_body_keeps_the_bytes_that_were_sent():
     long = b"\xdb\x00\x00\x00\x01x"  # a str32 of one character, which nobody would write that is in their right mind
     item = b"\x96\x08\xa0\x01\x00\xc0" + long
