@@ -136,7 +136,7 @@ def context_of(receiver: tuple[str, str], caller: str, target: str, attempt: int
         span_id=scope.span_id.hex(),
         parent_id=scope.parent_id.hex(),
         deadline_at=scope.deadline_at,
-        headers=scope.headers or {},
+        headers=dict(scope.headers or {}),  # the casts of a run share their scope
         redelivered=attempt > 1,
         attempt=attempt,
         **fields,
