@@ -146,6 +146,7 @@ class _Rollout:
         settings = "expect = 3\n"
         if self._has_disks:
             settings += '[streams.orders]\nsubjects = ["orders.>"]\ncopies = 3\n'
+            settings += 'dedup_window = "1h"\n'  # an event is repeated after a whole direction
         else:
             (cluster.folder / "no-stream").touch()
         (cluster.folder / "shared.toml").write_text(settings, encoding="utf-8")
@@ -439,7 +440,7 @@ class _Rollout:
             for kind, names in acknowledged.items()
         }
         totals = {"lost": sum(map(len, lost.values())), "stored_twice": len(_repeated(stored)), "doubled": len(doubled)}
-        return totals | figures | {"doubles": doubled[:5]} | self._tally_values()
+        return totals | figures | {"doubles": [*doubled, *_repeated(stored)][:5]} | self._tally_values()
 
     def _tally_values(self) -> dict[str, Any]:
         durable = ("durable",) * self._has_disks
