@@ -1,4 +1,4 @@
-"""The values of numerical programs arrive equal, are refused with a remedy, or cause a warning."""
+"""The values of numerical programs arrive equal, or are refused with a remedy."""
 
 import dataclasses
 import datetime
@@ -17,12 +17,6 @@ import fdn
 from fdn.messages.payloads import decode, encode
 from fdn.testing import Cluster, virtual
 from fdn.values.durations import to_seconds
-
-
-def warned(caplog) -> list[str]:
-    found = re.findall(r"fdn warning (\w+)", caplog.text)
-    caplog.clear()
-    return found
 
 
 @virtual
@@ -71,24 +65,21 @@ class Steady:
 
 @pytest.mark.parametrize("kind", [Beam, Ray, Steady])
 @virtual
-async def test_a_post_init_that_converts_a_field_again_warns(kind, caplog):
+async def test_a_post_init_converts_its_field_only_once(kind):
     app, value = fdn.App(), kind(-180.0)
 
     @app.task
-    async def take(it: list[kind]) -> None: ...
+    async def take(it: list[kind]) -> float:
+        return it[0].angle
 
-    @app.service("ignore")
-    async def ignore(it: kind) -> None: ...
+    @app.service("angle")
+    async def angle(it: kind) -> float:
+        return it.angle
 
-    async with Cluster(1, app=app, strict=True) as cluster:
-        for sender in (cluster[0], cluster.client(strict=True)):
-            for send, arguments in (
-                (sender.submit, (take, [value])),
-                (sender.call, ("ignore", value)),
-            ):
-                await send(*arguments)
-                assert (f"{kind.__name__}.angle" in caplog.text) == (kind is not Steady)
-                assert warned(caplog) == ([] if kind is Steady else ["model_changes"])
+    async with Cluster(1, app=app) as cluster:
+        for sender in (cluster[0], cluster.client()):
+            assert await (await sender.submit(take, [value])).result(30) == value.angle
+            assert await sender.call("angle", value) == value.angle
 
 
 @virtual
@@ -202,14 +193,15 @@ async def test_the_refusal_of_an_array_for_a_list_names_numpy():
 
 
 @virtual
-async def test_a_sparse_array_that_is_a_dict_warns(caplog):
+async def test_a_sparse_array_that_is_a_dict_is_refused():
     class Sparse(dict):  # as scipy's `dok_array`, which keeps its entries in an attribute
         def todense(self): ...
 
     async with Cluster(1, strict=True) as cluster:
         cluster[0].serve("echo", lambda it: it)
-        await cluster[0].call("echo", {"matrix": Sparse()})
-        assert warned(caplog) == ["type_lost"]
+        for send in (cluster[0].call, cluster[0].submit):
+            with pytest.raises(fdn.BadRequest, match=r"would lose its shape - at `\$.matrix`"):
+                await send("echo", {"matrix": Sparse()})
 
 
 _registered = []
