@@ -362,7 +362,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             from fdn.events.event_handlers import annotated_handler  # imports msgspec
 
             own = None if is_durable else ClientEvent
-            bound = annotated_handler(pattern, handler, payload, self._receiver(), is_durable, own)
+            bound = annotated_handler(pattern, handler, payload, self._receiver(), is_durable, own, self._core.may_note)
         concurrency_options: dict[str, Any] = {"concurrency": concurrency, "ordered_by": ordered_by}
         if is_durable:
             if on_gap is not None:
@@ -378,7 +378,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         check_concurrency(handler, concurrency, ordered_by)
         retries = subscription_retries(retries, handler)
         if bound is None:
-            decode = decode_as(payload, selects=True)
+            decode = decode_as(payload, self._core.may_note)
         else:
             from fdn.client.typed import decoding
 

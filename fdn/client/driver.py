@@ -326,7 +326,7 @@ class Driver:
                 functools.partial(with_thread_time_limit, concurrency=concurrency) if self._BLOCKS else with_time_limit
             )
             function = limit(what, function, seconds)
-        handler = Handler(name, function, self._receiver())
+        handler = Handler(name, function, self._receiver(), self._core.may_note)
         if self._BLOCKS and handler.is_async:
             raise ConfigError(f"handler {name} is an `async def`", hint="serve it with fdn.Client, or make it a `def`")
         if not self._BLOCKS and handler.takes_items and not handler.may_suspend:
@@ -447,9 +447,9 @@ def _after_fork() -> None:
 os.register_at_fork(after_in_child=_after_fork)
 
 
-def decode_as(kind: Any, *, selects: bool = False) -> Decode:
-    """Return the function that decodes a body as the type in `returns=` or `payload=`. None is no type."""
-    return plain if kind is None else _typed().decode_as(kind, selects)
+def decode_as(kind: Any, may_note: Callable[[], bool] | None = None) -> Decode:
+    """Return the function that decodes a body as `returns=`, or with `may_note` as `payload=`. None is no type."""
+    return plain if kind is None else _typed().decode_as(kind, may_note)
 
 
 @functools.cache

@@ -19,6 +19,7 @@ from fdn.messages.delivery_receipt import attempt_of
 from fdn.metrics.error_share import blame_caller
 from fdn.scopes.context import Context
 from fdn.values.imported_modules import after_autoreload
+from fdn.values.type_notes import always_note
 
 __all__ = ("ClientContext", "Handler", "RequestReader")
 
@@ -83,11 +84,19 @@ class Handler:
         ConfigError: The function takes `*args`, `**kwargs` or two streams, or an annotation cannot be decoded.
     """
 
-    def __init__(self, name: str, function: Callable[..., Any], receiver: Receiver = lambda: ("", "")) -> None:
+    def __init__(
+        self,
+        name: str,
+        function: Callable[..., Any],
+        receiver: Receiver = lambda: ("", ""),
+        may_note: Callable[[], bool] = always_note,
+    ) -> None:
         if not callable(function):
             raise ConfigError(f"handler {name} cannot be served: {function!r} is no function", hint="serve a function")
         hints = handler_hints(name, function)
-        self._signature = signature = signature_of(name, function, hints={k: _node_hint(it) for k, it in hints.items()})
+        self._signature = signature = signature_of(
+            name, function, hints={k: _node_hint(it) for k, it in hints.items()}, may_note=may_note
+        )
         self._function = signature.adapt(function)
         self._receiver = receiver
         self.takes_items = signature.stream_name is not None
@@ -98,7 +107,7 @@ class Handler:
         self.wraps_async = inspect.iscoroutinefunction(inner)
         self.wraps_generator = inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner)
         self.may_suspend = self.is_async or self.wraps_async or inspect.isasyncgenfunction(inner)
-        after_autoreload(self, lambda it, _: vars(it).update(vars(Handler(name, function, receiver))))
+        after_autoreload(self, lambda it, _: vars(it).update(vars(Handler(name, function, receiver, may_note))))
 
     def call(self, job: ClientJob, items: Any) -> Any:
         """Call the function for a job, and return its result: a value, a coroutine or a generator.

@@ -11,7 +11,7 @@ import msgspec
 
 from fdn.calls.proxy import make_proxy
 from fdn.client.bodies import Body, ClientParcel, Decode
-from fdn.messages.payloads import decode, decoder_for
+from fdn.messages.payloads import decode, decoder_for, event_decoder
 from fdn.registry.match_expressions import parse_match
 from fdn.runtime.membership.view import Member
 from fdn.transports.parcel import Parcel
@@ -20,9 +20,9 @@ from fdn.values.tables import TableTuple
 __all__ = ("decode_as", "decode_with", "decoding", "inlined", "make_proxy", "members_of", "node_body", "parse_match")
 
 
-def decode_as(kind: Any, selects: bool) -> Decode:
-    """Return a function that decodes a body as `kind`, as on a node. `selects` is that of `decoder_for`."""
-    return functools.partial(decode_with, decoder_for(kind, selects=selects))
+def decode_as(kind: Any, may_note: Callable[[], bool] | None) -> Decode:
+    """Return a function that decodes a body as `kind`, as on a node. Only a subscription passes `may_note`."""
+    return functools.partial(decode_with, decoder_for(kind) if may_note is None else event_decoder(kind, may_note))
 
 
 def decode_with(decoder: "msgspec.msgpack.Decoder[Any]", body: Body) -> Any:

@@ -92,7 +92,7 @@ class _PlainSignature(TaskSignature):
     def report_renamings(self, warn: Any, packed: bytes, parameters: str, values: Mapping[str, Any]) -> None:
         super().report_renamings(warn, packed, parameters, {})  # plain values lose no field
 
-    def read(self, packed: bytes, *, checks: bool = False, warn: object = None) -> dict[str, Any]:
+    def read(self, packed: bytes) -> dict[str, Any]:
         args, kwargs = PLAIN.decode(without_notes(packed))  # Django takes only JSON's types
         self.bind(args, kwargs)
         return {"args": args, "kwargs": kwargs}

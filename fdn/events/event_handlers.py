@@ -82,13 +82,20 @@ class AnnotatedHandler:
 
 
 def annotated_handler(
-    pattern: str, function: Callable[..., Any], payload: Any, receiver: Receiver, is_durable: bool, own: type | None
+    pattern: str,
+    function: Callable[..., Any],
+    payload: Any,
+    receiver: Receiver,
+    is_durable: bool,
+    own: type | None,
+    may_note: Callable[[], bool],
 ) -> AnnotatedHandler | None:
     """Return None if the annotations ask for nothing, so that `function` takes its subscription's own events.
 
     Args:
         payload: The subscription's `payload=`. It replaces the type in an event's annotation, or a missing annotation.
         own: A class of events that the subscription itself gives to a handler, with payloads of that type.
+        may_note: Returns whether the publishers in the cluster write type notes.
 
     Raises:
         ConfigError: An annotation cannot be evaluated or decoded.
@@ -113,11 +120,11 @@ def annotated_handler(
         if payload is not None and (event is not None or hint in _OPEN):
             hints = {**hints, first.name: payload if event is None else types.GenericAlias(event[0], payload)}
     # A stored event may be older than a constraint.
-    signature = signature_of(name, bound, checks=not is_durable, hints=hints, selects=True)
+    signature = signature_of(name, bound, checks=not is_durable, may_note=may_note, hints=hints, selects=True)
     made = AnnotatedHandler(function, signature, receiver, takes_gaps)
 
     def reload(handler: AnnotatedHandler, _: object) -> None:
-        if (reloaded := annotated_handler(pattern, function, payload, receiver, is_durable, own)) is not None:
+        if (reloaded := annotated_handler(pattern, function, payload, receiver, is_durable, own, may_note)) is not None:
             handler.signature.adopt(reloaded.signature)
 
     after_autoreload(made, reload)

@@ -54,6 +54,7 @@ from fdn.values.imported_modules import after_autoreload
 
 if TYPE_CHECKING:
     from fdn.events.handler_runs import HandlerRuns
+from fdn.values.type_notes import always_note
 
 __all__ = ("HandledSubscription", "OrderedBy")
 
@@ -141,6 +142,7 @@ class HandledSubscription(Subscription[Any]):
         recorder: Recorder | None = None,
         observer: Observer | None = None,
         latest: bool = False,
+        may_note: Callable[[], bool] = always_note,
     ) -> None:
         super().__init__(
             pattern,
@@ -158,7 +160,7 @@ class HandledSubscription(Subscription[Any]):
         self._warns_of_discards = self._has_long_drain = True
         self._now = self._meters.now
         check_concurrency(handler, concurrency, ordered_by)
-        self._signature = signature_of(f"of {pattern}", handler, selects=True)
+        self._signature = signature_of(f"of {pattern}", handler, may_note=may_note, selects=True)
         self._function = self._signature.adapt(handler)
         self._node_name = node_name
         self._node_id = node_id

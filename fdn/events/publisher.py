@@ -96,7 +96,7 @@ class Publisher:
         self._node = node
         self._stamp = (generation % _STAMP_GENERATIONS) << _STAMP_COUNTER_BITS
         self._data_links = links
-        self._may_note = links.may_note
+        self.may_note = links.may_note
         self._here = here
         self._interests = interests
         links.patterns_of = interests.patterns_of
@@ -158,7 +158,7 @@ class Publisher:
         body = payload
         if type(payload) is not bytes:
             try:
-                body = encode_value(payload, self._may_note)
+                body = encode_value(payload, self.may_note)
             except BadRequest as unsendable:
                 return self._refuse(subject, unsendable)
             if type(body) is Parcel and body is not payload and has_borrowed(body):
@@ -213,7 +213,7 @@ class Publisher:
             Overloaded: A receiver is full, and `options.refuse` is set. The other receivers have got the event.
         """
         route = self._routes.get(subject) or self._stored_routes.get(subject) or self.route(subject)
-        body = encode_value(payload, self._may_note)
+        body = encode_value(payload, self.may_note)
         if body is not None and len(body) > self._body_bytes_max:
             raise self._too_large(subject, len(body))
         if type(body) is Parcel and body is not payload and has_borrowed(body):

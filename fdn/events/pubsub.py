@@ -204,6 +204,7 @@ class Events:
                 node_name=self._node_name,
                 node_id=self._node,
                 intercept=self.intercept,
+                may_note=self.publisher.may_note,
                 **common,
             )
         if self._local.add(subscription):

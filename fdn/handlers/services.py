@@ -36,12 +36,11 @@ from fdn.messages.retries_argument import valid_retries
 from fdn.runner.call_admission import CallAdmission
 from fdn.runner.function_runner import Runner
 from fdn.scopes.context import scope_var
-from fdn.scopes.scope_blocks import warn_in_process
 from fdn.values.imported_modules import after_autoreload
-from fdn.warnings.log import WarningLog
 
 if TYPE_CHECKING:
     from fdn.runner.function_executor import FunctionExecutor
+from fdn.values.type_notes import always_note
 
 __all__ = ("Method", "Relay", "Service", "idempotent", "valid_name")
 
@@ -151,9 +150,10 @@ class Method:
         self.target = target
         underlying = function.func if isinstance(function, functools.partial) else function
         self.idempotent = bool(getattr(underlying, _IDEMPOTENT_ATTRIBUTE, False))
-        warn = warn_in_process if service.warnings is None else service.warnings.warn_or_refuse
         # fdn's own services ignore unknown arguments, because newer peers may add some.
-        self.signature: Signature = signature_of(target, function, strict=False, warn=warn, selects=service.system)
+        self.signature: Signature = signature_of(
+            target, function, strict=False, may_note=service.may_note, selects=service.system
+        )
         # `is_plain` means a plain `def`. The attribute `plain` below means something else: see the class docstring.
         is_plain = not (is_async_handler(function) or inspect.isasyncgenfunction(inspect.unwrap(underlying)))
         self.executor = service.executor if is_plain else None
@@ -223,7 +223,7 @@ class Service:
         has_node: Whether the node was injected into `target`.
         sheds: Whether late calls are refused under overload.
         learns_run_times: Whether run times count in those refusals. The service of an actor leaves that to each key.
-        warnings: Receives the findings of validators. fdn's own services have none.
+        may_note: Returns whether the senders in the cluster write type notes.
         timeout_s: The time limit of one run, or None.
 
     Raises:
@@ -249,7 +249,7 @@ class Service:
         has_node: bool = False,
         sheds: bool = False,
         learns_run_times: bool = True,
-        warnings: WarningLog | None = None,
+        may_note: Callable[[], bool] = always_note,
         timeout_s: float | None = None,
     ) -> None:
         target, arguments = target if isinstance(target, Construction) else (target, {})
@@ -280,7 +280,7 @@ class Service:
         self.runner = runner or Runner()
         self.has_node = has_node
         self.sheds = sheds
-        self.warnings = warnings
+        self.may_note = may_note
         self.learns_run_times = learns_run_times
         # A thread that outlives its call keeps its share of `concurrency`, because no further thread starts.
         self.executor = _thread_executor(self.runner, name, min(threads, concurrency)) if threads else None

@@ -13,10 +13,8 @@ from fdn.errors import BadRequest, ConfigError
 from fdn.messages.decodability import HINT, undecodable_class
 from fdn.messages.expectations import expectation_of
 from fdn.messages.payloads import DECODE_ERRORS, decode, decoder_of, validation_error
-from fdn.messages.post_decode import with_validators
 from fdn.messages.pydantic_models import decodable
 from fdn.scopes.context import Context
-from fdn.scopes.scope_blocks import warn_in_process
 from fdn.transports.parcel import Body, Parcel
 from fdn.values import annotations
 from fdn.values.argument_notes import Form
@@ -25,13 +23,13 @@ from fdn.values.type_notes import (
     SHARED_NOTE_BYTES_MAX,
     Note,
     NoteKind,
+    always_note,
     is_noted,
     read_note,
     split_packed_note,
     with_note,
 )
 from fdn.values.unfit_arguments import mark_unfit
-from fdn.warnings.kinds import Warn
 
 __all__ = ("Signature", "context_class_of", "event_in", "handler_hints", "signature_of")
 
@@ -62,8 +60,8 @@ class Signature:
     an array by position. A parameter annotated `fdn.Context` does not count. Nor does one annotated `AsyncIterator[T]`,
     which gets the request stream. A proxy's body has a note that names its arguments, and that outranks this rule.
 
-    `checks` is that of `decoder_of`, and `warn` gets the findings of validators. An unknown argument is refused, unless
-    the handler `selects` its fields, as a subscriber does. Only such a handler may take an event.
+    `checks` and `may_note` are those of `decoder_of`. An unknown argument is refused, unless the handler `selects` its
+    fields, as a subscriber does. Only such a handler may take an event.
 
     Attributes:
         context_name: The parameter that gets the `Context`, or None.
@@ -82,11 +80,11 @@ class Signature:
         parameters: Mapping[str, inspect.Parameter],
         hints: Mapping[str, Any],
         checks: bool = True,
-        warn: Warn = warn_in_process,
+        may_note: Callable[[], bool] = always_note,
         selects: bool = False,
     ) -> None:
         def decoder(kind: Any) -> "msgspec.msgpack.Decoder[Any]":
-            return with_validators(decoder_of(kind, checks=checks, selects=selects), warn, f"handler {name}")
+            return decoder_of(kind, checks=checks, selects=selects, may_note=may_note)
 
         self.decoder_of = decoder
         contexts = ((p, cls) for p in parameters if (cls := context_class_of(hints.get(p))) is not None)
@@ -273,7 +271,7 @@ def signature_of(
     *,
     strict: bool = True,
     checks: bool = True,
-    warn: Warn = warn_in_process,
+    may_note: Callable[[], bool] = always_note,
     hints: Mapping[str, Any] | None = None,
     selects: bool = False,
 ) -> Signature:
@@ -287,14 +285,14 @@ def signature_of(
     """
     with _refusing(name):
         kinds = handler_hints(name, function) if hints is None else hints
-        signature = Signature(name, annotations.signature(function).parameters, kinds, checks, warn, selects)
+        signature = Signature(name, annotations.signature(function).parameters, kinds, checks, may_note, selects)
     if strict and signature.config_error is not None:
         raise signature.config_error
     if hints is None:
         after_autoreload(
             signature,
             lambda it, _: it.adopt(
-                signature_of(name, function, strict=strict, checks=checks, warn=warn, selects=selects)
+                signature_of(name, function, strict=strict, checks=checks, may_note=may_note, selects=selects)
             ),
         )
     return signature

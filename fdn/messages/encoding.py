@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.messages.pydantic_models import dump_model, is_model
+from fdn.messages.pydantic_models import dump_model, is_model, is_pydantic_class, reveal_secrets
 from fdn.transports.parcel import EXT_ARRAY
 from fdn.values.arrays import copy_array_bytes, describe, is_array, plain_scalar
 from fdn.values.unset_marks import UnsetKey
@@ -50,6 +50,10 @@ def to_encodable(value: Any) -> Any:
     for base, convert in _BASES.items():
         if isinstance(value, base):
             return convert(value)
+    if is_pydantic_class(type(value)):
+        if hasattr(value, "get_secret_value"):
+            return msgspec.Raw(encode_fields(reveal_secrets(value, marks=True)))
+        return sys.modules["pydantic_core"].to_jsonable_python(value)
     if is_lazy_text(value):
         return str.__str__(str(value))
     raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported{_advice(value)}")

@@ -1,78 +1,107 @@
-"""A decoder for types that contain pydantic's classes, whose input msgspec cannot read alone.
+"""A decoder for types that involve pydantic, whose input msgspec cannot read alone.
 
-A typed decoder sees neither the marks of unset fields (`fdn.values.unset_marks`) nor the aliases of a pydantic
-dataclass. Such input is decoded to plain values first, and then converted. All other input, and every other type, keeps
-msgspec's one pass.
+`fdn.messages.stand_ins` gives pydantic its parts of the type. A typed decoder sees neither the marks of unset fields
+(`fdn.values.unset_marks`) nor the aliases of a stored pydantic dataclass. Such input is decoded to plain values first,
+and then converted. All other input, and every other type, keeps msgspec's one pass.
 """
 
 import contextlib
 import functools
 import operator
-from collections.abc import Iterable
+import re
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 import msgspec
 import msgspec.inspect as kinds
 
-from fdn.messages.pydantic_models import is_model, load_marked, load_model
-from fdn.messages.type_descriptions import alias_paths, pydantic_fields, types_in
-from fdn.messages.validators import note_finding
+from fdn.messages.pydantic_models import BUILTINS, is_model, load_marked, load_model
+from fdn.messages.stand_ins import Rewriter
+from fdn.messages.type_descriptions import alias_paths, describe, types_in
 from fdn.values.unset_marks import copy_marks, may_have_marks
-from fdn.warnings.values import CONSTRAINT_SKIPPED
 
-__all__ = ("BUILTINS", "ModelDecoder")
+__all__ = ("ModelDecoder",)
 
-# `msgspec.convert` must not accept text for these types. It must accept text for a datetime without a time zone.
-BUILTINS: Final = (bytes, bytearray, memoryview)
+_TWO_PATHS: Final = re.compile(r" - at `\$([^`]*)` - at `\$([^`]*)`$")
 
 
 class ModelDecoder:
-    """Wraps a msgspec decoder.
+    """Wraps a msgspec decoder. `checks` and `may_note` are those of `fdn.messages.payloads.decoder_of`.
+
+    Args:
+        completion_of: Returns the function that completes the decoded values of a type, or None.
 
     Attributes:
-        is_needed: Whether the type has a model, or a pydantic dataclass with rules for its keys.
+        type: The type with its stand-ins, which msgspec decodes.
+        has_models: Whether pydantic decodes a part of the type.
+        is_needed: Whether the type has such a part, or a pydantic dataclass with aliases.
     """
 
-    def __init__(self, decoder: Any, description: kinds.Type) -> None:
-        self._decoder = decoder
-        self._description = description
-        # By the `id` of a pydantic dataclass's type: its aliases, and its only keys if it forbids others.
-        self._aliases = {id(it): paths for it in types_in(description) if (paths := alias_paths(it))}
-        self._closed = {id(it): keys for it in types_in(description) if (keys := _only_keys(it))}
-        self._reads_keys = bool(self._aliases or self._closed)
-        self.has_models = any(is_model(getattr(it, "cls", None)) for it in types_in(description))
-        self.is_needed = self.has_models or self._reads_keys
+    def __init__(
+        self, decoder: Any, completion_of: Callable[[Any], Any], checks: bool, may_note: Callable[[], bool]
+    ) -> None:
+        self._completion_of = completion_of
+        self._is_json = isinstance(decoder, msgspec.json.Decoder)
+        self._options: dict[str, Any] = {"str_keys": True} if self._is_json else {"builtin_types": BUILTINS}
+        self._options["dec_hook"] = load_marked if decoder.dec_hook is load_model else decoder.dec_hook
+        self.type = Rewriter(self._converter_of, checks, may_note).for_msgspec(decoder.type)
+        hooks = {key: getattr(decoder, key) for key in ("dec_hook", "ext_hook") if hasattr(decoder, key)}
+        self._decoder = type(decoder)(self.type, **hooks)
+        self._description = describe(decoder.type)
+        types = [*types_in(self._description)]
+        # By the `id` of a pydantic dataclass's type. In new input, pydantic reads the aliases.
+        self._aliases = {} if checks else {id(it): paths for it in types if (paths := alias_paths(it))}
+        self.has_models = self.type is not decoder.type or any(is_model(getattr(it, "cls", None)) for it in types)
+        self.is_needed = self.has_models or bool(self._aliases)
 
     def decode(self, data: Any) -> Any:
-        decoder = self._decoder
-        if not (self._reads_keys or may_have_marks(data)):
-            return decoder.decode(data)
-        if isinstance(decoder, msgspec.json.Decoder):
-            plain = msgspec.json.decode(data)
-            return decoder.decode(msgspec.json.encode(plain) if self.prepare(b"", plain) else data)
-        plain = msgspec.msgpack.decode(data, ext_hook=decoder.ext_hook)
-        is_renamed = self.prepare(data, plain)
-        hook = load_marked if decoder.dec_hook is load_model else decoder.dec_hook
+        if self._aliases or may_have_marks(data):
+            if self._is_json:
+                plain = msgspec.json.decode(data)
+                data = msgspec.json.encode(plain) if self.prepare(b"", plain) else data
+            else:
+                plain = msgspec.msgpack.decode(data, ext_hook=self._decoder.ext_hook)
+                is_renamed = self.prepare(data, plain)
+                try:
+                    return self.convert(plain)
+                except ValueError:  # the typed decoder also accepts `msgspec.Raw`, and provides the error message
+                    if is_renamed:
+                        raise
         try:
-            return msgspec.convert(plain, decoder.type, builtin_types=BUILTINS, dec_hook=hook)
-        except ValueError:
-            if is_renamed:
-                raise
-        return decoder.decode(data)  # the typed decoder also accepts `msgspec.Raw`, and provides the error message
+            return self._decoder.decode(data)
+        except msgspec.ValidationError as error:
+            raise _with_one_path(error) from error.__cause__
 
     def prepare(self, packed: Any, plain: Any) -> bool:
         """Give a plain value its marks, and its fields' own names. Return whether it had an alias."""
         if self.has_models and may_have_marks(packed):
             copy_marks(packed, plain)
-        return self._reads_keys and self._rename(self._description, plain) > 0
+        return bool(self._aliases) and self._rename(self._description, plain) > 0
+
+    def convert(self, plain: Any) -> Any:
+        """Convert a prepared value to the type."""
+        try:
+            return msgspec.convert(plain, self.type, **self._options)
+        except msgspec.ValidationError as error:
+            raise _with_one_path(error) from error.__cause__
+
+    def _converter_of(self, kind: Any) -> Callable[[Any], Any]:
+        completion = functools.cache(lambda: self._completion_of(kind))  # late, because `kind` may be unfinished
+
+        def convert(plain: Any) -> Any:
+            try:
+                value = msgspec.convert(plain, kind, **self._options)
+            except msgspec.ValidationError as error:  # msgspec adds the outer path only to another class of error
+                raise ValueError(str(_with_one_path(error))) from None
+            return complete(value) if (complete := completion()) else value
+
+        return convert
 
     def _rename(self, kind: Any, value: Any) -> int:
         """Copy the value of each alias to its field's name, unless that name is present. Return their number."""
         if type(value) not in (dict, list):
             return 0
         count = 0
-        if id(kind) in self._closed and type(value) is dict and not value.keys() <= self._closed[id(kind)]:
-            note_finding(CONSTRAINT_SKIPPED, f'{kind.cls.__name__} ignores an unknown field, despite extra="forbid"')
         for name, path in self._aliases.get(id(kind), ()):
             if type(value) is dict and name not in value:
                 with contextlib.suppress(LookupError, TypeError):
@@ -81,11 +110,9 @@ class ModelDecoder:
         return count + sum(self._rename(inner, item) for inner, item in _parts(kind, value))
 
 
-def _only_keys(kind: Any) -> set[Any]:
-    """Return the keys of a pydantic dataclass that forbids all others. Return an empty set for any other type."""
-    if (fields := pydantic_fields(kind)) and getattr(kind.cls, "__pydantic_config__", {}).get("extra") == "forbid":
-        return {*fields, *(path[0] for _, path in alias_paths(kind))}
-    return set()
+def _with_one_path(error: msgspec.ValidationError) -> msgspec.ValidationError:
+    """Join the path within a stand-in to the path of that stand-in."""
+    return msgspec.ValidationError(_TWO_PATHS.sub(r" - at `$\2\1`", str(error)))
 
 
 def _parts(kind: Any, value: Any) -> Iterable[tuple[kinds.Type, Any]]:

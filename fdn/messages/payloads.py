@@ -25,7 +25,7 @@ from fdn.transports.parcel import ATTACHED_BYTES_MIN, Body, Parcel
 from fdn.transports.wire.envelope import NIL, Envelope
 from fdn.values.argument_notes import Arguments
 from fdn.values.imported_modules import clear_after_autoreload
-from fdn.values.type_notes import with_note
+from fdn.values.type_notes import always_note, with_note
 
 __all__ = (
     "DECODE_ERRORS",
@@ -37,6 +37,7 @@ __all__ = (
     "encode",
     "encode_inline",
     "encode_value",
+    "event_decoder",
     "is_async_handler",
     "open_parcel",
     "packed_value",
@@ -227,12 +228,16 @@ def open_parcel(parcel: Parcel, decoder: "msgspec.msgpack.Decoder[Any]") -> Any:
         raise ValueError(str(error)) from error
 
 
-def decoder_of(kind: Any, *, checks: bool = False, selects: bool = False) -> "msgspec.msgpack.Decoder[Any]":
+def decoder_of(
+    kind: Any, *, checks: bool = False, selects: bool = False, may_note: Callable[[], bool] = always_note
+) -> "msgspec.msgpack.Decoder[Any]":
     """Return a decoder for payloads of this type.
 
     Args:
-        checks: Whether to add pydantic's constraints outside a model, for new input.
+        checks: Whether the payloads are new input, to which pydantic's metadata and dataclasses apply.
         selects: Whether the type may drop the fields of a subclass, as a subscriber's annotation does.
+        may_note: Returns whether senders write notes. If not, a map with each field of a pydantic dataclass counts as
+            an instance that its sender has validated.
 
     Raises:
         TypeError: The type cannot be decoded.
@@ -242,12 +247,12 @@ def decoder_of(kind: Any, *, checks: bool = False, selects: bool = False) -> "ms
     decoder = msgspec.msgpack.Decoder(decodable(kind), ext_hook=on_ext, dec_hook=load_model)
     if kind is msgspec.Raw:
         return decoder
-    inner = completing(decoder, checks=checks, reads_json_forms=True)
+    inner = completing(decoder, checks=checks, may_note=may_note, reads_json_forms=True)
     part_decoder = functools.partial(_part_decoder, checks=checks, selects=selects)
     return TypedDecoder(kind, inner, PLAIN, part_decoder, selects)  # type: ignore[return-value]
 
 
-def _part_decoder(kind: Any, **options: bool) -> "msgspec.msgpack.Decoder[Any]":
+def _part_decoder(kind: Any, **options: Any) -> "msgspec.msgpack.Decoder[Any]":
     try:
         return _cached_decoder(kind, **options)
     except TypeError:  # its metadata is not hashable
@@ -255,13 +260,15 @@ def _part_decoder(kind: Any, **options: bool) -> "msgspec.msgpack.Decoder[Any]":
 
 
 @functools.lru_cache(maxsize=1024)
-def _cached_decoder(kind: Any, **options: bool) -> "msgspec.msgpack.Decoder[Any]":
+def _cached_decoder(kind: Any, **options: Any) -> "msgspec.msgpack.Decoder[Any]":
     clear_after_autoreload(_cached_decoder)
     return decoder_of(kind, **options)
 
 
 @functools.lru_cache(maxsize=1024)
-def decoder_for(returns: Any, *, checks: bool = False, selects: bool = False) -> "msgspec.msgpack.Decoder[Any]":
+def decoder_for(
+    returns: Any, *, checks: bool = False, selects: bool = False, may_note: Callable[[], bool] = always_note
+) -> "msgspec.msgpack.Decoder[Any]":
     """Return the cached decoder for the type that a caller passes as `returns=`.
 
     Raises:
@@ -271,16 +278,18 @@ def decoder_for(returns: Any, *, checks: bool = False, selects: bool = False) ->
     try:
         if (foreign := undecodable_class(returns)) is not None:
             raise TypeError(f"fdn cannot decode the class {foreign.__qualname__}")
-        return decoder_of(returns, checks=checks, selects=selects)
+        return decoder_of(returns, checks=checks, selects=selects, may_note=may_note)
     except TypeError as error:
         raise BadRequest(f"returns={returns!r}: {error}", hint=HINT) from error
 
 
+def event_decoder(kind: Any, may_note: Callable[[], bool]) -> "msgspec.msgpack.Decoder[Any]":
+    """Do `decoder_for` for the `payload=` of a live subscription, without a cache that would keep `may_note` alive."""
+    return decoder_for.__wrapped__(kind, checks=True, selects=True, may_note=may_note)
+
+
 def validation_error(error: Exception) -> BadRequest:
     """Convert a payload's decoding error into the error for its sender."""
-    # a warning that `strict` has turned into a refusal
-    if isinstance(refusal := error.__cause__, BadRequest) and "warning" in refusal.facts:
-        return refusal
     # msgspec names every extension of MessagePack `ext`.
     reason = str(error).replace("got `ext`", "got a numpy array, a blob or another extension")
     advice = "" if reason == str(error) else "; send array.tolist(), or annotate numpy.ndarray"

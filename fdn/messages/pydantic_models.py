@@ -9,6 +9,8 @@ an annotation, so that msgspec passes the value to `load_model`.
 """
 
 import contextlib
+import dataclasses
+import enum
 import functools
 import importlib
 import itertools
@@ -34,22 +36,29 @@ from fdn.values.redaction import redacted
 from fdn.values.unset_marks import SCALARS, UnsetKey
 
 __all__ = (
+    "BUILTINS",
     "adapter_of",
     "decodable",
     "dump_model",
     "is_model",
     "is_path",
+    "is_pydantic_class",
+    "is_pydantic_dataclass",
+    "is_pydantic_metadata",
     "load_marked",
     "load_model",
     "load_stored",
+    "loaded_by",
     "model_dump",
     "reads_own_aliases",
     "reveal_secrets",
+    "runs_functions",
     "schemas_in",
     "stand_in_for",
-    "validator_of",
 )
 
+# `msgspec.convert` must not accept text for these types. It must accept text for a datetime without a time zone.
+BUILTINS: Final = (bytes, bytearray, memoryview)
 _ERRORS_SHOWN: Final = 3
 # A strict model raises these errors for the text or list that stands for a UUID, a date, an Enum or a set on the wire.
 _WIRE_FORMS: Final = (
@@ -69,18 +78,42 @@ class _StandIn(metaclass=_AcceptsAll):
     """Stands in for a type that pydantic can decode and msgspec cannot, such as a union of models."""
 
     original: ClassVar[Any]
-    may_have_bounds: ClassVar[bool]  # false for a leaf of an outline; see `fdn.messages.meta_bounds`
+
+
+class _Loaded(metaclass=_AcceptsAll):
+    """Stands in for a type whose plain values a function converts; see `fdn.messages.stand_ins`."""
+
+    load: ClassVar[Callable[[Any], Any]]
 
 
 def is_model(kind: object) -> bool:
     """Return whether `kind` is a class that pydantic validates."""
-    base = getattr(sys.modules.get("pydantic.main"), "BaseModel", None)
-    return base is not None and isinstance(kind, type) and issubclass(kind, base | _StandIn)
+    base = getattr(sys.modules.get("pydantic.main"), "BaseModel", _StandIn)
+    return isinstance(kind, type) and issubclass(kind, (base, _StandIn))
+
+
+def is_pydantic_class(kind: Any) -> bool:
+    """Return whether `kind` is a class for single values that only pydantic decodes, such as `HttpUrl`."""
+    cls = typing.get_origin(kind) or kind
+    if not (isinstance(cls, type) and hasattr(cls, "__get_pydantic_core_schema__")) or is_model(cls):
+        return False
+    return not (issubclass(cls, enum.Enum | msgspec.Struct) or dataclasses.is_dataclass(cls))
+
+
+def is_pydantic_dataclass(cls: Any) -> bool:
+    """Return whether pydantic validates the constructor's arguments of a dataclass."""
+    return isinstance(cls, type) and dataclasses.is_dataclass(cls) and "__pydantic_validator__" in vars(cls)
+
+
+def is_pydantic_metadata(metadata: Any) -> bool:
+    """Return whether an item of `Annotated` is meant for pydantic."""
+    families = {it.__module__.partition(".")[0] for it in type(metadata).__mro__}
+    return bool(families & {"pydantic", "annotated_types"}) or hasattr(metadata, "__get_pydantic_core_schema__")
 
 
 def decodable(kind: Any) -> Any:
     """Return the type to give msgspec for the annotation `kind`."""
-    if "pydantic.main" not in sys.modules or isinstance(kind, type) or not _names_model(kind):
+    if "pydantic" not in sys.modules or not _names_pydantic(kind):
         return kind
     try:
         msgspec.inspect.type_info(kind)
@@ -91,9 +124,14 @@ def decodable(kind: Any) -> Any:
     return kind
 
 
-def stand_in_for(kind: Any, *, may_have_bounds: bool = True) -> Any:
+def stand_in_for(kind: Any) -> Any:
     """Return a class that makes pydantic validate and describe the annotation `kind`."""
-    return _AcceptsAll("model", (_StandIn,), {"original": kind, "may_have_bounds": may_have_bounds})
+    return _AcceptsAll("model", (_StandIn,), {"original": kind})
+
+
+def loaded_by(load: Callable[[Any], Any]) -> Any:
+    """Return a class whose plain values msgspec passes to `load`, which may raise `ValueError`."""
+    return _AcceptsAll("value", (_Loaded,), {"load": staticmethod(load)})
 
 
 def dump_model(model: Any, *, for_json: bool = False) -> Any:
@@ -126,9 +164,11 @@ def load_model(kind: Any, value: Any) -> Any:
     Raises:
         ValueError: The model refuses the value.
     """
-    if not is_model(kind):
-        return kind(value) if type(value) is str and is_path(kind) else value
-    return _model_validator(kind)(value)
+    if is_model(kind):
+        return _model_validator(kind)(value)
+    if type(kind) is _AcceptsAll:
+        return kind.load(value)  # type: ignore[attr-defined]
+    return kind(value) if type(value) is str and is_path(kind) else value
 
 
 def load_marked(kind: Any, value: Any) -> Any:
@@ -148,6 +188,8 @@ def load_stored(kind: Any, value: Any) -> Any:
     try:
         return load_marked(kind, value)
     except ValueError:
+        if not is_model(kind):
+            raise
         # The predicate treats every key as marked unset.
         return load_model(kind, without_defaults(_annotation_of(kind), value, lambda key: True))
 
@@ -173,7 +215,7 @@ def adapter_of(annotation: Any) -> Any:
         raise TypeError(str(error).partition("\n")[0]) from error
 
 
-def validator_of(annotation: Any, *, reads_marks: bool = False) -> Callable[[Any], Any]:
+def _validator_of(annotation: Any, *, reads_marks: bool = False) -> Callable[[Any], Any]:
     """Return the function by which pydantic validates a value. It raises `ValueError` with the place and the reason.
 
     With `reads_marks`, a model's own validators see the `model_fields_set` of its sender.
@@ -207,13 +249,15 @@ def validator_of(annotation: Any, *, reads_marks: bool = False) -> Callable[[Any
                 # Every error is about a wire form, so a strict model gets a second, lax validation.
                 return run(value, strict=False)
         except invalid as error:
-            title = "value" if "function-" in error.title else error.title  # pydantic lists the validators there
-            faults = [
-                f"{'.'.join(map(str, (title, *each['loc'])))}: {each['msg']}" for each in error.errors()[:_ERRORS_SHOWN]
-            ]
+            title = error.title if error.title.isidentifier() else "value"
+            faults = []
+            for each in error.errors()[:_ERRORS_SHOWN]:
+                # pydantic names a union's member by its validators.
+                steps = (it for it in map(str, each["loc"]) if not it.startswith(("function-", "constrained-")))
+                faults.append(f"{'.'.join((title, *steps))}: {each['msg']}")
             raise ValueError("; ".join(faults)) from error
         except Exception as error:  # from a validator; it must fail this message only
-            name = getattr(annotation, "__name__", "model")
+            name = annotation.__name__ if isinstance(annotation, type) else "the value"
             raise ValueError(f"a validator of {name} raised {redacted(repr(error))}") from error
 
     return validate
@@ -252,7 +296,7 @@ def _by_names_if_sent_so(run: Any, signs: list[tuple[str, set[str]]], value: Any
 
 @functools.lru_cache(maxsize=1024)
 def _model_validator(kind: Any, *, reads_marks: bool = False) -> Callable[[Any], Any]:
-    validate = validator_of(_annotation_of(kind), reads_marks=reads_marks)
+    validate = _validator_of(_annotation_of(kind), reads_marks=reads_marks)
     if not getattr(kind, "model_config", {}).get("table"):
         return validate
 
@@ -281,6 +325,12 @@ def reads_own_aliases(core_schema: Any) -> bool:
         if isinstance(written, str) and written != read and not (isinstance(read, list) and [written] in read):
             return False
     return True
+
+
+def runs_functions(core_schema: Any) -> bool:
+    """Return whether a core schema calls a validator, or another hook that may change a value."""
+    kinds = ((it.get("type"), it.get("post_init")) for it in schemas_in(core_schema))
+    return any(isinstance(kind, str) and (kind.startswith("function-") or has_hook) for kind, has_hook in kinds)
 
 
 def schemas_in(core_schema: Any) -> Iterator[Mapping[str, Any]]:
@@ -336,6 +386,8 @@ def _marked(dump: dict[Any, Any], model: Any) -> dict[Any, Any]:
     return found
 
 
-def _names_model(kind: Any) -> bool:
+def _names_pydantic(kind: Any) -> bool:
+    if is_model(kind) or is_pydantic_class(kind) or is_pydantic_dataclass(typing.get_origin(kind) or kind):
+        return True
     # `__value__` is the target of a `type` alias.
-    return is_model(kind) or any(map(_names_model, typing.get_args(getattr(kind, "__value__", kind))))
+    return any(map(_names_pydantic, typing.get_args(getattr(kind, "__value__", kind))))

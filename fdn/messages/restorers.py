@@ -17,6 +17,7 @@ import msgspec
 
 from fdn.messages.encoding import encode_inline
 from fdn.messages.expectations import ANYTHING, Expectation, class_of, fields_of, has_post_init
+from fdn.messages.pydantic_models import is_pydantic_dataclass
 from fdn.messages.value_notes import Unfit
 from fdn.values.type_notes import SHARED_NOTE_BYTES_MAX, Note, NoteKind, TextKind, read_note
 
@@ -41,7 +42,7 @@ _MALFORMED: Final = (TypeError, LookupError, AttributeError, ArithmeticError)  #
 
 
 class _Context(NamedTuple):
-    convert: Callable[[Any, Any], Any]
+    convert: Callable[..., Any]
     selects: bool
 
 
@@ -131,6 +132,10 @@ def _restorer(note: Note, expected: Expectation, context: _Context) -> Restorer 
             return _entries_restorer(*details, expected, context)  # type: ignore[call-arg]
         case NoteKind.SUBCLASS if not context.selects:
             _refuse_base(details[0], expected)
+        case NoteKind.CONSTRUCTED:
+            dataclasses = [it for it in expected.members if is_pydantic_dataclass(class_of(it))]
+            if named := [it for name in details for it in dataclasses if class_of(it).__name__ == name]:
+                return _constructed_restorer(named[0], inner_note, expected, context)
     inner = _restorer(inner_note, expected, context)
     outer: Restorer | None = None
     if kind in _SETS and _is_left_open(_SETS[kind], expected):
@@ -260,6 +265,26 @@ def _refuse_base(added: tuple[Any, ...], expected: Expectation) -> None:
             f"a subclass would arrive as {base}, without its fields {', '.join(map(str, added)):.200}",
             f"name the subclass in the annotation, or send a {base}",
         )
+
+
+def _constructed_restorer(member: Any, note: Note, expected: Expectation, context: _Context) -> Restorer:
+    """Build a pydantic dataclass from the fields that its sender has validated, without any hook."""
+    from fdn.messages.stand_ins import assembled  # imported late: many programs lack pydantic
+
+    context = context._replace(convert=functools.partial(context.convert, checks=False))
+    inner = _restorer(note[1] if note and note[0] == NoteKind.FINISHED else note, expected, context)
+    cls, fields = class_of(member), fields_of(member)
+    required = {name for name, it in cls.__pydantic_fields__.items() if it.is_required()}
+
+    def restore(plain: Any) -> Any:
+        plain = inner(plain) if inner else plain
+        is_closed = cls.__pydantic_config__.get("extra") == "forbid"
+        if required - plain.keys() or (is_closed and plain.keys() - cls.__pydantic_fields__.keys()):
+            return plain  # the sender has another version of the class, so pydantic decides
+        values = {it.name: context.convert(plain[it.name], it.annotation) for it in fields if it.name in plain}
+        return assembled(cls, values, runs_hook=False)
+
+    return restore
 
 
 def _with_sent_fields(expected: Expectation, context: _Context, plain: Any) -> Any:

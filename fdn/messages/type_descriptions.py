@@ -1,4 +1,4 @@
-"""The one description of an annotation, from which validation, JSON Schema, the gateway and the stubs are derived.
+"""The one description of an annotation, from which JSON Schema, the gateway and the stubs are derived.
 
 A description is the tree of `msgspec.inspect`. That tree omits pydantic's constraints, so `describe` adds them.
 A pydantic model is a leaf, because pydantic validates and describes it.
@@ -16,7 +16,7 @@ from typing import Annotated, Any, Final
 import msgspec
 import msgspec.inspect as kinds
 
-from fdn.messages.pydantic_models import decodable
+from fdn.messages.pydantic_models import decodable, is_pydantic_dataclass, is_pydantic_metadata
 from fdn.values import annotations
 from fdn.values.imported_modules import imported
 
@@ -39,9 +39,6 @@ _WRAPPERS: Final = ("Required", "NotRequired", "ReadOnly", "Final")  # of `typin
 # Names of pydantic's classes. A constraint that follows a converter describes its result, and not the input.
 _CONSTRAINTS: Final = frozenset({"BaseMetadata", "UuidVersion"})
 _CONVERTERS: Final = frozenset({"AfterValidator", "PlainValidator", "WrapValidator"})
-_PREPARERS: Final = frozenset({"BeforeValidator", "WrapValidator"})  # they get the value before the constraints do
-_VALIDATORS: Final = _CONVERTERS | _PREPARERS
-_REPLACERS: Final = frozenset({"PlainValidator", "SkipValidation"})  # pydantic ignores the type under them
 # The class of the decoded values, for each description that has no `cls` of its own.
 _CLASSES: Final[dict[type, type]] = {
     kinds.BoolType: bool,
@@ -70,27 +67,16 @@ class Constrained(kinds.Metadata, kw_only=True):
 
     Attributes:
         annotation: The bare type.
-        metadata: The constraints.
-        lenient: The whole annotation, if its metadata can let a value pass that breaks a constraint; else None.
-        validators: The validators with all constraints, in their order; empty if there is no validator.
+        metadata: All of pydantic's items.
     """
 
     annotation: Any
     metadata: tuple[Any, ...]
-    lenient: Any = None
-    validators: tuple[Any, ...] = ()
 
-    def __post_init__(self) -> None:
-        names = {(it if isinstance(it, type) else type(it)).__name__ for it in self.metadata}
-        # `metadata` arrives with all of pydantic's items, and is reduced to the constraints at the end.
-        if names & _REPLACERS:
-            self.lenient = Annotated[(Any, *self.metadata)]
-        elif names & _PREPARERS:
-            self.lenient = Annotated[(self.annotation, *self.metadata)]
-        if names & _VALIDATORS and "SkipValidation" not in names:
-            parts = ([it] if type(it).__name__ in _VALIDATORS else _constraints_in([it]) for it in self.metadata)
-            self.validators = tuple(it for part in parts for it in part)
-        self.metadata = tuple(_constraints_in(self.metadata))
+    @property
+    def constraints(self) -> tuple[Any, ...]:
+        """The constraints and descriptions of the input."""
+        return tuple(_constraints_in(self.metadata))
 
 
 def describe(annotation: Any) -> kinds.Type:
@@ -133,10 +119,8 @@ def classes_of(kind: Any) -> list[Any]:
 
 def pydantic_fields(kind: kinds.Type) -> Mapping[str, Any] | None:
     """Return the `FieldInfo` of each field of a pydantic dataclass, or None for any other type."""
-    if not isinstance(kind, kinds.DataclassType):
-        return None
-    own = vars(typing.get_origin(kind.cls) or kind.cls)
-    return own.get("__pydantic_fields__") if "__pydantic_validator__" in own else None
+    cls = classes_of(kind)[0] if isinstance(kind, kinds.DataclassType) else None
+    return cls.__pydantic_fields__ if is_pydantic_dataclass(cls) else None  # type: ignore[union-attr]
 
 
 def alias_paths(kind: kinds.Type) -> list[tuple[str, list[Any]]]:
@@ -221,11 +205,6 @@ def _is_converted(cls: Any, name: str, metadata: Iterable[Any]) -> bool:
     )
 
 
-def _is_for_pydantic(metadata: Any) -> bool:
-    families = {it.__module__.partition(".")[0] for it in type(metadata).__mro__}
-    return bool(families & {"pydantic", "annotated_types"}) or hasattr(metadata, "__get_pydantic_core_schema__")
-
-
 def _constraints_in(metadata: Iterable[Any]) -> Iterator[Any]:
     """Yield the constraints and descriptions. Omit validators and encodings, and `Strict`, which msgspec has met."""
     waiting = [*metadata]
@@ -244,7 +223,7 @@ def _constraints_in(metadata: Iterable[Any]) -> Iterator[Any]:
             yield part
 
 
-def unwrapped(annotation: Any, is_wanted: Callable[[Any], bool] = _is_for_pydantic) -> tuple[Any, tuple[Any, ...]]:
+def unwrapped(annotation: Any, is_wanted: Callable[[Any], bool] = is_pydantic_metadata) -> tuple[Any, tuple[Any, ...]]:
     """Return an annotation without `Annotated`, `NewType` and the like, and the wanted part of its metadata."""
     metadata: tuple[Any, ...] = ()
     while True:

@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from fdn.messages.expectations import expectation_of
-from fdn.messages.model_decoder import BUILTINS
-from fdn.messages.pydantic_models import load_marked
+from fdn.messages.pydantic_models import BUILTINS, load_marked
 from fdn.values.type_notes import (
     EXT_NOTED,
     Note,
@@ -42,9 +41,7 @@ class TypedDecoder:
         selects: Whether the annotation may drop the fields of a subclass.
     """
 
-    def __init__(
-        self, annotation: Any, inner: Any, plain: Any, decoder_of: Callable[[Any], Any], selects: bool
-    ) -> None:
+    def __init__(self, annotation: Any, inner: Any, plain: Any, decoder_of: Callable[..., Any], selects: bool) -> None:
         vars(self).update({key: it for key, it in getattr(inner, "__dict__", {}).items() if key != "decode"})
         self.type = inner.type
         self._annotation = annotation
@@ -95,7 +92,10 @@ class TypedDecoder:
             models.prepare(packed, plain)
         if restore is not None:
             plain = restore(plain)
-        value = msgspec.convert(plain, self.type, builtin_types=BUILTINS, dec_hook=load_marked)
+        if models is not None:
+            value = models.convert(plain)
+        else:
+            value = msgspec.convert(plain, self.type, builtin_types=BUILTINS, dec_hook=load_marked)
         complete = getattr(self, "complete", None)
         return value if complete is None else complete(value)
 
@@ -126,8 +126,8 @@ class TypedDecoder:
 
         return Reader(expectation_of(self._annotation), self._convert_part, self._selects)
 
-    def _convert_part(self, plain: Any, annotation: Any) -> Any:
-        return plain if annotation is Any else self._decoder_of(annotation).convert(plain)
+    def _convert_part(self, plain: Any, annotation: Any, **options: bool) -> Any:
+        return plain if annotation is Any else self._decoder_of(annotation, **options).convert(plain)
 
 
 class _Noted(NamedTuple):

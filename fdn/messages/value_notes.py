@@ -25,7 +25,7 @@ from fdn.messages.expectations import (
     has_post_init,
     is_record,
 )
-from fdn.messages.pydantic_models import is_model, model_dump
+from fdn.messages.pydantic_models import is_model, is_pydantic_dataclass, model_dump
 from fdn.values.arrays import plain_scalar
 from fdn.values.imported_modules import clear_after_autoreload
 from fdn.values.type_notes import Note, NoteKind, TextKind
@@ -117,6 +117,8 @@ def describer_of(cls: Any, is_open: bool) -> _Describer | None:
         return lambda value, expected: _note_of(plain_scalar(value), ANYTHING)
     if issubclass(cls, datetime.datetime):
         return _describe_datetime
+    if hasattr(cls, "get_secret_value"):
+        return lambda value, expected: TextKind.SECRET
     text = next((note for base, note in _TEXTS.items() if issubclass(cls, base)), None)
     return (lambda value, expected: text) if text else None
 
@@ -197,8 +199,10 @@ def _record_describer(cls: Any, is_open: bool) -> _Describer | None:
     inspected = [(name, place, inner) for name, (place, inner) in fields.items() if not inner.is_plain]
     own_class, added = class_of(cls), _added_places(cls)
     is_finished = has_post_init(cls)
+    # The receiver must not run the validators of a pydantic dataclass on their own results.
+    validated = [it.__name__ for it in cls.__mro__ if is_pydantic_dataclass(it)] if is_pydantic_dataclass(cls) else []
     describe_model = _model_describer(cls, bool(inspected)) if is_model(cls) else None
-    if is_open and not (inspected or added or is_finished or describe_model):
+    if is_open and not (inspected or added or is_finished or validated or describe_model):
         return None
 
     def describe(record: Any, expected: Expectation) -> Note:
@@ -217,7 +221,8 @@ def _record_describer(cls: Any, is_open: bool) -> _Describer | None:
         note = describe_model(record, expected) if describe_model else _PLACES + notes if notes else None
         if added and not is_named:
             note = NoteKind.SUBCLASS, note, added
-        return (NoteKind.FINISHED, note) if is_finished else note
+        note = (NoteKind.FINISHED, note) if is_finished else note
+        return (NoteKind.CONSTRUCTED, note, *validated) if validated else note
 
     return describe
 

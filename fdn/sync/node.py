@@ -34,7 +34,7 @@ from fdn.events.handler_options import (
 )
 from fdn.handlers.thread_construction import blocks_loop
 from fdn.messages.blob import Blob, Progress
-from fdn.messages.payloads import decode, decoder_for, encode_value, wire_size
+from fdn.messages.payloads import decode, encode_value, event_decoder, wire_size
 from fdn.messages.retries_argument import subscription_retries
 from fdn.parts import resolve
 from fdn.registry.check import CheckSpec
@@ -311,9 +311,12 @@ class Node(BlockingNodeVerbs):
         check_latest(latest, is_durable=bool(durable))
         handler = limited_handler(pattern, handler, handler_timeout, max(1, concurrency))
         is_durable, node = bool(durable) or since is not None or backoff is not None, self._node
+        may_note = lambda: node._kernel.identity.may_note()  # noqa: E731  # the node may not have started
         bound = None
         if handler is not None and has_annotations(handler):
-            bound = annotated_handler(pattern, handler, payload, lambda: (node.name, node.node_id), is_durable, None)
+            bound = annotated_handler(
+                pattern, handler, payload, lambda: (node.name, node.node_id), is_durable, None, may_note
+            )
         if is_durable and bound is not None:
             handler, payload = bound.for_stored_events()
         options: dict[str, Any] = {"payload": payload, "queue": queue, "policy": policy, "queue_max": queue_max}
@@ -336,7 +339,7 @@ class Node(BlockingNodeVerbs):
             return NodeSubscription(self, subscription, handler, **concurrency_options)
         if bound is None:
             kind: Any = Any if payload is None else payload
-            decode_body: Callable[[Any], Any] = functools.partial(decode, decoder=decoder_for(kind, selects=True))
+            decode_body: Callable[[Any], Any] = functools.partial(decode, decoder=event_decoder(kind, may_note))
         else:
             handler, decode_body = bound, bound.decode
             concurrency_options["ordered_by"] = bound.key_of(ordered_by, pattern, node._warnings.warn)

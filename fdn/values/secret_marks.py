@@ -2,14 +2,15 @@
 
 A secret travels with its value, because its receiver needs it. The gateway and the displays must hide it, although they
 lack the model's class. So a secret has the format str 32 or bin 32, which encoders otherwise use only from 64 KiB on.
-`fdn.values.unset_marks` gives the same format to keys and to outermost values, so these are never secrets.
+`fdn.values.unset_marks` gives the same format to keys and to outermost values, so an outermost secret needs a note.
 """
 
 from typing import Any, Final
 
 import msgspec
 
-from fdn.values.type_notes import may_have_notes, without_notes
+from fdn.values.tokens import sized_tokens
+from fdn.values.type_notes import NoteKind, TextKind, is_noted, may_have_notes, split_note, without_notes
 from fdn.values.unset_marks import TEXT_MARK
 
 __all__ = ("MASK", "masked", "with_secret_marks")
@@ -44,7 +45,7 @@ def masked(packed: Any, depth: int = 0) -> Any:
         ValueError: The value has a mark, and is invalid.
     """
     if may_have_notes(packed):
-        packed = without_notes(packed)
+        packed = without_notes(_without_noted_secrets(bytes(packed)))
     if not TEXT_MARK.search(packed):
         return packed
     import msgpack
@@ -77,3 +78,14 @@ def masked(packed: Any, depth: int = 0) -> Any:
     except (IndexError, msgpack.UnpackException) as error:
         raise ValueError("the value is not valid MessagePack") from error
     return b"".join((*parts, data[done:]))
+
+
+def _without_noted_secrets(packed: bytes) -> bytes:
+    parts: list[bytes] = []
+    done = 0
+    for start, end in sized_tokens(memoryview(packed)):
+        match is_noted(packed, start, end) and split_note(packed[start:end])[0]:
+            case TextKind.SECRET | (NoteKind.VALIDATED, TextKind.SECRET, _):
+                parts += packed[done:start], msgspec.msgpack.encode(MASK)
+                done = end
+    return b"".join((*parts, packed[done:]))

@@ -25,6 +25,7 @@ __all__ = (
     "always_note",
     "is_noted",
     "may_have_notes",
+    "never_note",
     "plain_spans",
     "read_note",
     "split_note",
@@ -58,6 +59,7 @@ class TextKind:
     PATH: Final = 7
     POSIX_PATH: Final = 8
     WINDOWS_PATH: Final = 9
+    SECRET: Final = 10  # for displays, because an outermost token cannot show the mark of a secret
 
 
 class NoteKind:
@@ -73,6 +75,13 @@ class NoteKind:
     SUBCLASS: Final = 23  # (kind, the record's note, the places of the fields that its class adds to its base)
     UNFIT: Final = 24  # (kind, None, the reason): no Python reader gets this result equal
     ARGUMENTS: Final = 25  # (kind, the payload's note, its form, the names of parameters): see `argument_notes`
+    VALIDATED: Final = 26  # (kind, the value's note, the outcome); see `fdn.messages.validated_input`
+    CONSTRUCTED: Final = 27  # (kind, the note of a pydantic dataclass, the names of its classes): it is validated
+
+
+def never_note() -> bool:
+    """The gate of a cluster whose upgrade is not confirmed."""
+    return False
 
 
 def always_note() -> bool:

@@ -20,7 +20,7 @@ from fdn.handlers.pool_options import subscription_pool_limits
 from fdn.messages.binding import signature_of
 from fdn.messages.interceptors import Outgoing, compose_one_way, compose_send
 from fdn.messages.observers import observed, observed_eagerly
-from fdn.messages.payloads import PLAIN, decoder_for
+from fdn.messages.payloads import PLAIN, decoder_for, event_decoder
 from fdn.messages.published import Published
 from fdn.messages.subject_matching import valid_event_id
 from fdn.runner.ownership import current_owner
@@ -364,7 +364,7 @@ class NodeEventMethods(PoolOwner):
                 ordered_by=ordered_by,
                 retries=0 if retries is None else retries,
                 latest=latest,
-                decoder=PLAIN if payload is None else decoder_for(payload, selects=True),  # type: ignore[arg-type]
+                decoder=PLAIN if payload is None else event_decoder(payload, self._kernel.identity.may_note),
             )
         note_on_node(self, f"the subscription to {pattern}", given_handler, subscription, lambda it: not it.closed)
         if (owner := current_owner()) is not None:

@@ -176,7 +176,7 @@ class NodeServiceMethods(NodeWorkerPoolMethods, NodeConfigMethods):
                 has_node=bound is not target,
                 sheds=True,
                 learns_run_times=is_users,
-                warnings=self._warnings if is_users else None,
+                may_note=self._kernel.identity.may_note,
                 timeout_s=timeout_s if pool is None else None,
             )
         )

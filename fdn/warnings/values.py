@@ -5,13 +5,11 @@ from typing import Final
 from fdn.warnings.kinds import WarningKind
 
 __all__ = (
-    "CONSTRAINT_SKIPPED",
     "MODEL_CHANGES",
     "OFFSET_LOST",
     "PUT_WITHOUT_VALUE",
     "TYPE_LOST",
     "UNSET_FIELDS_LOST",
-    "VALIDATOR_RESULT_UNUSED",
 )
 
 TYPE_LOST: Final = WarningKind(
@@ -38,18 +36,6 @@ MODEL_CHANGES: Final = WarningKind(
     remedy='annotate the field, use SecretStr instead of exclude=True, give a serializer when_used="json", '
     "and make validators and __post_init__ idempotent",
     is_refused=True,
-)
-VALIDATOR_RESULT_UNUSED: Final = WarningKind(
-    id="validator_result_unused",
-    harm="A pydantic validator or conversion outside a model would change new input. The function gets the sent value.",
-    remedy="move the annotation into a field of a pydantic.BaseModel, or send the converted value",
-    is_refused=True,
-)
-CONSTRAINT_SKIPPED: Final = WarningKind(
-    id="constraint_skipped",
-    harm="fdn cannot enforce a rule: `msgspec.Meta` in a model's field, the validators and options of a pydantic "
-    "dataclass, or pydantic's constraints on a signal or an update. The function gets the value.",
-    remedy="state the rule in a pydantic.BaseModel, with pydantic.Field or a validator",
 )
 PUT_WITHOUT_VALUE: Final = WarningKind(
     id="put_without_value",

@@ -16,12 +16,11 @@ import msgspec
 
 from fdn.errors import BadRequest, Denied, NotFound, to_wire
 from fdn.messages.payloads import decode, decoder_of, encode_value
-from fdn.messages.post_decode import with_validators
 from fdn.messages.pydantic_models import decodable
 from fdn.scopes.context import Context
-from fdn.scopes.scope_blocks import warn_in_process
 from fdn.values import annotations
 from fdn.values.imported_modules import after_autoreload
+from fdn.values.type_notes import always_note, never_note
 from fdn.workers.code_digest import digest_of
 from fdn.workers.pool_limits import cores
 from fdn.workers.pooled_handlers import PooledTarget
@@ -96,11 +95,11 @@ class MappedFunction:
         after_autoreload(self, lambda it, _: setattr(it, "__dict__", vars(again())))
 
     @functools.cached_property
-    def _decoder(self) -> Any:
+    def _decoder(self) -> Callable[[bool], Any]:
         kinds = {name: kind for name, kind, _ in self._fields}
-        return _chunk_decoder(list(kinds.values()), kinds)
+        return functools.cache(functools.partial(_chunk_decoder, list(kinds.values()), kinds))
 
-    def read(self, body: Any, context: Context) -> list[tuple[list[Any], dict[str, Any]]]:
+    def read(self, body: Any, context: Context, may_note: bool = True) -> list[tuple[list[Any], dict[str, Any]]]:
         """Return the positional and keyword arguments of each call of a request.
 
         Raises:
@@ -109,8 +108,8 @@ class MappedFunction:
         supplied = {name: context if it is Context else it for name, it in self._supplied.items()}
         try:
             if self._rest:
-                return self._read_variadic(body, supplied)
-            chunk = decode(body, self._decoder)
+                return self._read_variadic(body, supplied, may_note)
+            chunk = decode(body, self._decoder(may_note))
         except (BadRequest, TypeError) as error:
             # drop msgspec's path into the request, which means nothing to the caller
             raise self._arguments_error(str(error.__cause__ or error).partition(" - at `$.calls")[0]) from None
@@ -128,7 +127,9 @@ class MappedFunction:
     def _arguments_error(self, cause: str) -> BadRequest:
         return BadRequest(f"the arguments do not fit {self.subject}: {cause}", hint=f"it takes {self._signature}")
 
-    def _read_variadic(self, body: Any, supplied: dict[str, object]) -> list[tuple[list[Any], dict[str, Any]]]:
+    def _read_variadic(
+        self, body: Any, supplied: dict[str, object], may_note: bool
+    ) -> list[tuple[list[Any], dict[str, Any]]]:
         """Read the calls of a function with `*args` or `**kwargs`. A first pass counts and names their arguments."""
         given = self._signature.replace(
             parameters=[it for it in self._signature.parameters.values() if it.name not in supplied]
@@ -144,7 +145,7 @@ class MappedFunction:
         own = {name: kind for name, kind, _ in self._fields}
         calls = []
         for args, keywords in decode(
-            body, _chunk_decoder(positional, {it: own.get(it, kwargs_type) for it in names})
+            body, _chunk_decoder(positional, {it: own.get(it, kwargs_type) for it in names}, may_note)
         ).calls:
             by_name = zip(names, msgspec.structs.astuple(keywords), strict=True)
             bound = given.bind(
@@ -157,7 +158,7 @@ class MappedFunction:
         return calls
 
 
-def _chunk_decoder(positional: list[Any], named: dict[str, Any]) -> Any:
+def _chunk_decoder(positional: list[Any], named: dict[str, Any], may_note: bool) -> Any:
     """Return the decoder of calls whose arguments have these types, by position and by name. Each may be absent."""
 
     def fields(kinds: Iterable[Any]) -> list[tuple[str, Any, Any]]:
@@ -167,7 +168,7 @@ def _chunk_decoder(positional: list[Any], named: dict[str, Any]) -> Any:
     names = {f"f{at}": name for at, name in enumerate(named)}
     by_name = msgspec.defstruct("keywords", fields(named.values()), rename=names, forbid_unknown_fields=True)
     chunk = msgspec.defstruct("chunk", [("calls", list[tuple[by_position, by_name]])])  # type: ignore[valid-type]
-    return with_validators(decoder_of(chunk, checks=True), warn_in_process, "a mapped function")
+    return decoder_of(chunk, checks=True, may_note=always_note if may_note else never_note)
 
 
 class MapService:
@@ -202,7 +203,7 @@ class MapService:
             )
         if self._allows is not None and not self._allows(context.caller, "call", function.subject):
             raise Denied(f"{context.caller} may not call {function.subject!r}", hint="`fdn acl ls` lists permissions")
-        pool, calls = function.target.pool, function.read(body, context)
+        pool, calls = function.target.pool, function.read(body, context, self._may_note())
         results, errors, seconds = await function.target.run_chunk(function.method, calls) if calls else ([], {}, 0.0)
         # without a pool, the function is an `async def` that runs on the node's loop
         reply = {"seconds": seconds, "slots": pool.size if pool else cores(), "ignored": function.ignored}

@@ -10,14 +10,13 @@ import math
 import re
 import typing
 from collections.abc import Iterable, Mapping
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import msgspec.inspect as kinds
 
 from fdn.messages.json_forms import scalar_schemas
 from fdn.messages.json_forms.scalar_schemas import REF, Schema
-from fdn.messages.meta_bounds import outline_of
-from fdn.messages.pydantic_models import is_model, is_path
+from fdn.messages.pydantic_models import is_model, is_path, is_pydantic_class
 from fdn.messages.type_descriptions import Constrained, RecordType, alias_paths, describe, is_union, types_in, unwrapped
 from fdn.values import annotations
 from fdn.values.arrays import is_array_type
@@ -196,6 +195,8 @@ class _SchemaWriter:
             bounds = {key: bound for name, key in _BOUNDS.items() if (bound := getattr(kind, name, None)) is not None}
             return plain | bounds | _lengths(kind, "Length")
         match kind:
+            case Constrained() if not self._is_result and any(map(_is_encoding, kind.metadata)):
+                return self._by_pydantic(Annotated[(kind.annotation, *kind.metadata)])
             case Constrained():
                 from fdn.messages.json_forms.pydantic_schemas import constraints_of
 
@@ -220,18 +221,18 @@ class _SchemaWriter:
                 )
                 values = self.schema(kind.value_type)
                 return {"type": "object", "additionalProperties": values, **keys, **_lengths(kind, "Properties")}
-            case kinds.CustomType() if outline := outline_of(kind):
-                return self.schema(outline)
-            case kinds.CustomType() if is_model(kind.cls):
-                from fdn.messages.json_forms.pydantic_schemas import schema_of
-
-                model = getattr(kind.cls, "original", kind.cls)
-                return self.describer.adopt(*schema_of(model, is_result=self._is_result), {})
+            case kinds.CustomType() if is_model(kind.cls) or is_pydantic_class(kind.cls):
+                return self._by_pydantic(getattr(kind.cls, "original", kind.cls))
             case kinds.CustomType() if is_path(kind.cls):
                 return {"type": "string"}
             case kinds.CustomType() if is_array_type(getattr(kind.cls, "__origin__", kind.cls)):
                 return {"type": "array", "items": {}, "x-array": True}
         return self._named(kind) if isinstance(kind, kinds.EnumType | RecordType) else {}
+
+    def _by_pydantic(self, annotation: Any) -> Schema:
+        from fdn.messages.json_forms.pydantic_schemas import schema_of
+
+        return self.describer.adopt(*schema_of(annotation, is_result=self._is_result), {})
 
     def _named(self, kind: kinds.EnumType | RecordType) -> Schema:
         """Return a `$ref` to the definition of an Enum or a record class, which is added at its first use."""
@@ -258,6 +259,11 @@ class _SchemaWriter:
         # The other names under which a field is accepted. An alias that is a nested path is left out.
         aliases = {path[0]: name for name, path in alias_paths(kind) if len(path) == 1}
         return schema | {"x-aliases": aliases} if aliases else schema
+
+
+def _is_encoding(metadata: Any) -> bool:
+    """Return whether pydantic's metadata takes encoded text, as that of `Base64Bytes` and `Json` does."""
+    return type(metadata).__name__ in ("EncodedBytes", "Json")
 
 
 def _is_container(cls: Any) -> bool:

@@ -10,6 +10,7 @@ from pydantic.json_schema import GenerateJsonSchema
 from fdn.messages.json_forms import scalar_schemas
 from fdn.messages.json_forms.scalar_schemas import REF, Schema
 from fdn.messages.pydantic_models import adapter_of, reads_own_aliases
+from fdn.messages.stand_ins import with_meta_as_fields
 from fdn.messages.type_descriptions import Constrained
 
 __all__ = ("constraints_of", "schema_of")
@@ -28,6 +29,7 @@ def schema_of(annotation: Any, *, is_result: bool) -> tuple[Schema, dict[str, Sc
     """Return the schema of a type that pydantic validates, and its definitions. Both are empty if pydantic has none."""
     mode: Literal["validation", "serialization"] = "serialization" if is_result else "validation"
     try:
+        annotation = with_meta_as_fields(annotation)
         adapter = adapter_of(list[annotation])  # so that a model gets a definition
         list_schema = adapter.json_schema(
             by_alias=not is_result or reads_own_aliases(adapter.core_schema),
@@ -51,7 +53,7 @@ def constraints_of(kind: Constrained, schema: Schema) -> Schema:
     python_type = float if is_decimal else _PYTHON_TYPES.get(schema.get("type", ""))
     if python_type is None or "contentEncoding" in schema or ("format" in schema and not is_decimal):
         return schema
-    annotation: Any = Annotated[(python_type, *kind.metadata, None)]
+    annotation: Any = Annotated[(python_type, *kind.constraints, None)]
     try:
         own = adapter_of(annotation).json_schema()
     except (TypeError, RuntimeError):

@@ -110,7 +110,7 @@ class ActorInstance:
     async def __call__(self, turn: TurnInput) -> TurnEffects:
         """Run one method."""
         declared, method = self._declared, self._declared.methods[turn.method]
-        arguments = method.decode(turn.arguments, checks=not turn.is_alarm, warn=self._warn)
+        arguments = method.decode(turn.arguments, checks=not turn.is_alarm, may_note=turn.may_note)
         if turn.is_alarm:
             method.report_renamed_fields(self._warn, turn.arguments, arguments)
         effects = TurnEffects(turn.now)

@@ -11,8 +11,7 @@ import msgspec
 
 from fdn.errors import BadRequest, ConfigError
 from fdn.handlers.services import valid_name
-from fdn.messages.payloads import DECODE_ERRORS, decoder_for, validation_error
-from fdn.messages.post_decode import with_validators
+from fdn.messages.payloads import DECODE_ERRORS, decoder_for
 from fdn.messages.renamed_fields import has_defaults, report_renamed_field
 from fdn.registry.match_expressions import parse_match
 from fdn.runner.run_hooks import node_classes, wraps_async
@@ -24,6 +23,7 @@ from fdn.services.actors.state_codec import StateCodec
 from fdn.values import annotations
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.stored_arguments import assumed_renaming, parameter_list, rebind
+from fdn.values.type_notes import always_note, never_note
 from fdn.warnings.kinds import Warn
 from fdn.warnings.work import NAME_CHANGED
 
@@ -59,10 +59,10 @@ class ActorMethod:
         keywords = [it.name for it in taken if it.kind is it.KEYWORD_ONLY]
         self.parameter_list = parameter_list([*self._positions, "*", *keywords] if keywords else self._positions)
         self.required = {it.name for it in taken if it.default is it.empty}
-        self._types = {it.name: _decodable(f"{target}({it.name})", hints.get(it.name, Any)) for it in taken}
-        decoders = {name: decoder_for(kind, checks=True) for name, kind in self._types.items()}
-        # The parameters whose type has checks (`is_judged`). `decode` runs their validators.
-        self._validated = {name for name, it in decoders.items() if getattr(it, "is_judged", False)}
+        self._types = {it.name: hints.get(it.name, Any) for it in taken}
+        for name, kind in self._types.items():
+            with _decoding(f"{target}({name})"):
+                decoder_for(kind, checks=True)
         self.waits = wraps_async(function)
         self.returns = _decodable(f"the result of {target}", hints.get("return", Any))
 
@@ -118,28 +118,19 @@ class ActorMethod:
         # In the order of the signature, so that equal calls have equal checksums for deduplication.
         return {name: bytes(named[name]) for name in self._types if name in named}
 
-    def decode(
-        self, arguments: Mapping[str, bytes], *, checks: bool = True, warn: Warn = warn_in_process
-    ) -> dict[str, Any]:
-        """Return the arguments as their annotated types. `checks` is passed on to `decoder_for`.
+    def decode(self, arguments: Mapping[str, bytes], *, checks: bool = True, may_note: bool = True) -> dict[str, Any]:
+        """Return the arguments as their annotated types. The options are those of `decoder_for`.
 
         Raises:
             BadRequest: An argument does not fit its annotation.
         """
-        values = {}
+        values, gate = {}, always_note if may_note else never_note
         for name, encoded in arguments.items():
             try:
-                decoder = decoder_for(self._types[name], checks=checks)
-                if name in self._validated:
-                    decoder = with_validators(decoder, warn, f"parameter {name} of actor {self.target}")
-                values[name] = decoder.decode(encoded)
+                values[name] = decoder_for(self._types[name], checks=checks, may_note=gate).decode(encoded)
             except DECODE_ERRORS as error:
                 hint = "compare it with the method's annotations"
-                raise BadRequest(
-                    f"the argument {name} of {self.target} does not fit: {error}",
-                    hint=hint,
-                    **validation_error(error).facts,
-                ) from None
+                raise BadRequest(f"the argument {name} of {self.target} does not fit: {error}", hint=hint) from None
         return values
 
     def report_renamed_fields(self, warn: Warn, arguments: Mapping[str, bytes], values: Mapping[str, Any]) -> None:

@@ -226,6 +226,8 @@ class ClientTaskRunner(TaskRunner):
             body["start_at"] = grant.start_at
             if grant.is_unvalidated:
                 body["unvalidated"] = True
+            if grant.is_input:
+                body["input"] = True
         else:
             body["args"], body["kwargs"] = _positional_call(packed, grant.parameters, parameters)
         given = WorkerRun(

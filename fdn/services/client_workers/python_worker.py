@@ -122,10 +122,13 @@ class TaskWorker(ServedName):
         await self._confirm(job)
         await self._confirm(job)  # the loop may have been blocked during the first request
         try:
-            warn = client._warnings.warn if body.get("unvalidated") else None
             stored, parameters = body["packed"], body["parameters"]
             body["packed"] = definition.signature.rebind(stored, parameters)
-            values = definition.signature.read(body["packed"], checks=body["constrained"], warn=warn)
+            if body.get("input"):
+                body["packed"] = definition.signature.validated(body["packed"])
+            elif body.get("unvalidated"):
+                definition.signature.check(body["packed"])
+            values = definition.signature.read(body["packed"])
             definition.signature.report_renamings(client._warnings.warn, stored, parameters, values)
         except Error as error:
             raise _not_retryable(error) from None

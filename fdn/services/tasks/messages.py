@@ -196,6 +196,7 @@ class TaskGrant(msgspec.Struct, array_like=True, gc=False):
         is_constrained: Whether pydantic's constraints outside a model apply to the arguments.
         is_unvalidated: Whether the arguments are new input, which no validator outside a model has seen.
         has_history: Whether a workflow has stored entries for the task.
+        is_input: Whether the run validates each argument that lacks its validators' result.
     """
 
     id: str
@@ -217,6 +218,7 @@ class TaskGrant(msgspec.Struct, array_like=True, gc=False):
     is_unvalidated: bool = False
     parameters: str = ""
     has_history: bool = False
+    is_input: bool = False
 
 
 class PullReply(msgspec.Struct, array_like=True):

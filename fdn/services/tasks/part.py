@@ -177,6 +177,7 @@ class TasksPart(Part):
             kernel.identity.node,
             self._pacer,
             kernel.warnings,
+            kernel.identity.may_note,
         )
 
     # -- self-tuning

@@ -292,7 +292,9 @@ class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
         start_at: The `at` of the submission, or 0.
         group_size: The `group_size` of the submission.
         is_constrained: Whether pydantic's constraints outside a model apply. An earlier release stores False.
-        is_unvalidated: Whether the submitter lacked the function, so that the first run applies its validators.
+        is_unvalidated: Whether the submitter lacked the function, so that the first run checks the arguments.
+        is_input: Whether a run validates each argument that lacks its validators' result. It is False before an upgrade
+            is confirmed, and once a run has replaced the arguments.
         entered: The stamp at which the task last became scheduled, or 0.
         debounced_at: The time of the latest debounced submission, or 0.
         first_arguments: The digest of the original arguments, once a debounce or a retry has replaced them; or empty.
@@ -362,6 +364,7 @@ class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
     is_last_run: bool = False
     paused_until: float = 0.0
     submitter: str = ""
+    is_input: bool = False
 
     @property
     def entered_position(self) -> str:

@@ -45,6 +45,7 @@ from fdn.warnings.work import EXPIRED_TASK_RETRIED, SIGNAL_ID_REUSED
 
 if TYPE_CHECKING:
     from fdn.services.partitions.tenant import Table
+from fdn.values.type_notes import always_note
 
 __all__ = ("TaskLeader",)
 
@@ -99,8 +100,10 @@ class TaskLeader:
         node: str = "",
         pacer: MaintenancePacer | None = None,
         warnings: WarningLog | None = None,
+        may_note: Callable[[], bool] = always_note,
     ) -> None:
         self._node = node
+        self._may_note = may_note
         self._warnings = warnings or WarningLog()
         self._pacer = pacer or MaintenancePacer()
         self._has_stopped = has_stopped
@@ -486,7 +489,9 @@ class TaskLeader:
 
     def _open(self, name: str) -> TaskQueue:
         may_serve = None if self._allows is None else functools.partial(self._may_serve, name=name)
-        return TaskQueue(name, self._rows, self._settings, self._commits.checkpoint, self._node, may_serve)
+        return TaskQueue(
+            name, self._rows, self._settings, self._commits.checkpoint, self._node, may_serve, self._may_note
+        )
 
     def _is_alive(self, node: str, generation: int) -> bool:
         """Return whether a node is alive, and has not restarted since its boot `generation`."""

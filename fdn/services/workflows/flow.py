@@ -13,6 +13,7 @@ import contextvars
 import datetime
 import functools
 import inspect
+import logging
 import time
 from collections.abc import Callable, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, NoReturn, TypeVar, overload
@@ -20,9 +21,9 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, NoReturn, Typ
 import msgspec
 
 from fdn.errors import BadRequest, Conflict, from_wire
-from fdn.messages.payloads import DECODE_ERRORS, PLAIN, decoder_of
+from fdn.messages.payloads import DECODE_ERRORS, PLAIN
 from fdn.messages.renamed_fields import has_defaults, report_renamed_field
-from fdn.messages.validators import report_refusal
+from fdn.messages.validated_input import Input, refusal_of
 from fdn.migrations.workflows import key_and_alias
 from fdn.runner.argument_copies import own_copies
 from fdn.services.tasks.context import TaskContext
@@ -57,6 +58,7 @@ _R = TypeVar("_R")
 _WAIT_S_MAX: Final = 3e9
 _TIMESTAMP_MIN: Final = 1e8  # a smaller number is probably a duration, not a timestamp
 _INTERRUPTED_HINT: Final = "its finished steps have taken effect; to try again, send the update with a new id"
+_log = logging.getLogger(__name__)
 _decode_update = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw]).decode
 
 
@@ -224,20 +226,24 @@ class Flow:
         """Wait without a worker for the next signal of this name, and return its value as `type`.
 
         `TaskRun.signal` sends a signal. Signals are kept from the submission on, and each is received once, in order.
+        If `type` has pydantic's metadata, a signal that pydantic refuses is logged and skipped, and the wait goes on.
 
         Raises:
             DeadlineExceeded: No signal has arrived within `timeout`.
             BadRequest: The value does not fit `type`. If that fails the workflow, a retry drops the signal.
         """
-        call, packed = await self._receive_signal(valid_task_name(name), timeout)
+        reader = Input(type)
+        validate = reader.validated_or_refused if reader.has_validators else None
+        call, packed = await self._receive_signal(valid_task_name(name), timeout, validate)
+        while reason := refusal_of(packed):
+            if not self.is_replaying:
+                _log.warning("workflow %s %s skips a signal %s: %s", self.name, self.id, name, reason)
+            call, packed = await self._receive_signal(name, None, validate, self._history.steps[call.row.key].due_at)
         try:
-            value = packed and (PLAIN if type is Any else decoder_of(type)).decode(packed)
+            value = packed and reader.decode(packed)
         except DECODE_ERRORS as error:
             invalid = BadRequest(f"the value of the signal {name} does not fit: {error}")
         else:
-            # `is_judged` marks a decoder with validators that run only on new input.
-            if packed and getattr(checking := decoder_of(type, checks=True), "is_judged", False):
-                report_refusal(self._replay.warn, f"signal {name}", lambda: checking.decode(packed))
             if packed and has_defaults(type):
                 report_renamed_field(self._replay.warn, f"signal {name}", packed, value)
             return value
@@ -266,11 +272,14 @@ class Flow:
         Raises:
             DeadlineExceeded: No update has arrived within `timeout`.
         """
-        # Raises unless the handler takes one argument.
-        step_signature(valid_task_name(name), handler, "update").bind([None], {})
+        signature = step_signature(valid_task_name(name), handler, "update")
+        [parameter] = signature.bind([None], {})  # raises unless the handler takes one argument
+        validate = (
+            functools.partial(_validated_update, signature.inputs[parameter]) if signature.has_validators else None
+        )
         while True:
             # in a rehearsal, the stand-in has no value
-            if not (packed := (await self._receive_signal(UPDATE + name, timeout))[1]):
+            if not (packed := (await self._receive_signal(UPDATE + name, timeout, validate))[1]):
                 await self._replay.block_until_unload()
             update_id, value = _decode_update(packed)
             # Prepare the reply that the sender gets if the handler never ends.
@@ -319,7 +328,7 @@ class Flow:
         @functools.cache
         def submission() -> NewTask:
             checks = self._is_constrained and known is None
-            new = new_task(name, definition, args, kwargs, time.time, checks, self._replay.warn, id=call.row.child_id)
+            new = new_task(name, definition, args, kwargs, time.time, checks, id=call.row.child_id)
             _check_size(f"the arguments of the child {name}", choose_form(new, self._may_note()).packed, STEP_BYTES_MAX)
             return new
 
@@ -478,8 +487,6 @@ class Flow:
             values = signature.read(given)
             signature.report_renamings(self._replay.warn, given, "", values)
             args, kwargs = signature.call_with(values)
-            if signature.is_judged:
-                report_refusal(self._replay.warn, f"update {name}", lambda: signature.read(given, checks=True))
             result = await made if inspect.isawaitable(made := handler(*args, **kwargs)) else made
             is_accepted = True
             what = f"the update {name} has taken effect, but its answer"
@@ -505,12 +512,26 @@ class Flow:
             await self._replay.park(reason, "select the handler's rule with flow.patched", is_mismatch=True)
         return is_accepted, result
 
-    async def _receive_signal(self, name: str, timeout: Duration | None) -> tuple[Call, bytes]:
-        """Wait for the next signal or update with this name, and return its call and its encoded value."""
+    async def _receive_signal(
+        self, name: str, timeout: Duration | None, validate: Callable[[bytes], bytes] | None, until: float = 0.0
+    ) -> tuple[Call, bytes]:
+        """Wait for the next signal or update with this name, and return its call and its encoded value.
+
+        Args:
+            validate: Adds the validators' result to the value, unless an earlier run has acted on that value.
+            until: The end of the wait as a time, in place of `timeout`; or 0.
+        """
         await self._replay.enter()
         call = self._new_call("signal", name, None)
         call.row.due_at = 0.0 if timeout is None else _wait_s("timeout", timeout)
-        return call, await self._outcome(call, await self._await_entry(call), bytes)
+        call.row.until = until
+        packed = await self._outcome(call, row := await self._await_entry(call), bytes)
+        is_new = validate is not None and self._may_note() and self._history.is_latest(row)
+        if validate is not None and is_new and (validated := validate(packed)) != packed:
+            # The code does not wait, because another branch could win its race meanwhile.
+            self._replay.write_unawaited(msgspec.structs.replace(row, packed=validated))
+            return call, validated
+        return call, packed
 
     async def _await_entry(self, call: Call, child: Callable[[], NewTask | None] = lambda: None) -> StepRow:
         """Return the finished entry of a sleep, signal or child. Store it if it is new, and wait while it is open."""
@@ -736,6 +757,11 @@ def _undo_arguments(undo: TaskDefinition, result: Any) -> dict[str, Any]:
     """Return an undo's arguments: the step's result, if the undo has a parameter for it."""
     signature = step_signature(undo.name, undo.function)
     return signature.bind([result][: len(signature.stored.parameters)], {})
+
+
+def _validated_update(parameter: Input, packed: bytes) -> bytes:
+    update_id, value = _decode_update(packed)
+    return msgspec.msgpack.encode((update_id, msgspec.Raw(parameter.validated_or_refused(value))))
 
 
 def _store_result(row: StepRow, step: TaskDefinition, result: Any, may_note: Callable[[], bool]) -> None:

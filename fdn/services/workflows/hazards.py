@@ -10,6 +10,7 @@ A call's `position` is the sequence number of the last outcome before it, and it
 from collections.abc import Iterable, Iterator
 
 from fdn.messages.payloads import PLAIN
+from fdn.messages.validated_input import refusal_of
 from fdn.services.tasks.records import BEFORE, MARKER, StepRow
 from fdn.services.workflows.call_identity import Call
 from fdn.services.workflows.history_cursor import FlowCursor
@@ -22,7 +23,7 @@ def swallowed_signals(race: StepRow, inside: Iterable[StepRow]) -> list[str]:
     unused: dict[str, list[str]] = {}  # by branch
     for step in sorted((it for it in inside if not it.is_open), key=lambda it: it.sequence):
         branch = step.key.removeprefix(f"{race.key}/").partition("/")[0]
-        if step.title[0] == "signal" and step.has_effect:
+        if step.title[0] == "signal" and step.has_effect and not refusal_of(step.packed):
             unused.setdefault(branch, []).append(step.name)
         elif step.kind in ("step", "child"):
             unused.pop(branch, None)

@@ -142,6 +142,11 @@ class FlowCursor:
         """Return the entries that the code must still reach to catch up."""
         return self._unmatched_after(self.reached)
 
+    def is_latest(self, step: StepRow) -> bool:
+        """Return whether an entry is stored, and no run has stored anything since. A child's own end does not count."""
+        later = (it for it in reversed(self.steps.values()) if it.sequence > step.sequence and it.is_read is not False)
+        return self.steps.get(step.key) is step and next(later, None) is None
+
     def is_same_build(self, sequence: int) -> bool:
         """Return whether the current build has already run the code after the outcome `sequence`.
 

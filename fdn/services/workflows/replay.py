@@ -218,6 +218,11 @@ class Replay(WorkflowPass):
     def note_blocked(self, step: StepRow) -> None:
         self._unsettled.on_blocked(step)
 
+    def write_unawaited(self, step: StepRow) -> None:
+        (unawaited := self._new_future()).cancel()
+        self._writes.append((step, None, unawaited))
+        self.wake_driver()
+
     def abandon(self, call: Call) -> None:
         key, unsettled = call.row.key, self._unsettled
         unsettled.announced.pop(key, None)
@@ -696,7 +701,7 @@ class Replay(WorkflowPass):
             steps[step.key] = msgspec.structs.replace(
                 step, sequence=row.sequence, due_at=row.due_at, finished_at=row.finished_at
             )
-            self.size += len(step.packed)
+            self.size += len(step.packed) if step.kind != "signal" else 0  # a poll has counted a signal's value
             self._unstored.pop(step.key, None)
             if step.kind == "race":
                 self._drop_losers(step.key)
@@ -708,9 +713,8 @@ class Replay(WorkflowPass):
         steps, calls = self.history.steps | {it.key: it for it, _, _ in self._writes}, self.history.calls
         for step in steps.values():
             if step.is_lost_with(race) and step.key in calls and calls[step.key].is_attempting:
-                (unawaited := self._new_future()).cancel()
                 # Both times are durations from now, so the retry is due at once. A `due_at` of 0 would mean no timer.
-                self._writes.append((msgspec.structs.replace(step, started_at=0.0, due_at=1e-6), None, unawaited))
+                self.write_unawaited(msgspec.structs.replace(step, started_at=0.0, due_at=1e-6))
 
     def _drop_losers(self, race: str) -> None:
         """Drop the waits that the leader removes when a race is decided, and warn about lost signals."""

@@ -10,6 +10,7 @@ from fdn.services.tasks.face.definition import valid_task_name
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, WorkflowReply
 from fdn.services.tasks.value_encoding import pack_value
 from fdn.services.workflows.step_errors import pack_error
+from fdn.values.secret_marks import MASK
 from fdn.values.units import format_size
 
 __all__ = ("VisibleState", "display_arguments")
@@ -70,7 +71,7 @@ def display_arguments(values: Mapping[str, Any]) -> bytes:
     shown, bytes_left = dict[str, Any](), _ARGUMENTS_BYTES_MAX
     for key, value in values.items():
         try:
-            packed = pack_value(key, value)
+            packed = pack_value(key, MASK if hasattr(value, "get_secret_value") else value)
         except BadRequest:  # only an undo can get a value that cannot be encoded
             continue
         if len(packed) > bytes_left:

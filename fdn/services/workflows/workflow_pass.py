@@ -207,6 +207,9 @@ class WorkflowPass:
     def note_blocked(self, step: StepRow) -> None:
         """Record that a thread outlives the attempt of a step with an undo."""
 
+    def write_unawaited(self, step: StepRow) -> None:
+        """Store an entry again before any new call starts, without holding up the code."""
+
     def abandon(self, call: Call) -> None:
         """Arrange the undo of a step whose result the code will never receive."""
 

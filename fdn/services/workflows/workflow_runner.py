@@ -15,8 +15,9 @@ from fdn.errors import BadRequest, Denied
 from fdn.runner.function_runner import Runner
 from fdn.scopes.context import Scope
 from fdn.services.tasks.face.definition import TaskDefinition
-from fdn.services.tasks.messages import RecordSteps, ReportWorkflowNote, TaskGrant, ToTaskLeader
-from fdn.services.tasks.value_encoding import too_large
+from fdn.services.tasks.messages import RecordSteps, ReportWorkflowNote, RunReport, TaskGrant, ToTaskLeader
+from fdn.services.tasks.requests import STEP_BYTES_MAX
+from fdn.services.tasks.value_encoding import outline_of, too_large
 from fdn.services.tasks.worker.run_state import RunInterrupted
 from fdn.services.tasks.worker.task_runner import HeldRun, RunnerHost, TaskRunner
 from fdn.services.workflows.call_identity import build_of
@@ -58,6 +59,14 @@ class WorkflowRunner(TaskRunner):
         # Each pass decodes its own arguments. Even if they are invalid, the workflow's history may owe undos.
         return {}
 
+    async def _keep_validated(self, packed: bytes, grant: TaskGrant) -> None:
+        """Restart with the validators' results as the stored arguments, so that each replay gets the same ones."""
+        report = RunReport(grant.token, "restarted", packed, parameters=grant.parameters)
+        if len(packed) > STEP_BYTES_MAX:
+            report.file = await self._upload(packed)
+            report.packed = outline_of(packed)
+        raise RunInterrupted(report)
+
     async def _invoke(self, run: HeldRun, scope: Scope, values: dict[str, Any], packed: bytes) -> Any:
         settings = self._host.settings
 
@@ -70,9 +79,8 @@ class WorkflowRunner(TaskRunner):
             )
             rebound = None
             try:
-                warn = self._host.warnings.warn if run.grant.is_unvalidated and not replay.history.steps else None
                 rebound = self._signature.rebind(packed, run.grant.parameters)
-                arguments = self._signature.read(rebound, checks=run.grant.is_constrained, warn=warn)
+                arguments = self._signature.read(rebound)
             except BadRequest as error:
                 if replay.history.steps and rebound is None:
                     await replay.park(error.message, "start a node whose function takes them", is_mismatch=True)

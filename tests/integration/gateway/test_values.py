@@ -12,6 +12,7 @@ import fdn
 from fdn.messages.binding import signature_of
 from fdn.messages.json_forms.json_schema import TypeDescriber
 from fdn.messages.payloads import decode, decoder_of, encode, received_form
+from fdn.messages.pydantic_models import adapter_of
 from fdn.services.tasks.decisions import task_assignment
 from fdn.testing import Cluster, virtual
 from tools.sim.values.command import play_seeds
@@ -61,11 +62,11 @@ class Kennel:
 @pytest.mark.parametrize(
     ("kind", "right", "wrong", "reason", "keyword"),
     [
-        (tuple[Count, Cat | Dog], ["1", CAT], [0, CAT], r">= 1 - at `\$\[0\]`", "exclusiveMinimum"),
-        (Annotated[list[Cat | Dog], msgspec.Meta(max_length=1)], [CAT], [CAT, CAT], "length <= 1", "maxItems"),
-        (dict[Name, Cat | Dog], {"tom": CAT}, {"t": CAT}, "length >= 3", "additionalProperties"),
-        (Name | Literal["x"] | Cat | Dog, "x", "y", "length >= 3", "minLength"),
-        (Page[Count] | Cat, {"items": [1]}, {"items": [1, 0]}, r"\$.items\[1\]", "exclusiveMinimum"),
+        (tuple[Count, Cat | Dog], ["1", CAT], [0, CAT], "value.0: Input should be greater than 0", "exclusiveMinimum"),
+        (Annotated[list[Cat | Dog], msgspec.Meta(max_length=1)], [CAT], [CAT, CAT], "at most 1", "maxItems"),
+        (dict[Name, Cat | Dog], {"tom": CAT}, {"t": CAT}, "at least 3", "additionalProperties"),
+        (Name | Literal["x"] | Cat | Dog, "x", "y", "at least 3", "minLength"),
+        (Page[Count] | Cat, {"items": [1]}, {"items": [1, 0]}, "value.items.1", "exclusiveMinimum"),
         (Kennel | Cat, {"pet": CAT}, {"pet": CAT, "parent": {"pet": CAT, "size": -1}}, "parent.size", "minItems"),
     ],
 )
@@ -77,7 +78,7 @@ def test_a_bound_beside_a_union_of_models_holds_for_new_input_only(kind, right, 
     assert decode(received_form(encode(wrong)), decoder_of(kind)) == adapter.validate_python(wrong)
     with pytest.raises(fdn.BadRequest, match=reason):
         decode(received_form(encode(wrong)), decoder_of(kind, checks=True))
-    with pytest.raises(fdn.BadRequest, match="Expected"):
+    with pytest.raises(fdn.BadRequest, match=reason):
         signature_of("handler", handler).arguments(received_form(encode({"value": wrong})))
     schema = repr([describer.describe(kind), describer.definitions])
     assert keyword in schema
@@ -136,21 +137,21 @@ User = Annotated[str, pydantic.Field(pattern=r"^(?!admin).*")]
 @pytest.mark.parametrize(
     ("kind", "right", "wrong", "keyword"),
     [
-        (Pay, Pay(2, "a,b", 3), {"cents": 1, "parts": -5}, "exclusiveMinimum"),
-        (list[Pay], [Pay(2)], [{"cents": 1, "tags": ["a", "b", "c"]}], "maxItems"),
+        (Pay, {"cents": 2, "tags": "a,b", "tip": 3}, {"cents": 1, "parts": -5}, "exclusiveMinimum"),
+        (list[Pay], [{"cents": 2}], [{"cents": 1, "tags": "a,b,c"}], "maxItems"),
         (Cents, 2, 0, "exclusiveMinimum"),
-        (Words, ["a", "b"], ["a", "b", "c"], "maxItems"),
-        (Annotated[list[Words], pydantic.Field(min_length=1)], [["a"]], [], "minItems"),
+        (Words, "a b", "a b c", "maxItems"),
+        (Annotated[list[Words], pydantic.Field(min_length=1)], ["a"], [], "minItems"),
         (pydantic.constr(to_lower=True, strip_whitespace=True, min_length=1), " Ab ", "", "minLength"),
-        (Annotated[list[pydantic.Base64Str], pydantic.Field(min_length=1)], ["hello"], [], "minItems"),
+        (Annotated[list[pydantic.Base64Str], pydantic.Field(min_length=1)], ["aGk="], [], "minItems"),
         (User, "ann", "admin", "(?!admin)"),
         (dict[str, User | None], {"a": "ann", "b": None}, {"a": "admin"}, "(?!admin)"),
         (tuple[User, Cat | Dog], ("ann", Cat(lives=9)), ["admin", CAT], "(?!admin)"),
     ],
 )
-def test_constraints_hold_and_no_validator_outside_a_model_changes_a_value(kind, right, wrong, keyword):
+def test_constraints_hold_and_the_schema_describes_them(kind, right, wrong, keyword):
     decoder, describer = decoder_of(kind, checks=True), TypeDescriber()
-    assert decode(received_form(encode(right)), decoder) == right
+    assert decode(received_form(encode(right)), decoder) == adapter_of(kind).validate_python(right)
     with pytest.raises(fdn.BadRequest):
         decode(received_form(encode(wrong)), decoder)
     assert keyword in repr([describer.describe(kind), describer.definitions])
@@ -185,14 +186,17 @@ class Prepared:
         (Annotated[str, pydantic.BeforeValidator(str.strip), pydantic.Field(max_length=2)], " ab ", "abc"),
         (Annotated[Short, pydantic.WrapValidator(lambda it, check: check(it.strip()))], " ab ", "abc"),
         (Annotated[Short, pydantic.PlainValidator(int)], "123", "abc"),
-        (Annotated[list[Short], pydantic.BeforeValidator(lambda it: [it.pop()])], ["long", "a"], ["a", "long"]),
+        (Annotated[list[Short], pydantic.BeforeValidator(lambda it: it[-1:])], ["long", "a"], ["a", "long"]),
         (Stripped, {"code": " ab ", "refund": {"cents": 1}}, {"code": " ab ", "refund": {"cents": 0}}),
         (list[Prepared], [{"code": " ab "}], [{"code": "abc"}]),
     ],
 )
-def test_a_value_that_pydantic_accepts_arrives_unchanged(kind, right, wrong):
+def test_a_value_that_pydantic_accepts_arrives_as_its_result(kind, right, wrong):
     decoder = decoder_of(kind, checks=True)
-    assert decode(received_form(encode(right)), decoder) == decode(received_form(encode(right)), decoder_of(kind))
+    expected = (
+        decode(encode(right), decoder_of(kind)) if "Skip" in repr(kind) else adapter_of(kind).validate_python(right)
+    )
+    assert decode(received_form(encode(right)), decoder) == expected
     with pytest.raises(fdn.BadRequest):
         decode(received_form(encode(wrong)), decoder)
 
@@ -240,9 +244,9 @@ async def test_constraints_hold_for_each_kind_of_handler_and_name_the_path():
             client.actor("till", "a").place,
             task,
         ):
-            assert await ask({"code": "a", "refund": {"cents": 1}}) == "a Refund(cents=1, tags=[])"
+            assert await ask({"code": "a", "refund": {"cents": 1}}) == "A Refund(cents=1, tags=[])"
             for order, reason in (
-                ({"pages": {"a": {"items": [1, -5]}}}, r"greater than 0 - at `\$.pages.a.items\[1\]`"),
+                ({"pages": {"a": {"items": [1, -5]}}}, r"greater than 0 - at `\$.pages\[...\].items\[1\]`"),
                 ({"refund": {}}, r"cents: Field required - at `\$.refund`"),
             ):
                 with pytest.raises(fdn.BadRequest, match=reason):
@@ -258,7 +262,7 @@ async def test_a_task_that_an_earlier_release_has_stored_runs_without_the_constr
         return cents
 
     def as_stored_before(record, *others):
-        record.is_constrained = False
+        record.is_constrained = record.is_unvalidated = record.is_input = False
         return grant_of(record, *others)
 
     monkeypatch.setattr(task_assignment, "grant_of", as_stored_before)

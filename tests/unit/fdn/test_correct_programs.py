@@ -157,10 +157,6 @@ async def type_lost(face, cluster):
     await face.submit(book_seat, "ann", {"pair": (1, 2), "at": ZONED.astimezone(datetime.UTC)})
 
 
-async def validator_result_unused(face, cluster):
-    await face.submit(take, code="A")
-
-
 @pytest.mark.parametrize("is_client", [False, True])
 @pytest.mark.parametrize("kind", [it.id for area in AREAS for it in kinds_of(area) if it.is_refused])
 @virtual

@@ -20,14 +20,12 @@ from pydantic import AfterValidator, BaseModel, Field, PlainSerializer
 import fdn
 from fdn.cli.call_payloads import items_of
 from fdn.events.patterns.pattern_file import named_sentence
-from fdn.messages.binding import signature_of
 from fdn.messages.encoding import encode_inline
 from fdn.messages.json_forms.json_schema import TypeDescriber
 from fdn.messages.payloads import decode, decoder_of, encode, received_form
 from fdn.services.actors.state_codec import LoadedState, StateCodec
 from fdn.services.gateway import bodies
 from fdn.services.tasks.commands.argument_lines import read_argument_lines
-from fdn.services.tasks.decisions import task_assignment
 from fdn.services.workflows.call_identity import digests_of
 from fdn.testing import Cluster, virtual
 from fdn.values.unset_marks import without_marks
@@ -193,141 +191,16 @@ def test_a_migration_gives_no_hidden_value_to_another_model(migrate, tokens):
     assert ([it.token for it in state.value], bool(state.losses)) == (tokens, "" in tokens)
 
 
-def positive(cents):
-    if cents <= 0:
-        raise ValueError("not positive")
-    return cents
-
-
-Cents = Annotated[int, AfterValidator(positive), Field(le=100)]
-Upper = Annotated[str, AfterValidator(str.upper)]
-
-
 @pydantic.dataclasses.dataclass(config={"extra": "forbid", "alias_generator": str.upper, "populate_by_name": True})
 class Options:
     dry_run: bool = Field(False, validation_alias=pydantic.AliasChoices("dryRun", pydantic.AliasPath("run", 0)))
-    cents: Cents = 1
-    code: Upper = ""
-    tip: Annotated[int, Field(le=5), AfterValidator(lambda it: it * 100)] = 0
+    cents: int = 1
 
 
-class Bounded(BaseModel):
-    size: Annotated[int, msgspec.Meta(gt=0)]
-
-
+@pytest.mark.parametrize("checks", [True, False])
 @pytest.mark.parametrize("sent", [{"dryRun": True}, {"run": [True]}, {"dry_run": True}])
-def test_a_dataclass_takes_its_aliases_and_its_own_names(sent):
-    assert decode(encode([sent | {"CENTS": 2}]), decoder_of(list[Options | None])) == [Options(True, 2)]
-
-
-@pytest.mark.parametrize(
-    ("kind", "sent", "warning"),
-    [
-        (Upper, "A", None),
-        (Upper, "a", "validator_result_unused"),
-        (pydantic.constr(to_lower=True), "A", "validator_result_unused"),
-        (Annotated[list[int], AfterValidator(lambda it: it.sort() or it)], [2, 1], "validator_result_unused"),
-        (Annotated[datetime.date, pydantic.BeforeValidator(datetime.date.fromisoformat)], "2030-01-01", None),
-        (Options, Options(code="a", tip=3), None),
-        (Options, {"code": "a"}, "validator_result_unused"),
-        (Options, {"cents": -1}, "constraint_skipped"),
-        (Options, {"dryrun": True}, "constraint_skipped"),
-        (list[Bounded], [{"size": 0}], "constraint_skipped"),
-    ],
-)
-def test_a_rule_without_effect_warns_and_the_sent_value_passes(kind, sent, warning):
-    def handler(value: kind): ...
-
-    found = []
-    signature = signature_of("handler", handler, warn=lambda kind, place, detail: found.append(kind.id))
-    assert signature.arguments(encode(sent)) == (decode(encode(sent), decoder_of(kind)),)
-    assert found == [warning] * bool(warning)
-
-
-def without_prefix(text):
-    if not text.startswith("user-"):
-        raise ValueError("no prefix")
-    return text.removeprefix("user-")
-
-
-UserId = Annotated[str, AfterValidator(without_prefix)]
-
-
-@virtual
-async def test_a_validator_that_refuses_its_own_result_is_named_with_a_remedy_that_works():
-    app = fdn.App()
-
-    @app.task
-    async def refusing(id: UserId) -> None: ...
-
-    @app.task
-    async def skipping(id: pydantic.SkipValidation[UserId]) -> str:
-        return id
-
-    async with Cluster(1, app=app, strict=True) as cluster:
-        node = cluster[0]
-        node.serve("refusing", refusing)
-        for send in (node.call("refusing", "7"), node.submit(refusing, "7")):
-            with pytest.raises(fdn.BadRequest, match=r"no prefix.*validator without_prefix.*SkipValidation"):
-                await send
-        assert await (await node.submit(skipping, "7")).result(30) == "7"
-
-
-@virtual
-async def test_validators_refuse_new_input_and_spare_stored_work(monkeypatch):
-    app, grant_of = fdn.App("bank"), task_assignment.grant_of
-
-    @app.task
-    async def book(entry: tuple[Cents, Upper]) -> int:
-        return entry[0]
-
-    @app.actor("till")
-    class Till:
-        async def book(self, entry: tuple[Cents, Upper]) -> int:
-            return entry[0]
-
-    async with Cluster(1, app=app, strict=True) as cluster:
-        node, client = cluster[0], cluster.client(strict=True)
-        node.serve("on_node", book)
-        await client.serve("on_client", book)
-
-        async def run(entry, task=book):
-            return await (await client.submit(task, entry)).result(30)
-
-        calls = [lambda it, to=to: node.call(to, it) for to in ("on_node", "on_client")]
-        for ask in (*calls, client.actor(Till, "a").book, run):
-            assert await ask((1, "A")) == 1
-            for entry, reason in (((-1, "A"), "not positive"), ((101, "A"), "100"), ((1, "a"), "strict")):
-                with pytest.raises(fdn.BadRequest, match=reason) as refusal:
-                    await ask(entry)
-            assert refusal.value.facts["warning"] == "validator_result_unused"
-        with pytest.raises(fdn.BadRequest, match="not positive"):
-            await run((-1, "A"), "book")
-
-        def as_stored_before(record, *others):
-            return grant_of(msgspec.structs.replace(record, is_unvalidated=False), *others)
-
-        monkeypatch.setattr(task_assignment, "grant_of", as_stored_before)
-        assert await run((-1, "A"), "book") == -1
-
-
-@virtual
-async def test_a_signal_and_an_update_that_break_a_constraint_warn(caplog):
-    app = fdn.App("bank")
-
-    def accept(cents: Cents) -> int:
-        return cents
-
-    @app.workflow
-    async def wait(flow: fdn.Flow) -> int:
-        return await flow.signal("pay", type=pydantic.PositiveInt) + await flow.answer("add", accept)
-
-    async with Cluster(1, app=app) as cluster:
-        run = await cluster[0].submit(wait)
-        await run.signal("pay", -1)
-        await run.update("add", -2)
-        assert await run.result(30) == -3
-    assert warned(caplog) == ["constraint_skipped"] * 2
+def test_a_dataclass_takes_its_aliases_and_its_own_names(sent, checks):
+    assert decode(encode([sent | {"CENTS": 2}]), decoder_of(list[Options | None], checks=checks)) == [Options(True, 2)]
 
 
 def test_the_gateway_scores_no_member_that_a_tag_excludes(monkeypatch):

@@ -38,6 +38,7 @@ def grant_of(record: TaskRecord, settings: TaskSettings, head: WorkflowRow | Non
         start_at=record.start_at,
         is_constrained=record.is_constrained,
         is_unvalidated=record.is_unvalidated and not (record.is_checked or record.errors or record.crashes),
+        is_input=record.is_input,
         parameters=record.parameters,
         has_history=head is not None and head.steps > 0,
     )

@@ -50,12 +50,14 @@ class StoredSchedule(msgspec.Struct):
         due_at: When the next run is due.
         last_id: The id of the schedule's last task.
         is_held_up: Whether the schedule is due, and waits for the end of that task.
+        is_input: Whether pydantic validates the arguments of its tasks. An earlier release stores False.
     """
 
     given: NewSchedule
     due_at: float
     last_id: str = ""
     is_held_up: bool = False
+    is_input: bool = False
 
 
 def timing_of(schedule: NewSchedule) -> QueuePolicy:
@@ -67,13 +69,14 @@ class PeriodicScheduler:
     """Submits the tasks of one name's schedules when they are due.
 
     Args:
-        submit: Stores a task. It takes the task, the current time, and the stored schedule's id or an empty string.
+        submit: Stores a task. It takes the task, the current time, the stored schedule's id or an empty string, and
+            `StoredSchedule.is_input`.
 
     Attributes:
         skipped: Reports the due runs that get no task of their own.
     """
 
-    def __init__(self, store: TaskStore, settings: TaskSettings, submit: Callable[[NewTask, float, str], None]):
+    def __init__(self, store: TaskStore, settings: TaskSettings, submit: Callable[[NewTask, float, str, bool], None]):
         self._store = store
         self._settings = settings
         self._submit = submit
@@ -96,7 +99,7 @@ class PeriodicScheduler:
         if is_new := self._has_ended(row.scheduled_id):
             task = self._task_for(NewSchedule(store.name), row.policy, row.schedule_at, now)
             row.scheduled_id = task.id
-            self._submit(task, now, "")
+            self._submit(task, now, "", True)
         row.schedule_at = self._advance(row.policy, row.schedule_at, row.scheduled_id, now, is_new=is_new)
         store.is_changed = True
 
@@ -152,7 +155,7 @@ class PeriodicScheduler:
         self.remove(given.id)
         last_id = former.last_id if former else (self._store.get_row(_LAST, given.id) or b"").decode()
         self._store.put_row(_LAST, given.id, None)
-        self._index(StoredSchedule(given, due_at, last_id), True)
+        self._index(StoredSchedule(given, due_at, last_id, is_input=self._store.may_note()), True)
 
     def remove(self, schedule_id: str) -> bool:
         """Delete a schedule, and return whether there was one. Its last task stays."""
@@ -175,7 +178,7 @@ class PeriodicScheduler:
             if is_new := self._has_ended(schedule.last_id):
                 task = self._task_for(schedule.given, timing, schedule.due_at, now)
                 schedule.last_id = task.id
-                self._submit(task, now, schedule_id)
+                self._submit(task, now, schedule_id, schedule.is_input)
             schedule.due_at = self._advance(timing, schedule.due_at, schedule.last_id, now, is_new=is_new)
         self._index(schedule, True)
 
@@ -209,7 +212,7 @@ class PeriodicScheduler:
                 task.id += "+"
             self._index(schedule, False)
             schedule.last_id = task.id
-            self._submit(task, now, schedule_id)
+            self._submit(task, now, schedule_id, schedule.is_input)
             self._index(schedule, True)
 
     def has_submitted(self, record: TaskRecord) -> bool:

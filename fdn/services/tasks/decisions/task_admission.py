@@ -116,9 +116,9 @@ class TaskAdmission:
         """Give the declared parameter names to new work whose submitter lacks the function."""
         name_arguments(work, self._store.row.policy, (it.pull for it in self._pullers.values() if it.pull.slots))
 
-    def submit_scheduled(self, task: NewTask, now: float, schedule: str) -> None:
+    def submit_scheduled(self, task: NewTask, now: float, schedule: str, is_input: bool) -> None:
         if self._store.get(task.id) is None:
-            self.store_task(task, now, schedule=schedule)
+            self.store_task(task, now, is_constrained=is_input, schedule=schedule)
 
     def store_task(
         self,
@@ -141,7 +141,7 @@ class TaskAdmission:
         record = TaskRecord(task.id, "waiting", 0, priority, task.packed, task.file, task.trace, now)
         # Selects the format of a workflow's history keys; see `WorkflowRow` in `fdn.services.tasks.records`.
         record.has_bare_keys = True
-        record.is_constrained = is_constrained and not schedule  # a stored schedule may predate the constraint check
+        record.is_constrained = is_constrained
         record.schedule = schedule
         record.start_at = task.at
         record.group_size = task.group_size
@@ -167,7 +167,8 @@ class TaskAdmission:
         record.headers = task.headers
         record.submitter = task.submitter if target is None else record.submitter
         record.is_checked = task.is_checked
-        record.is_unvalidated = record.is_constrained and not task.is_checked
+        record.is_unvalidated = is_constrained and not task.is_checked
+        record.is_input = is_constrained and store.may_note()
         if task.file is not None:
             store.files.claim(task.file)
         else:  # large arguments from an outbox arrive inline, and are moved to a file here

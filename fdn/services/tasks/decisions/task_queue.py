@@ -45,6 +45,7 @@ from fdn.services.tasks.records import NEVER, QueuePolicy, TaskRecord, stamp_of
 from fdn.services.tasks.requests import ENDED, TaskState
 from fdn.services.tasks.schedules import CLOCK_AHEAD_S
 from fdn.services.tasks.settings import TaskSettings
+from fdn.values.type_notes import always_note
 
 __all__ = ("TaskQueue",)
 
@@ -67,6 +68,7 @@ class TaskQueue:
         checkpoint: Called between changes of tasks. The driver may commit there, so that no write grows too large.
         leader: The id of this node.
         may_serve: Returns whether the access rules let a node id run the tasks. None without keys.
+        may_note: Returns whether the cluster may store values with notes.
 
     Attributes:
         pullers: The nodes that run the tasks, by node id.
@@ -86,8 +88,9 @@ class TaskQueue:
         checkpoint: Callable[[], None],
         leader: str = "",
         may_serve: Callable[[str], bool] | None = None,
+        may_note: Callable[[], bool] = always_note,
     ) -> None:
-        self.store = TaskStore(name, rows, settings)
+        self.store = TaskStore(name, rows, settings, may_note)
         self.granter = Granter(self.store, settings, self._requeue, leader, may_serve)
         self.pullers = self.granter.pullers
         self.unique = UniqueKeys(self.store)
@@ -283,6 +286,7 @@ class TaskQueue:
                 self.store.files.delete(record.file)
                 self.admission.put_arguments(record, report.arguments, now)
                 record.parameters = report.parameters
+                record.is_input = False
                 if report.file is not None:
                     self.store.files.claim(report.file)
                     record.file = report.file

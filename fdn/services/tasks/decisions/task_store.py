@@ -8,6 +8,7 @@ must leave the indexes before one of those fields changes.
 """
 
 import math
+from collections.abc import Callable
 from typing import Final
 
 import msgspec
@@ -57,6 +58,7 @@ class TaskStore:
     Change a record's state, stamp, holder, blocking, turn or expiry only between `unindex` and `index`.
 
     Attributes:
+        may_note: Returns whether the cluster may store values with notes.
         row: The name's policy, counters and schedule state. Set `is_changed` after a change.
         files: The large arguments and results.
         workflows: The histories, signals and parent links of workflows.
@@ -71,8 +73,9 @@ class TaskStore:
         log_lines: For each pending log line, whether it is a warning, and its text. The driver empties this list.
     """
 
-    def __init__(self, name: str, rows: PendingRows, settings: TaskSettings) -> None:
+    def __init__(self, name: str, rows: PendingRows, settings: TaskSettings, may_note: Callable[[], bool]) -> None:
         self.name = name
+        self.may_note = may_note
         self.files = TaskFiles(name, rows)
         self.workflows = WorkflowStore(name, rows, settings)
         self.timers = TimeIndex(rows, f"timer/{name}{SEPARATOR}")

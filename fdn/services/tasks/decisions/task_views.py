@@ -3,6 +3,7 @@
 The module is pure.
 """
 
+import contextlib
 import heapq
 import itertools
 from collections.abc import Iterable, Iterator
@@ -31,6 +32,7 @@ from fdn.services.tasks.requests import (
     INLINE_BYTES_MAX,
     STATES,
     ListTasks,
+    NewSchedule,
     StepInfo,
     StoredFile,
     TaskCounts,
@@ -65,7 +67,7 @@ def info_of(store: TaskStore, record: TaskRecord, *, is_full: bool) -> TaskInfo:
     """Describe a task. `is_full` adds the arguments, the result and the traceback."""
     details: dict[str, Any] = {}
     if is_full:
-        details["args"], details["kwargs"] = _plain(as_declared(record, store.row.policy), 2) or ([], {})
+        details["args"], details["kwargs"] = _arguments_of(record, store.row.policy)
         details["result"] = _plain(record.result)
         # An earlier release has stored the traceback with its credentials.
         details["traceback"] = redacted(str((_plain(record.error) or {}).get("traceback", "")))
@@ -242,7 +244,7 @@ def options_of(policy: QueuePolicy) -> list[str]:
 
 def schedule_info(store: TaskStore, schedule: StoredSchedule) -> TaskSchedule:
     """Describe a stored schedule."""
-    args, kwargs = _plain(as_declared(schedule.given, store.row.policy), 2) or ([], {})
+    args, kwargs = _arguments_of(schedule.given, store.row.policy)
     return TaskSchedule(
         id=schedule.given.id,
         name=store.name,
@@ -258,6 +260,13 @@ def _timing_text(policy: QueuePolicy) -> str:
     if policy.every_s:
         return f"every {format_duration(policy.every_s)}"
     return policy.cron if policy.timezone == "UTC" else f"{policy.cron} ({policy.timezone})"
+
+
+def _arguments_of(task: TaskRecord | NewSchedule, policy: QueuePolicy) -> Any:
+    """Decode arguments for display. The secrets are masked first, because the declared form lacks their notes."""
+    with contextlib.suppress(ValueError):
+        task = msgspec.structs.replace(task, packed=masked(task.packed, 2))
+    return _plain(as_declared(task, policy), 2) or ([], {})
 
 
 def _plain(packed: bytes, depth: int = 0) -> Any:

@@ -173,8 +173,14 @@ class WorkflowLifecycle:
             record.error, due_at = report.packed, NEVER
             workflows.mark("p", record.id, True)
         elif report.outcome == "restarted":
+            if record.is_input and not head.steps:  # the run has only added the validators' results
+                record.first_arguments = record.first_arguments or self._admission.digest_of(record)
+            record.is_input = False
             self._store.files.delete(record.file)
             self._admission.put_arguments(record, report.packed, now)
+            if report.file is not None:
+                self._store.files.claim(report.file)
+                record.file = report.file
             record.parameters = report.parameters
             record.is_checked = True  # the workflow's own function has checked the new arguments
             workflows.restart(record.id, head, now)

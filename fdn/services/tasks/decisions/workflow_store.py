@@ -223,6 +223,10 @@ class WorkflowStore:
                     self.inbox.put_reply(task_id, step.update_id, WorkflowReply(step.state, step.packed))
                     head.is_behind = bool(head.exposed)
                 known = step
+            elif known.kind == "signal" and known.state == step.state == "succeeded":  # with its validators' result
+                head.size += len(step.packed) - len(known.packed)
+                known.packed = step.packed
+                self._rows.put(self._key("s", task_id, step.key), _encode(known))
             stored.append(msgspec.structs.replace(known, packed=b""))
         for update_id, reply in message.answers.items():
             self.inbox.put_reply(task_id, update_id, reply)

@@ -292,11 +292,7 @@ class Tasks(TaskNameMethods):
                 `expires` is a duration from the first due time, or a `datetime`; no run begins later.
         """
         name, definition = definition_of(task)
-        warn = self._port.warnings.warn_or_refuse
-        # True is `checks`: the arguments are validated as new input.
-        new = new_task(
-            name, definition, valid_arguments(args), kwargs or {}, self._port.wall, True, warn, id=id, **options
-        )
+        new = new_task(name, definition, valid_arguments(args), kwargs or {}, self._port.wall, id=id, **options)
         return await store_task(self._port, task, name, new, id is not None)
 
     async def submit_many(
@@ -337,8 +333,7 @@ class Tasks(TaskNameMethods):
         make = functools.partial(new_task, name, definition, after=after, at=at, priority=priority, **options)
         stored, left = builtins.list[str](), zip(calls, chosen, strict=False)
         while batch := builtins.list(itertools.islice(left, PAGE_MAX)):
-            warn = self._port.warnings.warn_or_refuse
-            tasks = [make(valid_arguments(it), {}, self._port.wall, True, warn, id=id) for it, id in batch]
+            tasks = [make(valid_arguments(it), {}, self._port.wall, id=id) for it, id in batch]
             if group:
                 for new in tasks:
                     # If the total is unknown, store the number so far. Readers take the greatest value of the group.

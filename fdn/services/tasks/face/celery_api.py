@@ -239,8 +239,7 @@ def apply_async(
     node = None if eager_ports else _node_of_loop()
     port = eager_ports[-1] if eager_ports else _blocking_port() if node is None else node._port
     chosen, expires_s = _submit_options(options, port.wall())
-    warn = port.warnings.warn_or_refuse
-    new = new_task(name, definition, valid_arguments(args), kwargs, port.wall, True, warn, **chosen)
+    new = new_task(name, definition, valid_arguments(args), kwargs, port.wall, **chosen)
     # `expires_at` takes precedence, but differs in each call; only the duration lets the leader recognise a duplicate
     new.expires_s = expires_s or new.expires_s
     handle = AsyncResult[Any](new.id)

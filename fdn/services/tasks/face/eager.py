@@ -175,7 +175,7 @@ class EagerPort(Port):
     def _call(self, task: EagerTask, definition: TaskDefinition, new: NewTask, runner: Runner) -> Any:
         """Return the result of the first attempt that succeeds."""
         signature = definition.signature
-        packed = signature.rebind(new.packed, new.parameters)
+        packed = signature.validated(signature.rebind(new.packed, new.parameters))
         submitted_at = time.time()
         while True:
             context = TaskContext(task.id, task.name, task.attempts + 1)

@@ -77,7 +77,7 @@ def replaced_values(signature: "TaskSignature", error: BaseException) -> dict[st
             values.setdefault(it.name, ())
         elif it.kind is it.VAR_KEYWORD and error._has_kwargs:
             values.setdefault(it.name, {})
-    signature.decoded(dict(values), checks=True)
+    signature.decoded(dict(values))
     return values
 
 

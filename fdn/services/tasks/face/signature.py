@@ -17,9 +17,9 @@ import msgspec
 
 from fdn.errors import BadRequest, ConfigError
 from fdn.messages.decodability import HINT, undecodable_class
-from fdn.messages.payloads import DECODE_ERRORS, PLAIN, decoder_of
+from fdn.messages.payloads import DECODE_ERRORS, decoder_of
 from fdn.messages.renamed_fields import has_defaults, report_renamed_field
-from fdn.messages.validators import decode_validated
+from fdn.messages.validated_input import Input
 from fdn.runner.run_hooks import node_classes
 from fdn.scopes.context import Context
 from fdn.services.tasks.arguments import rebind_packed, split_arguments
@@ -49,7 +49,8 @@ class TaskSignature:
         parameter_list: The names that stored work carries; see `fdn.values.stored_arguments`.
         supplied: The annotation of each parameter that fdn supplies, by name.
         texts: The parameters that take only a `str`.
-        is_judged: Whether a parameter has validators that run only on new input, not on stored arguments.
+        inputs: The validator and decoder of each stored parameter.
+        has_validators: Whether pydantic validates a parameter of new input.
 
     Raises:
         ConfigError: An annotation cannot be read, or names a type that cannot be stored.
@@ -72,16 +73,16 @@ class TaskSignature:
         self._hints = hints
         self._is_wrapper = hasattr(function, "__wrapped__")
         kinds = {key: _with_default(hints.get(key, Any), it.default) for key, it in self.stored.parameters.items()}
-        self._decoders = {key: self._decoder(key, kind) for key, kind in kinds.items()}
-        self._checking_decoders = {key: self._decoder(key, kind, checks=True) for key, kind in kinds.items()}
+        new_input = functools.partial(Input, is_new=noun != "step")
+        self.inputs: dict[str, Input] = {key: self._decoder(key, kind, new_input) for key, kind in kinds.items()}
         # `_is_positional` covers the stored parameters, and `_positional_names` all of them. They enable the fast paths
         # of `bind` and `call_with`.
         self._is_positional = all(it.kind <= it.POSITIONAL_OR_KEYWORD for it in self.stored.parameters.values())
         is_positional = all(it.kind <= it.POSITIONAL_OR_KEYWORD for it in parameters.values())
         self._positional_names = tuple(parameters) if is_positional else None
         self.texts = tuple(key for key in self.stored.parameters if _is_text(hints.get(key)))
-        self.is_judged = any(getattr(it, "is_judged", False) for it in self._checking_decoders.values())
-        self._result = self._decoder("return", hints.get("return", Any))
+        self.has_validators = any(it.has_validators for it in self.inputs.values())
+        self._result = self._decoder("return", hints.get("return", Any), decoder_of)
         after_autoreload(self, lambda it, _: setattr(it, "__dict__", vars(TaskSignature(name, function, noun))))
 
     @property
@@ -103,7 +104,7 @@ class TaskSignature:
 
         It is random if a parameter has an opaque type, so that each node counts as a different build.
         """
-        kinds = [msgspec.inspect.type_info(getattr(it, "type", Any)) for it in self._decoders.values()]
+        kinds = [msgspec.inspect.type_info(getattr(it, "type", Any)) for it in self.inputs.values()]
         text = repr((str(self.stored), kinds))
         is_opaque = "CustomType" in text  # such as a pydantic model, whose fields may differ
         return (
@@ -141,37 +142,55 @@ class TaskSignature:
                 place = f"parameter {key} of {self.title}"
                 report_renamed_field(warn, place, msgspec.msgpack.encode(encoded[key]), values[key])
 
-    def read(self, packed: bytes, *, checks: bool = False, warn: Warn | None = None) -> dict[str, Any]:
-        """Decode stored arguments, and return them by parameter, each with its annotated type.
-
-        Args:
-            checks: Whether pydantic's constraints outside a model apply too.
-            warn: If given, the arguments are new input: their validators run too, and `warn` gets the findings.
+    def validated(self, packed: bytes) -> bytes:
+        """Return new arguments with the results of pydantic's validators, or `packed` itself if it lacks none.
 
         Raises:
             BadRequest: The arguments do not fit.
         """
-        if warn is not None and self.is_judged:
-            return decode_validated(warn, self.title, functools.partial(self.read, packed, checks=checks))
+        if not self.has_validators:
+            return packed
         args, kwargs = split_arguments(packed)
-        return self.decoded(self.bind(args, kwargs), checks=checks)
+        values = self._mapped(self.bind(args, kwargs), lambda it, raw: msgspec.Raw(it.validated(raw)))
+        # Each argument stays at its position or keyword.
+        call = inspect.BoundArguments(self.stored, values)
+        rest = next((it for it in values.values() if type(it) is dict), {})  # of `**kwargs`
+        named = {key: rest[key] if key in rest else values[key] for key in kwargs}
+        changed = msgspec.msgpack.encode((call.args[: len(args)], named))
+        return packed if changed == packed else changed
 
-    def decoded(self, values: dict[str, Any], *, checks: bool = False) -> dict[str, Any]:
+    def check(self, packed: bytes) -> None:
+        """Raise `BadRequest` if the validators refuse arguments that were stored without their results."""
+        if self.has_validators:
+            self._mapped(self.bind(*split_arguments(packed)), Input.check)
+
+    def read(self, packed: bytes) -> dict[str, Any]:
+        """Decode stored arguments, and return them by parameter, each with its annotated type.
+
+        Raises:
+            BadRequest: The arguments do not fit.
+        """
+        args, kwargs = split_arguments(packed)
+        return self._mapped(self.bind(args, kwargs), Input.decode)
+
+    def decoded(self, values: dict[str, Any]) -> dict[str, Any]:
         """Replace each encoded argument in `values` by its value with the annotated type, and return `values`.
 
         Raises:
             BadRequest: An argument does not fit.
         """
-        decoders = self._checking_decoders if checks else self._decoders
+        return self._mapped(values, Input.decode)
+
+    def _mapped(self, values: dict[str, Any], apply: Callable[[Input, Any], Any]) -> dict[str, Any]:
         for key, raw in values.items():
-            decode = decoders[key].decode
+            parameter = self.inputs[key]
             try:
                 if type(raw) is tuple:  # of `*args`
-                    values[key] = tuple(map(decode, raw))
+                    values[key] = tuple(apply(parameter, each) for each in raw)
                 elif type(raw) is dict:  # of `**kwargs`
-                    values[key] = {keyword: decode(each) for keyword, each in raw.items()}
+                    values[key] = {keyword: apply(parameter, each) for keyword, each in raw.items()}
                 else:
-                    values[key] = decode(raw)
+                    values[key] = apply(parameter, raw)
             except DECODE_ERRORS as error:
                 raise self._arguments_error(f"{key}: {error}") from None
         return values
@@ -182,8 +201,8 @@ class TaskSignature:
         Raises:
             BadRequest: An argument is missing, or has no parameter.
         """
-        if not kwargs and len(args) == len(self._decoders) and self._is_positional:
-            return dict(zip(self._decoders, args, strict=True))
+        if not kwargs and len(args) == len(self.inputs) and self._is_positional:
+            return dict(zip(self.inputs, args, strict=True))
         try:
             return self.stored.bind(*args, **kwargs).arguments
         except TypeError as error:
@@ -241,9 +260,7 @@ class TaskSignature:
     @functools.cached_property
     def _with_defaults(self) -> frozenset[str]:
         """The parameters whose types may hide a renamed field, and `return` if the result's type may."""
-        return frozenset(
-            key for key, it in (self._decoders | {"return": self._result}).items() if has_defaults(it.type)
-        )
+        return frozenset(key for key, it in (self.inputs | {"return": self._result}).items() if has_defaults(it.type))
 
     def _with_positional_only(self, rebound: bytes, stored: bytes) -> bytes:
         """Give positions to the arguments that `rebind_packed` has named, if their parameters take no keyword.
@@ -262,11 +279,11 @@ class TaskSignature:
                 args.append(msgspec.Raw(pack_value(f"the default of {parameter.name}", parameter.default, always_note)))
         return msgspec.msgpack.encode((args, kwargs))
 
-    def _decoder(self, key: str, kind: Any, *, checks: bool = False) -> Any:
+    def _decoder(self, key: str, kind: Any, make: Callable[[Any], Any]) -> Any:
         try:
             if (foreign := undecodable_class(kind)) is not None:
                 raise TypeError(f"fdn cannot decode the class {foreign.__qualname__}")
-            return PLAIN if kind is object or kind is typing.NoReturn else decoder_of(kind, checks=checks)
+            return make(Any if kind is object or kind is typing.NoReturn else kind)
         except TypeError as error:
             raise ConfigError(f"{self.title} cannot store its {key!r}: {error}", hint=HINT) from None
 

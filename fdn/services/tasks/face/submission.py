@@ -79,8 +79,7 @@ def read_call(
                     f"{it.name}= is both an option of submit and a parameter of task {name}",
                     hint=f"pass the parameter by position, or as kwargs={{{it.name!r}: ...}}",
                 )
-    # True is `checks`.
-    return name, new_task(name, definition, args, kwargs, wall, True, warn, **chosen)
+    return name, new_task(name, definition, args, kwargs, wall, **chosen)
 
 
 def new_task(
@@ -90,7 +89,6 @@ def new_task(
     kwargs: Mapping[str, Any],
     wall: Callable[[], float],
     checks: bool = True,
-    warn: Warn = warn_in_process,
     /,
     *,
     id: str | int | uuid.UUID | None = None,
@@ -103,8 +101,7 @@ def new_task(
 ) -> EncodedTask:
     """Check and encode one submission. Its `packed` may be too large for a request.
 
-    `checks` enables the validation of new input, such as pydantic's constraints outside a model. `warn` gets their
-    findings. Both are positional-only, so that no option of a user can set them.
+    With `checks`, pydantic validates the arguments as new input. It is positional-only, so that no option sets it.
 
     Raises:
         BadRequest: An option is invalid, or an argument does not fit the definition or would not arrive equal.
@@ -114,8 +111,8 @@ def new_task(
         noted = noted_arguments(f"task {name}", args, kwargs)
     else:
         noted = definition.signature.pack_arguments(args, kwargs)
-        # Decode the arguments as a worker will.
-        definition.signature.read(noted, checks=checks, warn=warn if checks else None)
+        noted = definition.signature.validated(noted) if checks else noted
+        definition.signature.read(noted)  # as a worker will
         task.is_checked = True
         task.parameters = definition.signature.parameter_list if args else ""
     task.packed = without_notes(noted)

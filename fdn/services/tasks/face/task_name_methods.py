@@ -94,9 +94,8 @@ class TaskNameMethods(Handle):
             timing = read_timing(cron, timezone, every)
         except ConfigError as error:
             raise BadRequest(error.message, hint=error.hint) from None
-        warn = self._port.warnings.warn_or_refuse
-        # This only checks and encodes the arguments, and submits nothing. True is `checks`.
-        new = new_task(name, definition, valid_arguments(args), kwargs or {}, self._port.wall, True, warn)
+        # This only checks and encodes the arguments, and submits nothing.
+        new = new_task(name, definition, valid_arguments(args), kwargs or {}, self._port.wall)
         if len((await self._sender.choose_form(new)).packed) > INLINE_BYTES_MAX:
             raise BadRequest(f"the arguments of a schedule of {name} exceed 16 KiB", hint="pass a key to the data")
         given = NewSchedule(valid_task_id(id), new.packed, timing.cron, timezone, timing.every_s, new.is_checked)

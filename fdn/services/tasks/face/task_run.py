@@ -283,9 +283,7 @@ class TaskRun(Handle, Generic[_R]):
             raise BadRequest(f"start={args!r:.80} is not a tuple of arguments", hint="pass start=(user,) or start=()")
         if args is None:
             return None
-        warn = self._port.warnings.warn_or_refuse
-        # True is `checks`: the arguments are validated as new input.
-        return new_task(self.name, self._definition, args, {}, self._port.wall, True, warn, id=self.id)
+        return new_task(self.name, self._definition, args, {}, self._port.wall, id=self.id)
 
     async def _await_reply(
         self, request: QueryWorkflow | UpdateWorkflow, what: str, returns: Any, timeout: Duration | None, hint: str

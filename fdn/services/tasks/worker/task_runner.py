@@ -509,10 +509,13 @@ class TaskRunner:
         try:
             if grant.has_history and not self._definition.is_workflow:
                 await check_history(self._name, grant, lambda it: self._request_with_retry(it, NotFound))
-            packed = grant.packed if grant.file is None else await self._download(grant.file)
+            stored = grant.packed if grant.file is None else await self._download(grant.file)
             is_decoding = True
+            packed = self._validated(stored, grant)
             values = self._read(packed, grant)
             is_decoding = False
+            if packed is not stored:
+                await self._keep_validated(packed, grant)
             if self._host.clock() - run.valid_at > _STALE_S:
                 await self._confirm_grant(run)
             if grant.probation_s or grant.crashes:
@@ -542,7 +545,9 @@ class TaskRunner:
                 # counts as having an effect.
                 error.facts["unstored_result_of"] = grant.id
             return (
-                await self._with_uploaded_arguments(grant, self._error_report(grant, error, packed))
+                await self._with_uploaded_arguments(
+                    grant, self._error_report(grant, error, packed, packed is not stored)
+                )
                 if is_called
                 else self._failure_report(grant, error, may_retry=False)
             )
@@ -572,10 +577,24 @@ class TaskRunner:
         _log.info("task %s %s: %s", self._name, grant.id, error.message, extra={"task": self._name})
         return RunReport(grant.token, "failed", _encode(to_wire(error, node=self._host.node)), is_misfit=True)
 
+    def _validated(self, stored: bytes, grant: TaskGrant) -> bytes:
+        """Return the arguments with their validators' results, or `stored` itself if they lack none."""
+        signature = self._signature
+        if not signature.has_validators or grant.has_history:
+            return stored
+        rebound = signature.rebind(stored, grant.parameters)
+        if grant.is_input and (validated := signature.validated(rebound)) is not rebound:
+            grant.parameters = signature.parameter_list
+            return validated
+        if grant.is_unvalidated and not grant.is_input:
+            signature.check(rebound)
+        return stored
+
+    async def _keep_validated(self, packed: bytes, grant: TaskGrant) -> None:
+        """Store the arguments that this run has validated. A task leaves that to the report of a failed attempt."""
+
     def _read(self, packed: bytes, grant: TaskGrant) -> dict[str, Any]:
-        warn = self._host.warnings.warn if grant.is_unvalidated else None
-        rebound = self._signature.rebind(packed, grant.parameters)
-        values = self._signature.read(rebound, checks=grant.is_constrained, warn=warn)
+        values = self._signature.read(self._signature.rebind(packed, grant.parameters))
         self._signature.report_renamings(self._host.warnings.warn, packed, grant.parameters, values)
         return values
 
@@ -626,18 +645,19 @@ class TaskRunner:
             )
         return host.supplied[kind]
 
-    def _error_report(self, grant: TaskGrant, error: BaseException, packed: bytes) -> RunReport:
+    def _error_report(self, grant: TaskGrant, error: BaseException, packed: bytes, is_validated: bool) -> RunReport:
         """Return the report for an error that the function has raised, with the new arguments of a `RetryAfter`.
 
         If those arguments cannot be stored, the task fails: it must not be retried with the old ones.
+        `is_validated` means that this run has validated `packed`. The retry then gets the same results.
         """
         try:
             arguments, parameters = self._next_arguments(error, packed, grant)
         except Error as refusal:
             return self._failure_report(grant, refusal, may_retry=False)
         report = self._failure_report(grant, error, may_retry=True)
-        if arguments and report.outcome == "retry":
-            report.arguments = arguments
+        if (arguments or is_validated) and report.outcome == "retry":
+            report.arguments = arguments or packed
             report.parameters = parameters
         return report
 

@@ -9,6 +9,8 @@ import pytest
 import fdn
 from fdn.services.actors import context
 from fdn.services.actors.messages import ActorAlarm
+from fdn.services.tasks.decisions import periodic_scheduler
+from fdn.services.tasks.decisions.periodic_scheduler import StoredSchedule
 from fdn.testing import Cluster, virtual
 
 
@@ -56,13 +58,20 @@ async def test_a_replay_checks_no_finished_child(kind):
     assert charged == [0]
 
 
+class OlderSchedule(StoredSchedule):
+    def __post_init__(self):
+        self.is_input = False
+
+
 @virtual
-async def test_only_an_exempt_workflow_has_exempt_descendants():
+async def test_only_an_exempt_workflow_has_exempt_descendants(monkeypatch):
     charged = []
     async with Cluster(1, app=shop(pydantic.PositiveInt, charged)) as cluster:
         with pytest.raises(fdn.BadRequest, match="cents"):
             await (await cluster[0].submit("order", 1)).result()
+        monkeypatch.setattr(periodic_scheduler, "StoredSchedule", OlderSchedule)
         await cluster[0].tasks.schedule("order", [1], id="exempt", every=3)
+        monkeypatch.undo()
         await cluster.advance(5)
     assert charged == [0]
 
