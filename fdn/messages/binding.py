@@ -88,7 +88,8 @@ class Signature:
 
         self.decoder_of = decoder
         contexts = ((p, cls) for p in parameters if (cls := context_class_of(hints.get(p))) is not None)
-        self.context_name, self._context_class = next(contexts, (None, Context))
+        context: tuple[str | None, Any] = next(contexts, (None, Context))
+        self.context_name, self._context_class = context
         streams = {
             p: hint for p in parameters if typing.get_origin(hint := hints.get(p)) in _STREAMS or hint in _STREAMS
         }
@@ -191,7 +192,7 @@ class Signature:
             if are_arguments or not (is_position or name in self.names):
                 return self._bind_all(body, bare)
         name = self.names[0] if is_position else name
-        named = b"\x81%b%b" % (msgspec.msgpack.encode(name), bare)
+        named = b"\x81" + msgspec.msgpack.encode(name) + bare
         packed = msgspec.Raw(with_note(named, (NoteKind.PLACES, None, name, declared.note)) if declared.note else named)
         return self._bind_all(Parcel(packed, body.attachments) if type(body) is Parcel else packed, memoryview(named))
 

@@ -47,7 +47,7 @@ class Arguments:
 
     def replaced(self, value: Any) -> Any:
         """Return the payload that an interceptor passes on. It keeps the note while it has the note's form."""
-        classes = {Form.NOTHING: type(None), Form.MAP: dict, Form.ARRAY: list}
+        classes: dict[int, type] = {Form.NOTHING: type(None), Form.MAP: dict, Form.ARRAY: list}
         has_form = isinstance(value, classes.get(self.shape[0], object)) if self is not _NONE else value is None
         return Arguments(value, self.shape, self.kind if value is self.value else Any) if has_form else value
 
