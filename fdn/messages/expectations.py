@@ -102,7 +102,7 @@ class Expectation:
             yield from self._members_of(annotation.model_fields["root"].annotation)
         elif isinstance(annotation, type) and hasattr(annotation, "original") and not is_record(annotation):
             yield from self._members_of(annotation.original)  # a stand-in; see `fdn.messages.pydantic_models`
-        elif annotation is not msgspec.Raw:  # such a part stays encoded, so no note applies to it
+        else:
             yield type(None) if annotation is None else annotation
 
 
@@ -196,7 +196,7 @@ def _is_plain(member: Any) -> bool:
         return all(type(it.value) in SCALARS for it in cls)
     if cls in _PLAIN_CONTAINERS:
         return bool(arguments) and Expectation(arguments).is_plain
-    return cls in SCALARS or cls in (typing.Literal, msgspec.UnsetType)
+    return cls in SCALARS or cls in (typing.Literal, msgspec.Raw, msgspec.UnsetType)
 
 
 def _is_fixed_tuple(member: Any) -> bool:

@@ -19,7 +19,7 @@ from fdn.messages.encoding import encode_inline
 from fdn.messages.expectations import ANYTHING, Expectation, class_of, fields_of, has_post_init
 from fdn.messages.pydantic_models import is_pydantic_dataclass
 from fdn.messages.value_notes import Unfit
-from fdn.values.type_notes import SHARED_NOTE_BYTES_MAX, Note, NoteKind, TextKind, read_note
+from fdn.values.type_notes import SHARED_NOTE_BYTES_MAX, Note, NoteKind, TextKind, read_note, with_note
 
 __all__ = ("Reader", "Reading", "Restorer", "read_noted")
 
@@ -116,6 +116,8 @@ def _guarded(function: Restorer) -> Restorer:
 def _restorer(note: Note, expected: Expectation, context: _Context) -> Restorer | None:
     if not note or not expected.members:
         return None
+    if msgspec.Raw in expected.classes:  # the part stays encoded, so it keeps its note
+        return lambda value: msgspec.Raw(with_note(encode_inline(value), note))
     if type(note) is int:
         return _text_restorer(_TEXT_CLASSES.get(note), expected)
     kind, inner_note, *details = note

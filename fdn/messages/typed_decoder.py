@@ -7,9 +7,12 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
+import msgspec.inspect
 
-from fdn.messages.expectations import expectation_of
+from fdn.messages.encoding import encode_inline
+from fdn.messages.expectations import Expectation, expectation_of
 from fdn.messages.pydantic_models import BUILTINS, load_marked
+from fdn.messages.type_descriptions import types_in
 from fdn.values.type_notes import (
     EXT_NOTED,
     Note,
@@ -92,6 +95,8 @@ class TypedDecoder:
             models.prepare(packed, plain)
         if restore is not None:
             plain = restore(plain)
+            if self._has_raw_parts:
+                plain = _with_raw_parts(plain, expectation_of(self._annotation))
         if models is not None:
             value = models.convert(plain)
         else:
@@ -121,6 +126,10 @@ class TypedDecoder:
         return self._decode_noted(data) if is_noted(data) else self._decode(data)
 
     @functools.cached_property
+    def _has_raw_parts(self) -> bool:
+        return any(type(it) is msgspec.inspect.RawType for it in types_in(msgspec.inspect.type_info(self.type)))
+
+    @functools.cached_property
     def _reader(self) -> "Reader":
         from fdn.messages.restorers import Reader  # imported late: many programs send only plain values
 
@@ -128,6 +137,17 @@ class TypedDecoder:
 
     def _convert_part(self, plain: Any, annotation: Any, **options: bool) -> Any:
         return plain if annotation is Any else self._decoder_of(annotation, **options).convert(plain)
+
+
+def _with_raw_parts(plain: Any, expected: Expectation) -> Any:
+    """Encode the parts that are annotated `msgspec.Raw`, because `msgspec.convert` does not."""
+    if msgspec.Raw in expected.classes:
+        return plain if type(plain) is msgspec.Raw else msgspec.Raw(encode_inline(plain))
+    if expected.is_open or type(plain) not in (dict, list):
+        return plain
+    if type(plain) is dict:
+        return {key: _with_raw_parts(it, expected.at(key)) for key, it in plain.items()}
+    return [_with_raw_parts(it, expected.at(index)) for index, it in enumerate(plain)]
 
 
 class _Noted(NamedTuple):

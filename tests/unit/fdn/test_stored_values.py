@@ -275,7 +275,9 @@ async def test_an_actor_gets_and_returns_values_as_they_were_sent(is_client: boo
         sender, order = cluster.client() if is_client else cluster[0], Order()
         for kind in (Till, "till", Till):  # the last two calls get the kept reply
             assert repr(await sender.actor(kind, "a", id="once").echo(anything=RICH)) == repr(RICH)
-        assert await sender.call("till.echo", {"key": "b", "args": [FEBRUARY]}) == FEBRUARY
+        for args in ([RICH], {"anything": RICH}):
+            assert repr(await sender.call("till.echo", {"key": "b", "args": args})) == repr(RICH)
+        assert await sender.call("till.take", {"key": "b", "args": [order, None]}, returns=Order) == order
         assert await sender.actor(Till, "a").take(order) == order
         for kind in (Till, "till"):
             with pytest.raises(fdn.BadRequest, match=r"Card|token"):
