@@ -235,7 +235,7 @@ class Flow:
         reader = Input(type)
         validate = reader.validated_or_refused if reader.has_validators else None
         call, packed = await self._receive_signal(valid_task_name(name), timeout, validate)
-        while reason := refusal_of(packed):
+        while reason := packed and refusal_of(packed):  # in a rehearsal, the stand-in has no value
             if not self.is_replaying:
                 _log.warning("workflow %s %s skips a signal %s: %s", self.name, self.id, name, reason)
             call, packed = await self._receive_signal(name, None, validate, self._history.steps[call.row.key].due_at)
