@@ -531,7 +531,7 @@ def _fdn_error_to_wire(error: Error, node: str, may_note: Callable[[], bool] | N
     absent |= {_ATTRIBUTE + name: _clash(name) for name, it in vars(error).items() if _clashes(error, name, it)}
     values = {path: it for path, it in values.items() if type(it) not in _SCALARS or plain.get(path, ...) != it}
     if (values or absent) and (may_note is None or may_note()):
-        body |= _wire_values(values, absent)
+        body |= _wire_values(type(error), values, absent)
     if error._is_handlers_fault:
         body["handler_fault"] = True
     if is_refusal(error):
@@ -637,10 +637,10 @@ def _codec() -> Any:
     return importlib.import_module("fdn.messages.error_values")
 
 
-def _wire_values(values: Mapping[str, Any], absent: Mapping[str, str]) -> dict[str, Any]:
+def _wire_values(kind: type[Error], values: Mapping[str, Any], absent: Mapping[str, str]) -> dict[str, Any]:
     """Return the keys `values` and `absent` of a body. `absent` has the reasons that are known already."""
     kept = {_head(path, _FACT_CHARACTERS_MAX): it for path, it in itertools.islice(values.items(), _VALUES_MAX - 1)}
-    packed, reasons = _codec().pack_values(kept, _VALUES_BYTES_MAX) if kept else ({}, {})
+    packed, reasons = _codec().pack_values(kept, _VALUES_BYTES_MAX, kind, _ATTRIBUTE) if kept else ({}, {})
     if surplus := list(values)[len(kept) :]:
         reasons[surplus[0]] = f"the error has {len(surplus)} values too many, from this one on; put them into a dict"
     return {key: it for key, it in (("values", packed), ("absent", _texts({**reasons, **absent}))) if it}

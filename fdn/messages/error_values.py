@@ -16,12 +16,20 @@ from fdn.values.type_notes import always_note
 __all__ = ("pack_values", "unpack_value")
 
 
-def pack_values(values: Mapping[str, Any], bytes_max: int) -> tuple[dict[str, bytes], dict[str, str]]:
-    """Return the MessagePack of each value that can travel, and the reason why each other value cannot."""
+def pack_values(
+    values: Mapping[str, Any], bytes_max: int, owner: type, prefix: str
+) -> tuple[dict[str, bytes], dict[str, str]]:
+    """Return the MessagePack of each value that can travel, and the reason why each other value cannot.
+
+    A value under `prefix` and an attribute's name must fit that attribute's annotation in the class `owner`.
+    """
+    kinds = {}
+    with contextlib.suppress(Exception):  # the receiver then decodes without annotations too
+        kinds = {prefix + name: it for name, it in annotations.hints_of(owner).items()}
     packed, absent = {}, {}
     for name, value in values.items():
         try:
-            packed[name] = packed_value(value, always_note)
+            packed[name] = packed_value(value, always_note, kinds.get(name, Any))
         except Exception as error:  # a model's hook may raise anything
             absent[name] = message_of(error)
     # The smallest values come first, so that one large value displaces no other.

@@ -109,6 +109,13 @@ def test_a_record_arrives_as_a_map_unless_the_class_annotates_it():
     assert crossed(SoldOut(item=error.item)).item == {"price": Decimal(2)}
 
 
+def test_a_subclass_where_the_class_annotates_its_base_is_absent_also_behind_a_relay():
+    gift = dataclasses.make_dataclass("Gift", [("card", str)], bases=(Item,))
+    relayed = crossed(crossed(Declined(gift(Decimal(2), "for Ada"), Reason.LATE, ())))
+    with pytest.raises(AttributeError, match="'item' has not arrived: a Gift would arrive as its base Item"):
+        _ = relayed.item
+
+
 def test_assigned_args_and_a_retryable_flag_arrive():
     error = crossed(SoldOut(args=["-v"], retryable=True))
     assert (error.args, error.retryable, error.message) == (("-v",), True, "sold out")
