@@ -258,7 +258,11 @@ class ValueCase:
 
     def _reload_hidden(self, client: fdn.sync.Client) -> None:
         """An actor gets its excluded, masked and converted fields back, and no answer shows them."""
-        shown = client.actor(self._module.Vault, "a").get(), client.actors.show(self._module.Vault, "a")
+        shown: list[Any] = [client.actors.show(self._module.Vault, "a")]
+        try:
+            shown.append(client.actor(self._module.Vault, "a").get())
+        except fdn.BadRequest as refusal:  # the hooks change fields, so the result may be refused
+            shown.append(refusal)
         account = self._module.Account(token=_SECRET, card=_SECRET, salted="a")
         self._compare("reload", [(self._values[0], account)], self._module.received[-1])
         if _SECRET in repr(shown):

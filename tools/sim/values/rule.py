@@ -162,6 +162,8 @@ class Expectation:
             isinstance(it, tuple) or (key_kind is Any and type(it) is not str) for it in value
         ):
             self.excuses.append(Excuse("the keys of JSON are text", path))
+        if len({msgspec.msgpack.encode(it, enc_hook=str) for it in value}) < len(value):
+            self.excuses.append(Excuse("two keys have one plain form", path))
         keys = [self._walk(it, key_kind, path, is_hashed=True) for it in value]
         return _mapping("dict", zip(keys, [self._walk(it, item_kind, path) for it in value.values()], strict=True))
 
