@@ -14,11 +14,11 @@ from typing import Any, Final
 import msgspec
 
 from fdn.messages.pydantic_models import dump_model, is_model, is_pydantic_class, reveal_secrets
-from fdn.transports.parcel import EXT_ARRAY
+from fdn.transports.parcel import ATTACHED_BYTES_MIN, EXT_ARRAY
 from fdn.values.arrays import copy_array_bytes, describe, is_array, plain_scalar
 from fdn.values.unset_marks import UnsetKey
 
-__all__ = ("are_equal", "array_ext", "encode_fields", "encode_inline", "is_lazy_text", "to_encodable")
+__all__ = ("are_equal", "array_ext", "encode_fields", "encode_inline", "is_lazy_text", "plain_packed", "to_encodable")
 
 # Each function returns the built-in value of a subclass instance, such as Django's `SafeString`.
 _BASES: Final[dict[type, Callable[[Any], Any]]] = {
@@ -29,6 +29,8 @@ _BASES: Final[dict[type, Callable[[Any], Any]]] = {
     bytearray: bytes,
     pathlib.PurePath: str,
 }
+# A caller removes a packer from this list while it packs, because another thread or a finalizer may encode meanwhile.
+_idle_packers: Final[list[tuple[Any, list[Any]]]] = []
 
 
 def to_encodable(value: Any) -> Any:
@@ -74,6 +76,34 @@ def is_lazy_text(value: Any) -> bool:
     """Return whether a value is a lazy text or URL of Django. A lazy value has the methods of its result's class."""
     promise = getattr(sys.modules.get("django.utils.functional"), "Promise", ())
     return isinstance(value, promise) and hasattr(value, "casefold")
+
+
+def plain_packed(value: Any, may_be_large: bool = False) -> bytes | None:
+    """Return the MessagePack of a value of exactly the plain types, or None. A large one may have parts to attach."""
+    try:
+        pack, others = packer = _idle_packers.pop()
+    except IndexError:
+        pack, others = packer = _new_packer()
+    try:
+        packed: bytes = pack(value)
+    except (ValueError, BufferError, RecursionError):  # msgspec encodes the value, or names its fault
+        return None
+    if len(packed) >= ATTACHED_BYTES_MIN:  # the packer is dropped, because it keeps its largest buffer
+        return packed if may_be_large and not others else None
+    if others:
+        others.clear()
+        _idle_packers.append(packer)
+        return None
+    _idle_packers.append(packer)
+    return packed
+
+
+def _new_packer() -> tuple[Any, list[Any]]:
+    """Return a packing function, and the list in which it collects the values that are not plain."""
+    import msgpack  # imported late, for a node's start
+
+    others: list[Any] = []
+    return msgpack.Packer(default=others.append, strict_types=True).pack, others
 
 
 def array_ext(value: Any, attach: Callable[[memoryview], int] | None = None) -> msgspec.msgpack.Ext:

@@ -18,9 +18,41 @@ from fdn.values import annotations
 from fdn.values.imported_modules import clear_after_autoreload
 from fdn.values.unset_marks import SCALARS
 
-__all__ = ("ANYTHING", "Expectation", "Field", "class_of", "expectation_of", "fields_of", "has_post_init", "is_record")
+__all__ = (
+    "ANYTHING",
+    "Expectation",
+    "Field",
+    "Unfit",
+    "class_of",
+    "expectation_of",
+    "fields_of",
+    "has_post_init",
+    "is_record",
+)
 
 _PLAIN_CONTAINERS: Final = (list, tuple, dict, collections.abc.Sequence, collections.abc.Mapping)
+
+
+class Unfit(ValueError):
+    """A part of a value cannot arrive equal. Each container adds its step to `path`."""
+
+    path = ""
+
+    def __init__(self, reason: str, remedy: str) -> None:
+        super().__init__(reason, remedy)
+        self.remedy = remedy
+
+    def __str__(self) -> str:
+        return f"{self.finding}; {self.remedy}"
+
+    @property
+    def finding(self) -> str:
+        """The reason, with the path."""
+        return f"{self.args[0]} - at `${self.path}`"
+
+    def add_step(self, place: Any) -> None:
+        """Put a field's name, a key or an index before the path."""
+        self.path = (f".{place:.100}" if isinstance(place, str) else f"[{place!r:.100}]") + self.path
 
 
 class Field(NamedTuple):

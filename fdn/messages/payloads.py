@@ -12,14 +12,12 @@ from typing import Any
 import msgspec
 
 from fdn.errors import BadRequest
-from fdn.messages.attachments import TooLarge, encode_hook, on_ext, pack, unpack
+from fdn.messages.attachments import TooLarge, encode_hook, pack, unpack
 from fdn.messages.decodability import HINT, undecodable_class
-from fdn.messages.encoding import encode_inline
-from fdn.messages.plain_values import plain_packed
-from fdn.messages.post_decode import completing
-from fdn.messages.pydantic_models import decodable, load_model
-from fdn.messages.typed_decoder import TypedDecoder
-from fdn.messages.value_notes import Unfit, describer_of, note_of
+from fdn.messages.encoding import encode_inline, plain_packed
+from fdn.messages.expectations import Unfit
+from fdn.messages.typed_decoder import PLAIN, decoder_of
+from fdn.messages.value_notes import describer_of, note_of
 from fdn.transports.buffer_ownership import owned_parcel
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, Body, Parcel
 from fdn.transports.wire.envelope import NIL, Envelope
@@ -48,7 +46,6 @@ __all__ = (
 )
 
 _encoder = msgspec.msgpack.Encoder(enc_hook=encode_hook)
-PLAIN = msgspec.msgpack.Decoder(ext_hook=on_ext)  # decodes untyped payloads
 # The types whose last value had large parts. Their values are searched for parts first, because encoding would copy the
 # parts.
 _bulky: set[type] = set()
@@ -226,43 +223,6 @@ def open_parcel(parcel: Parcel, decoder: "msgspec.msgpack.Decoder[Any]") -> Any:
         return unpack(parcel, decoder)
     except (TypeError, OverflowError, ImportError) as error:
         raise ValueError(str(error)) from error
-
-
-def decoder_of(
-    kind: Any, *, checks: bool = False, selects: bool = False, may_note: Callable[[], bool] = always_note
-) -> "msgspec.msgpack.Decoder[Any]":
-    """Return a decoder for payloads of this type.
-
-    Args:
-        checks: Whether the payloads are new input, to which pydantic's metadata and dataclasses apply.
-        selects: Whether the type may drop the fields of a subclass, as a subscriber's annotation does.
-        may_note: Returns whether senders write notes. If not, a map with each field of a pydantic dataclass counts as
-            an instance that its sender has validated.
-
-    Raises:
-        TypeError: The type cannot be decoded.
-    """
-    if kind is Any:
-        return PLAIN
-    decoder = msgspec.msgpack.Decoder(decodable(kind), ext_hook=on_ext, dec_hook=load_model)
-    if kind is msgspec.Raw:
-        return decoder
-    inner = completing(decoder, checks=checks, may_note=may_note, reads_json_forms=True)
-    part_decoder = functools.partial(_part_decoder, checks=checks, selects=selects)
-    return TypedDecoder(kind, inner, PLAIN, part_decoder, selects)  # type: ignore[return-value]
-
-
-def _part_decoder(kind: Any, **options: Any) -> "msgspec.msgpack.Decoder[Any]":
-    try:
-        return _cached_decoder(kind, **options)
-    except TypeError:  # its metadata is not hashable
-        return decoder_of(kind, **options)
-
-
-@functools.lru_cache(maxsize=1024)
-def _cached_decoder(kind: Any, **options: Any) -> "msgspec.msgpack.Decoder[Any]":
-    clear_after_autoreload(_cached_decoder)
-    return decoder_of(kind, **options)
 
 
 @functools.lru_cache(maxsize=1024)

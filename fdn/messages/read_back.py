@@ -1,6 +1,6 @@
-"""Compares a value with the copy that its JSON reads back as, so that a writer can refuse a change. Pure.
+"""Compares a value with the copy that its encoding reads back as, so that a writer can refuse a change. Pure.
 
-JSON has no type notes. So only an annotation restores bytes, a `Decimal`, a time, a set or a key that is no text.
+In JSON, only an annotation restores bytes, a `Decimal`, a time, a set or a key that is no text.
 These differences do not count:
 
 - Without an annotation, a tuple reads back as a list, an enum as its value, and a record as a map.
@@ -28,7 +28,7 @@ __all__ = ("ChangedValue", "check_read_back", "is_record", "parts_of", "record_c
 
 _SEQUENCES: Final = (list, tuple, collections.deque)
 _ABSENT: Final = object()
-_HOOK_REMEDY: Final = "let __post_init__ and validators keep a finished value, and generate values in a default_factory"
+_HOOK_REMEDY: Final = "let validators, serializers and __post_init__ keep a finished value, or use a default_factory"
 
 
 class ChangedValue(ValueError):
@@ -36,6 +36,8 @@ class ChangedValue(ValueError):
 
     def __init__(self, path: str, change: str, remedy: str) -> None:
         super().__init__(f"`{path}` {change}")
+        self.path = path
+        self.change = change
         self.remedy = remedy
 
 
@@ -170,6 +172,6 @@ def _change_of(sent: Any, read: Any, path: str) -> ChangedValue:
         return ChangedValue(path, "reads back with another value", _HOOK_REMEDY)
     name, other = type(sent).__name__, type(read).__name__
     remedy = f"annotate that place as {name}, or convert the value to {other}"
-    if is_record(sent) and isinstance(sent, type(read)):
+    if is_record(sent) and is_record(read):
         remedy = f"annotate that place as {name}, or as a union of tagged Structs or of models"
     return ChangedValue(path, f"is of type {name}, and reads back as {other}", remedy)

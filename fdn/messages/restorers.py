@@ -16,12 +16,11 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import msgspec
 
 from fdn.messages.encoding import encode_inline
-from fdn.messages.expectations import ANYTHING, Expectation, class_of, fields_of, has_post_init
+from fdn.messages.expectations import ANYTHING, Expectation, Unfit, class_of, fields_of, has_post_init
 from fdn.messages.pydantic_models import is_pydantic_dataclass
-from fdn.messages.value_notes import Unfit
 from fdn.values.type_notes import SHARED_NOTE_BYTES_MAX, Note, NoteKind, TextKind, read_note, with_note
 
-__all__ = ("Reader", "Reading", "Restorer", "read_noted")
+__all__ = ("NoteReader", "Reading", "Restorer", "read_noted")
 
 Restorer: TypeAlias = Callable[[Any], Any]
 
@@ -58,7 +57,7 @@ class Reading(NamedTuple):
     set_zones: Restorer | None
 
 
-class Reader:
+class NoteReader:
     """Applies notes for one annotation.
 
     Args:
@@ -203,9 +202,12 @@ def _zone_restorer(offset_s: float, name: str) -> Restorer:
 
 def _each_restorer(note: Note, expected: Expectation, context: _Context) -> Restorer | None:
     if expected.has_positions:
-        return lambda items: (_places_restorer(dict.fromkeys(range(len(items)), note), expected, context) or list)(
-            items
-        )
+
+        def restore_places(items: Any) -> Any:
+            restore = _places_restorer(dict.fromkeys(range(len(items)), note), expected, context)
+            return restore(items) if restore else items
+
+        return restore_places
     try:
         restore = _restorer(note, expected.at(None), context)
     except Unfit as unfit:
@@ -318,4 +320,4 @@ def _copied(plain: Any) -> Any:
     return type(plain)(map(_copied, plain)) if type(plain) in (list, set) else plain
 
 
-_UNTYPED: Final = Reader(ANYTHING, msgspec.convert, selects=True)
+_UNTYPED: Final = NoteReader(ANYTHING, msgspec.convert, selects=True)

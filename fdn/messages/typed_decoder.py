@@ -9,14 +9,18 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 import msgspec.inspect
 
+from fdn.messages.attachments import on_ext
 from fdn.messages.encoding import encode_inline
 from fdn.messages.expectations import Expectation, expectation_of
-from fdn.messages.pydantic_models import BUILTINS, load_marked
+from fdn.messages.post_decode import completing
+from fdn.messages.pydantic_models import BUILTINS, decodable, load_marked, load_model
 from fdn.messages.type_descriptions import types_in
+from fdn.values.imported_modules import clear_after_autoreload
 from fdn.values.type_notes import (
     EXT_NOTED,
     Note,
     NoteKind,
+    always_note,
     is_noted,
     may_have_notes,
     read_note,
@@ -26,31 +30,68 @@ from fdn.values.type_notes import (
 )
 
 if TYPE_CHECKING:
-    from fdn.messages.restorers import Reader, Restorer
+    from fdn.messages.restorers import NoteReader, Restorer
 
-__all__ = ("TypedDecoder",)
+__all__ = ("PLAIN", "TypedDecoder", "cached_decoder", "decoder_of")
 
+PLAIN: Final = msgspec.msgpack.Decoder(ext_hook=on_ext)  # decodes untyped payloads
 _may_have_non_finite: Final = re.compile(rb"NaN|Infinity").search
 _split_array: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _split_data: Final = msgspec.msgpack.Decoder(tuple[bytes, msgspec.Raw]).decode
+
+
+def decoder_of(
+    kind: Any, *, checks: bool = False, selects: bool = False, may_note: Callable[[], bool] = always_note
+) -> "msgspec.msgpack.Decoder[Any]":
+    """Return a decoder for payloads of this type.
+
+    Args:
+        checks: Whether the payloads are new input, to which pydantic's metadata and dataclasses apply.
+        selects: Whether the type may drop the fields of a subclass, as a subscriber's annotation does.
+        may_note: Returns whether senders write notes. If not, a map with each field of a pydantic dataclass counts as
+            an instance that its sender has validated.
+
+    Raises:
+        TypeError: The type cannot be decoded.
+    """
+    if kind is Any:
+        return PLAIN
+    decoder = msgspec.msgpack.Decoder(decodable(kind), ext_hook=on_ext, dec_hook=load_model)
+    if kind is msgspec.Raw:
+        return decoder
+    inner = completing(decoder, checks=checks, may_note=may_note, reads_json_forms=True)
+    part_decoder = functools.partial(cached_decoder, checks=checks, selects=selects)
+    return TypedDecoder(kind, inner, part_decoder, selects)  # type: ignore[return-value]
+
+
+def cached_decoder(kind: Any, **options: Any) -> "msgspec.msgpack.Decoder[Any]":
+    """Do `decoder_of` once for each type."""
+    try:
+        return _remembered_decoder(kind, **options)
+    except TypeError:  # its metadata is not hashable
+        return decoder_of(kind, **options)
+
+
+@functools.lru_cache(maxsize=1024)
+def _remembered_decoder(kind: Any, **options: Any) -> "msgspec.msgpack.Decoder[Any]":
+    clear_after_autoreload(_remembered_decoder)
+    return decoder_of(kind, **options)
 
 
 class TypedDecoder:
     """Wraps the decoder of plain bodies, whose other attributes it passes on.
 
     Args:
-        plain: The decoder without an annotation.
         decoder_of: Returns the decoder, with equal options, of an annotation within `annotation`.
         selects: Whether the annotation may drop the fields of a subclass.
     """
 
-    def __init__(self, annotation: Any, inner: Any, plain: Any, decoder_of: Callable[..., Any], selects: bool) -> None:
+    def __init__(self, annotation: Any, inner: Any, decoder_of: Callable[..., Any], selects: bool) -> None:
         vars(self).update({key: it for key, it in getattr(inner, "__dict__", {}).items() if key != "decode"})
         self.type = inner.type
         self._annotation = annotation
         self._inner = inner
         self._decode = inner.decode
-        self._decode_plain = plain.decode
         self._decoder_of = decoder_of
         self._selects = selects
         # msgspec hands a noted value to a model as it would to `Any`, so no refusal reveals the note.
@@ -73,7 +114,7 @@ class TypedDecoder:
                 return self._decode_nested(data)
             if not _may_have_non_finite(data):
                 raise
-        return self.convert(self._with_floats(self._decode_plain(data)), data)
+        return self.convert(self._with_floats(PLAIN.decode(data)), data)
 
     def decode_with(self, decode_plain: Callable[[Any], Any], data: Any) -> Any:
         """Do `decode` for a body whose extensions `decode_plain` resolves."""
@@ -117,7 +158,7 @@ class TypedDecoder:
             return self._decode(body)
         if set_zones is not None and type(self._inner) is msgspec.msgpack.Decoder:  # no validator must see the zones
             return set_zones(self._decode(body))
-        return self.convert(self._decode_plain(body), body, restore)
+        return self.convert(PLAIN.decode(body), body, restore)
 
     def _decode_nested(self, data: Any) -> Any:
         if typing.get_origin(self._annotation) is list:  # such as a run of messages
@@ -130,10 +171,10 @@ class TypedDecoder:
         return any(type(it) is msgspec.inspect.RawType for it in types_in(msgspec.inspect.type_info(self.type)))
 
     @functools.cached_property
-    def _reader(self) -> "Reader":
-        from fdn.messages.restorers import Reader  # imported late: many programs send only plain values
+    def _reader(self) -> "NoteReader":
+        from fdn.messages.restorers import NoteReader  # imported late: many programs send only plain values
 
-        return Reader(expectation_of(self._annotation), self._convert_part, self._selects)
+        return NoteReader(expectation_of(self._annotation), self._convert_part, self._selects)
 
     def _convert_part(self, plain: Any, annotation: Any, **options: bool) -> Any:
         return plain if annotation is Any else self._decoder_of(annotation, **options).convert(plain)

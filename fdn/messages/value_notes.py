@@ -19,6 +19,7 @@ from fdn.messages.encoding import encode_inline
 from fdn.messages.expectations import (
     ANYTHING,
     Expectation,
+    Unfit,
     class_of,
     expectation_of,
     fields_of,
@@ -31,7 +32,7 @@ from fdn.values.imported_modules import clear_after_autoreload
 from fdn.values.type_notes import Note, NoteKind, TextKind
 from fdn.values.unset_marks import SCALARS
 
-__all__ = ("Unfit", "describer_of", "note_of")
+__all__ = ("describer_of", "note_of")
 
 _Describer: TypeAlias = Callable[[Any, Expectation], Note]
 
@@ -46,28 +47,6 @@ _TEXTS: Final[dict[type, int]] = {
 }
 _TEXT: Final = frozenset((str,))
 _PLACES: Final = (NoteKind.PLACES, None)
-
-
-class Unfit(ValueError):
-    """A part of a value cannot arrive equal. Each container adds its step to `path`."""
-
-    path = ""
-
-    def __init__(self, reason: str, remedy: str) -> None:
-        super().__init__(reason, remedy)
-        self.remedy = remedy
-
-    def __str__(self) -> str:
-        return f"{self.finding}; {self.remedy}"
-
-    @property
-    def finding(self) -> str:
-        """The reason, with the path."""
-        return f"{self.args[0]} - at `${self.path}`"
-
-    def add_step(self, place: Any) -> None:
-        """Put a field's name, a key or an index before the path."""
-        self.path = (f".{place:.100}" if isinstance(place, str) else f"[{place!r:.100}]") + self.path
 
 
 def note_of(value: Any, kind: Any = Any, is_result: bool = False) -> Note:

@@ -24,6 +24,7 @@ __all__ = (
     "LOOP_ACKNOWLEDGES",
     "MAP_IGNORES_OPTIONS",
     "OUTBOX_NAME_SHARED",
+    "PUT_WITHOUT_VALUE",
     "TXN_ALWAYS_TRUE",
     "TXN_IGNORES_FIELD",
     "UPDATE_DROPS_EXPIRY",
@@ -137,6 +138,12 @@ KEY_FIELD_RENAMED: Final = WarningKind(
     harm="A typed key's value has a field that its class lacks, and lacks a declared field. "
     "After a renaming, the new field starts from its default.",
     remedy="keep the stored name as the field's alias, or rewrite the stored values",
+)
+PUT_WITHOUT_VALUE: Final = WarningKind(
+    id="put_without_value",
+    harm="A `put` in a transaction is a map without `value`. It replaces the key's value by empty text.",
+    remedy='add the value, or write "value": "" for empty text',
+    is_refused=True,
 )
 TXN_IGNORES_FIELD: Final = WarningKind(
     id="txn_ignores_field",

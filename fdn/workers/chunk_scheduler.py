@@ -42,8 +42,8 @@ from fdn.errors import (
     WorkerTimeout,
     from_wire,
 )
+from fdn.messages.expectations import Unfit
 from fdn.messages.payloads import decode, decoder_for, encode_value
-from fdn.messages.value_notes import Unfit
 from fdn.runner.run_hooks import node_classes
 from fdn.scopes.background import cancel, done_within, start_task
 from fdn.values import annotations

@@ -155,7 +155,7 @@ def warn_of_ignored_fields(branches: Iterable[Any], warnings: "Callable[[], Warn
         if not isinstance(step, dict):
             continue
         if step.get("op") == "put" and "value" not in step:
-            from fdn.warnings.values import PUT_WITHOUT_VALUE
+            from fdn.warnings.state import PUT_WITHOUT_VALUE
 
             warnings().warn_or_refuse(
                 PUT_WITHOUT_VALUE, "a transaction's put", "it has no value, and stores empty text"

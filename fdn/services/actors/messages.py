@@ -6,8 +6,8 @@ import msgspec
 
 from fdn.errors import BadRequest, Cancelled, Error, NotFound, Overloaded, Unreachable
 from fdn.messages.encoding import to_encodable
+from fdn.messages.expectations import Unfit
 from fdn.messages.payloads import packed_value
-from fdn.messages.value_notes import Unfit
 from fdn.values.type_notes import without_notes
 from fdn.values.unset_marks import SCALARS
 

@@ -15,10 +15,9 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import BadRequest, Corrupt
-from fdn.messages.encoding import encode_inline
+from fdn.messages.encoding import encode_inline, plain_packed
+from fdn.messages.expectations import Unfit
 from fdn.messages.payloads import packed_value
-from fdn.messages.plain_values import plain_packed
-from fdn.messages.value_notes import Unfit
 from fdn.services.tasks.arguments import split_arguments
 from fdn.services.tasks.requests import CHUNK_BYTES, INLINE_BYTES_MAX, NewTask, StoredFile
 from fdn.values.entropy import random_bytes

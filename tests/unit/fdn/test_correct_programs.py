@@ -1,12 +1,8 @@
 """For each warning that `strict` refuses, the nearest correct program gets neither a refusal nor a warning."""
 
 import asyncio
-import datetime
 import math
-import uuid
-from typing import Annotated, Any
 
-import pydantic
 import pytest
 
 import fdn
@@ -14,33 +10,12 @@ from fdn.settings.config_file import load
 from fdn.testing import Cluster, ProcessCluster, follow_project, virtual
 from fdn.warnings.kinds import AREAS, kinds_of
 
-ZONED = datetime.datetime.fromisoformat("2030-01-01T00:30+01:00")
 app = fdn.App("correct")
 app.stream("orders", "orders.>", keep="1h")
 
 
-class Note(pydantic.BaseModel):
-    extra: Any = None
-    notes: "list[Note]" = []
-
-
-class Visit(pydantic.BaseModel):
-    at: datetime.datetime
-
-    @pydantic.computed_field
-    def day(self) -> int:
-        return self.at.day
-
-
 @app.task(timeout=5, priority=1, keep="1h")
-async def take(
-    key: uuid.UUID | None = None,
-    at: datetime.datetime | None = None,
-    note: Note | None = None,
-    visit: Visit | None = None,
-    code: Annotated[str, pydantic.AfterValidator(str.upper)] = "",
-    name: str = None,  # noqa: RUF013
-) -> None: ...
+async def take(key: str = "") -> None: ...
 
 
 @app.task(per="user", ordered=True, priority=2)
@@ -120,15 +95,6 @@ async def message_option_ignored(face, cluster):
     await face.publish("numbers", 1, delivery="at_least_once")
 
 
-async def model_changes(face, cluster):
-    await face.submit(take, note=Note(extra={"size": (1, 2), "tags": {"a", "b"}}, notes=[Note(extra=[(1, 2)])]))
-
-
-async def offset_lost(face, cluster):
-    for at in (ZONED.isoformat(), ZONED.astimezone(datetime.UTC)):
-        await face.submit(take, None, at, visit=Visit(at=ZONED.astimezone(datetime.UTC)))
-
-
 async def priority_ignored(face, cluster):
     await face.submit(book_seat, "ann", priority=2)
 
@@ -150,11 +116,6 @@ async def task_id_reused(face, cluster):
 
 async def txn_ignores_field(face, cluster):
     await face.kv.txn([{"key": "a", "modified": 0, "value": None}], [{"op": "delete", "key": "a", "limit": 0}])
-
-
-async def type_lost(face, cluster):
-    await face.submit(take, uuid.uuid4(), name=None)
-    await face.submit(book_seat, "ann", {"pair": (1, 2), "at": ZONED.astimezone(datetime.UTC)})
 
 
 @pytest.mark.parametrize("is_client", [False, True])

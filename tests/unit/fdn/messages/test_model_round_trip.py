@@ -68,12 +68,12 @@ def test_a_model_arrives_equal(model):
 @pytest.mark.parametrize(
     ("model", "reason"),
     [
-        (holding(Annotated[str, PlainSerializer(lambda it: "*")], "a"), "changes when"),
+        (holding(Annotated[str, PlainSerializer(lambda it: "*")], "a"), "reads back with another value"),
         (holding(Annotated[int, Field(exclude_if=lambda it: not it)], 0), "refuses its own encoding"),
-        (holding(str, "A", {"str_to_lower": True}), "changes when"),
-        (holding(pydantic.constr(strip_whitespace=True), " a"), "changes when"),
-        (holding(pydantic.SerializeAsAny[Payment], Card()), "a Card would arrive as a Payment"),
-        (holding(list[Payment | Refund], [Refund()]), r"a Refund would arrive as a Payment - at `\$.it\[0\]`"),
+        (holding(str, "A", {"str_to_lower": True}), "reads back with another value"),
+        (holding(pydantic.constr(strip_whitespace=True), " a"), "reads back with another value"),
+        (holding(pydantic.SerializeAsAny[Payment], Card()), "Card, and reads back as Payment"),
+        (holding(list[Payment | Refund], [Refund()]), r"Refund, and reads back as Payment - at `\$.it\[0\]`"),
     ],
 )
 def test_a_model_that_would_change_is_refused(model, reason):
