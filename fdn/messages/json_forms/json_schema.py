@@ -16,7 +16,7 @@ import msgspec.inspect as kinds
 
 from fdn.messages.json_forms import scalar_schemas
 from fdn.messages.json_forms.scalar_schemas import REF, Schema
-from fdn.messages.pydantic_models import is_model, is_path, is_pydantic_class
+from fdn.messages.pydantic_models import is_model, is_path, is_pydantic_class, is_pydantic_dataclass
 from fdn.messages.type_descriptions import Constrained, RecordType, alias_paths, describe, is_union, types_in, unwrapped
 from fdn.values import annotations
 from fdn.values.arrays import is_array_type
@@ -275,11 +275,16 @@ def _is_container(cls: Any) -> bool:
 def _is_decodable(annotation: Any) -> bool:
     """Return whether msgspec describes a whole type. A result may be more: an `Iterable`, or a union of dataclasses."""
     try:
-        return not any(
-            isinstance(it, kinds.CustomType) and _is_container(it.cls) for it in types_in(describe(annotation))
-        )
+        classes = [it.cls for it in types_in(describe(annotation)) if isinstance(it, kinds.CustomType)]
     except (TypeError, NameError):
         return False
+    # pydantic would describe a dataclass by its aliases, but outside a model it is written with its own names.
+    return not any(_is_container(it) or _names_pydantic_dataclass(getattr(it, "original", None)) for it in classes)
+
+
+def _names_pydantic_dataclass(annotation: Any) -> bool:
+    cls = typing.get_origin(annotation) or annotation
+    return is_pydantic_dataclass(cls) or any(map(_names_pydantic_dataclass, typing.get_args(annotation)))
 
 
 def _lengths(kind: kinds.Type, noun: str) -> Schema:

@@ -230,6 +230,15 @@ def test_the_schema_describes_pydantics_classes():
     assert (fields["site"]["format"], fields["password"]["writeOnly"]) == ("uri", True)
 
 
+def test_the_schema_of_a_result_has_the_own_names_of_a_dataclass():
+    @pydantic.dataclasses.dataclass
+    class Home:
+        pet: Cat | Pay = Field(alias="Pet")
+
+    (describer := TypeDescriber()).describe(Home, is_result=True)
+    assert [next(iter(describer.definitions[it]["properties"])) for it in ("Home", "Pay")] == ["pet", "cents"]
+
+
 def test_a_bound_that_a_model_would_ignore_is_refused_at_the_declaration():
     class Bounded(pydantic.BaseModel):
         sizes: list[Count]
