@@ -15,7 +15,7 @@ app.stream("orders", "orders.>", keep="1h")
 
 
 @app.task(timeout=5, priority=1, keep="1h")
-async def take(key: str = "") -> None: ...
+async def take(key: str | None = None) -> None: ...
 
 
 @app.task(per="user", ordered=True, priority=2)
