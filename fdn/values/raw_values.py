@@ -37,6 +37,8 @@ def bytes_of(value: Any, hint: str = "expected bytes, or a string") -> bytes:
     try:
         if isinstance(value, str):
             return value.encode()
+        if hasattr(type(value), "__fspath__"):
+            raise BadRequest("a path would read back as bytes", hint="pass str(path), or path.read_bytes()")
         if hasattr(type(value), "dtype"):
             _refuse_partial_buffer(value)
         # a numpy scalar is a buffer without dimensions, and is refused

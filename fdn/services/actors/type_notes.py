@@ -64,7 +64,7 @@ decode_writable: Final = msgspec.msgpack.Decoder(ext_hook=on_ext_writable).decod
 
 
 class _MissingField(ChangedValue):
-    """A model under `Any` lacks a field in its stored form, as a subclass does in a field that names its base."""
+    """A record under `Any` lacks a stored field, as a subclass does in a model's field that names its base."""
 
 
 class HeldField(msgspec.Struct, array_like=True):
@@ -163,8 +163,12 @@ def _describe_plain_form(value: Any, copy: Any, path: str, losses: list[str]) ->
     if is_record(value) and type(copy) in (dict, list):
         places = copy if type(copy) is dict else range(len(copy))
         stored = {it.name for it in _fields_of(value.__class__) if it.place in places}
-        for name, info in getattr(type(value), "model_fields", {}).items():
-            if name not in stored and not info.exclude:
+        infos = getattr(type(value), "__pydantic_fields__", {})
+        # Only a Struct omits fields on purpose.
+        for name, _, _ in () if isinstance(value, msgspec.Struct) else _fields_of(value.__class__):
+            # A dataclass's default that lives only on its class is not encoded.
+            is_own = name in getattr(value, "__dict__", (name,))
+            if is_own and name not in stored and not (name in infos and infos[name].exclude):
                 raise _MissingField(f"{path}.{name}", "is not stored", f"annotate {path} as {type(value).__name__}")
         for name, place, _ in _fields_of(value.__class__):
             try:

@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import datetime
 import math
+import pathlib
 import uuid
 from typing import Any
 
@@ -37,7 +38,7 @@ class Account(pydantic.BaseModel):
 
 
 EQUAL = fdn.Operator.EQUAL
-WRONG_VALUES: list[Any] = [5, True, 1.5, None, [1, 2], {"a": 1}, numpy.int64(3), object(), "\ud800"]
+WRONG_VALUES: list[Any] = [5, True, 1.5, None, [1, 2], {"a": 1}, numpy.int64(3), object(), "\ud800", pathlib.Path("a")]
 WRITES: list[Any] = [
     lambda face, it: face.kv.put("k", it),
     lambda face, it: face.kv.cas("k", it, revision=0),
