@@ -32,7 +32,6 @@ from fdn.blobs.blob_store import BlobSource
 from fdn.calls.retry import Retry
 from fdn.calls.stream_calls import Items
 from fdn.client.decoded import Decoded
-from fdn.client.inbox import ClientEvent
 from fdn.client.kv import ClientChange, ClientRow, ClientTxnResult
 from fdn.consensus.machine import Add, Compare, Delete, Get, Guard, KeyChange, KeyValue, Put, TxnResult
 from fdn.coordination.key_value.kv_validation import Storable
@@ -1417,7 +1416,7 @@ class BlockingClientVerbs:
     def subscribe(
         self,
         pattern: str,
-        handler: Callable[[ClientEvent[Decoded]], Any] | None = ...,
+        handler: Callable[..., Any] | None = ...,
         *,
         payload: TypeForm[Decoded] | None = ...,
         on_gap: Callable[[], object] | None = ...,
@@ -1428,7 +1427,7 @@ class BlockingClientVerbs:
     def subscribe(
         self,
         pattern: str,
-        handler: Callable[[DurableEvent[Decoded]], Any] | None = ...,
+        handler: Callable[..., Any] | None = ...,
         *,
         payload: TypeForm[Decoded] | None = ...,
         durable: str,
