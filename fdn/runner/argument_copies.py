@@ -61,6 +61,6 @@ def _parts_of(value: Any) -> Iterable[Any]:
     if isinstance(value, msgspec.Struct):
         return msgspec.structs.astuple(value)
     if is_record(type(value)):
-        names = getattr(value, "__dict__", None) or getattr(value, "__dataclass_fields__", ())
+        names = getattr(value, "__dict__", {}) or getattr(value, "__dataclass_fields__", ())
         return [getattr(value, it, None) for it in names]
     return ()
