@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import inspect
+import tempfile
 from collections.abc import AsyncIterator, Callable
 from typing import Any, Final
 
@@ -56,7 +57,8 @@ async def running(parties: dict[str, Party]) -> AsyncIterator[None]:
     node.app.stream("stored", ["stored.>"])
     settings: dict[str, Any] = {"bind": _LOOPBACK, "calls": CallSettings(timeout_s=PATIENCE_S)}
     async with contextlib.AsyncExitStack() as stack:
-        node.api = await stack.enter_async_context(fdn.Node(node.app, name="one", data_dir=":temp:", **settings))
+        data_dir = stack.enter_context(tempfile.TemporaryDirectory(prefix="fdn-values-"))
+        node.api = await stack.enter_async_context(fdn.Node(node.app, name="one", data_dir=data_dir, **settings))
         blocking_node.api = await asyncio.to_thread(
             fdn.sync.Node, blocking_node.app, name="two", join=[node.api.endpoint], stateless=True, **settings
         )
