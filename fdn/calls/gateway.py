@@ -219,7 +219,7 @@ class Gateway:
         self._drops = caller.recorder.drops
         self._series_senders = SeriesSenders(caller.recorder.warnings.warn)
         self._cast_senders = CastSenders(self._now)
-        caller.returned.tell_clients = self._report_failed_cast
+        caller.returned.notify_clients = self._report_failed_cast
         self._n_calls = 0
         self.dropped = 0
         self.overruns = 0

@@ -48,7 +48,7 @@ class ReturnedCasts:
         unflushed: The number of this node's own casts that have failed since the last flush.
         waiting_bytes: By target, the size of the casts that wait to be sent again.
         may_cast: Returns whether a peer may cast to a target. A return by any other peer could be a forged cast.
-        tell_clients: Reports a failed cast to the clients that have sent it, and returns whether there is one.
+        notify_clients: Reports a failed cast to the clients that have sent it, and returns whether there is one.
         from_client: Handles a cast that a serving client has returned to this node.
     """
 
@@ -57,7 +57,7 @@ class ReturnedCasts:
         self.unflushed = 0
         self.waiting_bytes: collections.Counter[str] = collections.Counter()
         self.may_cast: Callable[[str, str], bool] = lambda peer, target: True
-        self.tell_clients: Callable[[str, Body, Error], bool] = lambda target, body, error: False
+        self.notify_clients: Callable[[str, Body, Error], bool] = lambda target, body, error: False
         self.from_client: Callable[[Origin, Envelope], None] = lambda session, returned: None
         self._caller = caller
         self._links = links
@@ -155,5 +155,5 @@ class ReturnedCasts:
         reason = (returned.meta or {})[REASON]
         error = BadRequest(f"no instance has taken a cast to {returned.to[:200]}: {str(reason)[:400]}")
         self._caller.recorder.drops.report("cast", returned.to, error)
-        if not self.tell_clients(returned.to, returned.body, error):
+        if not self.notify_clients(returned.to, returned.body, error):
             self.unflushed += 1

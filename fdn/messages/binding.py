@@ -118,7 +118,7 @@ class Signature:
         self.hints = hints
         self._required = [each.name for each in taken if each.default is each.empty]
         self._only_hint = hints.get(taken[0].name, Any) if len(taken) == 1 else Any
-        self._value = decoder(self._only_hint) if len(taken) == 1 else None
+        self._value = decoder(_accepted(taken[0], hints)) if len(taken) == 1 else None
         # Returns the decoder of all arguments: that of an array for True, and that of a map for False.
         self._decoder_of_all = functools.cache(
             lambda is_array: decoder(_struct(name, taken, hints, is_array, not selects))
@@ -178,6 +178,8 @@ class Signature:
             return (None,) if self._only_hint in (None, type(None)) else self._bind_nothing()
         is_value = declared.form in (Form.VALUE, Form.POSITIONAL_VALUE)
         if self._value is not None and (is_value or self._takes_whole(bare, declared)):
+            if declared.form == Form.VALUE and not self._required and declared.names not in ((), self.names):
+                raise self._unknown_error([*declared.names], self.names)  # it may be another option
             return (decode(body, self._value),)
         if not is_value:
             return self._bind_nothing() if bare in _EMPTY else self._bind_all(body, bare)
@@ -383,13 +385,20 @@ def _keys_in(bare: memoryview) -> list[Any] | None:
     return list(_arguments_decoder.decode(bare)) if bare[0] in _MAPS else None
 
 
+def _accepted(parameter: inspect.Parameter, hints: Mapping[str, Any]) -> Any:
+    """Return the type of a parameter's values. `limit: int = None` also takes None."""
+    hint = hints.get(parameter.name, Any)
+    is_implied = parameter.default is None and not {Any, object, msgspec.Raw, type(None)} & expectation_of(hint).classes
+    return typing.Optional[hint] if is_implied else hint  # noqa: UP045  # an annotation may lack the operator
+
+
 def _struct(
     name: str, taken: list[inspect.Parameter], hints: Mapping[str, Any], array_like: bool, is_closed: bool
 ) -> Any:
     """Return a Struct class with one field for each parameter in `taken`."""
     fields: list[Any] = []
     for parameter in taken:
-        hint = decodable(hints.get(parameter.name, Any))
+        hint = decodable(_accepted(parameter, hints))
         if parameter.default is inspect.Parameter.empty or len(taken) == 1:  # a body without it is never decoded
             fields.append((parameter.name, hint))
         else:

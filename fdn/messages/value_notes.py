@@ -185,8 +185,7 @@ def _record_describer(cls: Any, is_open: bool) -> _Describer | None:
         return None
 
     def describe(record: Any, expected: Expectation) -> Note:
-        is_named = own_class in expected.classes
-        if not (is_named or expected.is_open or expected.takes_subclasses):
+        if not (own_class in expected.classes or expected.is_open or expected.takes_subclasses):
             _refuse_subclass(cls, expected)
         notes: tuple[Any, ...] = ()
         try:
@@ -198,7 +197,7 @@ def _record_describer(cls: Any, is_open: bool) -> _Describer | None:
             unfit.add_step(name)
             raise
         note = describe_model(record, expected) if describe_model else _PLACES + notes if notes else None
-        if added and not is_named:
+        if added:
             note = NoteKind.SUBCLASS, note, added
         note = (NoteKind.FINISHED, note) if is_finished else note
         return (NoteKind.CONSTRUCTED, note, *validated) if validated else note
