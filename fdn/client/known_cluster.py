@@ -83,7 +83,7 @@ class KnownCluster:
         if scope.source is not None:
             is_own = self._is_same(scope.source)
         else:  # a node of this process has received the message
-            nodes = list(getattr(sys.modules.get("fdn.node"), "_running", ()))
+            nodes = [it for it in [*getattr(sys.modules.get("fdn.node"), "_running", ())] if not it._loop.is_closed()]
             is_own = bool(nodes) and all(self._node in it._view.members for it in nodes)
         return scope.headers if is_own else getattr(scope, "added", None)
 

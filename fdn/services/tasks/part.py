@@ -554,12 +554,12 @@ class TasksPart(Part):
                 raise BadRequest(f"packed cannot be read: {error}", hint="expected [args, kwargs]") from None
         else:
             packed = noted_arguments(f"task {name}", task.args, task.kwargs)
-            task.packed = packed if self._host.may_note() else without_notes(packed)
+            task.packed = packed if self.kernel.identity.may_note() else without_notes(packed)
         task.args, task.kwargs = [], {}
         _check_headers(name, task.headers)
         if len(task.packed) > self._settings.value_bytes_max:
             raise too_large(name, len(task.packed), self._settings.value_bytes_max)
-        content = move_to_file(task, self._host.may_note())
+        content = move_to_file(task, self.kernel.identity.may_note())
         if task.file is not None:
             for index, data in chunks_of(content):
                 await self._send(messages.StoreTaskChunk(name, task.file, index, data))

@@ -87,9 +87,8 @@ async def test_declarations_that_can_work_are_served_and_no_constructor_runs_ear
         assert await cluster[0].call("shop.double", [2]) == 4
         with pytest.raises(fdn.ConfigError, match="needs the class Plain"):
             cluster[0].serve("s", takes_plain)
-        await cluster.client().serve("s", takes_plain)
-        assert "receives 'value' as plain values" in caplog.text
-        assert await cluster[0].call("s", {"a": 1}) is None
+        with pytest.raises(fdn.ConfigError, match="needs the class Plain"):
+            await cluster.client().serve("s", takes_plain)
 
 
 CELL = """

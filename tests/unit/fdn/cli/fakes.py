@@ -106,6 +106,7 @@ class FakeClient:
 
     def call(self, target: str, payload: Any = None, *, timeout: float | None = None, channel: str = "data") -> Any:
         me = self._world.at(self.endpoint)
+        payload = None if payload is ... else payload
         self._world.asked.append((me["name"], target, payload))
         assert (channel == "coordination") == target.startswith("fdn.") or target == "fdn.node.ping"
         if target not in self._world.answers:

@@ -170,5 +170,5 @@ async def test_a_client_of_a_recovered_cluster_avoids_the_lost_voters():
 def test_a_client_avoids_a_cluster_from_before_its_recovery_for_a_minute(known, met, is_avoided):
     known, met = (new_cluster_id(at, recovered=is_recovered) for at, is_recovered in (known, met))
     cluster = KnownCluster(lambda text: None)
-    cluster.on_welcome({"cluster_id": known})
+    cluster.on_welcome({"cluster_id": known, "identity": {}})
     assert [cluster.refusal("there", met, now) is not None for now in (5, 64, 66)] == [is_avoided, is_avoided, False]

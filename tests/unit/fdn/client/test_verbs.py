@@ -2,6 +2,7 @@
 
 from typing import Any
 
+import msgpack
 import pytest
 
 import fdn
@@ -212,7 +213,7 @@ def test_a_goodbye_waits_while_the_node_grants_credit_and_then_counts_the_rest()
     limited = World()
     limited.connect("data", credit=(1, 10**9))
     for _ in range(5):
-        limited.core.cast("x", bytes(70_000))
+        limited.core.cast("x", msgpack.packb(bytes(70_000)))
     goodbye = limited.run(limited.stops.confirm_goodbye())
     for granted in (2, 3):
         limited.sent("data")
