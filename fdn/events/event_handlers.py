@@ -13,6 +13,7 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
+from fdn.errors import ConfigError
 from fdn.events.handler_options import OrderedBy, key_function
 from fdn.events.queue import Gap
 from fdn.messages.binding import Signature, context_class_of, event_in, handler_hints, signature_of
@@ -101,7 +102,12 @@ def annotated_handler(
         ConfigError: An annotation cannot be evaluated or decoded.
     """
     name = f"of {pattern}"
-    hints = handler_hints(name, function)
+    try:
+        hints = handler_hints(name, function)
+    except ConfigError:
+        if payload is None:
+            raise
+        return None  # `payload=` names the class that the annotation cannot, such as a local one
     parameters = annotations.signature(function).parameters.values()
     contexts = [it for it in parameters if context_class_of(hints.get(it.name)) is not None]
     taken = [it for it in parameters if it not in contexts]

@@ -16,6 +16,7 @@ import importlib
 import itertools
 import pathlib
 import sys
+import types
 import typing
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, ClassVar, Final
@@ -51,6 +52,7 @@ __all__ = (
     "loaded_by",
     "model_dump",
     "reads_own_aliases",
+    "refuse_twins",
     "reveal_secrets",
     "runs_functions",
     "schemas_in",
@@ -122,6 +124,31 @@ def decodable(kind: Any) -> Any:
         _model_validator(stand_in)  # raises if pydantic cannot decode it either
         return stand_in
     return kind
+
+
+def refuse_twins(kind: Any) -> None:
+    """Raise `TypeError` for a union of two models with equal fields. pydantic would read both as the first."""
+    arguments = typing.get_args(kind)
+    if any(getattr(it, "discriminator", None) for it in arguments if not isinstance(it, type)):
+        return
+    if typing.get_origin(kind) in (typing.Union, types.UnionType):
+        models = [it for it in arguments if hasattr(it, "model_fields") and not _has_validators(it)]
+        for one, other in itertools.combinations(models, 2):
+            if _field_rules(one) == _field_rules(other):
+                raise TypeError(
+                    f"{other.__name__} would arrive as {one.__name__}, which has the same fields; "
+                    "give each a field with a Literal of its own"
+                )
+    for argument in arguments:
+        refuse_twins(argument)
+
+
+def _has_validators(model: Any) -> bool:
+    return bool(model.__pydantic_decorators__.field_validators or model.__pydantic_decorators__.model_validators)
+
+
+def _field_rules(model: Any) -> dict[str, Any]:
+    return {name: (it.annotation, it.metadata, it.validation_alias) for name, it in model.model_fields.items()}
 
 
 def stand_in_for(kind: Any) -> Any:

@@ -139,7 +139,8 @@ def _restorer(note: Note, expected: Expectation, context: _Context) -> Restorer 
                 return _constructed_restorer(named[0], inner_note, expected, context)
     inner = _restorer(inner_note, expected, context)
     outer: Restorer | None = None
-    if kind in _SETS and _is_left_open(_SETS[kind], expected):
+    # Under a bare `set`, msgspec would refuse the lists that restored tuples have become.
+    if kind in _SETS and (_is_left_open(_SETS[kind], expected) or _is_open_set(expected)):
         outer = functools.partial(_as_set, _SETS[kind])
     elif kind == NoteKind.FINISHED and any(map(has_post_init, expected.records)):
         outer = functools.partial(_with_sent_fields, expected, context)
@@ -149,6 +150,10 @@ def _restorer(note: Note, expected: Expectation, context: _Context) -> Restorer 
 def _is_left_open(cls: Any, expected: Expectation) -> bool:
     """Return whether only the note can tell a value's class: under `Any`, or in a union such as `str | Decimal`."""
     return expected.is_open or (cls in expected.classes and len(expected.classes - {type(None)}) > 1)
+
+
+def _is_open_set(expected: Expectation) -> bool:
+    return not expected.classes.isdisjoint(_SETS.values()) and expected.at(None).is_open
 
 
 def _text_restorer(cls: Any, expected: Expectation) -> Restorer | None:

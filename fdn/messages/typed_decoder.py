@@ -13,7 +13,7 @@ from fdn.messages.attachments import on_ext
 from fdn.messages.encoding import encode_inline
 from fdn.messages.expectations import Expectation, expectation_of
 from fdn.messages.post_decode import completing
-from fdn.messages.pydantic_models import BUILTINS, decodable, load_marked, load_model
+from fdn.messages.pydantic_models import BUILTINS, decodable, load_marked, load_model, refuse_twins
 from fdn.messages.type_descriptions import types_in
 from fdn.values.imported_modules import clear_after_autoreload
 from fdn.values.type_notes import (
@@ -56,6 +56,7 @@ def decoder_of(
     """
     if kind is Any:
         return PLAIN
+    refuse_twins(kind)
     decoder = msgspec.msgpack.Decoder(decodable(kind), ext_hook=on_ext, dec_hook=load_model)
     if kind is msgspec.Raw:
         return decoder

@@ -1,5 +1,6 @@
 """The codec: a value arrives equal, or is refused with its path."""
 
+import asyncio
 import collections
 import dataclasses
 import datetime as dt
@@ -10,7 +11,7 @@ import random
 import uuid
 import zoneinfo
 from decimal import Decimal
-from typing import Annotated, Any, Generic, NamedTuple, TypedDict, TypeVar
+from typing import Annotated, Any, Generic, Literal, NamedTuple, TypedDict, TypeVar
 
 import msgspec
 import numpy as np
@@ -22,6 +23,7 @@ from fdn.client import codec
 from fdn.client.attachment_decoding import on_ext
 from fdn.client.unpacking import unpack
 from fdn.messages.payloads import PLAIN, decode, decode_masked, decoder_of, encode, encode_value, packed_value
+from fdn.testing import Cluster, virtual
 from fdn.values.type_notes import always_note, is_noted, with_note, without_notes
 from fdn.values.unset_marks import without_marks
 
@@ -123,6 +125,7 @@ class Plain(msgspec.Struct):
         (Long(dt.datetime(2030, 7, 1, tzinfo=OSLO)), Long),
         ([Short("a", Decimal(1)), Long(FEBRUARY)], list[Short | Long]),
         (Box(Decimal(1)), Box),
+        ({(1, Decimal(2))}, set),
         (Box(FEBRUARY), Box[dt.datetime]),
         ([Pair("a", {1})], list[Pair]),
         (Entry(name="a", held=Decimal(1)), Entry),
@@ -241,6 +244,32 @@ def test_a_subclass_never_arrives_as_its_base(payment, card, basket):
     assert arrived(value, card) == value
     assert arrived(value) == {"cents": 1, "token": "t"}
     assert arrived(value, payment, selects=True) == payment(cents=1)
+
+
+def test_a_union_of_models_with_equal_fields_is_refused():
+    lock, unlock = (pydantic.create_model(name, user=(str, ...)) for name in ("Lock", "Unlock"))
+
+    async def handler(commands: list[lock | unlock], force: bool = False): ...
+
+    with pytest.raises(fdn.ConfigError, match="Unlock would arrive as Lock"):
+        fdn.App().service("door")(handler)
+    with pytest.raises(fdn.ConfigError, match="Unlock would arrive as Lock"):
+        fdn.App().task(handler)
+    lock, unlock = (pydantic.create_model(it, kind=(Literal[it], it)) for it in ("Lock", "Unlock"))
+    assert arrived(unlock(), lock | unlock) == unlock()
+
+
+@virtual
+async def test_payload_names_the_class_that_a_subscribers_annotation_cannot():
+    arrivals = asyncio.Queue()
+
+    async def handler(event: "fdn.ClientEvent[Undefined]"):  # noqa: F821
+        arrivals.put_nowait(event.payload)
+
+    async with Cluster(1) as cluster, cluster.client() as client:
+        await client.subscribe("rows", handler, payload=Plain)
+        await client.publish("rows", Plain("a", []))
+        assert await asyncio.wait_for(arrivals.get(), 5) == Plain("a", [])
 
 
 def test_a_model_that_changes_again_is_refused():

@@ -9,7 +9,7 @@ def test_numbers_match_the_specification():
     )
     assert [kind.name for kind in Kind] == [*names.split(), "CORE", "RELAY", "SENT", "RUN", "HANDLED"]
     assert [int(kind) for kind in Kind] == list(range(1, 23))
-    assert [int(key) for key in MetaKey] == list(range(1, 34))
+    assert [int(key) for key in MetaKey] == list(range(1, 36))
 
 
 def test_an_envelope_is_an_array_of_six():
