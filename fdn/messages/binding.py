@@ -13,7 +13,7 @@ from fdn.errors import BadRequest, ConfigError
 from fdn.messages.decodability import HINT, undecodable_class
 from fdn.messages.expectations import expectation_of
 from fdn.messages.payloads import DECODE_ERRORS, decode, decoder_of, validation_error
-from fdn.messages.pydantic_models import decodable, refuse_twins
+from fdn.messages.pydantic_models import decodable, refuse_field_default, refuse_twins
 from fdn.scopes.context import Context
 from fdn.transports.parcel import Body, Parcel
 from fdn.values import annotations
@@ -388,6 +388,7 @@ def _keys_in(bare: memoryview) -> list[Any] | None:
 def _accepted(parameter: inspect.Parameter, hints: Mapping[str, Any]) -> Any:
     """Return the type of a parameter's values. `limit: int = None` also takes None."""
     hint = hints.get(parameter.name, Any)
+    refuse_field_default(parameter)
     refuse_twins(hint)
     is_implied = parameter.default is None and not {Any, object, msgspec.Raw, type(None)} & expectation_of(hint).classes
     return typing.Optional[hint] if is_implied else hint  # noqa: UP045  # an annotation may lack the operator

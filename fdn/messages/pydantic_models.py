@@ -13,6 +13,7 @@ import dataclasses
 import enum
 import functools
 import importlib
+import inspect
 import itertools
 import pathlib
 import sys
@@ -52,6 +53,7 @@ __all__ = (
     "loaded_by",
     "model_dump",
     "reads_own_aliases",
+    "refuse_field_default",
     "refuse_twins",
     "reveal_secrets",
     "runs_functions",
@@ -124,6 +126,12 @@ def decodable(kind: Any) -> Any:
         _model_validator(stand_in)  # raises if pydantic cannot decode it either
         return stand_in
     return kind
+
+
+def refuse_field_default(parameter: inspect.Parameter) -> None:
+    """Raise `TypeError` for a parameter whose default is a `pydantic.Field`, which the function would get."""
+    if isinstance(parameter.default, getattr(sys.modules.get("pydantic.fields"), "FieldInfo", ())):
+        raise TypeError(f"a pydantic.Field is no default; write it as in {parameter.name}: Annotated[int, Field(gt=0)]")
 
 
 def refuse_twins(kind: Any) -> None:

@@ -23,6 +23,7 @@ from fdn.client import codec
 from fdn.client.attachment_decoding import on_ext
 from fdn.client.unpacking import unpack
 from fdn.messages.payloads import PLAIN, decode, decode_masked, decoder_of, encode, encode_value, packed_value
+from fdn.services.tasks.face.signature import TaskSignature
 from fdn.testing import Cluster, virtual
 from fdn.values.type_notes import always_note, is_noted, with_note, without_notes
 from fdn.values.unset_marks import without_marks
@@ -254,9 +255,17 @@ def test_a_union_of_models_with_equal_fields_is_refused():
     with pytest.raises(fdn.ConfigError, match="Unlock would arrive as Lock"):
         fdn.App().service("door")(handler)
     with pytest.raises(fdn.ConfigError, match="Unlock would arrive as Lock"):
-        fdn.App().task(handler)
+        TaskSignature("door", handler)
     lock, unlock = (pydantic.create_model(it, kind=(Literal[it], it)) for it in ("Lock", "Unlock"))
     assert arrived(unlock(), lock | unlock) == unlock()
+
+
+def test_a_field_of_pydantic_is_refused_as_a_parameters_default():
+    async def handler(limit: int = pydantic.Field(10, gt=0)): ...
+
+    for declare in (fdn.App().service("find"), lambda it: TaskSignature("find", it)):
+        with pytest.raises(fdn.ConfigError, match=r"limit: Annotated\[int, Field"):
+            declare(handler)
 
 
 @virtual

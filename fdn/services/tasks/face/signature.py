@@ -18,7 +18,7 @@ import msgspec
 from fdn.errors import BadRequest, ConfigError
 from fdn.messages.decodability import HINT, undecodable_class
 from fdn.messages.payloads import DECODE_ERRORS, decoder_of
-from fdn.messages.pydantic_models import refuse_twins
+from fdn.messages.pydantic_models import refuse_field_default, refuse_twins
 from fdn.messages.renamed_fields import has_defaults, report_renamed_field
 from fdn.messages.validated_input import Input
 from fdn.runner.run_hooks import node_classes
@@ -284,6 +284,8 @@ class TaskSignature:
         try:
             if (foreign := undecodable_class(kind)) is not None:
                 raise TypeError(f"fdn cannot decode the class {foreign.__qualname__}")
+            if key in self.stored.parameters:
+                refuse_field_default(self.stored.parameters[key])
             refuse_twins(kind)
             return make(Any if kind is object or kind is typing.NoReturn else kind)
         except TypeError as error:
