@@ -67,7 +67,7 @@ def test_every_method_and_field_has_a_described_entry(sections):
 @pytest.mark.parametrize(
     ("name", "text"),
     [
-        ("fdn.Node", "### `async fdn.Node.call(target, payload=None"),
+        ("fdn.Node", "### `async fdn.Node.call(target, payload=..."),
         ("fdn.Node", "### `fdn.Node.kv: Kv`"),
         ("fdn.Client", "`fdn.Client(*seeds, cluster='fdn', timeout=5.0"),
         ("fdn.sync.Node", "semaphore(name, permits, *, take=1"),

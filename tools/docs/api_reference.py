@@ -158,7 +158,7 @@ def _call(name: str, member: Any) -> str:
         forms = map(inspect.signature, reversed(typing.get_overloads(member)))  # `**options` is the widest overload
         signature = max(forms, key=lambda each: len(each.parameters), default=signature)
     kept = [each.replace(annotation=each.empty) for key, each in signature.parameters.items() if key != "self"]
-    parameters = re.sub(r" at 0x[0-9a-f]+", "", str(inspect.Signature(kept)))
+    parameters = re.sub(r" at 0x[0-9a-f]+", "", str(inspect.Signature(kept))).replace("=Ellipsis", "=...")
     result, awaited = re.subn(r"^(?:Awaitable\[|Coroutine\[\w+, \w+, )(.*)\]$", r"\1", result)
     blocks = name.startswith("fdn.sync.") and hasattr(member, "__wrapped__")  # its source is the asyncio form
     prefix = "async " if not blocks and (awaited or inspect.iscoroutinefunction(_function(member))) else ""
