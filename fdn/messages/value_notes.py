@@ -11,7 +11,6 @@ import functools
 import itertools
 import pathlib
 import uuid
-import zoneinfo
 from collections.abc import Callable, Collection
 from typing import Any, Final, TypeAlias
 
@@ -112,7 +111,7 @@ def _describe_datetime(value: datetime.datetime, expected: Expectation) -> Note:
             value.astimezone(datetime.UTC)
         except OverflowError:
             raise Unfit("a datetime lies outside the years 1 to 9999 in UTC", "give it the zone UTC") from None
-    return NoteKind.ZONE, None, offset.total_seconds(), (zone.key or "") if isinstance(zone, zoneinfo.ZoneInfo) else ""
+    return NoteKind.ZONE, None, offset.total_seconds(), getattr(zone, "key", None) or ""  # a `ZoneInfo` has a key
 
 
 def _describe_time(value: datetime.time, expected: Expectation) -> Note:
