@@ -9,10 +9,12 @@ The stored body stays as it was sent, so ids and keys keep their digests. Its no
 """
 
 import contextlib
+import functools
 from typing import Any, Final
 
 from fdn.messages.encoding import are_equal
 from fdn.messages.payloads import DECODE_ERRORS, decoder_of, packed_value
+from fdn.messages.type_descriptions import Constrained, describe, types_in
 from fdn.values.type_notes import NoteKind, TextKind, always_note, is_noted, never_note, split_note, with_note
 
 __all__ = ("Input", "refusal_of")
@@ -84,6 +86,16 @@ class Input:
         """Raise `ValueError` if the validators refuse a value that was stored without notes."""
         if self.has_validators:
             decoder_of(self._kind, checks=True, may_note=never_note).decode(packed)
+
+    def check_constraints(self, packed: Any) -> None:
+        """Do `check` for a value that may have passed its validators, unless one of them would run again."""
+        if self.has_validators and _outcome_of(packed) is None and not self._has_functions:
+            self.check(packed)
+
+    @functools.cached_property
+    def _has_functions(self) -> bool:
+        parts = types_in(describe(self._kind))
+        return any(hasattr(item, "func") for it in parts if isinstance(it, Constrained) for item in it.metadata)
 
     def _outcome(self, packed: Any, result: Any) -> bytes | bool:
         try:

@@ -126,8 +126,8 @@ class TaskWorker(ServedName):
             body["packed"] = definition.signature.rebind(stored, parameters)
             if body.get("input"):
                 body["packed"] = definition.signature.validated(body["packed"])
-            elif body.get("unvalidated"):
-                definition.signature.check(body["packed"])
+            elif body.get("unvalidated") or (body["constrained"] and body["attempt"] == 1):
+                definition.signature.check(body["packed"], is_first=bool(body.get("unvalidated")))
             values = definition.signature.read(body["packed"])
             definition.signature.report_renamings(client._warnings.warn, stored, parameters, values)
         except Error as error:

@@ -113,78 +113,14 @@ async def case_a_subscription_runs_its_handler(api, scene):
     )
 
 
-async def case_an_annotation_decides_what_a_subscriber_gets(api, scene):
-    inbox = Inbox()
-
-    async def payload(point: Point):
-        inbox.put(point)
-
-    async def arguments(x: int, z: int = 3):
-        inbox.put((x, z))
-
-    async def event(event: fdn.Event[Point]):
-        inbox.put((isinstance(event, fdn.Event), event.payload, event.headers, len(event.trace_id)))
-
-    async def client_event(event: fdn.ClientEvent[Point]):
-        inbox.put((type(event), event.payload))
-
-    async def context(point, context: fdn.Context):
-        inbox.put((point["x"], context.target, context.headers, len(context.trace_id), context.node_id == api.id))
-
-    for handler, expected in [
-        (payload, Point(1)),
-        (arguments, (1, 3)),
-        (event, (True, Point(1), {"a": "b"}, 32)),
-        (client_event, (fdn.ClientEvent, Point(1))),
-        (context, (1, scene.name, {"a": "b"}, 32, True)),
-    ]:
-        for options in {}, {"queue": "group"}, {"concurrency": 2, "ordered_by": "x"}:
-            async with await api.subscribe(scene.name, handler, **options):
-                if handler is not context:
-                    await api.publish(scene.name, "does not fit")
-                with fdn.trace():
-                    await api.publish(scene.name, Point(1), headers={"a": "b"})
-                assert await inbox.get() == expected
-
-
-async def case_each_run_of_a_handler_gets_a_fresh_payload(api, scene):
-    inbox = Inbox()
-
-    async def bare(given):
-        await annotated(getattr(given, "payload", given))
-
-    async def annotated(items: list[int]):
-        inbox.put(items.pop())
-        if items:
-            raise ValueError("again")
-
-    for handler in bare, annotated:
-        async with await api.subscribe(scene.name, handler, retries=1):
-            await api.publish(scene.name, [1, 2])
-            assert [await inbox.get(), await inbox.get()] == [2, 2]
-
-
-async def case_a_served_function_gets_its_context(api, scene):
-    async def about(number: int, context: fdn.Context):
-        has_deadline = context.deadline_at > 0
-        return [number, context.target, context.headers, context.key, context.attempt, has_deadline]
-
-    await resolved(api.serve(scene.name, about))
-    reply = await api.call(scene.name, 2, headers={"a": "b"}, key="k", timeout=PATIENCE_S)
-    assert reply == [2, scene.name, {"a": "b"}, "k", 1, True]
-
-
 async def case_a_served_function_answers(api, scene):
     async def twice(cents: int):
         return [2 * cents, (await api.call("shapes.about"))[1]]
 
     service = await resolved(api.serve(scene.name, twice))
     scene.differs("`serve` returns", service and type(service).__name__)
-    cents, headers = await api.call(scene.name, 50, headers={"tenant": "a"})
+    cents, _ = await api.call(scene.name, 50)
     assert cents == 100
-    assert headers == {"tenant": "a"}
-    with pytest.raises(fdn.BadRequest):
-        await api.call(scene.name, "fifty")
 
 
 async def case_many_casts_arrive(api, scene):

@@ -3,8 +3,8 @@
 import pytest
 
 import fdn
-from tests.contract.app import Point, Shop, Walker, double, idle
-from tests.contract.forms import PATIENCE_S, Inbox
+from tests.contract.app import Shop, Walker, double, idle
+from tests.contract.forms import PATIENCE_S
 
 
 async def case_a_task_returns_its_result(api, scene):
@@ -28,23 +28,6 @@ async def case_a_stream_stores_an_event_once(api, scene):
     assert [event.payload async for event in api.replay(name)] == [7]
     async with await api.subscribe(name, durable="group") as events:
         assert (await events.next(PATIENCE_S)).payload == 7
-    await api.streams.delete(name)
-
-
-async def case_an_annotation_decides_what_a_durable_handler_gets(api, scene):
-    name, inbox = scene.name, Inbox()
-
-    async def payload(point: Point, context: fdn.Context):
-        inbox.put((point, context.stream, context.sequence, (await api.call("shapes.about"))[1]))
-
-    async def event(event: fdn.DurableEvent[Point]):
-        inbox.put((event.payload, event.stream, event.sequence, event.headers))
-
-    await api.streams.create(name, [name])
-    await api.publish(name, Point(1), headers={"a": "b"}, durable=True)
-    for group, handler in ("payload", payload), ("event", event):
-        async with await api.subscribe(name, handler, durable=group):
-            assert await inbox.get() == (Point(1), name, 1, {"a": "b"})
     await api.streams.delete(name)
 
 

@@ -160,10 +160,13 @@ class TaskSignature:
         changed = msgspec.msgpack.encode((call.args[: len(args)], named))
         return packed if changed == packed else changed
 
-    def check(self, packed: bytes) -> None:
-        """Raise `BadRequest` if the validators refuse arguments that were stored without their results."""
+    def check(self, packed: bytes, *, is_first: bool) -> None:
+        """Raise `BadRequest` for invalid arguments that were stored without their validators' results.
+
+        Only the first check runs the validators' functions.
+        """
         if self.has_validators:
-            self._mapped(self.bind(*split_arguments(packed)), Input.check)
+            self._mapped(self.bind(*split_arguments(packed)), Input.check if is_first else Input.check_constraints)
 
     def read(self, packed: bytes) -> dict[str, Any]:
         """Decode stored arguments, and return them by parameter, each with its annotated type.

@@ -586,8 +586,8 @@ class TaskRunner:
         if grant.is_input and (validated := signature.validated(rebound)) is not rebound:
             grant.parameters = signature.parameter_list
             return validated
-        if grant.is_unvalidated and not grant.is_input:
-            signature.check(rebound)
+        if grant.is_constrained and not (grant.is_input or grant.errors):  # `RetryAfter` passes the program's values
+            signature.check(rebound, is_first=grant.is_unvalidated)
         return stored
 
     async def _keep_validated(self, packed: bytes, grant: TaskGrant) -> None:

@@ -51,9 +51,9 @@ async def test_a_drain_finishes_the_flushed_casts_that_wait_at_their_senders_nod
         count = 0
         await sender.ping()
         while cluster["n2"]._clients.built.queues.count < 150:
-            await sender.cast_many("index", [[count + number, bytes(4000)] for number in range(10)])
+            await sender.cast_many("index", [[count + number, bytes(4000)] for number in range(100)])
             await sender.flush()
-            count += 10
+            count += 100
         await service.drain()
         assert seen == list(range(count))
 

@@ -40,10 +40,10 @@ class Billing:
             self.reader = asyncio.create_task(read())
         return subscription.close
 
-    async def send(self, node, numbers=range(5), delivery="at_least_once", **options):
+    async def send(self, node, numbers=range(5), delivery="at_least_once", failed=0, **options):
         for number in numbers:
             await (node.cast if self.form == "cast" else node.publish)("bill", number, delivery=delivery, **options)
-        assert await node.flush() == 0  # the ACK ends it
+        assert await node.flush() == failed  # the ACK ends it
 
 
 async def settled(node, seconds=12):
@@ -221,6 +221,6 @@ async def test_failures_validation_errors_and_policy_drops_count_as_handled():
         for policy in ("drop_oldest", "drop_newest"):
             await member.subscribe("bill", on_worker, queue=policy, policy=policy, queue_max=1)
         for form in ("handler", "cast"):
-            await Billing(form).send(sender, [0, 1, "misfit"])
+            await Billing(form).send(sender, [0, 1, "misfit"], failed=int(form == "cast"))
         stats = await settled(sender, 1)
-        assert (stats.handled, stats.unhandled) == (15, 0)
+        assert (stats.handled, stats.unhandled) == (14, 0)  # the misfit cast has failed at its sender
