@@ -17,7 +17,7 @@ from fdn.messages.pydantic_models import decodable, refuse_field_default, refuse
 from fdn.scopes.context import Context
 from fdn.transports.parcel import Body, Parcel
 from fdn.values import annotations
-from fdn.values.argument_notes import Form
+from fdn.values.argument_notes import Form, has_arguments_note
 from fdn.values.imported_modules import after_autoreload
 from fdn.values.type_notes import (
     SHARED_NOTE_BYTES_MAX,
@@ -161,7 +161,7 @@ class Signature:
 
     def only_argument(self, body: Body) -> Any:
         """Do `arguments` for a handler that has `single`, and return its argument."""
-        if type(body) is Parcel or is_noted(body):
+        if type(body) is Parcel or has_arguments_note(body):
             return self.arguments(body)[0]
         try:
             return self.single.decode(body)  # type: ignore[union-attr]

@@ -16,6 +16,7 @@ import msgspec
 from fdn.messages.type_descriptions import is_union, unwrapped
 from fdn.values import annotations
 from fdn.values.imported_modules import clear_after_autoreload
+from fdn.values.type_notes import Note, NoteKind
 from fdn.values.unset_marks import SCALARS
 
 __all__ = (
@@ -49,6 +50,11 @@ class Unfit(ValueError):
     def finding(self) -> str:
         """The reason, with the path."""
         return f"{self.args[0]} - at `${self.path}`"
+
+    @property
+    def note(self) -> Note:
+        """The note that makes each Python reader of a result raise this refusal."""
+        return NoteKind.UNFIT, None, str(self)
 
     def add_step(self, place: Any) -> None:
         """Put a field's name, a key or an index before the path."""

@@ -15,7 +15,7 @@ from fdn.errors import BadRequest
 from fdn.messages.attachments import TooLarge, encode_hook, pack, unpack
 from fdn.messages.decodability import HINT, undecodable_class
 from fdn.messages.encoding import encode_inline, plain_packed
-from fdn.messages.expectations import Unfit
+from fdn.messages.expectations import ANYTHING, Unfit, expectation_of
 from fdn.messages.typed_decoder import PLAIN, decoder_of
 from fdn.messages.value_notes import describer_of, note_of
 from fdn.transports.buffer_ownership import owned_parcel
@@ -103,12 +103,14 @@ def encode_value(value: Any, may_note: Callable[[], bool], kind: Any = Any, is_r
         if type(body) is Parcel:
             return Parcel(msgspec.Raw(value.noted(body.body, may_note)), body.attachments)
         return msgspec.Raw(value.noted(body, may_note))
-    if kind is Any and describer_of(cls, True) is None:
+    if (describe := describer_of(cls, kind is Any)) is None:
         return encode(value)
     try:
-        note = note_of(value, kind, is_result)
+        note = describe(value, ANYTHING if kind is Any else expectation_of(kind))
     except _UNENCODABLE as error:
-        raise _unsendable(value, error) from error
+        if not (is_result and isinstance(error, Unfit)):
+            raise _unsendable(value, error) from error
+        note = error.note
     body = encode(value)
     if note is None or not may_note():
         return body

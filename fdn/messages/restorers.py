@@ -7,6 +7,7 @@ on zones. It changes its argument in place, and msgspec then converts the result
 import datetime
 import decimal
 import functools
+import operator
 import pathlib
 import uuid
 import zoneinfo
@@ -14,6 +15,7 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
+from msgspec.structs import force_setattr
 
 from fdn.messages.encoding import encode_inline
 from fdn.messages.expectations import ANYTHING, Expectation, Unfit, class_of, fields_of, has_post_init
@@ -50,7 +52,7 @@ class Reading(NamedTuple):
 
     Attributes:
         restore: The restorer of the plain value; None if the annotation restores everything.
-        set_zones: A quicker alternative, which takes the typed value; or None.
+        set_zones: A quicker alternative, which takes a list of typed values; or None.
     """
 
     restore: Restorer | None
@@ -163,7 +165,7 @@ def _text_restorer(cls: Any, expected: Expectation) -> Restorer | None:
 
 
 def _zone_setter(note: Note, expected: Expectation) -> Restorer | None:
-    """Return a function that gives a decoded Struct its zones; None if the note has another effect."""
+    """Return a function that gives decoded Structs their zones; None if the note has another effect."""
     match expected.members, note:
         case [cls], (NoteKind.PLACES, None, *parts) if isinstance(cls, msgspec.StructMeta) and not has_post_init(cls):
             names = {it.place: it.name for it in expected.fields}
@@ -177,11 +179,12 @@ def _zone_setter(note: Note, expected: Expectation) -> Restorer | None:
         elif type(part) is not int or _text_restorer(_TEXT_CLASSES.get(part), inner):
             return None
 
-    def set_zones(record: Any) -> Any:
+    def set_zones(records: list[Any]) -> list[Any]:
         for name, restore in zones:
-            if (value := getattr(record, name)) and value.tzinfo:
-                msgspec.structs.force_setattr(record, name, restore(value))
-        return record
+            for record in records:
+                if (value := getattr(record, name)) and value.tzinfo:
+                    force_setattr(record, name, restore(value))
+        return records
 
     return set_zones
 
@@ -192,7 +195,7 @@ def _zone_restorer(offset_s: float, name: str) -> Restorer:
     try:
         zone = zoneinfo.ZoneInfo(name)
     except (ValueError, OSError, zoneinfo.ZoneInfoNotFoundError):  # it has no name, or this host lacks the zone
-        return lambda value: value.astimezone(fixed)
+        return operator.methodcaller("astimezone", fixed)
 
     def restore(value: datetime.datetime) -> datetime.datetime:
         if zone.utcoffset(local := value.astimezone(zone)) == offset:
@@ -301,7 +304,7 @@ def _with_sent_fields(expected: Expectation, context: _Context, plain: Any) -> A
     for member in expected.members:
         if has_post_init(cls := class_of(member)) and _has_tag(cls, plain):
             record = context.convert(_copied(plain), member)
-            put = msgspec.structs.force_setattr if isinstance(record, msgspec.Struct) else object.__setattr__
+            put = force_setattr if isinstance(record, msgspec.Struct) else object.__setattr__
             for name, place, annotation in fields_of(member):
                 if place in plain if type(plain) is dict else place < len(plain):  # type: ignore[operator]
                     sent, held = plain[place], getattr(record, name, None)

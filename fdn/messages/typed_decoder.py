@@ -3,7 +3,7 @@
 import functools
 import re
 import typing
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
@@ -37,6 +37,7 @@ __all__ = ("PLAIN", "TypedDecoder", "cached_decoder", "decoder_of")
 PLAIN: Final = msgspec.msgpack.Decoder(ext_hook=on_ext)  # decodes untyped payloads
 _may_have_non_finite: Final = re.compile(rb"NaN|Infinity").search
 _split_array: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+_split_extensions: Final = msgspec.msgpack.Decoder(list[msgspec.msgpack.Ext]).decode
 _split_data: Final = msgspec.msgpack.Decoder(tuple[bytes, msgspec.Raw]).decode
 
 
@@ -154,16 +155,23 @@ class TypedDecoder:
 
     def _decode_noted(self, data: Any) -> Any:
         note, body = split_packed_note(data)
+        return self._decode_alike(note, (body,))[0]
+
+    def _decode_alike(self, note: bytes, bodies: Sequence[Any]) -> list[Any]:
+        """Decode bodies that have the same note."""
         restore, set_zones = self._reader.reading(note)
         if restore is None:
-            return self._decode(body)
+            return [*map(self._decode, bodies)]
         if set_zones is not None and type(self._inner) is msgspec.msgpack.Decoder:  # no validator must see the zones
-            return set_zones(self._decode(body))
-        return self.convert(PLAIN.decode(body), body, restore)
+            return set_zones([*map(self._decode, bodies)])  # type: ignore[no-any-return]
+        return [self.convert(PLAIN.decode(it), it, restore) for it in bodies]
 
     def _decode_nested(self, data: Any) -> Any:
         if typing.get_origin(self._annotation) is list:  # such as a run of messages
-            return [*map(self._decoder_of(*typing.get_args(self._annotation)).decode, _split_array(data))]
+            decoder = self._decoder_of(*typing.get_args(self._annotation))
+            if isinstance(decoder, TypedDecoder) and (alike := _split_alike(data)):
+                return decoder._decode_alike(*alike)
+            return [*map(decoder.decode, _split_array(data))]
         data = _with_outermost_note(data)
         return self._decode_noted(data) if is_noted(data) else self._decode(data)
 
@@ -194,6 +202,16 @@ def _with_raw_parts(plain: Any, expected: Expectation) -> Any:
 
 class _Noted(NamedTuple):
     note: Note
+
+
+def _split_alike(data: Any) -> tuple[bytes, Sequence[msgspec.Raw]] | None:
+    """Return the note and the bodies of an array whose items all have that note. Otherwise return None."""
+    try:
+        items = _split_extensions(data)
+        notes, bodies = zip(*[_split_data(it.data) for it in items if it.code == EXT_NOTED], strict=True)
+    except ValueError:
+        return None
+    return (notes[0], bodies) if notes.count(notes[0]) == len(items) else None
 
 
 def _with_outermost_note(data: Any) -> Any:

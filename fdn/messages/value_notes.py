@@ -64,7 +64,7 @@ def note_of(value: Any, kind: Any = Any, is_result: bool = False) -> Note:
     except Unfit as unfit:
         if not is_result:
             raise
-        return NoteKind.UNFIT, None, str(unfit)
+        return unfit.note
 
 
 def _note_of(value: Any, expected: Expectation) -> Note:
@@ -106,7 +106,7 @@ def _describe_datetime(value: datetime.datetime, expected: Expectation) -> Note:
         return None
     if zone is None or (offset := zone.utcoffset(value)) is None:
         return TextKind.DATETIME
-    if not datetime.MINYEAR < value.year < datetime.MAXYEAR:
+    if not 1 < value.year < 9999:
         try:
             value.astimezone(datetime.UTC)
         except OverflowError:

@@ -4,12 +4,18 @@ A body alone has several readings: `["ann", "bob"]` is one argument or two, and 
 Wire format: spec 0001, section 4.3.
 """
 
+import re
 from collections.abc import Callable
 from typing import Any, Final
 
 from fdn.values.type_notes import NoteKind, split_note, with_note
 
-__all__ = ("Arguments", "Form", "or_omitted", "payload_of")
+__all__ = ("Arguments", "Form", "has_arguments_note", "or_omitted", "payload_of")
+
+# The head of a noted value, of the note's bin and of its array, and then the kind.
+has_arguments_note: Final = re.compile(
+    rb"\xc9....\x05\x92(?:\xc4.|\xc5..|\xc6....)(?:[\x93-\x9f]|\xdc..)\x%02x" % NoteKind.ARGUMENTS, re.DOTALL
+).match
 
 
 class Form:

@@ -176,6 +176,12 @@ def test_noted_values_may_stand_anywhere():
     assert decoder_of(list[str]).decode(msgspec.msgpack.encode(["a", sent(Decimal(1))])) == ["a", "1"]
 
 
+@pytest.mark.parametrize("last", [FEBRUARY, FEBRUARY.astimezone(OSLO), FEBRUARY.astimezone(dt.UTC)], ids=repr)
+def test_each_message_of_a_run_keeps_its_own_zone(last):
+    for kind, run in (Long, [Long(FEBRUARY), Long(last)]), (dt.datetime, [FEBRUARY, last]):
+        assert repr(decoder_of(list[kind]).decode(msgspec.msgpack.encode([*map(sent, run)]))) == repr(run)
+
+
 def test_a_parcel_keeps_its_note_in_one_piece():
     value = {"large": bytes(100_000), "at": FEBRUARY}
     assert is_noted(packed := sent(value).inline())
