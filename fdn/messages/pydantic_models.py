@@ -187,10 +187,40 @@ def dump_model(model: Any, *, for_json: bool = False) -> Any:
 
 def model_dump(model: Any) -> Any:
     """Return pydantic's dump of a model, with the keys that travel. A serializer's failure raises `ValueError`."""
+    options = {"by_alias": _reads_own_aliases(model.__class__), "round_trip": True}
     try:
-        return model.model_dump(by_alias=_reads_own_aliases(model.__class__), round_trip=True)
+        try:
+            return model.model_dump(**options)
+        except TypeError:  # pydantic puts the maps of records back into their set
+            return _serializer_of_sets(model.__class__).to_python(model, **options)
     except ValueError as error:  # pydantic quotes the exception of a serializer, and each sender quotes this one
         raise ValueError(redacted(str(error))) from error
+
+
+@functools.lru_cache(maxsize=1024)
+def _serializer_of_sets(cls: Any) -> Any:
+    """Return a serializer of a model that writes a set of records as a list."""
+
+    def write_set(items: Any, write_list: Callable[[Any], Any]) -> Any:
+        written = write_list([*items])
+        with contextlib.suppress(TypeError):
+            return type(items)(written)
+        return written
+
+    def copied(schema: Any) -> Any:
+        if type(schema) not in (dict, list):
+            return schema
+        if type(schema) is list:
+            return [*map(copied, schema)]
+        copy = {key: copied(it) for key, it in schema.items()}
+        if copy.get("type") in ("set", "frozenset"):
+            listed = {"type": "list", "items_schema": copy.get("items_schema", {"type": "any"})}
+            copy.setdefault("serialization", {"type": "function-wrap", "function": write_set, "schema": listed})
+        return copy
+
+    return sys.modules["pydantic_core"].SchemaSerializer(
+        copied(dict(cls.__pydantic_core_schema__)), _use_prebuilt=False
+    )
 
 
 def load_model(kind: Any, value: Any) -> Any:

@@ -1,5 +1,6 @@
 """A model arrives equal with each feature of pydantic, or its sender refuses it."""
 
+import dataclasses
 import datetime
 import decimal
 from typing import Annotated, Any, Generic, TypeVar
@@ -15,6 +16,11 @@ from fdn.values.type_notes import always_note
 T = TypeVar("T")
 MOMENT = datetime.datetime.fromisoformat("2030-02-01T00:30+01:00")
 PRICE = decimal.Decimal("19.90")
+
+
+@dataclasses.dataclass(frozen=True)
+class Stop:
+    at: datetime.datetime
 
 
 class Payment(BaseModel):
@@ -58,6 +64,7 @@ def holding(kind, value, config=None):
         holding(Visit, Visit(At=MOMENT)),
         RootModel[dict[str, Any]]({"a": PRICE}),
         Box[datetime.datetime](item=MOMENT, extra=PRICE),
+        holding(frozenset[Stop], frozenset({Stop(MOMENT)})),
     ],
 )
 def test_a_model_arrives_equal(model):
