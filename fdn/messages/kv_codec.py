@@ -6,6 +6,7 @@ Each write decodes its own JSON, and is refused unless the value reads back equa
 import collections
 import contextlib
 import functools
+import math
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
@@ -17,7 +18,7 @@ from fdn.messages.decodability import HINT, undecodable_class
 from fdn.messages.encoding import is_lazy_text
 from fdn.messages.post_decode import completing
 from fdn.messages.pydantic_models import decodable, dump_model, is_model, is_path, load_stored
-from fdn.messages.read_back import ChangedValue, check_read_back, parts_of
+from fdn.messages.read_back import ChangedValue, change_of, check_read_back, parts_of
 from fdn.messages.renamed_fields import renamed_fields
 from fdn.messages.unset_fields import fields_by_key, is_model_instance
 from fdn.values.arrays import plain_scalar
@@ -51,7 +52,7 @@ def encode_kv_value(value: Any, kind: Any, may_omit: bool = False) -> bytes:
             try:
                 check_read_back(value, decode(data))
             except _CODEC_ERRORS as error:
-                failure = failure or error
+                failure = failure or next(_non_finite(value, "$"), error)
             else:
                 return data
     except _CODEC_ERRORS as error:
@@ -77,7 +78,7 @@ def json_of(value: Any) -> bytes:
 
 
 def _unstorable(value: Any, kind: Any, error: Exception | None) -> BadRequest:
-    hint = "store a value that fits the annotations, without NaN or infinity; a model's numeric enum keys need IntEnum"
+    hint = "store a value that fits the annotations; a model's numeric enum keys need IntEnum"
     return BadRequest(
         f"a {type(value).__name__} cannot be stored as {_name(kind)}: {error}",
         hint=error.remedy if isinstance(error, ChangedValue) else hint,
@@ -101,6 +102,14 @@ def _unencodable(value: Any, error: Exception) -> Exception:
         return ChangedValue(path, "holds bytes that are no UTF-8 text", remedy)
     remedy = "use a text or a number as each key" if isinstance(value, Mapping) else "convert it to a plain value"
     return ChangedValue(path, f"cannot be written: {error}", remedy)
+
+
+def _non_finite(value: Any, path: str, depth: int = 0) -> Iterator[Exception]:
+    """Yield the refusal of each NaN and infinity. The decoder only reports the null that JSON has in its place."""
+    if isinstance(value, float) and not math.isfinite(value):
+        yield change_of(value, None, path)
+    for step, part in parts_of(value) if depth < _DEPTH_MAX else ():
+        yield from _non_finite(part, path + step, depth + 1)
 
 
 def _fails(encode: Callable[[Any], Any], value: Any) -> bool:

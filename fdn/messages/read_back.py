@@ -24,7 +24,7 @@ from fdn.messages.encoding import are_equal, encode_inline, is_lazy_text
 from fdn.messages.unset_fields import borrows_name, is_model_instance
 from fdn.values.arrays import plain_scalar
 
-__all__ = ("ChangedValue", "check_read_back", "is_record", "parts_of", "record_class")
+__all__ = ("ChangedValue", "change_of", "check_read_back", "is_record", "parts_of", "record_class")
 
 _SEQUENCES: Final = (list, tuple, collections.deque)
 _ABSENT: Final = object()
@@ -59,7 +59,7 @@ def check_read_back(sent: Any, read: Any, path: str = "$") -> None:
         for item in sent - read:
             check_read_back(item, twins.get(encode_inline(item), _ABSENT), f"{path}[]")
     elif not (are_equal(sent, read) or _is_converted(sent, read)):
-        raise _change_of(sent, read, path)
+        raise change_of(sent, read, path)
 
 
 def parts_of(value: Any) -> Iterable[tuple[str, Any]]:
@@ -127,7 +127,7 @@ def _check_record(sent: Any, read: Any, path: str) -> None:
         for name, twin in zip(sent.__struct_fields__, read[has_tag:], strict=False):
             check_read_back(getattr(sent, name), twin, f"{path}.{name}")
     else:
-        raise _change_of(sent, read, path)
+        raise change_of(sent, read, path)
 
 
 def _check_mapping(sent: Mapping[Any, Any], read: Any, path: str) -> None:
@@ -165,7 +165,8 @@ def _is_converted(sent: Any, read: Any) -> bool:
     return type(sent) is str and not (read is None or read is _ABSENT or isinstance(read, str | bytes | bytearray))
 
 
-def _change_of(sent: Any, read: Any, path: str) -> ChangedValue:
+def change_of(sent: Any, read: Any, path: str) -> ChangedValue:
+    """Return the error for a part that reads back as `read`."""
     if isinstance(sent, float) and not math.isfinite(sent):
         return ChangedValue(path, f"is {sent}, which JSON cannot hold", "store None in its place, or use a Decimal")
     if type(sent) is type(read) or any(it is None or it is _ABSENT for it in (sent, read)):
