@@ -175,8 +175,8 @@ class Rewriter:
             forbid_unknown_fields=getattr(kind, "forbid_unknown_fields", is_tuple),
         )
         defaults = {it.name: it.default for it in kind.fields}
-        hints = {it.name: self._field_type(it.annotation, defaults[it.name]) for it in fields_of(record)}
-        mirror.__annotations__ = hints
+        hints = {it.name: _annotated(*_split(it.annotation)) for it in fields_of(record)}  # without `NotRequired`
+        mirror.__annotations__ = {name: self._field_type(it, defaults[name]) for name, it in hints.items()}
         return mirror
 
     def _field_type(self, annotation: Any, default: Any) -> Any:

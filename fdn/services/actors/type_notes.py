@@ -225,7 +225,11 @@ def _describe_sequence(value: Any, copy: Any, path: str, losses: list[str]) -> T
             note.keys = _describe_mapping(dict.fromkeys(value), dict.fromkeys(copy), path, losses).keys
     elif not _are_scalars(value, copy) or [*value] != [*copy]:
         _require(len(value) == len(copy), path)
-        for index, (item, decoded) in enumerate(zip(value, copy, strict=True)):
+        items = value
+        if isinstance(value, set | frozenset):  # a model writes a copy of its set, whose order may differ
+            places = {pack(it): index for index, it in enumerate(copy)}
+            items = sorted(value, key=lambda it: places.get(pack(it), 0))
+        for index, (item, decoded) in enumerate(zip(items, copy, strict=True)):
             if found := describe(item, decoded, f"{path}[{index}]", losses):
                 note.parts[index] = found
     if isinstance(value, collections.deque) and value.maxlen is not None:

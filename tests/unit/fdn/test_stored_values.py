@@ -6,11 +6,13 @@ import datetime
 import decimal
 import enum
 import hashlib
+import itertools
 import pathlib
 import re
 import uuid
 import zlib
 import zoneinfo
+from decimal import Decimal
 from typing import Any, Generic, TypeVar
 
 import msgspec
@@ -22,6 +24,7 @@ import fdn
 from fdn.messages.kv_codec import encode_kv_value, kv_value_decoder
 from fdn.messages.payloads import encode_inline, packed_value
 from fdn.runtime.membership.identity import NodeIdentity
+from fdn.services.actors import type_notes
 from fdn.services.actors.call_deduplication import KeptReplies
 from fdn.services.actors.messages import ActorCall
 from fdn.services.actors.settings import ActorSettings
@@ -335,3 +338,10 @@ async def test_before_the_confirmation_each_store_gets_the_forms_of_the_last_rel
             assert (await sender.kv.get("k")).value == b'{"name":null,"age":3}'
         await cluster.advance(10)
     assert sorted(received, key=repr) == ["19.90"] * 2 + [("19.90", {"name", "age"})] * 2
+
+
+def test_an_actors_set_keeps_its_types_in_any_stored_order():
+    value = {Decimal("1.5"), uuid.UUID(int=1)}
+    for stored in itertools.permutations(map(str, value)):
+        note = type_notes.describe(value, [*stored], "state", [])
+        assert type_notes.restore([*stored], note, None, "state", []) == value

@@ -11,7 +11,7 @@ import random
 import uuid
 import zoneinfo
 from decimal import Decimal
-from typing import Annotated, Any, Generic, Literal, NamedTuple, TypedDict, TypeVar
+from typing import Annotated, Any, Generic, Literal, NamedTuple, NotRequired, TypedDict, TypeVar
 
 import msgspec
 import numpy as np
@@ -285,6 +285,19 @@ async def test_payload_names_the_class_that_a_subscribers_annotation_cannot():
         await client.subscribe("rows", handler, payload=Plain)
         await client.publish("rows", Plain("a", []))
         assert await asyncio.wait_for(arrivals.get(), 5) == Plain("a", [])
+
+
+def test_a_typed_dict_with_a_pydantic_dataclass_may_have_optional_keys():
+    @pydantic.dataclasses.dataclass
+    class Line:
+        count: int
+
+    class Cart(TypedDict):
+        line: Line
+        at: NotRequired[dt.datetime]
+
+    for cart in {"line": Line(1)}, {"line": Line(1), "at": FEBRUARY}:
+        assert arrived(cart, Cart, checks=True) == cart
 
 
 def test_a_model_that_changes_again_is_refused():
