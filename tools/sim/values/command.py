@@ -49,6 +49,7 @@ _PARTS: Final = {
     "carriers": (*draws.FEATURES, *ENDS, "arrived", "refused"),
     "borders": (*json_types.FEATURES, *_BORDERS),
 }
+_SEEDS_SHOWN: Final = 20
 _SHARE_UNIT: Final = 25  # fewer seeds are not worth another process
 _SEEDS_FOR_ALL: Final = 200  # from which a part must reach all that `_PARTS` lists
 _DESCRIBE_S: Final = 10.0  # after which the gateway asks for signatures again
@@ -117,6 +118,7 @@ def play_seeds(
     counts = collections.Counter(it.kind for it in faults)
     expected = [it for part, chosen in parts.items() if len(chosen) >= _SEEDS_FOR_ALL for it in _PARTS[part]]
     first_faults = {(it.kind, it.border): it for it in sorted(faults, reverse=True)}
+    by_seed = {it.seed: it for it in sorted(faults, reverse=True)}  # a seed may not fail again in its replay
     return {
         "seeds": len(seeds),
         "undeclarable": reached.pop("undeclarable", 0),
@@ -124,7 +126,7 @@ def play_seeds(
         "reached": dict(sorted(reached.items())),
         "never_reached": [it for it in expected if not reached[it]],
         "failed_seeds": sorted({it.seed for it in faults}),
-        "faults": [it._asdict() for it in sorted(first_faults.values())],
+        "faults": [it._asdict() for it in sorted({*first_faults.values(), *sorted(by_seed.values())[:_SEEDS_SHOWN]})],
     }
 
 
