@@ -83,7 +83,7 @@ class KnownCluster:
         if scope.source is not None:
             is_own = self._is_same(scope.source)
         else:  # a node of this process has received the message
-            nodes = [it for it in [*getattr(sys.modules.get("fdn.node"), "_running", ())] if not it._loop.is_closed()]
+            nodes = _possible_receivers()
             is_own = bool(nodes) and all(self._node in it._view.members for it in nodes)
         return scope.headers if is_own else getattr(scope, "added", None)
 
@@ -97,3 +97,11 @@ class KnownCluster:
         if store and isinstance(store, str):
             self.store = self.store or store
             self._id = store
+
+
+def _possible_receivers() -> list[Any]:
+    """Return the nodes whose handler may be the running code: those on this thread's loop, or else all."""
+    if not (nodes := [*getattr(sys.modules.get("fdn.node"), "_running", ())]):
+        return []
+    loop = sys.modules["asyncio"]._get_running_loop()  # a blocking client does not import asyncio
+    return [it for it in nodes if it._loop is loop] or nodes
