@@ -102,7 +102,7 @@ class NodeIdentity(msgspec.Struct):
 
     def may_note(self) -> bool:
         """Return whether users' values may carry type notes."""
-        return has_format(self.confirmed or self.oldest_running, "type_notes")
+        return self.may_write("type_notes")
 
     @property
     def has_copies(self) -> bool:

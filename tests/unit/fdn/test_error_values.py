@@ -187,9 +187,12 @@ def test_a_clash_with_a_field_of_fdn_is_refused_where_it_is_written(name, value)
 
 
 def test_a_frozen_dataclass_reports_its_clash_at_the_receiver():
-    frozen = dataclasses.make_dataclass("Frozen", [("node", int)], bases=(fdn.Conflict,), frozen=True)
-    error = crossed(frozen(7))
-    assert (type(error), error.node) == (frozen, "n1-00")
+    @dataclasses.dataclass(frozen=True)
+    class Clashing(fdn.Conflict):
+        node: int
+
+    error = crossed(Clashing(7))
+    assert (type(error), error.node) == (Clashing, "n1-00")
     assert "own `node`" in error.__notes__[0]
 
 
