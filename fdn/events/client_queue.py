@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import Final
 
 from fdn.calls.client_window import ClientWindow
-from fdn.events.queue import Delivery, Dropped, EventQueue, OverflowPolicy
+from fdn.events.queue import Dropped, EventQueue, OverflowPolicy, QueuedEvent
 from fdn.runtime.data.data_plane import NoTicket, Ticket
 from fdn.settings import Settings
 from fdn.values.progress import EXHAUSTED
@@ -93,7 +93,7 @@ class ClientEventQueue(EventQueue):
             bytes_max += self._delivery.unhandled_bytes_max
         return self.count >= events_max or self.size >= bytes_max
 
-    def _apply_overflow_policy(self, delivery: Delivery, ticket: Ticket) -> bool:
+    def _apply_overflow_policy(self, delivery: QueuedEvent, ticket: Ticket) -> bool:
         if self.makes_wait(is_acknowledged=delivery.is_acknowledged):
             if not isinstance(ticket, NoTicket):
                 ticket.held += 1
@@ -114,7 +114,7 @@ class ClientEventQueue(EventQueue):
         while type(oldest := self.items[0]) is Dropped:
             mark.count += oldest.count
             self.items.popleft()
-        assert type(oldest) is Delivery
+        assert type(oldest) is QueuedEvent
         if not oldest.is_acknowledged:
             self._drop_head(mark)
             self._on_dropped()
@@ -122,7 +122,7 @@ class ClientEventQueue(EventQueue):
             self.items.appendleft(mark)
         return not oldest.is_acknowledged
 
-    def _reject(self, delivery: Delivery) -> None:
+    def _reject(self, delivery: QueuedEvent) -> None:
         """Drop a new event. The sender of an at-least-once event reports it, or gives it to another group member."""
         if delivery.is_acknowledged:
             delivery.is_refused = True

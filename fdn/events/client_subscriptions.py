@@ -33,7 +33,7 @@ from fdn.events.client_receipts import ClientReceipts
 from fdn.events.delivery.wire_format import HANDLED, read_message_id
 from fdn.events.event_runs import CLIENT_RUN_BYTES_MAX, SharedRun
 from fdn.events.pubsub import Events
-from fdn.events.queue import Delivery, Gap, OverflowPolicy
+from fdn.events.queue import Gap, OverflowPolicy, QueuedEvent
 from fdn.events.subscriptions import Subscription, meta_to_forward
 from fdn.events.unconfirmed_events import LostSubscriptions, SentEvents, UnconfirmedEvents
 from fdn.handlers.holdup_watch import Bottleneck, WatchedReceiver
@@ -62,7 +62,7 @@ _STALL_GRACE_S: Final = 2.0  # how long publishers wait for a client that takes 
 _BURST_GRACE_S: Final = 30.0  # how long publishers wait for a client that takes events but does not catch up
 _BACKLOGS_S: Final = 1.0  # how long a drain waits to send the backlogs of clients without `handover`
 _POLL_S: Final = 0.005
-_Deliver = Callable[[Delivery, Ticket], None]
+_Deliver = Callable[[QueuedEvent, Ticket], None]
 _raw = msgspec.msgpack.Decoder(msgspec.Raw)
 
 
@@ -317,7 +317,9 @@ class ClientSubscriptions:
             if not (queue.full and queue.has_acknowledged and queue.makes_wait(is_acknowledged=True)):
                 continue
             subscription = self._subscriptions[key]
-            subjects = (it.envelope.to for it in reversed(queue.items) if type(it) is Delivery and it.is_acknowledged)
+            subjects = (
+                it.envelope.to for it in reversed(queue.items) if type(it) is QueuedEvent and it.is_acknowledged
+            )
             if (subject := next(subjects, "")) and self._events.has_other_subscribers(subscription, subject):
                 receiver = WatchedReceiver(self._windows[key], subscription.pattern, False, key[0].peer)
                 yield Bottleneck(receiver, subject, queue.count)
@@ -525,5 +527,5 @@ class ClientSubscriptions:
         session.reply(Envelope(Kind.ERROR, "", number, 0, None, encode(to_wire(error, node=self._node))))
 
 
-def _skip(delivery: Delivery, ticket: Ticket) -> None:
+def _skip(delivery: QueuedEvent, ticket: Ticket) -> None:
     delivery.handled()

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.events.queue import Delivery
+from fdn.events.queue import QueuedEvent
 from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("CLIENT_RUN_BYTES_MAX", "RUN_EVENTS_MIN", "SharedRun")
@@ -47,7 +47,7 @@ class SharedRun:
         self.count = count
         self._packed = packed
         self._bodies = bodies
-        self._deliveries: Sequence[Delivery] = ()
+        self._deliveries: Sequence[QueuedEvent] = ()
         self._parts: Sequence[SharedRun] = ()
 
     @property
@@ -70,11 +70,13 @@ class SharedRun:
         return sum(map(len, self._bodies)) if self._packed is None else len(self._packed)
 
     @property
-    def deliveries(self) -> Sequence[Delivery]:
+    def deliveries(self) -> Sequence[QueuedEvent]:
         """The single events, for a subscription that cannot take a run."""
         if not self._deliveries:
             subject, origin, meta = self.subject, self.origin, self.meta
-            self._deliveries = [Delivery(Envelope(_EVENT, subject, 0, 0, meta, body), origin) for body in self.bodies]
+            self._deliveries = [
+                QueuedEvent(Envelope(_EVENT, subject, 0, 0, meta, body), origin) for body in self.bodies
+            ]
         return self._deliveries
 
     @property

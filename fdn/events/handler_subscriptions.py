@@ -32,7 +32,7 @@ import msgspec
 
 from fdn.events.handler_options import OrderedBy, check_concurrency, key_function, own_subscription_var
 from fdn.events.key_order import KeyOrder
-from fdn.events.queue import Delivery, Gap, OverflowPolicy, missed_of
+from fdn.events.queue import Gap, OverflowPolicy, QueuedEvent, missed_of
 from fdn.events.subscriptions import Subscription, event_of, wake
 from fdn.handlers.handler_retries import run_with_retries
 from fdn.handlers.inline_runs import run_observed
@@ -73,7 +73,7 @@ class _EventJob(msgspec.Struct, eq=False):  # made for every event: a plain clas
     """
 
     deadline_at: float = 0.0
-    delivery: Delivery | None = None
+    delivery: QueuedEvent | None = None
     missed: int = 0
     arguments: tuple[Any, ...] | None = None
     key: Hashable = None
@@ -216,7 +216,7 @@ class HandledSubscription(Subscription[Any]):
             self._runs.make_job = self._job_of_run
             self._runs.on_failed = self._fail
             self._runs.on_coroutine = lambda subject, origin, coroutine: self._move_to_workers(
-                Delivery(Envelope(Kind.EVENT, subject), origin), coroutine, None
+                QueuedEvent(Envelope(Kind.EVENT, subject), origin), coroutine, None
             )
             self._runs.on_exhausted = self._on_progress
             self._take_run = self._runs.run_inline if self._is_inline else self._runs.put
@@ -318,7 +318,7 @@ class HandledSubscription(Subscription[Any]):
 
     # -- inline handlers
 
-    def _run_inline(self, delivery: Delivery, ticket: Ticket) -> None:
+    def _run_inline(self, delivery: QueuedEvent, ticket: Ticket) -> None:
         """Run a plain function for an event at once, without queueing it."""
         if not self._is_inline:
             (self._queue.put if self._observer is None else self._put_observed)(delivery, ticket)
@@ -367,7 +367,7 @@ class HandledSubscription(Subscription[Any]):
                 raise
             delivery.handled()
 
-    def _run_in_scope(self, delivery: Delivery, scope: Scope) -> Any:
+    def _run_in_scope(self, delivery: QueuedEvent, scope: Scope) -> Any:
         scope_var.set(scope)
         # An inline handler has no queue, so its policy has dropped 0 events.
         keywords = self._keywords(delivery, scope, 0)
@@ -382,7 +382,7 @@ class HandledSubscription(Subscription[Any]):
 
         return run_observed(self._observer, "event.in", delivery.envelope, delivery.origin, handle, decode)
 
-    def _move_to_workers(self, delivery: Delivery, coroutine: Coroutine[Any, Any, Any], scope: Scope | None) -> None:
+    def _move_to_workers(self, delivery: QueuedEvent, coroutine: Coroutine[Any, Any, Any], scope: Scope | None) -> None:
         """Let a worker await the coroutine that a plain function has returned. Later events queue behind it."""
         self._is_inline = False
         self._fast_decode = self._take_run = None
@@ -457,7 +457,7 @@ class HandledSubscription(Subscription[Any]):
     def _job_of_run(self, subject: str, origin: str, began: float) -> _EventJob:
         """Return the job for an event of a run, whose handler has suspended or failed."""
         self._unfinished += 1
-        return _EventJob(delivery=Delivery(Envelope(Kind.EVENT, subject), origin), began=began)
+        return _EventJob(delivery=QueuedEvent(Envelope(Kind.EVENT, subject), origin), began=began)
 
     def _take(self, job: _EventJob) -> bool:
         """Move the next event from the queue into a job. Return False if the queue is empty."""
@@ -465,7 +465,7 @@ class HandledSubscription(Subscription[Any]):
         while type(item) is Gap:
             self._missed += item.count
             item = self._queue.take()
-        if type(item) is not Delivery:
+        if type(item) is not QueuedEvent:
             return False
         job.delivery = item
         if self._missed:
@@ -507,7 +507,7 @@ class HandledSubscription(Subscription[Any]):
             self._workers.put(following)  # `_drop_waiting` clears `_order`, so no job is put after `stop_accepting`
         self._on_more()
 
-    def _retried(self, job: _EventJob, delivery: Delivery, scope: Scope) -> Coroutine[Any, Any, Any]:
+    def _retried(self, job: _EventJob, delivery: QueuedEvent, scope: Scope) -> Coroutine[Any, Any, Any]:
         """Return the coroutine that runs the handler, and runs it again after a failure, up to `retries` times."""
 
         def begin(envelope: Envelope) -> Coroutine[Any, Any, Any]:
@@ -516,7 +516,7 @@ class HandledSubscription(Subscription[Any]):
         job.arguments = None  # each run decodes a fresh payload
         return run_with_retries(begin, delivery.envelope, self._retries)
 
-    def _coroutine(self, job: _EventJob, delivery: Delivery, scope: Scope) -> Coroutine[Any, Any, Any]:
+    def _coroutine(self, job: _EventJob, delivery: QueuedEvent, scope: Scope) -> Coroutine[Any, Any, Any]:
         arguments = job.arguments if job.arguments is not None else self._arguments(delivery, job.missed)
         keywords = self._keywords(delivery, scope, job.missed)
         if self._intercept is None:
@@ -561,17 +561,17 @@ class HandledSubscription(Subscription[Any]):
 
     # -- the handler's arguments
 
-    def _arguments(self, delivery: Delivery, missed: int) -> tuple[Any, ...]:
+    def _arguments(self, delivery: QueuedEvent, missed: int) -> tuple[Any, ...]:
         arguments = self._signature.arguments(delivery.envelope.body)
         if self._signature.event_class is None:
             return arguments
         return (self._signature.as_annotated(event_of(delivery, arguments[0], missed)),)
 
-    def _keywords(self, delivery: Delivery, scope: Scope, missed: int) -> dict[str, Context]:
+    def _keywords(self, delivery: QueuedEvent, scope: Scope, missed: int) -> dict[str, Context]:
         name = self._signature.context_name
         return {} if name is None else {name: self._context(delivery, scope, missed)}
 
-    def _context(self, delivery: Delivery, scope: Scope, missed: int) -> Context:
+    def _context(self, delivery: QueuedEvent, scope: Scope, missed: int) -> Context:
         attempt = attempt_of(delivery.envelope.meta)
         return Context(
             node=self._node_name,
@@ -588,7 +588,7 @@ class HandledSubscription(Subscription[Any]):
             attempt=attempt,
         )
 
-    def _fail_before_start(self, delivery: Delivery, error: BaseException) -> None:
+    def _fail_before_start(self, delivery: QueuedEvent, error: BaseException) -> None:
         envelope = delivery.envelope
         self._fail(envelope.to, error)
         self._meters[envelope.to].failed(self._now(), scope_of(envelope, 0.0), delivery.origin, error)

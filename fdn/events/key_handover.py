@@ -14,7 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from fdn.events.local_subscriptions import LocalSubscriptions
-from fdn.events.queue import Delivery, UnlimitedTicket
+from fdn.events.queue import QueuedEvent, UnlimitedTicket
 from fdn.events.subscriptions import Subscription
 from fdn.messages.delivery_receipt import Receipt, attempt_of
 from fdn.messages.subject_matching import PatternTrie
@@ -42,7 +42,7 @@ class KeyBacklog:
     def __init__(self, member: Subscription[Any], key: Key) -> None:
         self.member = member
         self.key = key
-        self.events: dict[Receipt, Delivery] = {}
+        self.events: dict[Receipt, QueuedEvent] = {}
         self.waiting: set[Receipt] = set()
         self.timer: asyncio.TimerHandle | None = None
 
@@ -86,7 +86,7 @@ class KeyHandover:
             return backlog
         return None
 
-    def hold(self, backlog: KeyBacklog, delivery: Delivery, receipt: Receipt) -> None:
+    def hold(self, backlog: KeyBacklog, delivery: QueuedEvent, receipt: Receipt) -> None:
         """Keep a new event until its key moves."""
         delivery.envelope.body = delivery.envelope.body.copy()  # frees the received frame
         self._add(backlog, delivery, receipt)
@@ -94,7 +94,7 @@ class KeyHandover:
         if backlog.timer is None:
             self._restart_timer(backlog)
 
-    def track(self, member: Subscription[Any], delivery: Delivery) -> None:
+    def track(self, member: Subscription[Any], delivery: QueuedEvent) -> None:
         """Note that a subscription has queued an event."""
         receipt = delivery.receipt
         if receipt is None or not (member._is_for_client and member.queue and receipt.group):
@@ -124,7 +124,7 @@ class KeyHandover:
             self._restart_timer(backlog)
         self._move_if_finished(backlog)
 
-    def _add(self, backlog: KeyBacklog, delivery: Delivery, receipt: Receipt) -> None:
+    def _add(self, backlog: KeyBacklog, delivery: QueuedEvent, receipt: Receipt) -> None:
         backlog.events[receipt] = delivery
         self._by_receipt[receipt] = backlog
         receipt.keeper = self
@@ -179,7 +179,7 @@ class KeyHandover:
             receipt.give_back()
         return bool(declined)
 
-    def _deliver_here(self, delivery: Delivery, receipt: Receipt) -> bool:
+    def _deliver_here(self, delivery: QueuedEvent, receipt: Receipt) -> bool:
         """Queue an event at another member on this node. Return False if no member takes it."""
         envelope = delivery.envelope
         group = self._here.of(envelope.to).groups.get(receipt.group)

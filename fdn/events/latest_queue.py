@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from fdn.events.queue import Delivery, EventQueue, OverflowPolicy
+from fdn.events.queue import EventQueue, OverflowPolicy, QueuedEvent
 from fdn.messages.conflation import LATEST, Series
 from fdn.runtime.data.data_plane import NoTicket, Ticket
 
@@ -26,12 +26,12 @@ class SubjectSeries:
     it would leave the reader with a stale last value.
     """
 
-    def __init__(self, deliver: Callable[[Delivery, Ticket], None]) -> None:
+    def __init__(self, deliver: Callable[[QueuedEvent, Ticket], None]) -> None:
         self._deliver = deliver
         self._numbers: dict[str, int] = {}
         self._last_number = self._default_number = 1
 
-    def deliver(self, delivery: Delivery, ticket: Ticket) -> None:
+    def deliver(self, delivery: QueuedEvent, ticket: Ticket) -> None:
         """Pass an event on. An at-most-once event is copied, because other subscriptions share it."""
         envelope = delivery.envelope
         if delivery.is_acknowledged:
@@ -76,7 +76,7 @@ class LatestQueue(EventQueue):
     def replaces(self, series: Series | None, size: int) -> bool:
         return series in self.by_series
 
-    def put(self, delivery: Delivery, ticket: Ticket) -> None:
+    def put(self, delivery: QueuedEvent, ticket: Ticket) -> None:
         if (series := delivery.series) is None:
             super().put(delivery, ticket)
             return
@@ -101,16 +101,16 @@ class LatestQueue(EventQueue):
         self._bytes_max += size
         self._latest_bytes += size
 
-    def _apply_overflow_policy(self, delivery: Delivery, ticket: Ticket) -> bool:
+    def _apply_overflow_policy(self, delivery: QueuedEvent, ticket: Ticket) -> bool:
         return not delivery.is_acknowledged or super()._apply_overflow_policy(delivery, ticket)
 
-    def _unindex_series(self, taken: Delivery) -> None:
+    def _unindex_series(self, taken: QueuedEvent) -> None:
         if taken.series is not None:
             self._forget(taken)
             if self._held:  # the event frees no space for an acknowledged one, so `take` must release no credit
                 self._held.appendleft(NoTicket())
 
-    def _forget(self, delivery: Delivery) -> None:
+    def _forget(self, delivery: QueuedEvent) -> None:
         super()._unindex_series(delivery)
         self._grow_limits(-1, -len(delivery.envelope.body))
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from fdn.events.flows import ClientSender, EventFlows
 from fdn.events.interests import QueueGroup
 from fdn.events.local_subscriptions import LocalSubscriptions
-from fdn.events.queue import Delivery, OverflowPolicy
+from fdn.events.queue import OverflowPolicy, QueuedEvent
 from fdn.events.send_targets import IssueReceipt, SendTarget, too_slow
 from fdn.events.subscriptions import Subscription
 from fdn.messages.drop_log import DropLog
@@ -230,10 +230,10 @@ class LocalReceivers:
             *(local.groups[group.name].next(event.meta) for group in groups),
         )
 
-    def _delivery_of(self, target: SendTarget, event: Envelope, deadline_at: float) -> Delivery:
+    def _delivery_of(self, target: SendTarget, event: Envelope, deadline_at: float) -> QueuedEvent:
         envelope = Envelope(_EVENT, event.to, 0, 0, target.meta(event.meta), event.body)
         prepare_local_delivery(envelope)
-        return Delivery(envelope, self._node, deadline_at, None, target.is_acknowledged)
+        return QueuedEvent(envelope, self._node, deadline_at, None, target.is_acknowledged)
 
     def deliver(
         self, subscriptions: Sequence[Subscription[Any]], target: SendTarget, event: Envelope, deadline_at: float

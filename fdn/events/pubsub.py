@@ -1,6 +1,6 @@
 """Publish and subscribe on one node: `Events` owns the subscriptions, the publisher and the receive path.
 
-Delivery is at most once, and goes only to the nodes that subscribe to the subject. The publisher sends one envelope to
+QueuedEvent is at most once, and goes only to the nodes that subscribe to the subject. The publisher sends one envelope to
 each node with *plain* subscribers, which are in no queue group, and to one node of each queue group. That node passes
 the event to its own subscriptions. Consecutive events for plain subscribers travel as one run: `fdn.events.event_runs`.
 
@@ -29,7 +29,7 @@ from fdn.events.interests import MISSED_EVENTS, Interests, VacantGroups
 from fdn.events.local_subscriptions import LocalSubscriptions, SubjectSubscriptions
 from fdn.events.predecessor import Predecessor
 from fdn.events.publisher import Publisher
-from fdn.events.queue import Delivery
+from fdn.events.queue import QueuedEvent
 from fdn.events.send_targets import PLAIN_GROUP
 from fdn.events.silent_members import SilentMembers
 from fdn.events.stream_gate import StreamGate
@@ -304,7 +304,7 @@ class Events:
         self._n_received += 1
         local = self._local.by_subject.get(envelope.to) or self._local.of(envelope.to)
         deadline_at = self._loop.time() + envelope.deadline_ms / 1000 if envelope.deadline_ms else 0.0
-        delivery = Delivery(envelope, origin.peer, deadline_at)
+        delivery = QueuedEvent(envelope, origin.peer, deadline_at)
         if envelope.meta is None or _GROUPS not in envelope.meta:
             targets: Sequence[Subscription[Any]] = local.plain
         else:
@@ -347,7 +347,7 @@ class Events:
             return
         self._n_received += 1
         deadline_at = self._loop.time() + event.deadline_ms / 1000 if event.deadline_ms else 0.0
-        delivery = Delivery(Envelope(_EVENT, event.subject, 0, 0, event.meta, event.body), publisher, deadline_at)
+        delivery = QueuedEvent(Envelope(_EVENT, event.subject, 0, 0, event.meta, event.body), publisher, deadline_at)
         for subscription in local.plain:
             subscription.deliver(delivery, _NO_TICKET)
 
@@ -369,7 +369,7 @@ class Events:
         handover = self.publisher.local.handover
         if receipt and handover and (backlog := handover.must_wait_for(receipt.group, envelope)):
             self._n_received += 1
-            handover.hold(backlog, Delivery(envelope, peer, deadline_at, receipt, is_acknowledged=True), receipt)
+            handover.hold(backlog, QueuedEvent(envelope, peer, deadline_at, receipt, is_acknowledged=True), receipt)
             return DispatchOutcome.ACCEPTED
         local = self._local.of(envelope.to)
         meta = envelope.meta or {}
@@ -390,7 +390,7 @@ class Events:
             # the number of subscriptions that must finish the event before it counts as handled
             receipt.open = len(targets)
             self._local.pins.add(targets[-1], receipt)
-        delivery = Delivery(envelope, peer, deadline_at, receipt, is_acknowledged=True)
+        delivery = QueuedEvent(envelope, peer, deadline_at, receipt, is_acknowledged=True)
         for subscription in targets:
             deliver = subscription.deliver  # CPython calls a local faster than a function that is an attribute
             deliver(delivery, ticket)
@@ -415,7 +415,7 @@ class Events:
                 subscription.deliver = functools.partial(self._deliver_unless_stamped, subscription.deliver)
 
     def _deliver_unless_stamped(
-        self, deliver: Callable[[Delivery, Ticket], None], delivery: Delivery, ticket: Ticket
+        self, deliver: Callable[[QueuedEvent, Ticket], None], delivery: QueuedEvent, ticket: Ticket
     ) -> None:
         if delivery.origin != self._node and MetaKey.STAMP in (delivery.envelope.meta or ()):
             delivery.handled()

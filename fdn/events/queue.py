@@ -30,11 +30,11 @@ from fdn.values.progress import EXHAUSTED, NORMAL, OVERFULL
 
 __all__ = (
     "COPIED_BYTES_MAX",
-    "Delivery",
     "Dropped",
     "EventQueue",
     "Gap",
     "OverflowPolicy",
+    "QueuedEvent",
     "UnlimitedTicket",
     "missed_of",
 )
@@ -75,7 +75,7 @@ def missed_of(meta: Mapping[int, Any] | None) -> int:
     return count if type(count) is int and count > 0 else 0
 
 
-class Delivery(msgspec.Struct, gc=False):
+class QueuedEvent(msgspec.Struct, gc=False):
     """An event that has reached this node, as its subscriptions queue it.
 
     Attributes:
@@ -191,12 +191,12 @@ class EventQueue:
         self._events_max = events_max
         self._bytes_max = bytes_max
         self._held: collections.deque[Ticket] = collections.deque()  # credit held by the newest items
-        self.items: collections.deque[Delivery | Dropped] = collections.deque()
+        self.items: collections.deque[QueuedEvent | Dropped] = collections.deque()
         self.count = 0
         self.size = 0
         self.dropped = self.taken_while_full = 0
         self.full = False
-        self.by_series: dict[Series, Delivery] = {}
+        self.by_series: dict[Series, QueuedEvent] = {}
         self.has_acknowledged = self.admits_one = self._is_held = False
         self.on_superseded: Callable[[], None] = lambda: None
         self.on_more: Callable[[], None] | None = None
@@ -247,7 +247,7 @@ class EventQueue:
             return False  # the reader lags, and delivering events singly lets it run more often
         return not self.full and self.count + count <= self._events_max and self.size + size <= self._bytes_max
 
-    def put(self, delivery: Delivery, ticket: Ticket) -> None:
+    def put(self, delivery: QueuedEvent, ticket: Ticket) -> None:
         """Queue one event, or apply the overflow policy. Never waits."""
         if delivery.is_acknowledged:
             self.has_acknowledged = True
@@ -276,12 +276,12 @@ class EventQueue:
         if (on_more := self.on_more) is not None:
             on_more()
 
-    def take(self) -> Delivery | Gap | None:
+    def take(self) -> QueuedEvent | Gap | None:
         """Remove and return the next event or gap, or return None if the queue is empty."""
         if not self.items:
             return None
         item = self.items.popleft()
-        if type(item) is Delivery:
+        if type(item) is QueuedEvent:
             self.count -= 1
             self.size -= len(item.envelope.body)
             if self.by_series:
@@ -329,7 +329,7 @@ class EventQueue:
         """
         bodies: list[msgspec.Raw] = []
         for item in itertools.islice(self.items, _RUN_EVENTS_MAX):
-            if type(item) is not Delivery:
+            if type(item) is not QueuedEvent:
                 break
             envelope = item.envelope
             bytes_max -= len(envelope.body)
@@ -356,7 +356,7 @@ class EventQueue:
     def clear(self) -> None:
         """Empty the queue, and give its at-least-once events back."""
         for item in self.items:
-            if type(item) is Delivery:
+            if type(item) is QueuedEvent:
                 item.give_back()
         self.items.clear()
         self.by_series.clear()
@@ -365,7 +365,7 @@ class EventQueue:
         self.full = False
         self._wake_publishers()
 
-    def _replace(self, place: Delivery, newer: Delivery) -> None:
+    def _replace(self, place: QueuedEvent, newer: QueuedEvent) -> None:
         """Overwrite the queued event `place` with a newer event of its series, keeping its position in the queue."""
         body = newer.envelope.body
         if len(body) <= COPIED_BYTES_MAX:
@@ -380,11 +380,11 @@ class EventQueue:
             place.add_missed(missed)
         self.on_superseded()
 
-    def _unindex_series(self, taken: Delivery) -> None:
+    def _unindex_series(self, taken: QueuedEvent) -> None:
         if (series := taken.series) is not None and self.by_series.get(series) is taken:
             del self.by_series[series]
 
-    def _apply_overflow_policy(self, delivery: Delivery, ticket: Ticket) -> bool:
+    def _apply_overflow_policy(self, delivery: QueuedEvent, ticket: Ticket) -> bool:
         """Apply the overflow policy to a new event. Return whether the event is to be queued."""
         if self._policy is OverflowPolicy.WAIT and not isinstance(ticket, NoTicket):
             ticket.held += 1
@@ -437,7 +437,7 @@ class EventQueue:
 
     def _drop_head(self, mark: Dropped) -> None:
         oldest = self.items.popleft()
-        assert type(oldest) is Delivery
+        assert type(oldest) is QueuedEvent
         self.count -= 1
         self.size -= len(oldest.envelope.body)
         if self.by_series:

@@ -29,7 +29,7 @@ import msgspec
 
 from fdn.errors import BadRequest, ConfigError
 from fdn.events.event_runs import SharedRun
-from fdn.events.queue import Delivery, Dropped, EventQueue, Gap, OverflowPolicy, missed_of
+from fdn.events.queue import Dropped, EventQueue, Gap, OverflowPolicy, QueuedEvent, missed_of
 from fdn.handlers.worker_tasks import yield_to_loop
 from fdn.messages.conflation import LATEST, Series, series_of
 from fdn.messages.delivery_receipt import Receipt, attempt_of
@@ -122,7 +122,7 @@ class Event(msgspec.Struct, Generic[T], frozen=True):
         made = _EventAfterGap if cls is Event and event.missed else cls
         fields = {name: getattr(event, name) for name in made.__struct_fields__ if hasattr(event, name)}
         if meta := getattr(event, "_trace_meta", None):  # a client's event keeps its trace encoded
-            traced = event_of(Delivery(Envelope(Kind.EVENT, event.subject, meta=meta), event.origin), None)
+            traced = event_of(QueuedEvent(Envelope(Kind.EVENT, event.subject, meta=meta), event.origin), None)
             fields = {name: getattr(traced, name) for name in Event.__struct_fields__} | fields
         return made(**fields)
 
@@ -133,7 +133,7 @@ class _EventAfterGap(Event[T], frozen=True):
     missed: int = 0
 
 
-def event_of(delivery: Delivery, payload: Any, dropped: int = 0) -> Event[Any]:
+def event_of(delivery: QueuedEvent, payload: Any, dropped: int = 0) -> Event[Any]:
     """Return the event of a delivery. `dropped` counts the events that its queue has dropped just before it."""
     meta = delivery.envelope.meta or {}
     trace_id, parent_id = unpack_trace(meta.get(_TRACE))
@@ -265,7 +265,7 @@ class Subscription(Generic[I_co]):
         # Set by a handler or a forwarding reader. It takes the first events of a run at once, and returns their number.
         self._take_run: Callable[[SharedRun, Ticket], int] | None = None
         self._observer = observer
-        self.deliver: Callable[[Delivery, Ticket], None]
+        self.deliver: Callable[[QueuedEvent, Ticket], None]
         self._is_latest = latest
         if latest and policy is OverflowPolicy.WAIT:
             from fdn.events.latest_queue import LatestQueue  # imported late, because few programs need it
@@ -336,8 +336,8 @@ class Subscription(Generic[I_co]):
             if queue.count and not queue.full and not queue.by_series:
                 # `EventQueue.take`, inlined, because this loop is the reader's hot path. The condition excludes the
                 # cases in which `take` does more: it releases credit when full, and updates the index of series.
-                item: Delivery | Dropped | Gap | None = queue.items.popleft()
-                if type(item) is Delivery:
+                item: QueuedEvent | Dropped | Gap | None = queue.items.popleft()
+                if type(item) is QueuedEvent:
                     queue.count -= 1
                     envelope = item.envelope
                     self._size = size = len(envelope.body)
@@ -353,7 +353,7 @@ class Subscription(Generic[I_co]):
                     return Gap(item.count)  # type: ignore[return-value]
             else:
                 item = queue.take()
-            if type(item) is Delivery:
+            if type(item) is QueuedEvent:
                 self._meters[item.envelope.to].untimed += 1
                 event = self._event(item)
                 if event is not None:
@@ -452,7 +452,7 @@ class Subscription(Generic[I_co]):
         deliver = self.deliver
 
         # It replaces `deliver` for one event, so that the other events pay for no check.
-        def deliver_with_count(delivery: Delivery, ticket: Ticket) -> None:
+        def deliver_with_count(delivery: QueuedEvent, ticket: Ticket) -> None:
             if self.deliver is deliver_with_count:
                 self.deliver = deliver
             count, self._unreported = self._unreported, 0
@@ -498,7 +498,7 @@ class Subscription(Generic[I_co]):
 
     def _discard(self, unread: Iterable[object], reason: str, in_runs: int = 0) -> None:
         """Count events that no reader will get. An at-least-once event of a group goes to another member instead."""
-        count = in_runs + sum(type(it) is Delivery and (it.receipt is None or not self.queue) for it in unread)
+        count = in_runs + sum(type(it) is QueuedEvent and (it.receipt is None or not self.queue) for it in unread)
         if self._warns_of_discards:
             self._drops.report("event", self.pattern, reason, count)
         elif count:
@@ -560,7 +560,7 @@ class Subscription(Generic[I_co]):
         finally:
             del self._senders[woken]
 
-    def _event(self, delivery: Delivery) -> Event[Any] | None:
+    def _event(self, delivery: QueuedEvent) -> Event[Any] | None:
         """Decode a queued event for the reader. Return None if it is revoked, expired or invalid."""
         envelope, receipt = delivery.envelope, delivery.receipt
         if receipt is not None and not receipt.begin():
@@ -589,7 +589,7 @@ class Subscription(Generic[I_co]):
         self._stamp = envelope.meta.get(_STAMP)
         return event_of(delivery, payload)
 
-    def _put_observed(self, delivery: Delivery, ticket: Ticket) -> None:
+    def _put_observed(self, delivery: QueuedEvent, ticket: Ticket) -> None:
         assert self._observer is not None
         observe_instant(self._observer, "event.in", delivery.envelope.to, delivery.envelope, delivery.origin)
         self._queue.put(delivery, ticket)
@@ -598,7 +598,7 @@ class Subscription(Generic[I_co]):
         self.expired += 1
         self._drops.report("event", self.pattern, EXPIRED)
 
-    def _report_invalid(self, delivery: Delivery) -> None:
+    def _report_invalid(self, delivery: QueuedEvent) -> None:
         """Count and log an invalid payload. It is decoded again to obtain the full error."""
         try:
             decode(delivery.envelope.body, self._decoder)
@@ -640,7 +640,7 @@ def policy_of(policy: str) -> OverflowPolicy:
         raise ConfigError(f"policy={policy!r}", hint=f"expected {', '.join(OverflowPolicy)}") from None
 
 
-def _ignore(delivery: Delivery, ticket: Ticket) -> None:
+def _ignore(delivery: QueuedEvent, ticket: Ticket) -> None:
     """Drop an event that arrived after the subscription's end."""
     delivery.give_back()
 

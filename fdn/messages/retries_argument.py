@@ -6,10 +6,10 @@ from typing import Final
 from fdn.errors import ConfigError
 from fdn.values.backoff import Backoff
 
-__all__ = ("retry_delays", "subscription_retries", "valid_retries")
+__all__ = ("retries_of", "retry_delays", "retry_pause_s", "subscription_retries", "valid_retries")
 
 _BACKOFF: Final = Backoff(0.1, 5.0)
-_DURABLE_RETRIES: Final = 5
+_ACKNOWLEDGED_RETRIES: Final = 5
 
 
 def valid_retries(retries: int, handler: object) -> int:
@@ -28,8 +28,18 @@ def valid_retries(retries: int, handler: object) -> int:
 def subscription_retries(retries: int | None, handler: object, durable: str = "") -> int:
     """Return a subscription's checked `retries`, or its default. A durable group also retries without a handler."""
     if retries is None:
-        return _DURABLE_RETRIES if durable else 0
+        return _ACKNOWLEDGED_RETRIES if durable else 0
     return valid_retries(retries, durable or handler)
+
+
+def retries_of(retries: int | None, is_acknowledged: bool) -> int:
+    """Return the retries of one message. The default depends on whether the message is at-least-once."""
+    return _ACKNOWLEDGED_RETRIES * is_acknowledged if retries is None else retries
+
+
+def retry_pause_s(error: BaseException, failures: int) -> float:
+    """Return the seconds to wait after `failures` failed runs, of which the last has raised `error`."""
+    return _BACKOFF.delay_s(failures)
 
 
 def retry_delays(retries: int) -> Iterator[float]:

@@ -23,7 +23,7 @@ from fdn.errors import DeadlineExceeded, Error, Unreachable
 from fdn.events.delivery.wire_format import read_message_id
 from fdn.events.interests import LINK_GROUP_PREFIX
 from fdn.events.pubsub import Events
-from fdn.events.queue import Delivery
+from fdn.events.queue import QueuedEvent
 from fdn.events.subscriptions import Subscription, meta_to_forward
 from fdn.messages.subject_matching import PatternTrie
 from fdn.runtime.data.send_options import clusters_of, key_of
@@ -56,7 +56,7 @@ class EventHost(TunnelHost, Protocol):
 
 
 class _Outgoing(NamedTuple):
-    delivery: Delivery
+    delivery: QueuedEvent
     id: str
     is_kept: bool
     wait_stored: Callable[[], Awaitable[None]] | None = None
@@ -168,7 +168,7 @@ class EventForwarder:
     def _take(self) -> bool:
         """Move the next event from the queue to the backlog, if it may cross. Return False if the queue is empty."""
         delivery = self._subscriptions[0]._queue.take()
-        if not isinstance(delivery, Delivery):
+        if not isinstance(delivery, QueuedEvent):
             return False
         event = delivery.envelope
         self._host.events.recorder.tables["event.in"][event.to].untimed += 1
@@ -322,7 +322,7 @@ class EventForwarder:
         self._backlog_bytes -= len(outgoing.delivery.envelope.body)
         return outgoing
 
-    def _drop(self, delivery: Delivery, reason: object) -> None:
+    def _drop(self, delivery: QueuedEvent, reason: object) -> None:
         self.lost += 1
         self._host.events.recorder.drops.report("event", delivery.envelope.to, f"link {self._link}: {reason}")
         delivery.handled()

@@ -9,7 +9,7 @@ import pytest
 
 import fdn
 from fdn.events.handler_subscriptions import HandledSubscription, OrderedBy
-from fdn.events.queue import Delivery, OverflowPolicy
+from fdn.events.queue import OverflowPolicy, QueuedEvent
 from fdn.messages.interceptors import Dispatch, Incoming
 from fdn.runtime.data.data_plane import NoTicket, Ticket
 from fdn.scopes.context import current_scope
@@ -66,7 +66,7 @@ def deliver(
     to: HandledSubscription, payload: Any, meta: Any = None, deadline_at: float = 0.0, ticket: Ticket = NO_TICKET
 ) -> None:
     body = msgspec.Raw(msgspec.msgpack.encode(payload))
-    to.deliver(Delivery(Envelope(Kind.EVENT, "orders.eu", meta=meta, body=body), "n2-id", deadline_at), ticket)
+    to.deliver(QueuedEvent(Envelope(Kind.EVENT, "orders.eu", meta=meta, body=body), "n2-id", deadline_at), ticket)
 
 
 @virtual

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from fdn.events.local_subscriptions import LocalSubscriptions
-from fdn.events.queue import Delivery, OverflowPolicy
+from fdn.events.queue import OverflowPolicy, QueuedEvent
 from fdn.events.subscriptions import Subscription
 from fdn.messages.offers import Interest
 from fdn.runtime.data.data_plane import NoTicket
@@ -36,7 +36,7 @@ def subscription(
 
 def fill(of: Subscription[Any]) -> None:
     body = msgspec.Raw(msgspec.msgpack.encode(1))
-    of.deliver(Delivery(Envelope(Kind.EVENT, "a", body=body), "n1"), NoTicket())
+    of.deliver(QueuedEvent(Envelope(Kind.EVENT, "a", body=body), "n1"), NoTicket())
 
 
 @virtual

@@ -1,7 +1,7 @@
 import msgspec
 import pytest
 
-from fdn.events.queue import Delivery, EventQueue, Gap, OverflowPolicy
+from fdn.events.queue import EventQueue, Gap, OverflowPolicy, QueuedEvent
 from fdn.runtime.data.data_plane import NoTicket
 from fdn.transports.wire.envelope import Envelope, Kind
 
@@ -18,9 +18,9 @@ class Ticket:
         self.released += 1
 
 
-def event(number: int, size: int = 1) -> Delivery:
+def event(number: int, size: int = 1) -> QueuedEvent:
     body = msgspec.Raw(msgspec.msgpack.encode(b"x" * size))
-    return Delivery(Envelope(Kind.EVENT, str(number), body=body), "n1")
+    return QueuedEvent(Envelope(Kind.EVENT, str(number), body=body), "n1")
 
 
 def queue(policy: OverflowPolicy, events_max: int = 3, bytes_max: int = 1000) -> EventQueue:
@@ -141,8 +141,8 @@ def test_a_small_body_does_not_keep_its_batch_alive():
     small, large = msgspec.msgpack.decode(frame, type=list[msgspec.Raw])
     ours = queue(OverflowPolicy.WAIT, bytes_max=1_000_000)
     for body in (small, large):
-        ours.put(Delivery(Envelope(Kind.EVENT, "0", body=body), "n1"), NO_TICKET)
-    bodies = [item.envelope.body for item in (ours.take(), ours.take()) if isinstance(item, Delivery)]
+        ours.put(QueuedEvent(Envelope(Kind.EVENT, "0", body=body), "n1"), NO_TICKET)
+    bodies = [item.envelope.body for item in (ours.take(), ours.take()) if isinstance(item, QueuedEvent)]
     assert [body is given for body, given in zip(bodies, (small, large), strict=True)] == [False, True]
     assert bodies == [small, large]
 
@@ -152,7 +152,7 @@ def test_drop_oldest_merges_unreported_gaps_into_one():
     for number in range(5):
         ours.put(event(number), NO_TICKET)
     assert ours.take() == Gap(2)
-    assert isinstance(ours.take(), Delivery)
+    assert isinstance(ours.take(), QueuedEvent)
     for number in range(5, 8):
         ours.put(event(number), NO_TICKET)
     assert taken(ours) == [Gap(2), 5, 6, 7]

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 import fdn
-from fdn.events.queue import Delivery, OverflowPolicy
+from fdn.events.queue import OverflowPolicy, QueuedEvent
 from fdn.events.subscriptions import Subscription, policy_of
 from fdn.runtime.data.data_plane import NoTicket
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
@@ -39,7 +39,7 @@ def subscription(policy: str = "wait", events_max: int = 100, payload: Any = Any
 
 def deliver(to: Subscription[Any], payload: Any, meta: Any = None, deadline_at: float = 0.0) -> None:
     body = msgspec.Raw(msgspec.msgpack.encode(payload))
-    to.deliver(Delivery(Envelope(Kind.EVENT, "orders.eu", meta=meta, body=body), "n1-id", deadline_at), NO_TICKET)
+    to.deliver(QueuedEvent(Envelope(Kind.EVENT, "orders.eu", meta=meta, body=body), "n1-id", deadline_at), NO_TICKET)
 
 
 async def payloads(of: Subscription[Any], count: int) -> list[Any]:
