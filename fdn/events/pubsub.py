@@ -1,6 +1,6 @@
 """Publish and subscribe on one node: `Events` owns the subscriptions, the publisher and the receive path.
 
-QueuedEvent is at most once, and goes only to the nodes that subscribe to the subject. The publisher sends one envelope to
+Delivery is at most once, and goes only to the nodes that subscribe to the subject. The publisher sends one envelope to
 each node with *plain* subscribers, which are in no queue group, and to one node of each queue group. That node passes
 the event to its own subscriptions. Consecutive events for plain subscribers travel as one run: `fdn.events.event_runs`.
 
