@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from fdn.consensus.machine.commands import Add, Compare, Delete, Get, KeyValue, Operator, Property, Put, TxnResult
     from fdn.consensus.machine.history import KeyChange
     from fdn.coordination.eventual import Eventual, EventualCounter, EventualMap, EventualSet
+    from fdn.coordination.job_queue.item_batch import ItemBatch
     from fdn.coordination.job_queue.queue import Queue
     from fdn.coordination.key_value.counter import Counter, Sequence
     from fdn.coordination.key_value.kv import Kv
@@ -183,6 +184,7 @@ __all__ = (
     "Incoming",
     "Instance",
     "Interceptor",
+    "ItemBatch",
     "KeyChange",
     "KeyValue",
     "Kv",
@@ -323,6 +325,7 @@ _DEFINING_MODULES: Final = {
     "Incoming": "fdn.messages.interceptors",
     "Instance": "fdn.registry.instance",
     "Interceptor": "fdn.messages.interceptors",
+    "ItemBatch": "fdn.coordination.job_queue.item_batch",
     "KeyChange": "fdn.consensus.machine.history",
     "KeyValue": "fdn.consensus.machine.commands",
     "Kv": "fdn.coordination.key_value.kv",

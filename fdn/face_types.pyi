@@ -1747,9 +1747,11 @@ class BlockingQueue:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None: ...
     def end(self, hold: BlockingHold, error: BaseException | None = ...) -> None:
-        """End an `async with` block. An error puts the item back, or sets it aside after its last try."""
+        """Release `hold` as the end of an `async with` block does. Pass the block's exception as `error`."""
     def __iter__(self) -> Generator[BlockingHold]:
         """Yield each item, and wait through idle times and outages. The iteration ends when the node drains."""
+    def batches(self, size: int, within: Duration = ...) -> Generator[BlockingItemBatch]:
+        """Yield lists of items, which `async with batch` settles as one. The rules of `async for item` apply."""
     def put(self, value: bytes | str, *, timeout: Duration | None = ...) -> int:
         """Append an item, and return its increasing number."""
     def size(self) -> int:
@@ -2295,6 +2297,10 @@ class BlockingEventualMap:
         """A key's value as this node knows it, or None."""
     def items(self) -> dict[str, bytes]:
         """All keys and values that this node knows."""
+
+class BlockingItemBatch(list[BlockingHold]):
+    def __enter__(self) -> Self: ...
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None: ...
 
 class BlockingTaskGroup(Generic[_R__]):
     name: str

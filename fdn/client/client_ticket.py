@@ -55,7 +55,7 @@ class ClientTicket(ClaimTicket):
     # The result of `release`; None until a release has finished.
     _was_held: bool | None = None
     _may_exist = False  # whether the cluster may have this claim in its wait queue
-    _done: bool | None = None  # the `done` argument of the first release; None before it
+    _done: bool | None = None  # the `done` argument of the first release; None withdraws the claim
     # Whether the background cleanup has removed the claim while it was still held.
     _left_as_holder = False
     _is_abandoned = False  # whether the client was closed while the claim waited
@@ -78,7 +78,7 @@ class ClientTicket(ClaimTicket):
         wanted = self.spec
         limit_s = await ClaimCleanup.wait_for_pending(self._service.port, wanted, self._limit_s)
         if wanted.kind == "queue":  # `close` must withdraw the claim, so that no item goes to a closed client
-            self._client._operations.close_hooks[self] = self._abandon
+            self.keep_back()
             # This `party` promises that the client confirms its item, so an unseen item loses no try.
             if not wanted.party and not wanted.value:
                 wanted = wanted._replace(party=CONFIRMS_ITEMS)
@@ -151,15 +151,19 @@ class ClientTicket(ClaimTicket):
             await self._close_session(timeout or self._client.timeout)
         return self._was_held
 
-    def release_in_background(self) -> None:
+    def release_in_background(self, *, done: bool = False, is_unseen: bool = False) -> None:
+        self._client._operations.close_hooks.pop(self, None)
         if not self.is_released:
             self.is_released = self.is_over = True
-            self._done = False
+            self._done = None if is_unseen else done
             self._clean_up_later()
 
     def watched(self) -> contextlib.AbstractContextManager[InterruptibleSleep]:
         # `_wait_between_renewals` already watches for the claim's end all the time
         return contextlib.nullcontext(self.lease.sleep)
+
+    def keep_back(self) -> None:
+        self._client._operations.close_hooks[self] = self._abandon
 
     def note_worker(self) -> None:
         self._ending.note_user(self)

@@ -99,7 +99,7 @@ def blocking_form(run: Run, value: Any) -> Any:
     """Wrap a `Handle` or an async iterator. Return every other value as it is."""
     if isinstance(value, Handle):
         value._note_thread(threading.get_ident())
-        return Blocking(run, value)
+        return _BlockingList(run, value) if isinstance(value, list) else Blocking(run, value)
     return InterruptibleGenerator(_items(run, value)) if isinstance(value, AsyncIterator) else value
 
 
@@ -183,6 +183,14 @@ class Blocking:
 
     def __iter__(self) -> Iterator[Any]:
         return _items(self._run, aiter(self._handle))
+
+
+class _BlockingList(list[Any], Blocking):
+    """The blocking form of a `Handle` that is a list of handles."""
+
+    def __init__(self, run: Run, handle: Any) -> None:
+        super().__init__(blocking_form(run, each) for each in handle)
+        Blocking.__init__(self, run, handle)
 
 
 def add_blocking_forms(

@@ -166,12 +166,6 @@ MAP_IGNORES_OPTIONS: Final = WarningKind(
     remedy="submit the task, or pass a function without these options",
     is_refused=True,
 )
-ITEM_FINISHED_EARLY: Final = WarningKind(
-    id="item_finished_early",
-    harm="A loop over a job queue has finished an item, because the program asked for the next item before it began "
-    "`with item`. The program still uses the finished item, in a batch, task or thread. A crash then loses the job.",
-    remedy="run the loop in several tasks or threads, or take items with `acquire()` and release each after its job",
-)
 OUTBOX_NAME_SHARED: Final = WarningKind(
     id="outbox_name_shared",
     harm="Two running relays use one outbox name for different database addresses. "

@@ -13,6 +13,7 @@ import importlib
 import inspect
 import subprocess
 import sys
+import typing
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
@@ -138,6 +139,9 @@ class _StubWriter:
                 lines += self._member(_RENAMED.get(key, key), member, blocks=True)
         variables = [self._name(kind.__module__, each.__name__) for each in getattr(kind, "__parameters__", ())]
         generic = f"({self._imported('typing', 'Generic')}[{', '.join(variables)}])" if variables else ""
+        if issubclass(kind, list):
+            (item,) = typing.get_args(vars(kind)["__orig_bases__"][0])
+            generic = f"(list[{self._blocking_class(item)}])"
         return _class(f"Blocking{kind.__name__}{generic}", lines)
 
     def _member(self, name: str, member: Any, *, blocks: bool) -> Iterator[str]:

@@ -11,11 +11,12 @@ earlier consumers died (`_next_item`). It then moves to the queue `NAME.failed`.
 """
 
 import asyncio
+import contextlib
 import functools
 import logging
 import math
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-from typing import Any, Final
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from typing import Any, Final, TypeVar
 
 from fdn.consensus.claims import PushItem
 from fdn.coordination.job_queue.dead_letter_queue import (
@@ -25,8 +26,7 @@ from fdn.coordination.job_queue.dead_letter_queue import (
     describe_possible_duplicate,
     valid_tries,
 )
-from fdn.coordination.job_queue.loop_item import LoopItem
-from fdn.coordination.locks.claim_ticket import ClaimTicket
+from fdn.coordination.job_queue.item_batch import ItemBatch
 from fdn.coordination.locks.claimable import Claimable
 from fdn.coordination.locks.claims import ClaimService, Hold
 from fdn.coordination.locks.lease import LeaseState
@@ -37,14 +37,29 @@ from fdn.values.durations import Duration, to_seconds
 from fdn.values.exception_reports import printable
 from fdn.values.raw_values import bytes_of
 from fdn.values.redaction import redacted
-from fdn.warnings.state import ITEM_FINISHED_EARLY
 
 __all__ = ("Queue",)
 
+_Taken = TypeVar("_Taken", bound=Hold | ItemBatch)
 _log = logging.getLogger(__name__)
 _IDLE_S: Final = 3600.0  # after this time, an idle worker leaves the wait queue and joins it again
 # The backoff of a worker after an error, and the poll interval of `acquire` on a draining node.
 _RETRY_S: Final = 0.2
+
+
+def untouched_error(place: str) -> BadRequest:
+    return BadRequest(
+        f"the previous item of {place} is neither entered nor released",
+        hint="handle each item in a `with` block; to hold several, use `batches` or `acquire`",
+    )
+
+
+def valid_batch(size: int, within: Duration) -> float:
+    if type(size) is not int or size < 1:
+        raise BadRequest(f"size={size!r}", hint="expected a whole number, 1 or more")
+    if (within_s := to_seconds("within", within, required=True)) < 0:
+        raise BadRequest(f"within={within!r}", hint="expected seconds, 0 or more")
+    return within_s
 
 
 class Queue(Claimable):
@@ -58,7 +73,8 @@ class Queue(Claimable):
             await send(item.value)   # an exception puts the item back to where it was
     ```
 
-    `async with queue as item` and `acquire` take one item, and wait for it until their timeout.
+    `async with queue as item` and `acquire` take one item, and wait for it until their timeout. To hold several
+    items, call `acquire` repeatedly, or use `batches`.
 
     A majority has stored an item when `put` returns. The item stays until a consumer finishes it. A dead consumer's
     item is redelivered after `ttl`, so a job can run twice; check `item.attempt`. Every item passes through consensus,
@@ -76,50 +92,71 @@ class Queue(Claimable):
     def __aiter__(self) -> AsyncIterator[Hold]:
         """Yield each item, and wait through idle times and outages. The iteration ends when the node drains.
 
-        An item belongs to its `async with` block, which may run in another task or thread. If no block has begun,
-        asking for the next item finishes an unreleased item, and `break` or an exception returns it to the queue.
+        Only `async with item` or a release finishes an item. The loop's next step raises `BadRequest` if the program
+        has begun neither. That error, and any other end of the loop, returns such an item to the queue.
         """
-        return WatchIterator(self._items, self._claim_service.port.is_closed)
+        return WatchIterator(lambda: self._iterate(self._wait_for_item), self._claim_service.port.is_closed)
 
-    async def _items(self) -> AsyncGenerator[Hold, None]:
+    def batches(self, size: int, within: Duration = 0.1) -> AsyncIterator[ItemBatch]:
+        """Yield lists of items, which `async with batch` settles as one. The rules of `async for item` apply.
+
+        A cancelled read, a drain or a close returns the items of an incomplete batch, and costs them no try.
+
+        Args:
+            size: The largest number of items in a batch.
+            within: The longest wait for further items after the first. Items that are already queued need no wait.
+        """
+        take = functools.partial(self._wait_for_batch, size, valid_batch(size, within))
+        return WatchIterator(lambda: self._iterate(take), self._claim_service.port.is_closed)
+
+    async def _iterate(self, take: Callable[[int], Awaitable[_Taken | None]]) -> AsyncGenerator[_Taken, None]:
         service = self._claim_service
         closes = service.closes()
-        wait = functools.partial(self._wait_for_item, closes)
-        while service.closes() == closes and (hold := await self._next_item(wait, self._is_retryable)) is not None:
-            restore = functools.partial(self._restore, hold._ticket)
-            item = hold._loop_item = LoopItem(hold._ticket, self._warn_finished_early, restore)
+        while service.closes() == closes and (taken := await take(closes)) is not None:
+            holds = taken._holds if isinstance(taken, ItemBatch) else [taken]
             try:
-                yield hold
-            except BaseException as error:
-                if item.decide("returned") == "returned":
-                    await self._end_for_loop(item, hold._ticket, error)
-                raise
-            try:
-                if not service.port.blocks and not hold._ticket.is_released:
+                yield taken
+                if not service.port.blocks and not all(hold._ender for hold in holds):
                     await asyncio.sleep(0)  # lets a task that was just created for the item begin its block
             finally:
-                if item.decide("finished") == "finished":
-                    await self._end_for_loop(item, hold._ticket, None)
+                # The program's own holds refuse a release from here on, so the loop releases copies.
+                if untouched := [Hold(hold._ticket) for hold in holds if hold._propose_ender("loop")]:
+                    await self._end(untouched, GeneratorExit())
+            if untouched:
+                raise untouched_error(str(self._spec))
 
-    async def _end_for_loop(self, item: LoopItem, ticket: ClaimTicket, error: BaseException | None) -> None:
-        try:
-            await self.end(Hold(ticket), error)
-        except Conflict as loss:
-            item.on_lost()
-            _log.warning("an item may run twice: %s", loss, extra={"queue": self._spec.name})
+    async def _wait_for_batch(self, size: int, within_s: float, closes: int) -> ItemBatch | None:
+        """Collect a batch. Return None when the node drains, or the client is closed."""
+        port = self._claim_service.port
 
-    def _warn_finished_early(self) -> None:
-        detail = "the loop has finished an item that the program still uses, so a crash loses its job"
-        self._claim_service.port.warnings.warn(ITEM_FINISHED_EARLY, str(self._spec), detail)
+        async def take_further() -> Hold | None:
+            hold = None if self._is_ending(closes) else await Claimable.try_acquire(self)
+            if hold is None and not self._is_ending(closes) and (left_s := ends_at - port.steady()) > 0:
+                return await self._acquire(self._spec, left_s)
+            return hold
 
-    async def _restore(self, ticket: ClaimTicket) -> bool:
-        """Store a failed item that a loop has finished. Its copy has fresh tries, so a limit makes it a dead letter."""
-        if not self._tries:
-            await self.put(ticket.value)
-            return True
-        return await self._copy_to_failed(
-            ticket.value, "failed after its loop had gone on", self._tries is DEFAULT_TRIES
-        )
+        while not self._is_ending(closes) and (hold := await self._wait_for_item(closes)) is not None:
+            ends_at = port.steady() + within_s
+            holds: list[Hold] = []
+            try:
+                with contextlib.suppress(Error):  # a timeout completes the batch; a lasting error meets the next read
+                    while hold is not None:
+                        holds.append(hold)
+                        hold._ticket.keep_back()
+                        hold = await self._next_item(take_further) if len(holds) < size else None
+                is_usable = not self._is_ending(closes) and all(it.state is not LeaseState.EXPIRED for it in holds)
+                if is_usable and all(it._ticket.hand_over(it) for it in holds):
+                    batch = ItemBatch(holds, self._end)
+                    holds = []
+                    return batch
+            finally:
+                for hold in holds:
+                    hold._ticket.release_in_background(is_unseen=True)
+        return None
+
+    def _is_ending(self, closes: int) -> bool:
+        """Return whether the node drains, or the client was closed since it counted `closes`."""
+        return self._claim_service.is_ending() or self._claim_service.closes() != closes
 
     def _holds_max(self) -> float:
         return math.inf
@@ -164,24 +201,17 @@ class Queue(Claimable):
         """
         return await self._next_item(super().try_acquire)
 
-    async def end(self, hold: Hold, error: BaseException | None = None) -> None:
-        """End an `async with` block. An error puts the item back, or sets it aside after its last try.
-
-        Raises:
-            Conflict: The item was lost to another taker, and the block has raised no error.
-        """
-        with hold._ticket.ending():
-            if hold._is_finished_by_loop():
-                await hold.release(done=error is None)
-                return
+    async def _end(self, holds: Sequence[Hold], error: BaseException | None) -> None:
+        with holds[0]._ticket.ending():
             try:
                 if isinstance(error, Exception) and not isinstance(error, NoQuorum):
-                    await self._fail(hold, f" with {redacted(repr(printable(error)))}")
+                    for hold in holds:
+                        await self._fail(hold, f" with {redacted(repr(printable(error)))}")
             except Error as outage:
                 text = "queue %r: the next taker sets a failed item aside, perhaps for the second time: %s"
-                _log.warning(text, hold.name, outage, extra={"queue": hold.name})
+                _log.warning(text, self._spec.name, outage, extra={"queue": self._spec.name})
             finally:
-                await super().end(hold, error)
+                await super()._end(holds, error)
 
     def failed(self) -> "Queue":
         """The dead-letter queue `NAME.failed`, which holds the items that were set aside."""
@@ -250,26 +280,26 @@ class Queue(Claimable):
         service = self._claim_service
         last_error_type: type = DeadlineExceeded
 
-        def is_ending() -> bool:
-            return service.is_ending() or service.closes() != closes
-
         def should_retry(error: Error) -> bool:
             nonlocal last_error_type
-            if is_ending() or not self._is_retryable(error):
+            if self._is_ending(closes) or not self._is_retryable(error):
                 return False
             # Log only when the type of the error changes. The walrus stores the new type after the old one is read.
             if not isinstance(error, DeadlineExceeded) and last_error_type is not (last_error_type := type(error)):
                 _log.warning("the worker of %s waits: %s", self._spec, error)
             return service.ends_at(_IDLE_S) > service.port.steady() + _RETRY_S  # a handler's deadline ends the wait
 
-        try:
-            return await with_retries(
-                lambda: self._acquire(self._spec, _IDLE_S), _RETRY_S, when=should_retry, clock=service.port
-            )
-        except Error as error:
-            if is_ending() or error.facts.get("closed"):
-                return None
-            raise
+        async def take() -> Hold | None:
+            try:
+                return await with_retries(
+                    lambda: self._acquire(self._spec, _IDLE_S), _RETRY_S, when=should_retry, clock=service.port
+                )
+            except Error as error:
+                if self._is_ending(closes) or error.facts.get("closed"):
+                    return None
+                raise
+
+        return await self._next_item(take, self._is_retryable)
 
     def _is_retryable(self, error: Error) -> bool:
         """Return whether a worker that iterates over this queue retries after `error`."""
@@ -283,17 +313,14 @@ class Queue(Claimable):
 
     async def _dead_letter(self, hold: Hold, reason: str, is_retried: bool) -> bool:
         """Move an item to the dead-letter queue. Return False if that queue refuses it."""
-        if is_copied := await self._copy_to_failed(hold.value, reason, is_retried):
-            await hold.release()
-        return is_copied
-
-    async def _copy_to_failed(self, value: bytes, reason: str, is_retried: bool) -> bool:
         name = self._spec.name
         refusal = None
         try:
-            await (self._claim_service.postpone(name, value) if is_retried else self.failed().put(value))
+            await (self._claim_service.postpone(name, hold.value) if is_retried else self.failed().put(hold.value))
         except (BadRequest, Denied, NotFound) as error:
             refusal = error
-        text = describe_dead_letter(name, value, reason, refusal, is_retried)
+        text = describe_dead_letter(name, hold.value, reason, refusal, is_retried)
         _log.log(logging.ERROR if refusal else logging.WARNING, "%s", text, extra={"queue": name})
+        if refusal is None:
+            await hold.release()
         return refusal is None

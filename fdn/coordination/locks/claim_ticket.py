@@ -117,12 +117,15 @@ class ClaimTicket(abc.ABC):
         """End a held claim, and return whether it was still held. A repeated call returns the first result."""
 
     @abc.abstractmethod
-    def release_in_background(self) -> object:
-        """Release the claim in the background. An item returns to its queue."""
+    def release_in_background(self, *, done: bool = False, is_unseen: bool = False) -> object:
+        """Release in the background. Unless `done`, an item returns to its queue. An unseen item loses no try."""
 
     @abc.abstractmethod
     def watched(self) -> AbstractContextManager[InterruptibleSleep]:
         """Watch for the claim's end. The block gets a function that sleeps, and wakes early at that end."""
+
+    def keep_back(self) -> None:  # noqa: B027  # optional
+        """Take back a `hand_over` until its repetition, so that a client's `close` withdraws the claim."""
 
     def note_worker(self) -> None:  # noqa: B027  # optional
         """Note that the running task works under this claim."""

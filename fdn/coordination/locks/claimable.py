@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from collections.abc import Sequence
 from types import TracebackType
 from typing import Any, Final
 
@@ -107,15 +108,19 @@ class Claimable(Handle):
         Raises:
             Conflict: The hold was lost, and `error` is None.
         """
-        was_held = hold.state is not LeaseState.EXPIRED  # an expiry is known without a majority, too
+        await self._end([hold], error)
+
+    async def _end(self, holds: Sequence[Hold], error: BaseException | None) -> None:
+        was_held = all(hold.state is not LeaseState.EXPIRED for hold in holds)  # known without a majority, too
         try:
-            if isinstance(error, NoQuorum):
-                # waiting for the reply would delay this error past the caller's deadline
-                hold._ticket.release_in_background()
-            else:
-                was_held = await hold.release(done=error is None)
+            if not isinstance(error, NoQuorum):  # waiting for a reply would delay that error past the caller's deadline
+                was_held = all([await hold.release(done=error is None) for hold in holds])
         except Error as late:
             _log.warning("%s will be released later: %s", self._spec, late)
+        finally:
+            for hold in holds:
+                if not hold._ticket.is_released:
+                    hold._ticket.release_in_background(done=error is None)
         if was_held:
             return
         problem = lost_hold_error(self._spec)

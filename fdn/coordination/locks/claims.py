@@ -13,7 +13,7 @@ import contextvars
 import functools
 import shlex
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Literal, Self
 
 from fdn.coordination.locks.claim_ticket import ClaimSpec, ClaimTicket, lost_hold_error
 from fdn.coordination.locks.lease import LeaseState
@@ -25,7 +25,6 @@ from fdn.values.raw_values import bytes_of
 if TYPE_CHECKING:
     from fdn.consensus.claims import PushItem, ResizeSemaphore
     from fdn.consensus.machine import Guard
-    from fdn.coordination.job_queue.loop_item import LoopItem
     from fdn.coordination.requests.messages import LineShown, WaitQueueReply
     from fdn.system_requests.typed import Port
 
@@ -51,7 +50,7 @@ class Hold(Handle):
     """
 
     _on_exit: "Callable[[Hold, BaseException | None], Awaitable[None]]"  # set by the `Claimable` that acquired it
-    _loop_item: "LoopItem | None" = None  # set by the loop over a queue that has yielded it
+    _ender = ""  # "worker" after a `with` or a release; "loop" if a queue's loop has returned the item first
 
     def __init__(self, ticket: ClaimTicket) -> None:
         self.name: str = ticket.spec.name
@@ -61,14 +60,22 @@ class Hold(Handle):
         self._ticket = ticket
 
     async def __aenter__(self) -> Self:
-        is_finished_by_loop = self._loop_item is not None and self._loop_item.enter()
-        if self._ticket.is_released and not is_finished_by_loop:
+        if not self._propose_ender("worker"):
+            raise BadRequest(
+                f"the loop over {self._ticket.spec} has returned this item to the queue",
+                hint="begin `with` before the loop goes on or ends, or take the item with `acquire`",
+            )
+        if self._ticket.is_released:
             raise BadRequest(f"{self._ticket.spec} was released already", hint="acquire it again")
         self._ticket.note_worker()
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         await self._on_exit(self, error)
+
+    def _propose_ender(self, ender: Literal["worker", "loop"]) -> bool:
+        """Return whether `ender` ends this hold. The first proposal of any thread wins."""
+        return bool(vars(self).setdefault("_ender", ender) == ender)
 
     def _note_thread(self, thread: int) -> None:
         self._ticket.thread = thread
@@ -139,9 +146,7 @@ class Hold(Handle):
             DeadlineExceeded: No answer came in time.
             Conflict: The session expired, so the outcome is unknown.
         """
-        if self._loop_item is not None:
-            return await self._loop_item.release(done)
-        return await self._ticket.release(done)
+        return await self._ticket.release(done) if self._propose_ender("worker") else not done
 
     async def proclaim(self, value: bytes | str) -> None:
         """Change the value that this holder publishes.
@@ -156,11 +161,7 @@ class Hold(Handle):
 
     async def aclose(self) -> None:
         """Release the hold. An unreleased item returns to its queue."""
-        if not self._is_finished_by_loop():
-            await self.release(done=False)
-
-    def _is_finished_by_loop(self) -> bool:
-        return self._loop_item is not None and self._loop_item.is_finished
+        await self.release(done=False)
 
 
 class ClaimService(abc.ABC):

@@ -202,6 +202,7 @@ class _NodeTicket(ClaimTicket):
 
     def hand_over(self, hold: object) -> bool:
         if self.spec.kind in _LEAK_CHECKED_KINDS:
+            self._end_watch()  # a batch repeats the hand-over
             self._end_watch = watch_for_leak(hold, self.spec, self.lease, self._service.hold_warn_s)
         return True
 
@@ -218,16 +219,16 @@ class _NodeTicket(ClaimTicket):
             raise
         return left is not None and left.token > 0
 
-    def release_in_background(self) -> None:
-        self._release(done=False)
+    def release_in_background(self, *, done: bool = False, is_unseen: bool = False) -> None:
+        self._release(done, is_unseen)
         self._note_leftover()
 
-    def _release(self, done: bool) -> "asyncio.Future[ConsensusReply]":
+    def _release(self, done: bool, is_unseen: bool = False) -> "asyncio.Future[ConsensusReply]":
         if not self.is_released:
             self.is_released = True
             self._set_over()
             self.lease.users -= 1
-            self._release_reply = self._execute(RemoveClaim(*self._queue_key, self.number, done))
+            self._release_reply = self._execute(RemoveClaim(*self._queue_key, self.number, done, is_unseen))
         return self._release_reply
 
     @contextlib.contextmanager
@@ -364,8 +365,8 @@ class _ItemTicket(_NodeTicket):
         self._service.consumers.waiting.pop(self.number, None)
         await super().withdraw()
 
-    def _release(self, done: bool) -> "asyncio.Future[ConsensusReply]":
-        left = super()._release(done)
+    def _release(self, done: bool, is_unseen: bool = False) -> "asyncio.Future[ConsensusReply]":
+        left = super()._release(done, is_unseen)
         left.add_done_callback(lambda _: self._service.consumers.on_released(self))
         return left
 

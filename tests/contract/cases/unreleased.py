@@ -1,5 +1,7 @@
 """The cases that do not run against the last release: it lacks their option, or they need the cluster in memory."""
 
+from contextlib import aclosing, suppress
+
 import pytest
 
 import fdn
@@ -35,6 +37,47 @@ async def case_a_subscriber_keeps_the_newest_event_of_each_subject(api, scene):
     for options in ({"latest": "tea"}, {"latest": True, "durable": "group"}):
         with pytest.raises(fdn.ConfigError, match="latest="):
             await api.subscribe(scene.name, **options)
+
+
+async def case_a_loop_over_a_job_queue_finishes_nothing(api, scene):
+    queue = api.queue(scene.name)
+    for value in "abc":
+        await queue.put(value)
+
+    async def collect(loop):
+        async for each in loop:
+            kept.append(each)  # noqa: PERF401
+
+    for loop in (queue, queue.batches(2)):
+        kept = []
+        with pytest.raises(fdn.BadRequest) as refusal:
+            await collect(loop)
+        assert all(word in f"{refusal.value} {refusal.value.hint}" for word in ("with", "batches", "acquire"))
+        (late,) = kept
+        with pytest.raises(fdn.BadRequest, match="has returned"):
+            await late.__aenter__()
+        assert await (late if loop is queue else late[0]).release() is False
+        assert await queue.size() == 3
+
+
+async def case_a_batch_of_a_job_queue_is_settled_as_one(api, scene):
+    queue = api.queue(scene.name, tries=2)
+    for value in "abc":
+        await queue.put(value)
+    seen = []
+    async with aclosing(queue.batches(2, within=0)) as batches:
+        async for batch in batches:
+            assert isinstance(batch, list)
+            seen.append([(item.value, item.attempt) for item in batch])
+            with suppress(KeyError):
+                async with batch as entered:
+                    assert len(entered) == len(batch)
+                    if batch.pop(0).value == b"a":
+                        raise KeyError
+            if len(seen) == 3:
+                break
+    assert seen == [[(b"a", 1), (b"b", 1)], [(b"a", 2), (b"b", 2)], [(b"c", 1)]]
+    assert (await queue.look(), await queue.failed().size()) == (None, 2)
 
 
 async def case_call_all_returns_each_instances_reply_or_error(api, scene):

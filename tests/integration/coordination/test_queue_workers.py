@@ -1,5 +1,7 @@
 """Workers of the blocking faces and of `fdn queue run`, with real sockets and signals."""
 
+import concurrent.futures
+import contextlib
 import signal
 import subprocess
 import sys
@@ -25,10 +27,11 @@ def test_a_blocking_worker_finishes_each_item_and_ends_with_its_owner(node, is_c
 
     def work():
         for item in owner.queue(name):
-            if item.value == b"last":
-                begun.set()
-                may_finish.wait(30)
-            seen.append(item.value)
+            with item:
+                if item.value == b"last":
+                    begun.set()
+                    may_finish.wait(30)
+                seen.append(item.value)
 
     worker = threading.Thread(target=work, daemon=True)
     with owner:
@@ -44,6 +47,31 @@ def test_a_blocking_worker_finishes_each_item_and_ends_with_its_owner(node, is_c
             threading.Timer(0.2, may_finish.set).start()
     worker.join(30)
     assert (worker.is_alive(), seen, node.queue(name).look()) == (False, [b"first", b"last"], None)
+
+
+@pytest.mark.parametrize("is_client", [False, True])
+def test_a_loop_that_feeds_a_thread_pool_finishes_no_job_that_has_not_run(node, is_client):
+    name, done = f"pool-{is_client}", []
+    for number in range(10):
+        node.queue(name).put(str(number))
+
+    def run(item):
+        with item:
+            done.append(item.value)
+
+    def feed(pool):
+        for item in owner.queue(name, tries=0):
+            pool.submit(run, item)
+
+    with fdn.sync.Client(node.endpoint) if is_client else contextlib.nullcontext(node) as owner:
+        with concurrent.futures.ThreadPoolExecutor(2) as pool:
+            is_free = threading.Event()
+            for _ in range(2):
+                pool.submit(is_free.wait, 30)
+            with pytest.raises(fdn.BadRequest, match="with"):
+                feed(pool)
+            is_free.set()
+        assert (done, owner.queue(name).size()) == ([], 10)
 
 
 def test_queue_run_follows_the_queue_and_finishes_its_item_after_sigterm(node):

@@ -77,6 +77,7 @@ PUBLIC_API = {
     "Incoming": "fdn.messages.interceptors",
     "Instance": "fdn.registry.instance",
     "Interceptor": "fdn.messages.interceptors",
+    "ItemBatch": "fdn.coordination.job_queue.item_batch",
     "KeyChange": "fdn.consensus.machine.history",
     "KeyValue": "fdn.consensus.machine.commands",
     "Kv": "fdn.coordination.key_value.kv",

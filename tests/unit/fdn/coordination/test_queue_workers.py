@@ -29,7 +29,8 @@ async def test_iteration_waits_through_idle_times_and_outages_and_ends_with_its_
 
         async def work():
             async for item in owner.queue("jobs"):
-                seen.append((item.value, item.attempt))  # noqa: PERF401
+                async with item:
+                    seen.append((item.value, item.attempt))
 
         worker = asyncio.create_task(work())
         await cluster.advance(6)
@@ -73,7 +74,8 @@ async def test_a_drain_finishes_the_held_item_and_takes_no_other(iterates):
         async def work():
             if iterates:
                 async for item in cluster[1].queue("jobs"):
-                    await run(item)
+                    async with item:
+                        await run(item)
             while not iterates:
                 async with cluster[1].queue("jobs", timeout=600) as item:
                     await run(item)
@@ -181,22 +183,15 @@ async def test_a_clients_claim_gets_a_postponed_item_without_waiting():
         await claim.release()
 
 
-async def fail(item, *, delay_s=0.0, has_block=True):
-    if delay_s:
-        await asyncio.sleep(delay_s)
-    if not has_block:
-        assert [await item.release(done=False) for _ in range(2)] == [True, True]
-        return
-    with contextlib.suppress(OSError):
-        async with item:
-            await asyncio.sleep(1)
-            raise OSError
-
-
-@pytest.mark.parametrize(("delay_s", "has_block"), [(0, True), (1, True), (1, False)])
 @faces
 @virtual
-async def test_an_item_that_fails_in_another_task_is_not_lost(is_client, delay_s, has_block, caplog):
+async def test_an_item_belongs_to_the_block_of_a_task_that_was_just_created(is_client):
+    async def fail(item):
+        with contextlib.suppress(OSError):
+            async with item:
+                await asyncio.sleep(1)
+                raise OSError
+
     async with Cluster(1) as cluster:
         queue = face(cluster, is_client).queue("jobs", tries=1)
         for value in "abc":
@@ -205,29 +200,12 @@ async def test_an_item_that_fails_in_another_task_is_not_lost(is_client, delay_s
         async def work():
             async with asyncio.TaskGroup() as jobs:
                 async for item in queue:
-                    jobs.create_task(fail(item, delay_s=delay_s, has_block=has_block))
+                    jobs.create_task(fail(item))
 
         worker = asyncio.create_task(work())
         await cluster.advance(4)
-        worker.cancel()
+        assert worker.cancel()
         assert await sizes(queue) == (0, 3)
-        assert ("item_finished_early" in caplog.text) == bool(delay_s)
-
-
-@faces
-@virtual
-async def test_a_program_that_keeps_its_finished_items_gets_no_warning(is_client, caplog):
-    async with Cluster(1) as cluster:
-        queue, done = face(cluster, is_client).queue("jobs"), []
-        for value in "abcd":
-            await queue.put(value)
-        async for item in queue:
-            done.append(item)
-            if len(done) == 4:
-                break
-        await cluster.advance(1)
-        assert "item_finished_early" not in caplog.text
-        assert (await item.release(), await sizes(queue)) == (False, (1, 0)), "the loop has returned its last item"
 
 
 @virtual
