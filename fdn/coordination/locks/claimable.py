@@ -108,7 +108,7 @@ class Claimable(Handle):
         Raises:
             Conflict: The hold was lost, and `error` is None.
         """
-        await self._end([hold], error)
+        await self._end([getattr(hold, "_handle", hold)], error)  # a blocking caller passes its wrapper
 
     async def _end(self, holds: Sequence[Hold], error: BaseException | None) -> None:
         was_held = all(hold.state is not LeaseState.EXPIRED for hold in holds)  # known without a majority, too

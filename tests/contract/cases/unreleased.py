@@ -60,6 +60,14 @@ async def case_a_loop_over_a_job_queue_finishes_nothing(api, scene):
         assert await queue.size() == 3
 
 
+async def case_end_settles_an_item_of_a_job_queue(api, scene):
+    queue = api.queue(scene.name, tries=1)
+    for error in (None, KeyError()):
+        await queue.put("job")
+        await queue.end(await queue.acquire(), error)
+    assert (await queue.look(), await queue.failed().size()) == (None, 1)
+
+
 async def case_a_batch_of_a_job_queue_is_settled_as_one(api, scene):
     queue = api.queue(scene.name, tries=2)
     for value in "abc":
