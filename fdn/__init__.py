@@ -76,6 +76,7 @@ if TYPE_CHECKING:
     from fdn.messages.spans import keep_trace
     from fdn.metrics.api import Metrics
     from fdn.node import Node
+    from fdn.receiving.delivery import EventBatch
     from fdn.registry.check import Check
     from fdn.registry.instance import Health, Instance
     from fdn.registry.service import Registry
@@ -167,6 +168,7 @@ __all__ = (
     "Election",
     "Error",
     "Event",
+    "EventBatch",
     "Eventual",
     "EventualCounter",
     "EventualMap",
@@ -289,6 +291,7 @@ _DEFINING_MODULES: Final = {
     "Client": "fdn.client.client",
     "ClientClaim": "fdn.client.client_lock",
     "ClientContext": "fdn.client.handlers",
+    "EventBatch": "fdn.receiving.delivery",
     "ClientEvent": "fdn.client.inbox",
     "ClientChange": "fdn.client.kv",
     "ClientKv": "fdn.client.kv",

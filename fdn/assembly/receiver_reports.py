@@ -14,13 +14,13 @@ import msgspec
 from fdn.calls.caller import Caller
 from fdn.calls.frame_router import by_channel
 from fdn.errors import Error
-from fdn.events.handler_options import own_subscription_var
 from fdn.events.local_receivers import name_of
 from fdn.events.pubsub import Events
 from fdn.events.queue import OverflowPolicy
 from fdn.handlers.dispatch import Dispatcher
 from fdn.handlers.holdup_watch import HoldupWatch
 from fdn.messages.wait_graph import WaitGraph
+from fdn.receiving.source import own_subscription_var
 from fdn.runtime.data.data_plane import DataPlane, Origin, Ticket
 from fdn.runtime.data.flow_accounts import ReceiverKey
 from fdn.transports.channel import Channel

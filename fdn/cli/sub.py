@@ -53,7 +53,7 @@ def command(
                 note(f"subscribed to {subject} in the durable group {durable}")
                 for stored in itertools.islice(group, count):
                     _show(invocation, {**event_record(stored), "missed": 0}, headers_only, raw)
-                    group.mark_handled()
+                    stored.mark_handled()
             return
         subscription = client.subscribe(subject, queue=queue)
         note(f"subscribed to {subject} at {client.node['name']}")
@@ -63,9 +63,7 @@ def command(
         for event in itertools.islice(subscription, count):
             record = {**event._asdict(), "headers": dict(event.headers), "payload": jsonable(event.payload)}
             _show(invocation, record, headers_only, raw)
-            # Only an at-least-once event has a sequence number, and needs an acknowledgement.
-            if event._number:
-                subscription.mark_handled()  # fetching the next event would do this, but the last of --count has none
+            event.mark_handled()  # the loop's next step would do this, but the last of --count has none
 
 
 def _show(invocation: Invocation, event: dict[str, Any], headers_only: bool, raw: bool) -> None:

@@ -9,11 +9,10 @@ There are two kinds (`docs/spec/0001-wire.md`, section 6.3):
 
 import collections
 from collections.abc import Callable
-from typing import Any
 
 from fdn.messages.holdups import LASTING_S, Holdup, HoldupClock, describe
 
-__all__ = ("BacklogReports", "locator")
+__all__ = ("BacklogReports",)
 
 
 class BacklogReports(collections.deque[tuple[int, int]]):
@@ -76,14 +75,3 @@ class BacklogReports(collections.deque[tuple[int, int]]):
         if self._clock.should_log(held_s):
             warn(describe(receiver, holdup.waiting, held_s, line))
         return holdup.waiting, held_s, line
-
-
-def locator(runner: Any) -> Callable[[], str]:
-    """Return a function that finds the source line at which `runner`, a task or a thread, is waiting."""
-
-    def locate() -> str:
-        from fdn.runner.wait_location import wait_location  # imported late, because it imports asyncio
-
-        return wait_location(runner)
-
-    return locate

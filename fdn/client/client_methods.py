@@ -23,11 +23,12 @@ from fdn.events.handler_options import (
     SubscribeOptions,
     check_concurrency,
     check_latest,
+    event_key,
     has_annotations,
     limited_handler,
-    own_subscription_var,
 )
-from fdn.messages.retries_argument import subscription_retries
+from fdn.messages.retries_argument import valid_retries
+from fdn.receiving.source import own_subscription_var
 from fdn.system_requests.api_variants import add_handles
 from fdn.values.argument_notes import payload_of
 from fdn.values.durations import Duration, to_seconds
@@ -376,14 +377,14 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             self._note_handler(f"the subscription to {pattern}", handler, subscription, lambda it: not it.closed)
             return cast("DurableSubscription[Any]", subscription)
         check_concurrency(handler, concurrency, ordered_by)
-        retries = subscription_retries(retries, handler)
+        valid_retries(retries or 0, handler)
         if bound is None:
             decode = decode_as(payload, self._core.may_note)
         else:
             from fdn.client.typed import decoding
 
             decode = decoding(bound.decode)
-            concurrency_options["ordered_by"] = bound.key_of(ordered_by, pattern, self._warnings.warn)
+            ordered_by = bound.key_of(ordered_by, pattern, self._warnings.warn)
         notify: Callable[[], object] = bool
         if on_gap is not None:
             from fdn.client.gap_notices import GapNotices
@@ -394,7 +395,10 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         self._note_handler(
             f"the subscription to {pattern}", handler, inbox, lambda it: not (it.closed or it.is_draining)
         )
-        return self._SUBSCRIPTION(self, inbox, bound or handler, retries, decode, **concurrency_options)
+        live = self._SUBSCRIPTION(self, inbox, decode)
+        if handler is not None:
+            live._consume(bound or handler, retries, concurrency, event_key(ordered_by, pattern, self._warnings.warn))
+        return live
 
     async def drain(self) -> None:
         """End all services, workers and subscriptions without loss. Return when their handlers have finished.

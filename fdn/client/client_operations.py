@@ -26,7 +26,7 @@ from fdn.client.client_link import ClientLink
 from fdn.client.codec import Meta, encode, headers_of, valid_target
 from fdn.client.connection import CHANNELS, Phase
 from fdn.client.core import Core
-from fdn.client.inbox import ClientEvent, Inbox
+from fdn.client.inbox import Inbox
 from fdn.client.latest_inbox import LatestInbox
 from fdn.client.pending import Pending, ReplyStream
 from fdn.client.receivers import closed_meanwhile
@@ -474,18 +474,16 @@ class ClientOperations:
                 self._events_ping.deadline_at = self._clock() + _IN_FLIGHT_S
         return False
 
-    def next_event(self, inbox: Inbox, until: float) -> Steps[ClientEvent | object | None]:
-        """Return the next event, None at the time `until`, or `END` after a close or a drain."""
+    def wait_event(self, inbox: Inbox, until: float) -> Steps[bool]:
+        """Wait for a change of an empty inbox. Return False at the time `until`, or after a close or a drain."""
         inbox.backlog.reader = hash(self._sender())
-        while not len(inbox):
-            if inbox.closed or inbox.is_drained:
-                return END
-            if inbox.error is not None:
+        if not len(inbox):
+            if inbox.error is not None and not (inbox.closed or inbox.is_drained):
                 raise inbox.error
-            if self._clock() >= until:
-                return None
+            if not inbox.expects_messages or self._clock() >= until:
+                return False
             yield Wait(inbox.signal, until)
-        return inbox.take()
+        return True
 
     # -- services
 

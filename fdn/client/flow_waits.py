@@ -17,7 +17,7 @@ from fdn.client.pending import Pending
 from fdn.client.serving import own_service_var
 from fdn.client.signals import Signal, Wait
 from fdn.errors import DeadlineExceeded
-from fdn.events.handler_options import own_subscription_var
+from fdn.receiving.source import own_subscription_var
 from fdn.values.progress import RECHECKS, WAITS, cycle_error, is_exhausted
 
 __all__ = ("FlowWaits",)

@@ -22,6 +22,7 @@ from fdn.client.decoded import Decoded
 from fdn.client.signals import Signal
 from fdn.errors import BadRequest, Error, from_wire
 from fdn.messages.conflation import LATEST, Series, series_of
+from fdn.receiving.delivery import Marks
 
 if TYPE_CHECKING:
     from fdn.client.client_link import ClientLink
@@ -48,8 +49,8 @@ class _EventFields(NamedTuple, Generic[Decoded]):
     redelivered: bool = False
 
 
-class ClientEvent(_EventFields[Decoded]):
-    """An event that a client has received.
+class ClientEvent(_EventFields[Decoded], Marks):
+    """An event that a client has received. A reader settles an at-least-once event with `with event:` or a mark.
 
     Attributes:
         subject: The subject of the event.
@@ -65,9 +66,9 @@ class ClientEvent(_EventFields[Decoded]):
     # These attributes are outside the tuple, so that an event unpacks into six values.
     attempt = 1
     _number = 0  # the sequence number for HANDLED; 0 if the node expects no report
+    _is_acknowledged = False  # whether the event is at-least-once
     _dedup_id = b""  # identifies an effectively-once event of a queue group
     _series: Series | None = None
-    _body: Body = b""  # the encoded payload, if the subscription may need it again
     _trace_meta: Mapping[int, Any] = types.MappingProxyType({})  # the envelope's meta, if it holds a trace or headers
 
     @property
@@ -85,7 +86,7 @@ class ClientEvent(_EventFields[Decoded]):
     def _from_event(cls, event: Any) -> "ClientEvent":
         """Convert an event of another class. The binder knows an event class by this method."""
         converted = cls(event.subject, event.payload, event.origin, event.missed, event.headers, event.redelivered)
-        converted.attempt = event.attempt
+        vars(converted).update(attempt=event.attempt, _deliveries=event._deliveries)
         return converted
 
     def _copy_with(self, **fields: Any) -> "ClientEvent":
@@ -121,7 +122,7 @@ def event_of(received: ReceivedEnvelope, decodes: bool = False) -> ClientEvent:
     meta = received.meta
     origin, missed, headers = meta.get(Meta.ORIGIN), meta.get(Meta.MISSED), meta.get(Meta.HEADERS)
     earlier_attempts = meta.get(Meta.ATTEMPT)
-    made, payload = _payload_of(received.body, decodes)
+    made, payload = _payload_of(received.body, decodes and Meta.SEQUENCE not in meta)
     fields = (
         received.to,
         payload,
@@ -135,6 +136,7 @@ def event_of(received: ReceivedEnvelope, decodes: bool = False) -> ClientEvent:
         event.attempt += earlier_attempts
     if Meta.SEQUENCE in meta and isinstance(number := meta[Meta.SEQUENCE], int):
         event._number = number
+        event._is_acknowledged = True
         if isinstance(dedup_id := meta.get(Meta.DEDUP_ID), bytes):
             event._dedup_id = dedup_id
     if headers or Meta.TRACE in meta:
@@ -190,7 +192,6 @@ class Inbox:
         dropped: The number of events that a full queue has dropped.
         superseded: The number of events that a newer event of their series has replaced.
         has_handler: Whether a handler reads the events. A program that iterates decides itself when to stop.
-        unreported: The number of the at-least-once event that the reader has taken and not reported, or 0.
         is_draining: Whether the program wants no further events.
         is_drained: Whether the last event of a drain has arrived.
         is_discarding: Whether the client closes, and only counts further events.
@@ -223,7 +224,6 @@ class Inbox:
         self.refusals = 0
         self.arrived = 0
         self.dropped = self.superseded = 0
-        self.unreported = 0
         self.is_draining = self.is_drained = self.is_discarding = self.was_idle = False
         self.on_gap: Callable[[], object] = bool
         self.is_handling: Callable[[], bool] = bool
@@ -231,7 +231,7 @@ class Inbox:
         # Answers the node's queries about this queue. It is true while marks wait for events to be taken.
         self.backlog = BacklogReports()
         self.title = f"the subscription to {pattern}"
-        self._running: dict[object, int] = {}  # the numbers of the events in concurrent runs, in ascending order
+        self._running = collections.OrderedDict[int, None]()  # the numbers of the taken, unhandled events
         self._finished = 0  # the highest number of a handled event
         self._waiting: collections.deque[ClientEvent] = collections.deque()
         # The newest event of each series; `_waiting` holds a placeholder for it.
@@ -323,26 +323,14 @@ class Inbox:
         self.is_drained = True
         self.signal.fire()
 
-    def defer_report(self) -> object:
-        """Keep the last event unreported while later events are taken. Return its token for `finish`."""
-        token = object()
-        if self.unreported:
-            self._running[token], self.unreported = self.unreported, 0
-        return token
-
-    def finish(self, token: object = None) -> int:
-        """Note that the event of `token`, or else the last event, is handled. Return the number to report, or 0.
+    def finish(self, number: int) -> int:
+        """Note that a taken event is handled. Return the number to report, or 0.
 
         A report covers all earlier events, so it stops before the oldest running event.
         """
-        if token is None:
-            number, self.unreported = self.unreported, 0
-        else:
-            number = self._running.pop(token, 0)
-        if not number:
-            return 0
+        del self._running[number]
         self._finished = max(self._finished, number)
-        oldest = next(iter(self._running.values()), self._finished + 1)
+        oldest = next(iter(self._running), self._finished + 1)
         return oldest - 1 if number < oldest else 0
 
     def number_event(self, event: ClientEvent, link: "ClientLink") -> None:
@@ -557,19 +545,14 @@ class Inbox:
         """
         return self.capacity <= 2 * len(self._waiting) < 2 * self.capacity
 
-    def take_if_any(self) -> ClientEvent | None:
-        """Take the oldest event. Return None if there is none, if it may be a duplicate, or if a report is due."""
-        if not self._waiting or self.unreported or self._taken_ids is not None:
+    def take(self) -> ClientEvent | None:
+        """Take the oldest event, or return None."""
+        if not self._waiting:
             return None
         # Without placeholders and marks, `_pop` has nothing to add to `popleft`.
         event = self._pop() if self._newest or self.backlog else self._waiting.popleft()
-        self.unreported = event._number
-        return event
-
-    def take(self) -> ClientEvent:
-        """Take the oldest event. There must be one."""
-        event = self._pop()
-        self.unreported = event._number
+        if event._number:
+            self._running[event._number] = None
         return event
 
     def _pop(self) -> ClientEvent:

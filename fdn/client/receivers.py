@@ -147,13 +147,13 @@ class ReceiverTable:
         """Count the events of an envelope that no reader will get. The node gives at-least-once events back."""
         if received.kind == Kind.RUN:
             self._notices.count_discarded(inbox, len(received.body), reason)
-        elif Meta.SEQUENCE not in received.meta:
+        elif not received.meta.get(Meta.SEQUENCE):
             is_repeated = inbox.is_repeated(received)
             self._notices.count_discarded(inbox, not is_repeated, reason)
 
-    def report_handled(self, inbox: Inbox, token: object = None) -> None:
-        """Report to the node that the event of `token`, or else the event last taken from `inbox`, is handled."""
-        number = inbox.finish(token)
+    def report_handled(self, inbox: Inbox, taken: int) -> None:
+        """Report to the node that the taken event with this number is handled."""
+        number = inbox.finish(taken)
         if number and not inbox.closed:
             for link, handled in inbox.reports(number):
                 link.send_queue.put(QueuedEnvelope(Kind.HANDLED, "", inbox.number, encode(handled)))

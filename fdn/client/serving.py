@@ -17,8 +17,8 @@ from fdn.client.scopes import enter
 from fdn.client.signals import Signal
 from fdn.client.stream_windows import StreamReceiveWindow, StreamSendWindow
 from fdn.errors import BadRequest, Cancelled, ConfigError, Conflict, Denied, Error, NotFound, Overloaded
-from fdn.events.handler_options import own_subscription_var
 from fdn.messages.conflation import LATEST, Series, series_of
+from fdn.receiving.source import own_subscription_var
 from fdn.values.unfit_arguments import mark_unfit
 
 if TYPE_CHECKING:

@@ -5,40 +5,31 @@ The blocking client's service and subscription derive from `BaseService` and `Ba
 
 `_client` is the client's `Driver`. Its `_run_now` calls a function that never waits. Its `_await_steps` runs `Steps`: a
 generator that yields where it must wait.
-
-A subscription must report each at-least-once event to the node as handled. `Inbox.unreported` is the number of the
-event that was taken last and is not reported yet, or 0. The report has two forms:
-
-- With one event at a time (`_runs` is None), the next read reports the previous event. So do `mark_handled`, and a
-  `close` without an error.
-- With concurrent handler runs, the next read must not report an event that still runs. `_defer_report` exchanges
-  `unreported` for a token, with which the run reports later.
 """
 
 import functools
-import sys
-from collections.abc import AsyncIterable, Callable, Coroutine, Iterable, Mapping
+from collections.abc import AsyncIterable, Callable, Coroutine, Iterable
 from typing import TYPE_CHECKING, Any, Final, Generic
 
-from fdn.client.backlog_reports import locator
 from fdn.client.bodies import Body, Decode, plain
-from fdn.client.client_operations import END, FOREVER, Steps
+from fdn.client.client_operations import END, Steps
 from fdn.client.decoded import Decoded
-from fdn.client.event_reader import EventReader
 from fdn.client.inbox import ClientEvent, EncodedEvent, Inbox
 from fdn.client.pending import Pending, ReplyStream
+from fdn.client.scopes import enter
 from fdn.client.serving import ServedName
 from fdn.errors import BadRequest, Cancelled
-from fdn.events.handler_options import OrderedBy, own_subscription_var
 from fdn.messages.conflation import Series
 from fdn.messages.holdups import Holdup
-from fdn.values.durations import Duration, to_seconds
+from fdn.receiving.delivery import Outcome
+from fdn.receiving.on_loop import OnLoop
+from fdn.receiving.source import EventSource, locator
+from fdn.values.durations import Duration
 
 if TYPE_CHECKING:
     import asyncio
 
     from fdn.client.driver import Driver
-    from fdn.warnings.log import WarningLog
 
 __all__ = (
     "BaseService",
@@ -230,44 +221,42 @@ class ClientStream(Generic[Decoded]):
         return self._stream
 
 
-class BaseSubscription(EventReader[ClientEvent[Decoded]]):
-    """The logic that the subscriptions of both clients share: reading, decoding and reporting events."""
+class BaseSubscription(EventSource[ClientEvent[Decoded]]):
+    """The source of both clients' subscriptions. The token of an event is its `EncodedEvent`."""
 
-    _reader: Any  # the task or thread that has read last; falsy before the first read
+    if TYPE_CHECKING:
 
-    def __init__(
-        self,
-        client: "Driver",
-        inbox: Inbox,
-        handler: Callable[[ClientEvent], Any] | None,
-        retries: int = 0,
-        decode: Decode = plain,
-        *,
-        concurrency: int = 1,
-        ordered_by: OrderedBy | None = None,
-    ) -> None:
+        def _call(self, function: Callable[..., object], *arguments: object) -> None: ...
+
+    def __init__(self, client: "Driver", inbox: Inbox, decode: Decode) -> None:
         self.pattern = inbox.pattern
         self.queue = inbox.queue
+        self.failed = 0
         self._client = client
         self._decode = decode
         self._inbox = inbox
-        self._source = client._cluster
-        # A retry decodes its event again, and an event that waits for its key counts with its size.
-        self._keeps_bodies = bool(retries) or ordered_by is not None
-        inbox.decodes_on_arrival = decode is plain and not self._keeps_bodies
+        self._is_exhausted = False  # whether a reader has met the end of a drain
+        inbox.decodes_on_arrival = decode is plain
         if not client._BLOCKS:  # a blocking client sends after each step
             inbox.backlog.on_returned = client._push
-        if handler is not None:
-            inbox.backlog.find_holdup = lambda at_node: self._holdup(self.pending + at_node)
-            inbox.is_handling = self._is_handling
-        self._begin_handling(handler, retries, concurrency, ordered_by)
+
+    def _consume(self, handler: Callable[[Any], Any], retries: int | None, concurrency: int, key_of: Any) -> None:
+        """Start the handler."""
+        from fdn.receiving.consumer import Consumer
+
+        # A retry decodes its event again, and an event that waits for its key counts with its size.
+        self._keeps_tokens = bool(retries) or key_of is not None
+        self._inbox.decodes_on_arrival &= not self._keeps_tokens
+        consumer = Consumer(self, handler, retries, concurrency, key_of)
+        self._inbox.backlog.find_holdup = lambda at_node: consumer.holdup(self.pending + at_node)
+        self._inbox.is_handling = self._is_handling
 
     def __repr__(self) -> str:
         return f"<subscription {self.pattern!r} queue={self.queue!r} pending={self.pending}>"
 
     def __del__(self) -> None:
-        """End an iterator that its reader has abandoned, unless the program may still work on its last event."""
-        if self._reader and not (self._inbox.has_handler or self._inbox.closed or self._inbox.unreported):
+        """End an iterator that its reader has abandoned. An open delivery keeps the subscription alive."""
+        if self._reader and not (self._inbox.has_handler or self._inbox.closed):
             self._client._from_finalizer(self._client._core.receivers.unsubscribe, self._inbox)
 
     @property
@@ -278,7 +267,7 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
     @property
     def pending(self) -> int:
         """The number of events that wait to be read or handled."""
-        return len(self._inbox) + (0 if self._runs is None else self._runs.order.held)
+        return len(self._inbox) + (self._consumer.order.held if self._consumer else len(self._again))
 
     @property
     def dropped(self) -> int:
@@ -288,143 +277,138 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
     @property
     def superseded(self) -> int:
         """The number of events that a newer event has replaced in the client, by either side's `latest`."""
-        # The base class counts the events that were replaced while `ordered_by` held them back.
-        return self._inbox.superseded + self._superseded
+        return self._inbox.superseded + (self._consumer.superseded if self._consumer else 0)
 
-    def _defer_report(self) -> Callable[[], None]:
-        """Return a function that reports the last event as handled. With concurrent runs, it is bound to that event."""
-        client, inbox = self._client, self._inbox
-        if self._runs is None:
-            return lambda: client._run_soon(client._core.receivers.report_handled, inbox)
-        if not inbox.unreported:
-            return lambda: None
-        return functools.partial(
-            client._run_now, client._core.receivers.report_handled, inbox, client._run_now(inbox.defer_report)
-        )
-
-    def _is_closed(self) -> bool:
-        return self._inbox.closed or self._inbox.is_discarding
+    def _has_ended(self) -> bool:
+        return self._is_shut or self._inbox.closed or self._inbox.is_discarding
 
     def _is_handling(self) -> bool:
-        """Return whether a closing client has to wait for the handler's loop."""
-        is_idle = self._inbox.was_idle and (self._runs is None or not self._runs.running)
-        return not is_idle and not self._ended.is_set() and own_subscription_var.get() is not self
+        """Return whether a closing client has to wait for the handler."""
+        consumer: Any = self._consumer
+        return not (self._inbox.was_idle and not consumer.running) and not (
+            consumer.ended.is_set() or consumer.is_caller
+        )
 
-    def _on_unhandled(self, events: list[ClientEvent]) -> None:
-        lost = sum(not event._number for event in events)  # the node gives at-least-once events to their group
-        self._client._run_now(self._client._core.drops.report, "event", self.pattern, _ABANDONED, lost)
+    def _take(self) -> ClientEvent | None:
+        client, inbox = self._client, self._inbox
+        while type(taken := client._run_now(inbox.take) if self._BLOCKS else inbox.take()) is EncodedEvent:
+            is_duplicate = taken._dedup_id and client._run_now(inbox.skip_duplicate, taken)
+            if is_duplicate or (event := self._decode_again(taken, 0)) is None:
+                self._report(taken, Outcome.HANDLED, None)
+                continue
+            if taken._is_acknowledged:
+                self._hold(event, taken)
+            elif self._keeps_tokens:
+                vars(event)["_token"] = taken
+            return event
+        return taken
+
+    def _decode_again(self, token: EncodedEvent, repeats: int) -> ClientEvent | None:
+        try:
+            event = token.with_payload(self._decode(token.payload))
+        except BadRequest as error:
+            self.failed += 1
+            self._client._run_now(
+                self._client._core.notices.warn, f"dropped an event of {token.subject}: {error.message}"
+            )
+            self._client._run_now(self._inbox.skip_taken, token)
+            return None
+        if repeats:
+            event = event._copy_with(redelivered=True)
+            event.attempt += repeats
+        return event
+
+    async def _wait(self, timeout_s: float, wanted: int) -> bool:
+        client, inbox = self._client, self._inbox
+
+        def steps() -> Steps[bool]:  # a blocking client runs it under its lock, so no `_wake` is lost
+            return bool(self._again) or (yield from client._operations.wait_event(inbox, client._clock() + timeout_s))
+
+        if await client._await_steps(steps()):
+            return True
+        self._is_exhausted = inbox.is_drained and not inbox.has_handler
+        self._end_if_exhausted()
+        return False
+
+    def _wake(self) -> None:
+        self._call(self._inbox.signal.fire)
+
+    def _report(self, token: EncodedEvent, outcome: Outcome, error: BaseException | None) -> None:
+        if outcome is Outcome.FAILED and error is not None:
+            self._on_failed(token.subject, error)
+        # The node gives an unreported event to its group when the subscription ends.
+        if outcome is not Outcome.RETURNED and token._number:
+            self._call(self._client._core.receivers.report_handled, self._inbox, token._number)
+        self._end_if_exhausted()
+
+    def _end_if_exhausted(self) -> None:
+        """End a drained subscription, which the node has kept to receive the last reports."""
+        if self._is_exhausted and not (self._unsettled or self._again or self._inbox.is_discarding):
+            self._unsubscribe()
+
+    def _unsubscribe(self) -> None:
+        self._call(self._client._core.receivers.unsubscribe, self._inbox)
 
     async def _drain(self) -> None:
         await self._client._await_steps(self._client._stops.drain_inbox(self._inbox))
-        await self._wait_handled()
+        if self._consumer is not None:
+            await self._consumer.wait_ended()
 
-    def _on_loop_ended(self) -> None:
+    # -- for the consumer
+
+    def _enter_scope(self, event: ClientEvent | None) -> bool:
+        if event is None or event._trace_meta:
+            enter({} if event is None else event._trace_meta, 0.0, self._client._cluster)
+            return True
+        return False
+
+    def _weight(self, token: EncodedEvent | None) -> tuple[int, Series | None]:
+        return (0, None) if token is None else (len(token.payload), token._series)
+
+    def _on_failed(self, subject: str, error: BaseException) -> None:
+        import logging  # imported late, because it would slow the start of a script
+
+        from fdn.values.exception_reports import log_failure
+
+        self.failed += 1
+        log_failure(logging.getLogger(type(self).__module__), error, "the handler of %s failed", self.pattern)
+
+    def _on_unhandled(self, count: int) -> None:
+        if count:
+            self._call(self._client._core.drops.report, "event", self.pattern, _ABANDONED, count)
+
+    def _on_consumer_ended(self) -> None:
         if self._inbox.is_drained and not self._inbox.is_discarding:
             self._unsubscribe()
-        super()._on_loop_ended()
-
-    def _unreported(self) -> int:
-        return self._inbox.unreported
-
-    def _warning_log(self) -> "WarningLog":
-        return self._client._warnings
-
-    def _read_steps(self, timeout_s: float) -> Steps[ClientEvent | None]:
-        """Report the previous event as handled, and return the next one. Return None after the timeout or at the end.
-
-        An event that does not match `payload=` is logged and dropped.
-        """
-        client, inbox = self._client, self._inbox
-        until = client._clock() + timeout_s
-        client._core.receivers.report_handled(inbox)
-        while isinstance(event := (yield from client._operations.next_event(inbox, until)), ClientEvent):
-            if inbox.skip_duplicate(event):
-                client._core.receivers.report_handled(inbox)
-            elif (decoded := self._decoded(event)) is not None:
-                return decoded
-        # after a drain, the node keeps the subscription until now, to receive the last reports
-        if event is END and not inbox.has_handler and not inbox.is_discarding:
-            client._core.receivers.unsubscribe(inbox)
-        return None
-
-    def _decoded(self, event: ClientEvent | None) -> ClientEvent | None:
-        """Return the event with its payload decoded. If the decoding fails, log and report it, and return None."""
-        if type(event) is not EncodedEvent:
-            return event
-        try:
-            decoded = event.with_payload(self._decode(event.payload))
-        except BadRequest as error:
-            self._client._core.notices.warn(f"dropped an event of {event.subject}: {error.message}")
-            self._inbox.skip_taken(event)
-            self._client._core.receivers.report_handled(self._inbox)
-            return None
-        if self._keeps_bodies:
-            decoded._body = event.payload
-        return decoded
-
-    def _unsubscribe(self) -> None:
-        self._client._run_soon(self._client._core.receivers.unsubscribe, self._inbox)
-
-    def _meta_of(self, event: ClientEvent) -> Mapping[int, Any]:
-        return event._trace_meta
-
-    def _series_of(self, event: ClientEvent) -> Series | None:
-        return event._series
-
-    def _size_of(self, event: ClientEvent) -> int:
-        return len(event._body)
-
-    def _retried(self, event: ClientEvent) -> ClientEvent:
-        retried = event._copy_with(payload=self._decode(event._body), redelivered=True)
-        retried.attempt += 1
-        return retried
 
 
-class ClientSubscription(BaseSubscription[Decoded]):
+class ClientSubscription(BaseSubscription[Decoded], OnLoop[ClientEvent[Decoded]]):
     """A client's subscription. Iteration waits for each event, and ends when a task calls `close`.
+
+    It acknowledges as `fdn.Subscription` does. A read raises `fdn.Error` if the node has ended the subscription, or if
+    the client has lost the node and has `reconnect=False`.
 
     Attributes:
         pattern: The subject or pattern.
         queue: The consumer group, or empty.
+        failed: Events whose payload did not fit, or whose last run has failed.
     """
 
-    _reader: "asyncio.Task[Any] | None" = None  # the task that has read last
-
-    async def __aenter__(self) -> "ClientSubscription[Decoded]":
-        return self
-
-    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        if error is None:
-            self._mark_handled_if_reader()
-        await self.close()
-
-    def __aiter__(self) -> "ClientSubscription[Decoded]":
-        self._begin_loop()
-        return self
-
-    async def __anext__(self) -> ClientEvent[Decoded]:
-        event = await self._read()
-        if event is None:
-            raise StopAsyncIteration
-        return event
-
-    async def next(self, timeout: Duration) -> ClientEvent[Decoded] | None:
-        """Return the next event, or None after `timeout`.
-
-        Raises:
-            Error: The node ended the subscription, or the client lost the node and has `reconnect=False`.
-        """
-        return await self._read(to_seconds("timeout", timeout, required=True))
+    def __init__(self, client: "Driver", inbox: Inbox, decode: Decode) -> None:
+        OnLoop.__init__(self, load_asyncio().get_running_loop())
+        super().__init__(client, inbox, decode)
+        self._tasks: dict[asyncio.Task[None], None] = {}  # those of the consumer
 
     async def close(self) -> None:
-        """End the subscription. This task's last event counts as handled, unless an exception is being handled."""
-        if sys.exception() is None:
-            self._mark_handled_if_reader()
+        """End the subscription. In a consumer group, the unacknowledged at-least-once events go to another member."""
+        self._posted.flush()
+        self._shut()
         self._unsubscribe()
         if others := [task for task in self._tasks if task is not load_asyncio().current_task()]:
             for task in others:
                 task.cancel()
-            self._ended.set()  # a task that is cancelled before its first step cannot set the flag itself
+            assert self._consumer is not None
+            self._consumer.ended.set()  # a task that is cancelled before its first step cannot set the flag itself
             await load_asyncio().wait(others)
 
     async def drain(self) -> None:
@@ -435,53 +419,16 @@ class ClientSubscription(BaseSubscription[Decoded]):
         """
         await self._drain()
 
-    async def aclose(self) -> None:
-        """Alias of `close`, for `contextlib.aclosing`."""
-        await self.close()
+    def _call(self, function: Callable[..., object], *arguments: object) -> None:
+        OnLoop._call(self, self._client._run_soon, function, *arguments)
 
-    def _mark_handled_if_reader(self) -> None:
-        """Report the last event as handled, unless another task may still work on it, or has failed on it."""
-        reader = self._reader
-        if reader is None or not self._inbox.unreported:
-            return
-        has_succeeded = reader.done() and not reader.cancelled() and not reader.exception()
-        if has_succeeded or reader is load_asyncio().current_task():
-            self._mark_handled_at_close()
-
-    async def _read(self, timeout_s: float = FOREVER) -> ClientEvent | None:
-        self._reader = load_asyncio().current_task()
-        if self._inbox.unreported:
-            self.mark_handled()
-        # The fast path takes a queued event. Without one, `_read_steps` waits.
-        return self._decoded(self._inbox.take_if_any()) or await self._client._await_steps(self._read_steps(timeout_s))
-
-    def _fast_reader(self) -> Callable[[], ClientEvent | None]:
-        take = self._inbox.take_if_any
-        return lambda: event if type(event := take()) is ClientEvent else self._decoded(event)
-
-    async def _sleep(self, seconds: float) -> None:
-        await load_asyncio().sleep(seconds)
-
-    def _start(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    def _start_run(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         task = start_task(work(), name=f"fdn-client-{self.pattern}")
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
 
-    @functools.cached_property
-    def _tasks(self) -> "dict[asyncio.Task[None], None]":
-        """The tasks of the handler's loop and of its concurrent runs."""
-        return {}
-
-    def _current_runner(self) -> Any:
-        return load_asyncio().current_task()
-
     def _new_flag(self) -> Any:
         return load_asyncio().Event()
-
-    def _ends_task(self, error: BaseException) -> bool:
-        from fdn.scopes.process_exits import ends_task
-
-        return ends_task(error)
 
 
 @functools.cache

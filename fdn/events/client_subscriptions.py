@@ -20,6 +20,7 @@ Each way must report its bytes and events to `window.on_sent`.
 import asyncio
 import functools
 import itertools
+import weakref
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
@@ -41,6 +42,7 @@ from fdn.messages.conflation import LATEST
 from fdn.messages.holdups import Holdup
 from fdn.messages.offers import Interest
 from fdn.messages.payloads import encode
+from fdn.receiving.delivery import current_runner
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.data.outlets import needs_dtypes
 from fdn.runtime.links.sessions import Session
@@ -450,36 +452,43 @@ class ClientSubscriptions:
             return sum(part.count for part in itertools.takewhile(try_send, run.client_parts))
 
         subscription._take_run = pass_on if takes_runs and self._events.observer is None else None
-        async for event in subscription:
-            if isinstance(event, Gap):
-                missed += event.count
+        subscription._reader = weakref.ref(current_runner())
+        while (queued := await subscription._next_queued()) is not None:
+            if isinstance(queued, Gap):
+                missed += queued.count
+                continue
+            if (event := subscription._event(queued)) is None:
                 continue
             meta: dict[int, Any] = {int(MetaKey.ORIGIN): event.origin, **meta_to_forward(event)}
             if event.redelivered:
                 # On the wire, ATTEMPT is the number of earlier attempts.
                 meta[int(MetaKey.ATTEMPT)] = event.attempt - 1
-            if reports_handled and (receipt := subscription._take_receipt()) is not None:
+            receipt = queued.receipt
+            if is_reported := reports_handled and receipt is not None:
+                assert receipt is not None
                 meta[int(MetaKey.SEQUENCE)] = self._receipts_of(session, number).add(receipt)
                 # A lost HANDLED brings the event back, and only the client knows that it has run.
                 if (identity := read_message_id(receipt.envelope.meta or {})) is not None:
                     meta[int(MetaKey.DEDUP_ID)] = f"{identity.origin}/{identity.sequence}".encode()
-            elif subscription.queue:  # outside a group, no other subscriber could take the event over
+            elif queued.is_acknowledged and HANDLED in session.hello.features:
+                meta[int(MetaKey.SEQUENCE)] = 0  # the client repeats the event after a failure, and reports nothing
+            elif subscription.queue and receipt is not None:  # outside a group, no other subscriber could take it over
                 subscription._warn_of_receipt("a client without the feature `handled`")
-            # An event published with `latest=` belongs to a series, in which it supersedes older events.
-            if subscription._series is not None and (series := subscription._take_series()) is not None:
-                meta[LATEST] = series[-1]
-            if subscription._stamp is not None:
-                meta[_STAMP], subscription._stamp = subscription._stamp, None
+            if (given := queued.envelope.meta) is not None:
+                # An event published with `latest=` belongs to a series, in which it supersedes older events.
+                if LATEST in given and (series := queued.series) is not None:
+                    meta[LATEST] = series[-1]
+                if _STAMP in given:
+                    meta[_STAMP] = given[_STAMP]
             missed += event.missed
             if missed:
                 meta[int(MetaKey.MISSED)] = missed
             envelope = Envelope(Kind.EVENT, event.subject, number, 0, meta, event.payload)
             # A client reports each numbered event as handled, so it cannot drop one.
-            if subscription._deadline_at and int(MetaKey.SEQUENCE) not in meta:
+            if queued.deadline_at and not is_reported:
                 now = self._loop.time()
-                envelope.deadline_ms = max(1, int((subscription._deadline_at - now) * 1000))
+                envelope.deadline_ms = max(1, int((queued.deadline_at - now) * 1000))
                 meta[CLOCK] = clock_ms(now)
-            subscription._deadline_at = 0.0
             bytes_left, count = CLIENT_RUN_BYTES_MAX - len(event.payload), 1
             shared = {_HEADERS: meta[_HEADERS]} if takes_headers and _HEADERS in meta else None
             # An event can start a run only if its meta is just the origin, plus the shared headers.
@@ -500,7 +509,9 @@ class ClientSubscriptions:
                 self._drops.report("event", event.subject, too_large)
                 missed += 1
             except (asyncio.CancelledError, Unreachable):
-                if int(MetaKey.SEQUENCE) not in meta:  # otherwise its receipt goes to another member of the group
+                if not is_reported:  # otherwise its receipt goes to another member of the group
+                    subscription._leave()
+                    queued.give_back()
                     self._drops.report("event", subscription.pattern, "the subscription was closed", count)
                 raise
             else:
@@ -510,6 +521,8 @@ class ClientSubscriptions:
                     unconfirmed.append(SentEvents(envelope, count, window.sent_messages))
                 if not queue.count:
                     queue.has_acknowledged = False
+            if not is_reported:
+                queued.handled()
             if window.is_closed or grace.is_lagging:
                 await grace.wait_open()
             is_waiting = False

@@ -1,13 +1,11 @@
 """Validation and helpers for a subscription's handler options. Nodes and clients share this module.
 
-The options are `concurrency`, `ordered_by`, `latest` and `handler_timeout`. `own_subscription_var` keeps a handler that
-drains its own subscription from waiting for itself.
+The options are `concurrency`, `ordered_by`, `latest` and `handler_timeout`.
 """
 
 import functools
 from collections.abc import Callable, Hashable, Mapping
-from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypedDict
+from typing import TYPE_CHECKING, Any, TypeAlias, TypedDict
 
 from fdn.errors import ConfigError
 from fdn.values.durations import Duration
@@ -21,17 +19,13 @@ __all__ = (
     "SubscribeOptions",
     "check_concurrency",
     "check_latest",
-    "field_of",
+    "event_key",
     "has_annotations",
     "key_function",
     "limited_handler",
-    "own_subscription_var",
 )
 
 OrderedBy: TypeAlias = str | Callable[..., Hashable]
-# The subscription whose handler runs the current code, or has started the current task. Such code must not wait for
-# that subscription's handlers to finish.
-own_subscription_var: Final[ContextVar[object]] = ContextVar("fdn_own_subscription", default=None)
 
 
 class SubscribeOptions(TypedDict, total=False):
@@ -106,6 +100,13 @@ def field_of(name: str, pattern: str, warn: "Warn", payload: object = None) -> H
         warn(ORDER_FIELD_MISSING, f"the subscription to {pattern}", f"events without {name!r} run one at a time")
     key: Hashable = _comparable(payload.get(name)) if isinstance(payload, Mapping) else getattr(payload, name)
     return key
+
+
+def event_key(ordered_by: OrderedBy | None, pattern: str, warn: "Warn") -> Callable[[Any], Hashable] | None:
+    """Return `ordered_by` as a function of an event."""
+    if isinstance(ordered_by, str):
+        return lambda event: field_of(ordered_by, pattern, warn, event.payload)
+    return ordered_by
 
 
 def _comparable(key: Hashable) -> Hashable:

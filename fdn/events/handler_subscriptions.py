@@ -9,7 +9,7 @@ queue gets one empty `_EventJob` for each event, and a worker fills it from the 
 job. A run of events gets one entry there instead: see `fdn.events.handler_runs`.
 
 An event that has left the queue is running, is held back behind its key, or waits as a filled job for a worker.
-`_unfinished` counts these events, and `busy` and `drain` rely on it. `_take`, `_job_of_run` or `_move_to_workers`
+`_unfinished` counts these events, and `busy` and `drain` rely on it. `_take_into`, `_job_of_run` or `_move_to_workers`
 adds 1, and exactly one of these subtracts it:
 
 - `_end`, after the handler's run.
@@ -30,10 +30,9 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import msgspec
 
-from fdn.events.handler_options import OrderedBy, check_concurrency, key_function, own_subscription_var
-from fdn.events.key_order import KeyOrder
+from fdn.events.handler_options import OrderedBy, check_concurrency, key_function
 from fdn.events.queue import Gap, OverflowPolicy, QueuedEvent, missed_of
-from fdn.events.subscriptions import Subscription, event_of, wake
+from fdn.events.subscriptions import Subscription, event_of, wait_woken, wake
 from fdn.handlers.handler_retries import run_with_retries
 from fdn.handlers.inline_runs import run_observed
 from fdn.handlers.jobs import scope_of
@@ -45,6 +44,9 @@ from fdn.messages.interceptors import Dispatch, Incoming
 from fdn.messages.message_metrics import Recorder
 from fdn.messages.observers import Activity, Observer, observe_instant
 from fdn.messages.payloads import DECODE_ERRORS, PLAIN, is_async_handler, validation_error
+from fdn.receiving.delivery import UNHELD
+from fdn.receiving.key_order import KeyOrder
+from fdn.receiving.source import own_subscription_var
 from fdn.runtime.data.data_plane import Ticket
 from fdn.scopes.background import start_task
 from fdn.scopes.context import Context, Scope, scope_var
@@ -157,7 +159,7 @@ class HandledSubscription(Subscription[Any]):
             recorder=recorder,
             latest=latest,
         )
-        self._warns_of_discards = self._has_long_drain = True
+        self._has_handler = self._warns_of_discards = self._has_long_drain = True
         self._now = self._meters.now
         check_concurrency(handler, concurrency, ordered_by)
         self._signature = signature_of(f"of {pattern}", handler, may_note=may_note, selects=True)
@@ -221,9 +223,6 @@ class HandledSubscription(Subscription[Any]):
             self._runs.on_exhausted = self._on_progress
             self._take_run = self._runs.run_inline if self._is_inline else self._runs.put
 
-    def __aiter__(self) -> "HandledSubscription":
-        raise TypeError(f"the events of {self.pattern!r} go to its handler; subscribe without one to iterate over them")
-
     @property
     def pending(self) -> int:
         """Events that wait for the handler."""
@@ -264,7 +263,7 @@ class HandledSubscription(Subscription[Any]):
     async def wait_idle(self) -> None:
         """Return when no event waits for the handler and none is being handled."""
         while self.busy:
-            await self._wait(self._idle_waiters)
+            await wait_woken(self._idle_waiters)
 
     async def cancel(self) -> None:
         """Cancel the running handlers and wait for them to end, because the node stops. Queued events are dropped."""
@@ -411,7 +410,7 @@ class HandledSubscription(Subscription[Any]):
         if delivery is None:
             self._empty_jobs -= 1
             if self._order is None:
-                self._take(job)
+                self._take_into(job)
             else:
                 self._take_in_order(job, self._order)
             delivery = job.delivery
@@ -459,7 +458,7 @@ class HandledSubscription(Subscription[Any]):
         self._unfinished += 1
         return _EventJob(delivery=QueuedEvent(Envelope(Kind.EVENT, subject), origin), began=began)
 
-    def _take(self, job: _EventJob) -> bool:
+    def _take_into(self, job: _EventJob) -> bool:
         """Move the next event from the queue into a job. Return False if the queue is empty."""
         item = self._queue.take()
         while type(item) is Gap:
@@ -476,7 +475,7 @@ class HandledSubscription(Subscription[Any]):
     def _take_in_order(self, job: _EventJob, order: KeyOrder[_EventJob]) -> None:
         """Give a job the next event whose key is free, and hold back the earlier events whose keys are busy."""
         assert self._key_of is not None
-        while not order.full and self._take(job):
+        while not order.full and self._take_into(job):
             assert job.delivery is not None
             envelope = job.delivery.envelope
             try:
@@ -565,7 +564,10 @@ class HandledSubscription(Subscription[Any]):
         arguments = self._signature.arguments(delivery.envelope.body)
         if self._signature.event_class is None:
             return arguments
-        return (self._signature.as_annotated(event_of(delivery, arguments[0], missed)),)
+        event = self._signature.as_annotated(event_of(delivery, arguments[0], missed))
+        if delivery.is_acknowledged:
+            vars(event)["_deliveries"] = UNHELD
+        return (event,)
 
     def _keywords(self, delivery: QueuedEvent, scope: Scope, missed: int) -> dict[str, Context]:
         name = self._signature.context_name

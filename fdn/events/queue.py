@@ -24,6 +24,7 @@ import msgspec
 
 from fdn.messages.conflation import LATEST, Series, series_of
 from fdn.messages.delivery_receipt import Receipt
+from fdn.receiving.delivery import Marks
 from fdn.runtime.data.data_plane import NoTicket, Ticket
 from fdn.transports.wire.envelope import Envelope, MetaKey
 from fdn.values.progress import EXHAUSTED, NORMAL, OVERFULL
@@ -59,7 +60,7 @@ class OverflowPolicy(enum.StrEnum):
     DROP_NEWEST = "drop_newest"
 
 
-class Gap(msgspec.Struct, frozen=True):
+class Gap(msgspec.Struct, Marks, frozen=True):
     """A marker for events that a subscription dropped because its reader was too slow.
 
     Attributes:
@@ -334,7 +335,7 @@ class EventQueue:
             envelope = item.envelope
             bytes_max -= len(envelope.body)
             # A run has no place for an event's own deadline or receipt.
-            is_plain = envelope.meta == meta and not item.deadline_at and item.receipt is None
+            is_plain = envelope.meta == meta and not item.deadline_at and not item.is_acknowledged
             if bytes_max < 0 or not is_plain or envelope.to != subject or item.origin != origin:
                 break
             if ends_run is not None and ends_run(envelope.body):

@@ -4,24 +4,12 @@
 
 A *receipt* tracks an at-least-once event until it is handled, or given back for redelivery. A *series* is the events
 with one `latest=` name, of which only the newest stays queued. A *holdup* is a reader that blocks publishers.
-
-Several tasks may read one subscription, so `_unhandled` keeps the receipt of each task's last event. That receipt ends
-in one of three ways:
-
-- Handled: its task reads again, calls `mark_handled`, or closes without an exception. Or the task has ended normally.
-- Given back: its task has failed or was cancelled, or the subscription closes for another reason.
-- Taken over by a reader that forwards the event (`_take_receipt`).
-
-The end of a task is noticed only by the next `mark_handled`, of any task.
 """
 
 import asyncio
-import contextvars
 import functools
 import logging
-import sys
 import types
-import weakref
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final, Generic, TypeVar
 
@@ -29,28 +17,30 @@ import msgspec
 
 from fdn.errors import BadRequest, ConfigError
 from fdn.events.event_runs import SharedRun
-from fdn.events.queue import Dropped, EventQueue, Gap, OverflowPolicy, QueuedEvent, missed_of
+from fdn.events.queue import EventQueue, Gap, OverflowPolicy, QueuedEvent, missed_of
 from fdn.handlers.worker_tasks import yield_to_loop
-from fdn.messages.conflation import LATEST, Series, series_of
-from fdn.messages.delivery_receipt import Receipt, attempt_of
+from fdn.messages.conflation import series_of
+from fdn.messages.delivery_receipt import attempt_of
 from fdn.messages.drop_log import EXPIRED, describe_drop
 from fdn.messages.failure_log import FailureLog
 from fdn.messages.holdups import Holdup
 from fdn.messages.message_metrics import Recorder
 from fdn.messages.observers import Observer, observe_instant
-from fdn.messages.payloads import DECODE_ERRORS, decode, open_parcel
+from fdn.messages.payloads import DECODE_ERRORS, decode
 from fdn.messages.subject_matching import valid_pattern, valid_queue, warn_of_mqtt
+from fdn.receiving.delivery import Marks, Outcome
+from fdn.receiving.on_loop import OnLoop
+from fdn.receiving.source import locator
 from fdn.runtime.data.data_plane import Ticket
 from fdn.runtime.data.send_options import clusters_of
-from fdn.scopes.background import is_task
+from fdn.scopes.background import done_within
 from fdn.scopes.context import Scope, inherited_meta, unpack_headers, unpack_trace, unpack_tracestate
 from fdn.scopes.tracing import parse_trace, traceparent_of
-from fdn.transports.parcel import Parcel
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
-from fdn.values.durations import Duration, to_seconds
+from fdn.values.durations import NO_LIMIT_S
 from fdn.warnings.messages import DELIVERY_ENDS_EARLY
 
-__all__ = ("Event", "Subscription", "after_gap", "event_of", "meta_to_forward", "policy_of", "wake")
+__all__ = ("Event", "Subscription", "after_gap", "event_of", "meta_to_forward", "policy_of", "wait_woken", "wake")
 
 T = TypeVar("T")
 I_co = TypeVar("I_co", covariant=True)  # the item type of the iterator: `Event[T]`, or `Event[T] | Gap`
@@ -63,12 +53,10 @@ _TRACE, _TRACESTATE, _HEADERS = int(MetaKey.TRACE), int(MetaKey.TRACESTATE), int
 _OVERRUN: Final = "the queue is full, and the event came along a tree or without credit; raise queue_max"
 _TOO_MANY_SUBJECTS: Final = "the newest events of all subjects exceed queue_max or events.queue_bytes_max"
 _EVENTS_PER_PASS_MAX: Final = 256  # events read without waiting, before the reader yields to the event loop
-# The task that last read an at-least-once event. A child task, as `asyncio.wait_for` starts one, reads on its behalf.
-_reader_var: "contextvars.ContextVar[asyncio.Task[Any] | None]" = contextvars.ContextVar("fdn_reader", default=None)
 
 
-class Event(msgspec.Struct, Generic[T], frozen=True):
-    """An event that a node has received.
+class Event(msgspec.Struct, Marks, Generic[T], frozen=True, dict=True):
+    """An event that a node has received. A reader settles an at-least-once event with `with event:` or a mark.
 
     Attributes:
         subject: The subject of the event.
@@ -124,7 +112,8 @@ class Event(msgspec.Struct, Generic[T], frozen=True):
         if meta := getattr(event, "_trace_meta", None):  # a client's event keeps its trace encoded
             traced = event_of(QueuedEvent(Envelope(Kind.EVENT, event.subject, meta=meta), event.origin), None)
             fields = {name: getattr(traced, name) for name in Event.__struct_fields__} | fields
-        return made(**fields)
+        vars(converted := made(**fields))["_deliveries"] = event._deliveries
+        return converted
 
 
 class _EventAfterGap(Event[T], frozen=True):
@@ -172,7 +161,7 @@ def meta_to_forward(event: Event[Any]) -> dict[int, Any]:
     return inherited_meta(msgspec.structs.replace(scope, headers=event.headers)) or {}
 
 
-class Subscription(Generic[I_co]):
+class Subscription(OnLoop[I_co]):
     """A node's subscription. Iterate over it, and close it or use `async with`.
 
     ```python
@@ -185,8 +174,8 @@ class Subscription(Generic[I_co]):
     the wrong payload type is dropped, logged and counted in `failed`. After the node stops, iteration yields the queued
     events and ends.
 
-    An at-least-once event is handled when its task requests the next event, calls `mark_handled`, or closes the
-    subscription without an exception.
+    A loop's next step acknowledges an at-least-once event, and any other end of the loop repeats it. After `next`,
+    `acquire` or `batches`, only a `with` block or a mark acknowledges.
 
     Attributes:
         pattern: The subject or pattern.
@@ -194,7 +183,7 @@ class Subscription(Generic[I_co]):
         policy: The action when the queue is full.
         unaware: The names of the living members that had not confirmed the subscription when `subscribe` returned. They
             learn of it once reachable.
-        failed: Events whose payload did not fit, or whose handler raised.
+        failed: Events whose payload did not fit, or whose last run has failed.
         expired: Events dropped because the publisher's deadline had passed before they were read.
         superseded: Events that a newer event has replaced in the queue, by the publisher's or subscriber's `latest`.
         deliver: The callback through which the node queues an event. Applications do not call it.
@@ -216,6 +205,7 @@ class Subscription(Generic[I_co]):
         recorder: Recorder | None = None,
         latest: bool = False,
     ) -> None:
+        super().__init__(loop)
         recorder = recorder or Recorder(loop)
         self._drops = recorder.drops
         # A program that iterates decides itself when to stop, so its unread events are logged as information.
@@ -225,8 +215,6 @@ class Subscription(Generic[I_co]):
         # An iterator's drain is short, because publishers may wait for its queue, and its reader for the drain.
         self._has_long_drain = False
         self._warnings = recorder.warnings
-        self._reported: object = None  # the receipt of the last event that a new `async for` found unhandled
-        self._has_looped = False  # whether the program has begun an `async for`
         self._meters = recorder.tables["event.in"]
         self.pattern = valid_pattern(pattern)
         warn_of_mqtt(pattern, lambda: recorder.warnings)
@@ -238,13 +226,9 @@ class Subscription(Generic[I_co]):
         self.unaware: tuple[str, ...] = ()
         self.failed = self.expired = self.superseded = 0
         self._recorder = recorder
-        self._stamp: object = None  # the stamp of the event that was read last, until a gateway takes it
-        self._deadline_at = 0.0  # the expiry of the event that was read last, until a client's forwarder resets it
-        self._series: Series | None = None  # the series of the event that was read last, until `_take_series`
-        self._size = 0  # the size of that event's payload on the wire
         self._decode = decoder.decode
-        self._decoder = decoder
-        self._loop = loop
+        # Raises `BadRequest`. A blocking node replaces it by that of its handler.
+        self._decode_body: Callable[[Any], Any] = functools.partial(decode, decoder=decoder)
         # `_detach` removes the subscription from the node. `_withdraw` only stops announcing it, and waits for the
         # members.
         self._detach = detach
@@ -256,12 +240,8 @@ class Subscription(Generic[I_co]):
         self._senders: dict[asyncio.Event, None] = {}  # each keeps its place until it has sent
         self._reads = 0
         self._unreported = 0  # the missed events that the next event will count
-        self._reader: Callable[[], asyncio.Task[Any] | int | None] | None = (
-            None  # returns the task or thread that reads
-        )
         # An attribute, so that `fdn.sync.node_streams` can replace it. `fdn.events.pubsub.Events.holdups` calls it.
         self._find_holdup: Callable[[], Holdup | None] = self._holdup
-        self._unhandled: dict[asyncio.Task[Any] | None, Receipt] = {}  # the receipt of each reading task's last event
         # Set by a handler or a forwarding reader. It takes the first events of a run at once, and returns their number.
         self._take_run: Callable[[SharedRun, Ticket], int] | None = None
         self._observer = observer
@@ -302,70 +282,59 @@ class Subscription(Generic[I_co]):
     def __repr__(self) -> str:
         return f"<subscription {self.pattern!r} queue={self.queue!r} pending={self.pending}>"
 
-    async def __aenter__(self) -> "Subscription[I_co]":
-        return self
-
-    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        if error is None:
-            self._mark_handled_at_close()
-        await self.close()
-
-    def __aiter__(self) -> "Subscription[I_co]":
-        self._has_looped = not self._is_for_client
-        if (task := asyncio.current_task(self._loop)) is not None:
-            self._reader = weakref.ref(task)
-        # This task begins a new `async for` while its last at-least-once event is unhandled, which earns a warning.
-        if self._unhandled and (held := self._unhandled.get(asyncio.current_task())) is not None:
-            from fdn.messages.loop_ack_warning import report_new_loop  # imported late, because few programs need it
-
-            is_repeated = self._reported == held
-            self._reported = held
-            report_new_loop(self._warnings, self.pattern, is_repeated=is_repeated)
-        return self
-
-    async def __anext__(self) -> I_co:
-        # `Node.subscribe` declares the item type in its return annotation.
-        if self._unhandled:
-            self.mark_handled()
-        self._reads += 1
-        if self._reads >= _EVENTS_PER_PASS_MAX:
-            self._reads = 0
-            await yield_to_loop()
+    def _take(self) -> Event[Any] | Gap | None:
         queue = self._queue
-        while True:
-            if queue.count and not queue.full and not queue.by_series:
-                # `EventQueue.take`, inlined, because this loop is the reader's hot path. The condition excludes the
-                # cases in which `take` does more: it releases credit when full, and updates the index of series.
-                item: QueuedEvent | Dropped | Gap | None = queue.items.popleft()
-                if type(item) is QueuedEvent:
-                    queue.count -= 1
-                    envelope = item.envelope
-                    self._size = size = len(envelope.body)
-                    queue.size -= size
-                    if envelope.meta is None and not item.deadline_at:
-                        (self._meters.known.get(envelope.to) or self._meters[envelope.to]).untimed += 1
-                        try:
-                            return Event(envelope.to, self._decode(envelope.body), item.origin)  # type: ignore[return-value]
-                        except DECODE_ERRORS:
-                            self._report_invalid(item)
-                            continue
-                elif type(item) is Dropped:
-                    return Gap(item.count)  # type: ignore[return-value]
-            else:
-                item = queue.take()
-            if type(item) is QueuedEvent:
-                self._meters[item.envelope.to].untimed += 1
-                event = self._event(item)
-                if event is not None:
-                    return event  # type: ignore[return-value]
-            elif type(item) is Gap:
-                return item  # type: ignore[return-value]
-            elif self._closed:
-                raise StopAsyncIteration
-            else:
-                self._reads = 0
-                queue.on_more = self._on_more
-                await self._wait(self._readers)
+        while self._reads < _EVENTS_PER_PASS_MAX:
+            self._reads += 1
+            if type(queued := queue.take()) is not QueuedEvent:
+                return queued  # type: ignore[return-value]
+            envelope = queued.envelope
+            (self._meters.known.get(envelope.to) or self._meters[envelope.to]).untimed += 1
+            if envelope.meta is None and not queued.deadline_at and not queued.is_acknowledged:
+                try:
+                    return Event(envelope.to, self._decode(envelope.body), queued.origin)
+                except DECODE_ERRORS:
+                    pass  # `_event` reports the full error
+            if (event := self._event(queued)) is not None:
+                if queued.is_acknowledged:
+                    self._hold(event, queued)
+                return event
+        return None
+
+    async def _wait(self, timeout_s: float, wanted: int = 1) -> bool:
+        self._reads = 0
+        if self._queue.items:
+            await yield_to_loop()
+            return True
+        if self._closed:
+            return False
+        self._queue.on_more = self._on_more
+        if timeout_s >= NO_LIMIT_S:
+            await wait_woken(self._readers)
+            return True
+        return await done_within(timeout_s, wait_woken(self._readers))
+
+    def _wake(self) -> None:
+        self._call(wake, self._readers)
+
+    def _take_queued(self) -> QueuedEvent | Gap | None:
+        """Return the next item of the queue, for a reader that ends its receipt itself."""
+        self._reads += 1
+        if type(queued := self._queue.take()) is QueuedEvent:
+            self._meters[queued.envelope.to].untimed += 1
+        return queued
+
+    async def _next_queued(self) -> QueuedEvent | Gap | None:
+        """Wait for `_take_queued`. Return None at the end."""
+        while not self._queue.items or self._reads >= _EVENTS_PER_PASS_MAX:
+            if not await self._wait(NO_LIMIT_S):
+                return None
+        return self._take_queued()
+
+    def _report(self, token: QueuedEvent, outcome: Outcome, error: BaseException | None) -> None:
+        if outcome is Outcome.FAILED and error is not None:
+            self._on_failed(token.envelope.to, error)
+        self._call(token.give_back if outcome is Outcome.RETURNED else token.handled)
 
     @property
     def dropped(self) -> int:
@@ -387,41 +356,6 @@ class Subscription(Generic[I_co]):
         """Whether no further event will come in."""
         return self._closed
 
-    async def next(self, timeout: Duration) -> I_co | None:
-        """Return the next event, or None after `timeout` or at the end of the subscription."""
-        try:
-            async with asyncio.timeout(to_seconds("timeout", timeout, required=True)):
-                return await anext(self)
-        except (TimeoutError, StopAsyncIteration):
-            return None
-
-    def mark_handled(self) -> None:
-        """Report this task's last event as handled without requesting the next one."""
-        # This also settles the events of tasks that have ended: those of a failed or cancelled task are given back.
-        own = (asyncio.current_task(), _reader_var.get())
-        for reader in tuple(self._unhandled):
-            if reader is not None and reader.done() and (reader.cancelled() or reader.exception()):
-                self._unhandled.pop(reader).give_back()
-            elif reader is None or reader in own or reader.done():
-                self._unhandled.pop(reader).handled()
-
-    def _mark_handled_at_close(self) -> None:
-        """Call `mark_handled`. Warn if this task has left a loop at an event that the group could get back."""
-        if self._has_looped and self.queue and asyncio.current_task() in self._unhandled:
-            from fdn.messages.loop_ack_warning import report_close
-
-            report_close(self._warnings, self.pattern)
-        self.mark_handled()
-
-    def _take_receipt(self) -> Receipt | None:
-        """Take over the receipt of this task's last event. For readers that forward events."""
-        return self._unhandled.pop(asyncio.current_task(), None) if self._unhandled else None
-
-    def _take_series(self) -> Series | None:
-        """Return and clear the series of the event that was read last. For readers that forward events."""
-        series, self._series = self._series, None
-        return series
-
     @property
     def _is_read(self) -> bool:
         """Whether a handler or a reader works on the events."""
@@ -429,23 +363,14 @@ class Subscription(Generic[I_co]):
 
     @property
     def _has_live_reader(self) -> bool:
-        """Whether a task that has not ended iterates over the subscription."""
-        reader = self._reader and self._reader()
-        return bool(self._readers) or (is_task(reader) and not reader.done())
+        return bool(self._readers) or super()._has_live_reader
 
     def _holdup(self) -> Holdup | None:
         """Return a holdup if the full queue makes publishers wait. A slow reader that blocks nobody is no holdup."""
         if self.policy is not OverflowPolicy.WAIT or not self.full or not self.pending:
             return None
         # The first field identifies the holdup. It changes with each event that the reader takes.
-        return Holdup(self._queue.taken_while_full, self.pending, self._locate)
-
-    def _locate(self) -> str:
-        """Return the source line at which the reader waits, or an empty string."""
-        from fdn.runner.wait_location import wait_location
-
-        reader = self._reader and self._reader()
-        return "" if reader is None else wait_location(reader)
+        return Holdup(self._queue.taken_while_full, self.pending, locator(self._reader and self._reader()))
 
     def _note_missed(self, count: int) -> None:
         """Count events that a publisher has dropped, in `dropped` and in the next event that arrives."""
@@ -473,22 +398,19 @@ class Subscription(Generic[I_co]):
         self._recorder.superseded += 1
 
     def _warn_of_receipt(self, receiver: str) -> None:
-        """Warn if the last event is at-least-once, and is forwarded to a receiver that does not report its handling."""
-        if self._unhandled:
-            detail = f"an event with delivery= counts as handled when it leaves for {receiver}"
-            self._warnings.warn(DELIVERY_ENDS_EARLY, f"the subscription to {self.pattern}", detail)
+        """Warn that an at-least-once event is forwarded to a receiver that does not report its handling."""
+        detail = f"an event with delivery= counts as handled when it leaves for {receiver}"
+        self._warnings.warn(DELIVERY_ENDS_EARLY, f"the subscription to {self.pattern}", detail)
 
     async def close(self) -> None:
         """End the subscription, and notify the cluster. Repeated calls are harmless.
 
-        This task's last event counts as handled, unless an exception is being handled. In a consumer group, the other
-        at-least-once events go to another member. Other queued events are dropped and counted.
+        In a consumer group, the unacknowledged at-least-once events go to another member. Other queued events are
+        dropped and counted.
         """
+        self._posted.flush()
         self._leave()
-        if sys.exception() is None:
-            self._mark_handled_at_close()
-        for reader in tuple(self._unhandled):
-            self._unhandled.pop(reader).give_back()
+        self._shut()
         self._drop_waiting("the subscription was closed")
 
     def _drop_waiting(self, reason: str) -> None:
@@ -503,10 +425,6 @@ class Subscription(Generic[I_co]):
             self._drops.report("event", self.pattern, reason, count)
         elif count:
             _log.info("%s", describe_drop("event", self.pattern, reason, count))
-
-    async def aclose(self) -> None:
-        """Alias of `close`, for `contextlib.aclosing`."""
-        await self.close()
 
     async def drain(self) -> None:
         """End the subscription without losing events. Return when the members have stopped sending.
@@ -560,34 +478,26 @@ class Subscription(Generic[I_co]):
         finally:
             del self._senders[woken]
 
-    def _event(self, delivery: QueuedEvent) -> Event[Any] | None:
-        """Decode a queued event for the reader. Return None if it is revoked, expired or invalid."""
-        envelope, receipt = delivery.envelope, delivery.receipt
-        if receipt is not None and not receipt.begin():
+    def _event(self, queued: QueuedEvent) -> Event[Any] | None:
+        """Decode a queued event, on any thread. End one that is revoked, expired or invalid, and return None."""
+        if (event := self._decode_again(queued, 0)) is None:
+            self._call(queued.handled)
+        return event
+
+    def _decode_again(self, token: QueuedEvent, repeats: int) -> Event[Any] | None:
+        envelope = token.envelope
+        if token.receipt is not None and not token.receipt.begin():
             return None
-        self._deadline_at = deadline_at = delivery.deadline_at
-        if deadline_at and self._loop.time() >= deadline_at:
-            self._report_expired()
-            delivery.handled()
+        if token.deadline_at and self._clock() >= token.deadline_at:
+            self._call(self._report_expired)
             return None
-        body = envelope.body
         try:
-            payload = open_parcel(body, self._decoder) if type(body) is Parcel else self._decode(body)
-        except DECODE_ERRORS:
-            self._report_invalid(delivery)
-            delivery.handled()
+            payload = self._decode_body(envelope.body)
+        except BadRequest as invalid:
+            self._on_failed(envelope.to, invalid)
             return None
-        self._size = len(body)
-        if receipt is not None:
-            reader = asyncio.current_task()
-            self._unhandled[reader] = receipt
-            _reader_var.set(reader)
-        if envelope.meta is None:
-            return Event(envelope.to, payload, delivery.origin)
-        if LATEST in envelope.meta:
-            self._series = delivery.series
-        self._stamp = envelope.meta.get(_STAMP)
-        return event_of(delivery, payload)
+        event = Event(envelope.to, payload, token.origin) if envelope.meta is None else event_of(token, payload)
+        return msgspec.structs.replace(event, redelivered=True, attempt=event.attempt + repeats) if repeats else event
 
     def _put_observed(self, delivery: QueuedEvent, ticket: Ticket) -> None:
         assert self._observer is not None
@@ -598,17 +508,11 @@ class Subscription(Generic[I_co]):
         self.expired += 1
         self._drops.report("event", self.pattern, EXPIRED)
 
-    def _report_invalid(self, delivery: QueuedEvent) -> None:
-        """Count and log an invalid payload. It is decoded again to obtain the full error."""
-        try:
-            decode(delivery.envelope.body, self._decoder)
-        except BadRequest as invalid:
-            self._count_invalid(delivery.envelope.to, invalid)
-
-    def _count_invalid(self, subject: str, error: BadRequest) -> None:
+    def _on_failed(self, subject: str, error: BaseException) -> None:
+        """Count and log an event that has failed for good, from any thread."""
         self.failed += 1
-        self._meters[subject].count_error("BadRequest")
-        self._log.report(subject, error)
+        self._call(lambda: self._meters[subject].count_error(type(error).__name__))
+        self._call(self._log.report, subject, error)
 
     def _on_more(self) -> None:
         self._queue.on_more = None  # until a reader waits again
@@ -617,15 +521,6 @@ class Subscription(Generic[I_co]):
     def _on_space(self) -> None:
         for woken in self._senders:
             woken.set()
-
-    async def _wait(self, waiters: list[asyncio.Future[None]]) -> None:
-        waiter = self._loop.create_future()
-        waiters.append(waiter)
-        try:
-            await waiter
-        finally:
-            if waiter in waiters:
-                waiters.remove(waiter)
 
 
 def policy_of(policy: str) -> OverflowPolicy:
@@ -643,6 +538,16 @@ def policy_of(policy: str) -> OverflowPolicy:
 def _ignore(delivery: QueuedEvent, ticket: Ticket) -> None:
     """Drop an event that arrived after the subscription's end."""
     delivery.give_back()
+
+
+async def wait_woken(waiters: list[asyncio.Future[None]]) -> None:
+    """Wait for `wake`."""
+    waiters.append(waiter := asyncio.get_running_loop().create_future())
+    try:
+        await waiter
+    finally:
+        if waiter in waiters:
+            waiters.remove(waiter)
 
 
 def wake(waiters: list[asyncio.Future[None]]) -> None:

@@ -1,18 +1,18 @@
 """The objects that `fdn.sync.Client` returns from `serve`, `stream` and `subscribe`."""
 
-import threading
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
 from fdn.client import streams
-from fdn.client.bodies import Body, plain
-from fdn.client.client_operations import FOREVER, Steps
+from fdn.client.bodies import Body, Decode, plain
+from fdn.client.client_operations import Steps
 from fdn.client.decoded import Decoded
-from fdn.client.inbox import ClientEvent
+from fdn.client.inbox import ClientEvent, Inbox
 from fdn.client.pending import Pending
+from fdn.receiving.on_threads import OnThreads
 from fdn.sync.blocking import run_at_once
-from fdn.sync.readers import BlockingReader, BlockingStream
-from fdn.values.durations import Duration, to_seconds
+from fdn.sync.readers import BlockingStream
+from fdn.values.durations import Duration
 
 if TYPE_CHECKING:
     from fdn.sync.client import Client
@@ -89,23 +89,27 @@ class ClientStream(BlockingStream[Decoded]):
         return repr(self._stream)
 
 
-class ClientSubscription(streams.BaseSubscription[Decoded], BlockingReader[ClientEvent[Decoded]]):
-    """A client's subscription. Iteration waits for each event, and ends when any thread calls `close`.
+class ClientSubscription(streams.BaseSubscription[Decoded], OnThreads[ClientEvent[Decoded]]):
+    """Blocking form of `fdn.ClientSubscription`. Iteration ends when any thread calls `close`.
 
     Attributes:
         pattern: The subject or pattern.
         queue: The consumer group, or empty.
+        failed: Events whose payload did not fit, or whose last run has failed.
     """
 
-    def next(self, timeout: Duration) -> ClientEvent[Decoded] | None:
-        """Return the next event, or None after `timeout`.
+    def __init__(self, client: "Client", inbox: Inbox, decode: Decode) -> None:
+        OnThreads.__init__(self)
+        super().__init__(client, inbox, decode)
 
-        Raises:
-            Error: The node ended the subscription, or the client lost the node and has `reconnect=False`.
-        """
-        return self._next(to_seconds("timeout", timeout, required=True))
+    def close(self) -> None:
+        """End the subscription. In a consumer group, the unacknowledged at-least-once events go to another member."""
+        self._shut()
+        self._unsubscribe()
 
-    def _next(self, timeout: float | None = None) -> ClientEvent | None:
-        self._reader = threading.get_ident()
-        event: ClientEvent | None = self._client._run_steps(self._read_steps(FOREVER if timeout is None else timeout))
-        return event
+    def _call(self, function: Callable[..., object], *arguments: object) -> None:
+        self._client._run_soon(function, *arguments)
+
+    def _on_consumer_ended(self) -> None:
+        self._threads.end()
+        super()._on_consumer_ended()

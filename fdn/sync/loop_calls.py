@@ -45,9 +45,14 @@ class LoopCall(Generic[T]):
             return False
         return True
 
+    @property
+    def has_result(self) -> bool:
+        """Whether the coroutine has returned or raised."""
+        return self._task is not None and self._task.done() and not self._task.cancelled()
+
     def result(self) -> T:
         """Return the coroutine's result, or raise its exception."""
-        if self._task is None or not self._task.done() or self._task.cancelled():
+        if self._task is None or not self.has_result:
             raise Error("this node was stopped meanwhile", hint="make a new Node")
         return self._task.result()
 

@@ -16,8 +16,6 @@ import weakref
 from collections.abc import AsyncIterable, Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, TypeVar, Unpack, overload
 
-import msgspec
-
 from fdn import node as async_node
 from fdn.app import App
 from fdn.calls.retry import Retry
@@ -29,13 +27,14 @@ from fdn.events.handler_options import (
     SubscribeOptions,
     check_concurrency,
     check_latest,
+    event_key,
     has_annotations,
     limited_handler,
 )
 from fdn.handlers.thread_construction import blocks_loop
 from fdn.messages.blob import Blob, Progress
-from fdn.messages.payloads import decode, encode_value, event_decoder, wire_size
-from fdn.messages.retries_argument import subscription_retries
+from fdn.messages.payloads import encode_value, wire_size
+from fdn.messages.retries_argument import valid_retries
 from fdn.parts import resolve
 from fdn.registry.check import CheckSpec
 from fdn.runner.slot_lending import holding_var, wait_in_slices
@@ -58,7 +57,7 @@ from fdn.sync.blocking import Blocking, Run, add_blocking_forms, at_once, blocki
 from fdn.sync.deferred_sends import LOGGING_DEADLOCK, POLL_S, DeferredSends
 from fdn.sync.log_queue import LogQueue
 from fdn.sync.loop_calls import LoopCall, threads_in_logging
-from fdn.sync.node_streams import DecodingSubscription, NodeStream, NodeSubscription, iterate_on_thread
+from fdn.sync.node_streams import NodeStream, NodeSubscription, iterate_on_thread
 from fdn.transports.buffer_ownership import owned_parcel
 from fdn.transports.parcel import Parcel
 from fdn.values.durations import Duration
@@ -333,20 +332,15 @@ class Node(BlockingNodeVerbs):
             }
             return self._do(lambda: subscribe_node(self._node, pattern, handler, timeout=timeout, **options))
         check_concurrency(handler, concurrency, ordered_by)
-        retries = subscription_retries(retries, handler)
-        if handler is None or (bound is None and not retries):
-            subscription = self._do(lambda: node.subscribe(pattern, timeout=timeout, latest=latest, **options))
-            return NodeSubscription(self, subscription, handler, **concurrency_options)
-        if bound is None:
-            kind: Any = Any if payload is None else payload
-            decode_body: Callable[[Any], Any] = functools.partial(decode, decoder=event_decoder(kind, may_note))
-        else:
-            handler, decode_body = bound, bound.decode
-            concurrency_options["ordered_by"] = bound.key_of(ordered_by, pattern, node._warnings.warn)
-        options["payload"] = msgspec.Raw
-        subscription = self._do(lambda: node.subscribe(pattern, timeout=timeout, latest=latest, **options))
-        concurrency_options["takes_gaps"] = bound is None or bound.takes_gaps
-        return DecodingSubscription(self, subscription, handler, retries, decode_body, **concurrency_options)
+        valid_retries(retries or 0, handler)
+        if bound is not None:
+            options["payload"] = None
+            ordered_by = bound.key_of(ordered_by, pattern, node._warnings.warn)
+        inner = self._do(lambda: node.subscribe(pattern, timeout=timeout, latest=latest, **options))
+        live = NodeSubscription[T](self, inner)
+        if handler is not None:
+            live._consume(bound or handler, retries, concurrency, event_key(ordered_by, pattern, node._warnings.warn))
+        return live
 
     def serve(
         self,

@@ -9,19 +9,15 @@ if TYPE_CHECKING:
     from fdn.warnings.log import WarningLog
 
 __all__ = (
-    "BATCH_ACKNOWLEDGED",
     "COUNTER_SHARES_SEQUENCE",
     "DEAD_LETTER_WITHOUT_PAYLOAD",
     "EPHEMERAL_KEY_MADE_PERMANENT",
     "EVENT_ID_REUSED",
-    "EVENT_STILL_RUNNING",
-    "FAILURE_WITHOUT_EVENT",
     "GROUP_SKIPS_EVENTS",
     "GROUP_SPLITS_EVENTS",
     "JOBLIB_IGNORES_THREADS",
     "KEY_FIELD_RENAMED",
     "KEY_SPANS_STREAMS",
-    "LOOP_ACKNOWLEDGES",
     "MAP_IGNORES_OPTIONS",
     "OUTBOX_NAME_SHARED",
     "PUT_WITHOUT_VALUE",
@@ -33,46 +29,11 @@ __all__ = (
     "report_reused_id",
 )
 
-LOOP_ACKNOWLEDGES: Final = WarningKind(
-    id="loop_acknowledges",
-    harm="An exception or `break` has left a loop over a subscription. "
-    "A new loop, or the end of the subscription, acknowledges the last event, although it may be unhandled. "
-    "A durable subscription also warns if it lets another reader acknowledge the event of an idle reader. "
-    "It warns too if it withholds the last event while the same thread loops over another subscription of the group. "
-    "A `break` after the handling is harmless, so `strict` refuses only a new loop inside an `except` block.",
-    remedy="handle the event, and call mark_handled() before break; "
-    "after an error, call mark_failed(error) on a durable "
-    "subscription, or let the error leave the subscription's block",
-    is_refused=True,
-)
-FAILURE_WITHOUT_EVENT: Final = WarningKind(
-    id="failure_without_event",
-    harm="A task or thread has called `mark_failed` of a durable subscription, but has no unfinished event. "
-    "The event counts as handled, so it gets no retry and no dead letter.",
-    remedy="start the helper after reading the event, and await it before the next read; "
-    "in tasks that share the subscription, replace asyncio.wait_for with asyncio.timeout; "
-    "or subscribe with a handler and concurrency=",
-)
 GROUP_SPLITS_EVENTS: Final = WarningKind(
     id="group_splits_events",
     harm="A node's apps declare two different handlers with one `durable` name and one pattern, "
     "or with one `queue` and overlapping patterns. They form one group, so each event reaches only one of them.",
     remedy="give each handler its own durable name or queue",
-)
-EVENT_STILL_RUNNING: Final = WarningKind(
-    id="event_still_running",
-    harm="A durable subscription ends while another task or thread still has one of its events. The event goes back "
-    "to the group, so it and the later events of its key may run beside the first run.",
-    remedy="call drain() before closing the client; end a slow loop before closing its subscription",
-)
-BATCH_ACKNOWLEDGED: Final = WarningKind(
-    id="batch_acknowledged",
-    harm="A loop over a durable subscription passes events to a batch, a queue or a pool. Each read acknowledges the "
-    "previous event, so a failure or a crash loses it. fdn notices a failure while the program still refers to the "
-    "previous event or its structured payload, and a helper's `mark_handled` that finds no event. "
-    "A loop that only caches finished payloads gets this warning too, and loses nothing.",
-    remedy="finish each event before the next read; for a batch, subscribe with a handler and concurrency=, "
-    "and let each run wait for the batch's write",
 )
 EVENT_ID_REUSED: Final = WarningKind(
     id="event_id_reused",

@@ -119,6 +119,7 @@ class LiveFeed:
                 self._publish({"events": dict(rows), "skipped": skipped})
                 due_at, rows_max = loop.time() + _OVERVIEW_S, len(rows) + _EVENTS_PER_UPDATE
                 while (left_s := due_at - loop.time()) > 0 and (event := await subscription.next(left_s)) is not None:
+                    event.mark_handled()
                     # a client's event carries the number of events missed before it
                     skipped += max(0, getattr(event, "missed", 0))
                     if not hasattr(event, "payload"):  # a node's `Gap`

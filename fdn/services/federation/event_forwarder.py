@@ -231,8 +231,8 @@ class EventForwarder:
         if (event := subscription._event(delivery)) is None:  # it has expired, or went to another gateway
             self._pop_backlog()
             return
-        subscription._warn_of_receipt(f"cluster {self.cluster}")
-        subscription._take_receipt()
+        if delivery.receipt is not None:
+            subscription._warn_of_receipt(f"cluster {self.cluster}")
         meta = meta_to_forward(event) | self._routing_meta(delivery.envelope)
         try:
             wait_stored = await connection.forward_event(event.subject, inlined(event.payload), meta, outgoing.id)

@@ -2,149 +2,35 @@
 
 import asyncio
 import concurrent.futures
-import contextlib
 import functools
 import inspect
 import os
-import queue
 import sys
 import threading
-import weakref
-from collections.abc import Awaitable, Callable, Iterator
-from types import FrameType
-from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from fdn.client.port import ClientPort
 from fdn.errors import ConfigError, Error
+from fdn.receiving.cursor import return_own
+from fdn.receiving.on_threads import OnThreads
 from fdn.runner.on_thread import on_thread
 from fdn.runner.thread_pool import WorkerThreads
-from fdn.scopes.background import as_future, done_within, start_task
+from fdn.scopes.background import as_future, done_within
 from fdn.scopes.interruptions import cannot_wait, is_in_signal_handler, start_daemon
 from fdn.services.streams.consumers.clients import client_subscription
 from fdn.services.streams.consumers.event import DurableEvent
-from fdn.services.streams.consumers.readers import origin_var, thread_var
 from fdn.services.streams.consumers.subscription import DurableSubscription
-from fdn.values.durations import NO_LIMIT_S, Duration
-from fdn.warnings.state import LOOP_ACKNOWLEDGES
+from fdn.sync.loop_calls import LoopCall
 
 __all__ = ("BlockingDurableSubscription", "subscribe_client", "subscribe_node")
 
 T = TypeVar("T")
-_LEFT_S: Final = 1.0  # how long a thread keeps the event at which it has left its loop, so that it can still fail it
 _ABORT_S: Final = 1.0  # how long a client's close waits for the threads that have events
-_local = threading.local()
 
 
-class _ThreadReader:
-    """A thread as a subscription's `Reader`. Each job of a `ThreadPoolExecutor` counts as a thread of its own."""
-
-    def __init__(self, job: "concurrent.futures.Future[Any] | None") -> None:
-        self._error: BaseException | None = None
-        self._callbacks: dict[Callable[[Any], object], asyncio.AbstractEventLoop] = {}
-        # the last `for` loop of this thread over each subscription; the reference is dead once the loop is left
-        self.loops: weakref.WeakKeyDictionary[DurableSubscription[Any], weakref.ref[Any]] = weakref.WeakKeyDictionary()
-        self._is_job = job is not None
-        if job is not None:
-            self._token: weakref.ref[Any] = weakref.ref(job)
-            job.add_done_callback(self._on_job_done)
-            return
-        thread = threading.current_thread()
-        _local.token = set()  # Python frees it when the thread ends
-        self._token = weakref.ref(_local.token, lambda _: self._notify())
-        # `threading.excepthook` would not do, because the program may replace it.
-        if (report := getattr(thread, "_invoke_excepthook", None)) is not None:
-            vars(thread)["_invoke_excepthook"] = functools.partial(self._on_raised, report)
-
-    @classmethod
-    def current(cls) -> "_ThreadReader":
-        reader: _ThreadReader | None = getattr(_local, "reader", None)
-        if reader is None or (reader._is_job and reader.done()):
-            reader = _local.reader = cls(_current_job())
-        return reader
-
-    def done(self) -> bool:
-        return self._error is not None or self._token() is None or self._finished_job() is not None
-
-    def cancelled(self) -> bool:
-        return not isinstance(self.exception(), Exception | None)
-
-    def exception(self) -> BaseException | None:
-        job = self._finished_job()
-        return self._error if job is None else job.exception()
-
-    def add_done_callback(self, callback: Callable[[Any], object], /) -> None:
-        self._callbacks[callback] = asyncio.get_running_loop()
-
-    def remove_done_callback(self, callback: Callable[[Any], object], /) -> None:
-        self._callbacks.pop(callback, None)
-
-    def _finished_job(self) -> "concurrent.futures.Future[Any] | None":
-        # A future wakes its waiters before it runs `_on_job_done`.
-        job = self._token() if self._is_job else None
-        return job if job is not None and job.done() else None
-
-    def _on_job_done(self, job: "concurrent.futures.Future[Any]") -> None:
-        self._error = job.exception()
-        self._notify()
-
-    def _on_raised(self, report: Callable[[threading.Thread], None], thread: threading.Thread) -> None:
-        self._error = sys.exception()
-        self._notify()
-        report(thread)
-
-    def _notify(self) -> None:
-        for callback, loop in self._callbacks.copy().items():
-            with contextlib.suppress(RuntimeError):  # the loop has closed
-                loop.call_soon_threadsafe(callback, self)
-
-
-def _current_job() -> "concurrent.futures.Future[Any] | None":
-    """Return the future of the `ThreadPoolExecutor` job that this thread runs. Only the pool's own frame knows it.
-
-    That frame is private to CPython. Without it, the result is None, and the jobs of one thread count as one reader.
-    """
-    frame: FrameType | None = sys._getframe()
-    while frame is not None and frame.f_code.co_qualname != "_WorkItem.run":
-        frame = frame.f_back
-    return getattr(frame and frame.f_locals.get("self"), "future", None)
-
-
-class _LoopIterator(Generic[T]):
-    """The iterator of one `for` loop. Python frees it when the thread leaves the loop."""
-
-    def __init__(self, events: "BlockingDurableSubscription[T]") -> None:
-        self._events = events
-        self._key = object()
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._events, name)  # programs use the result of `iter` as the subscription
-
-    def __enter__(self) -> "BlockingDurableSubscription[T]":
-        return self._events
-
-    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        self._events.__exit__(kind, error, traceback)
-
-    def __iter__(self) -> Iterator[DurableEvent[T]]:
-        return iter(self._events)
-
-    def __next__(self) -> DurableEvent[T]:
-        if (event := self._events._read(NO_LIMIT_S, self._key)) is None:
-            raise StopIteration
-        return event
-
-    def __del__(self) -> None:
-        try:  # the interpreter's exit may have cleared `contextlib`
-            self._events._subscription._loop.call_soon_threadsafe(self._events._on_loop_left, self._key)
-        except RuntimeError:
-            pass  # the event loop has closed
-
-
-class BlockingDurableSubscription(Generic[T]):
-    """Blocking form of `fdn.DurableSubscription`. Any thread may close it.
-
-    Threads that loop over it side by side each acknowledge only their own event, as tasks do.
-    """
+class BlockingDurableSubscription(OnThreads[DurableEvent[T]]):
+    """Blocking form of `fdn.DurableSubscription`. Any thread may close it."""
 
     pattern: str  # the subject or pattern
     durable: str  # the name of the group
@@ -158,13 +44,12 @@ class BlockingDurableSubscription(Generic[T]):
     def __init__(
         self, subscription: DurableSubscription[T], threads: WorkerThreads, wait_obstacle: Callable[[], str] = str
     ) -> None:
+        self._has_handler = subscription._has_handler
         self._client_obstacle = wait_obstacle
         self._subscription = subscription
         self._pid = os.getpid()
-        self._has_ended = False
-        # The calls for which threads wait. A signal's exception could leave the lock of a future taken.
-        self._calls: set[queue.SimpleQueue[asyncio.Task[Any] | None]] = set()
-        self._last_reads = subscription._last_reads
+        self._is_ended = False
+        self._calls: set[LoopCall[Any]] = set()  # those for which threads wait
         self._watching = as_future(subscription._ended.wait())
         self._watching.add_done_callback(lambda _: threads.end())
         self._watching.add_done_callback(self._on_ended)
@@ -181,53 +66,23 @@ class BlockingDurableSubscription(Generic[T]):
     def __repr__(self) -> str:
         return f"<blocking {self._subscription!r}>"
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        if self._pid == os.getpid():
-            self._run_on_loop(lambda: self._subscription.__aexit__(kind, error, traceback))
-
-    def __iter__(self) -> Iterator[DurableEvent[T]]:
-        # read in the caller's thread, because the loop's thread cannot see its exception
-        is_after_error = isinstance(sys.exception(), Exception)
-        self._run_on_loop(lambda: self._subscription._begin_loop(is_after_error))
-        thread, iterator = _ThreadReader.current(), _LoopIterator(self)
-        thread.loops[self._subscription] = weakref.ref(iterator)
-        self._warn_of_withheld_event(thread)
-        return iterator
-
-    def __next__(self) -> DurableEvent[T]:
-        if (event := self.next(NO_LIMIT_S)) is None:
-            raise StopIteration
-        return event
-
-    def next(self, timeout: Duration) -> DurableEvent[T] | None:
-        """Acknowledge the last event. Return the next event, or None after `timeout` or after `close`."""
-        return self._read(timeout, None)
-
-    def mark_handled(self) -> None:
-        """Acknowledge the last event without requesting the next one, for example before `break`."""
-        self._run_on_loop(self._subscription.mark_handled)
-
-    def mark_failed(self, error: BaseException) -> None:
-        """Fail the last event, as a handler does by raising `error`."""
-        self._run_on_loop(lambda: self._subscription.mark_failed(error))
-
     def close(self) -> None:
         """Let the running handler finish, and give all other events back. Repeated calls are harmless.
 
-        The loop of another thread gets 5 s to finish its event, which goes back unless that thread marks it.
-        So does a loop that a signal handler has interrupted: the signal handler's call only begins the close.
+        Other threads get 5 s to finish the events that they hold. So does a thread that a signal handler has
+        interrupted: the signal handler's call only begins the close.
         """
+        subscription = self._subscription
         if self._pid != os.getpid():
             return
-        if self._wait_obstacle() and not self._has_ended and not sys.is_finalizing():
+        if self._wait_obstacle() and not self._is_over():
             start_daemon("fdn-durable-close", self.close)
-        elif is_in_signal_handler():
-            self._run_on_loop(self._close_for_signal)
+        elif is_in_signal_handler() and subscription._unsettled:
+            subscription._call(subscription._stop)
         else:
-            self._run_on_loop(self._subscription.close)
+            subscription._is_shut = True
+            return_own(self)
+            self._run_on_loop(subscription.close)
 
     def drain(self) -> None:
         """Alias of `close`, which loses no event."""
@@ -239,52 +94,31 @@ class BlockingDurableSubscription(Generic[T]):
         if self._subscription.error is not None:
             raise self._subscription.error
 
-    def _warn_of_withheld_event(self, thread: _ThreadReader) -> None:
-        """Warn if the thread has left a loop over another subscription of the group, and still holds its event.
+    @property
+    def _source(self) -> DurableSubscription[T]:
+        return self._subscription
 
-        The program may still mark that event, so it cannot go back to the group.
-        """
-        for earlier, loop in list(thread.loops.items()):
-            is_left = loop() is None and earlier.durable == self.durable and earlier.pattern == self.pattern
-            if is_left and not earlier.closed and thread in earlier._owners.copy().values():
-                detail = "it withholds the event at which its loop was left, until it or its node or client is closed"
-                place = f"an earlier subscription to the durable group {self.durable}"
-                earlier._port.warnings.warn(LOOP_ACKNOWLEDGES, place, detail)
+    def _take_ready(self) -> None:
+        return None  # a fetched event would go stale, so each read is a round trip
 
-    def _read(self, timeout: Duration, loop_key: object) -> DurableEvent[T] | None:
-        """Request the next event, for the `for` loop with `loop_key`, or for none."""
-        origin_var.set(_ThreadReader.current())
-        event: DurableEvent[T] | None = self._run_on_loop(functools.partial(self._next, timeout, loop_key))
-        if event is None and self._subscription.error is not None:
+    async def _next(self, timeout_s: float, wanted: int = 1) -> Any:
+        return self._read(lambda: self._subscription._next(timeout_s, wanted))
+
+    async def _fill(self, batch: list[Any], size: int, timeout_s: float) -> bool:
+        return bool(self._read(lambda: self._subscription._fill(batch, size, timeout_s)))
+
+    def _read(self, make: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
+        if not (result := self._run_on_loop(make)) and self._subscription.error is not None:
             raise self._subscription.error
-        return event
-
-    async def _next(self, timeout: Duration, loop_key: object) -> DurableEvent[T] | None:
-        subscription = self._subscription
-        looping = (subscription._owners.get(task) for key, task in self._last_reads.items() if key is not loop_key)
-        if any(it is not None and it is not thread_var.get() for it in looping):
-            subscription._is_shared = True
-        if loop_key is not None:
-            self._last_reads[loop_key] = asyncio.current_task()
-        return await subscription.next(timeout)
-
-    def _on_loop_left(self, loop_key: object) -> None:
-        if (task := self._last_reads.pop(loop_key, None)) in self._subscription._owners:
-            self._subscription._loop.call_later(_LEFT_S, self._subscription._on_loop_left, task)
-
-    async def _close_for_signal(self) -> None:
-        if thread_var.get() in self._subscription._owners.values():
-            self._subscription._stop()
-        else:
-            await self._subscription.close()
+        return result
 
     def _on_ended(self, watching: object) -> None:
-        self._has_ended = True
+        self._is_ended = True
         for call in self._calls.copy():
-            call.put(None)
+            call.end()
 
     def _is_over(self) -> bool:
-        return self._has_ended or self._subscription._loop.is_closed() or sys.is_finalizing()
+        return self._is_ended or self._subscription._loop.is_closed() or sys.is_finalizing()
 
     def _abort(self) -> None:
         self._run_on_loop(self._abort_on_loop)
@@ -292,19 +126,17 @@ class BlockingDurableSubscription(Generic[T]):
     async def _abort_on_loop(self) -> None:
         subscription = self._subscription
         if subscription._running and not subscription._is_in_handler:
-            subscription._add_closer()
             subscription._stop()
+            return_own(subscription)
             await done_within(_ABORT_S, subscription._ended.wait())  # nothing can cancel a thread
-            if subscription._handler is not None and subscription._running:
-                subscription._warn_still_running()
         await subscription._abort()
 
     def _wait_obstacle(self) -> str:
         is_own_loop = asyncio._get_running_loop() is self._subscription._loop
         return "it runs on the subscription's own loop" if is_own_loop else self._client_obstacle()
 
-    def _run_on_loop(self, act: Callable[[], Any]) -> Any:
-        """Run `act` on the subscription's loop, and return its result.
+    def _run_on_loop(self, make: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
+        """Run a coroutine on the subscription's loop, and return its result.
 
         Return None if the subscription has ended, because its loop may end with it.
         """
@@ -314,43 +146,18 @@ class BlockingDurableSubscription(Generic[T]):
             return None
         if obstacle := self._wait_obstacle():
             raise cannot_wait(obstacle)
-        loop, thread = self._subscription._loop, _ThreadReader.current()
-        call: queue.SimpleQueue[asyncio.Task[Any] | None] = queue.SimpleQueue()
-        begun: list[asyncio.Task[Any]] = []
-
-        async def there() -> Any:
-            thread_var.set(thread)
-            result = act()
-            return await result if inspect.isawaitable(result) else result
-
-        def on_done(task: "asyncio.Task[Any]") -> None:
-            if not task.cancelled():
-                task.exception()  # otherwise asyncio would log it, if the thread waits no longer
-            call.put(task)
-
-        def begin() -> None:
-            begun.append(start_task(there(), loop))
-            begun[0].add_done_callback(on_done)
-
-        def abandon() -> None:
-            if begun:
-                self._subscription._abandon(begun[0])
-
+        call, loop = LoopCall(make), self._subscription._loop
         try:
             self._calls.add(call)  # before the check, so that the end cannot miss the call
-            try:
-                loop.call_soon_threadsafe(begin)
-            except RuntimeError:
-                if not loop.is_closed():
-                    raise
-            task = None if self._is_over() else call.get()
-            self._calls.discard(call)
-            return None if task is None or task.cancelled() else task.result()
-        except BaseException:  # a signal handler may have raised, so the program never gets the result
-            self._calls.discard(call)
-            with contextlib.suppress(RuntimeError):
-                loop.call_soon_threadsafe(abandon)
+            call.start(loop)
+            if not self._is_over():
+                call.wait(None)
+            return call.result() if call.has_result else None
+        except BaseException:  # a signal handler may have raised; an event that the call has read goes back
+            call.cancel(loop)
             raise
+        finally:
+            self._calls.discard(call)
 
 
 async def subscribe_node(node: Any, pattern: str, handler: Any, **options: Any) -> BlockingDurableSubscription[Any]:

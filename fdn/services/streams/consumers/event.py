@@ -3,13 +3,14 @@
 import functools
 import hashlib
 from collections.abc import Set
-from typing import Any, Final, TypeVar
+from typing import Any, ClassVar, Final, TypeVar
 
 import msgspec
 
 from fdn.errors import BadRequest
 from fdn.events.subscriptions import Event
 from fdn.messages.payloads import PLAIN, decode
+from fdn.receiving.delivery import UNHELD, Delivery
 from fdn.scopes.context import unpack_headers, unpack_trace, unpack_tracestate
 from fdn.services.log.records import StoredEvent
 from fdn.transports.wire.envelope import MetaKey
@@ -42,6 +43,7 @@ class DurableEvent(Event[T], frozen=True):
         key: The publisher's `key=`, or None.
     """
 
+    _deliveries: ClassVar[tuple[Delivery, ...]] = UNHELD
     stream: str = ""
     sequence: int = 0
     at: float = 0.0

@@ -2,7 +2,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fdn.events.key_order import KeyOrder
+from fdn.receiving.key_order import KeyOrder
 
 
 def test_one_of_a_key_at_a_time():

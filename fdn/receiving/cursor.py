@@ -1,0 +1,257 @@
+"""A reader's position in a subscription: that of a loop, of `batches`, or of a task's or thread's `next`.
+
+A *read* is one request for an event or a batch. The reader's context keeps its last read of each subscription. So the
+subscription's marks find the caller's event, and a helper that has inherited the context never marks a later one.
+"""
+
+import math
+import weakref
+from collections.abc import Coroutine
+from contextvars import ContextVar
+from typing import Any, Final, Generic, Self, TypeVar
+
+from fdn.errors import BadRequest
+from fdn.receiving.delivery import UNHELD, Delivery, EventBatch, Outcome, current_runner, mark, outcome_of
+from fdn.receiving.source import HELD_MAX, POLL_S, EventSource
+from fdn.values.durations import Duration, to_seconds
+
+__all__ = ("BatchCursor", "Cursor", "acquire", "mark_last", "read_next", "return_own", "untouched_error", "valid_batch")
+
+T = TypeVar("T")
+
+
+class _Request:
+    """One read. At-most-once events leave it empty, and the next read uses it again."""
+
+    __slots__ = ("deliveries", "is_of_loop", "reader")
+
+    def __init__(self, is_of_loop: bool, deliveries: tuple[Delivery, ...]) -> None:
+        self.is_of_loop = is_of_loop
+        self.deliveries = deliveries  # those of the previous read, until the read has dealt with them
+        self.reader = weakref.ref(current_runner())
+
+    def hold(self, deliveries: tuple[Delivery, ...]) -> None:
+        self.deliveries = deliveries
+        for delivery in deliveries:
+            delivery.holder = self.reader
+
+    def untouched(self) -> list[Delivery]:
+        return [it for it in self.deliveries if it.is_untouched]
+
+
+# by subscription; never changed in place
+_requests: Final[ContextVar[dict[weakref.ref[Any], _Request]]] = ContextVar("fdn_requests", default={})  # noqa: B039
+
+
+def _last_request(front: EventSource[Any]) -> _Request | None:
+    return _requests.get().get(weakref.ref(front._source))
+
+
+def _own_request(front: EventSource[Any]) -> _Request | None:
+    """Return the caller's last read, unless that is inherited from another task."""
+    if front._has_handler:
+        raise TypeError(f"the events of {front.pattern!r} go to its handler; subscribe without one to iterate")
+    request = _last_request(front)
+    return request if request is not None and request.reader() is current_runner() else None
+
+
+def _begin(front: EventSource[Any], is_of_loop: bool, deliveries: tuple[Delivery, ...]) -> _Request:
+    """Begin a read. Call it outside the read's coroutine, which `asyncio.wait_for` may run in another context."""
+    request, source = _Request(is_of_loop, deliveries), front._source
+    _requests.set({key: it for key, it in _requests.get().items() if key()} | {weakref.ref(source): request})
+    source._reader = request.reader
+    if hasattr(task := request.reader(), "add_done_callback"):
+        task.remove_done_callback(_on_task_done)  # type: ignore[union-attr]
+        task.add_done_callback(_on_task_done)  # type: ignore[union-attr]  # it runs in a copy of this context
+    return request
+
+
+def _on_task_done(task: Any) -> None:
+    """End the events of a task that has failed or was cancelled. A task that has returned may have passed them on."""
+    for request in _requests.get().values():
+        for delivery in request.untouched() if request.reader() is task else ():
+            if task.cancelled():
+                delivery.settle(Outcome.RETURNED)
+            elif (error := task.exception()) is not None:
+                delivery.settle(outcome_of(error), error)
+
+
+async def _let_tasks_enter(front: EventSource[Any], request: _Request) -> None:
+    """Let a task that the reader has just created for its event enter that event."""
+    if not front._BLOCKS and request.untouched():
+        await front._sleep(0)
+
+
+async def _check_previous(front: EventSource[Any], request: _Request) -> None:
+    """Raise `BadRequest` unless the program has entered or marked the previous event."""
+    await _let_tasks_enter(front, request)
+    if untouched := request.untouched():
+        error = untouched_error(f"the subscription to {front.pattern}")
+        for delivery in untouched:
+            if delivery.was_refused:  # otherwise a program that catches every error would be refused for ever
+                delivery.settle(Outcome.FAILED, error)
+            delivery.was_refused = True
+        raise error
+    request.deliveries = ()
+
+
+def untouched_error(place: str) -> BadRequest:
+    """Return the error of a read that follows a delivery which is neither entered nor marked."""
+    return BadRequest(
+        f"{place}: the previous delivery is neither entered nor marked, and reading on does not acknowledge it",
+        hint="work on each inside its `with` block; to hold several, read with `batches` or `acquire`",
+    )
+
+
+def read_next(front: EventSource[Any], timeout_s: float) -> Coroutine[Any, Any, Any]:
+    """Return the coroutine of a bare `next`, whose result is None after the timeout or at the end."""
+    last = _own_request(front)
+    if last is None or last.is_of_loop or last.deliveries:
+        last = _begin(front, False, last.deliveries if last is not None and not last.is_of_loop else ())
+    request = last
+
+    async def read() -> Any:
+        if request.deliveries:
+            await _check_previous(front, request)
+        event = await front._next(timeout_s)
+        if event is not None and event._deliveries:
+            request.hold(event._deliveries)
+        return event
+
+    return read()
+
+
+async def acquire(front: EventSource[Any], timeout: Duration | None) -> Any:
+    """Return an event that belongs to no cursor, or None after the timeout or at the end."""
+    _own_request(front)
+    until = front._clock() + (math.inf if timeout is None else to_seconds("timeout", timeout))
+    while len(front._source._unsettled) >= HELD_MAX:
+        if front._clock() >= until:
+            return None
+        await front._sleep(POLL_S)
+    event = await front._next(until - front._clock())
+    if event is not None and event._deliveries:
+        _Request(False, ()).hold(event._deliveries)
+    return event
+
+
+def mark_last(front: EventSource[Any], error: BaseException | None) -> None:
+    """Mark the caller's last event. A caller without a read may fail the only open event, which loses nothing."""
+    request, held = _last_request(front), front._source._unsettled
+    if front._has_handler or request is not None:
+        mark(UNHELD if request is None else request.deliveries, error)
+    elif len(held) <= (error is not None):
+        mark(tuple(front._source._held()), error)
+    else:
+        message = f"the subscription to {front.pattern}: this task or thread has read none of its events"
+        raise BadRequest(message, hint="pass it the event, and use `with event:` or the event's own marks") from error
+
+
+def return_own(front: EventSource[Any], error: BaseException | None = None) -> None:
+    """Give back the events that a closing caller cannot finish any more, or fail them with `error`."""
+    request, runner = _last_request(front), current_runner()
+    own = [it for it in front._source._held() if it.holder is not None and it.holder() is runner]
+    for delivery in own + ([] if request is None else request.untouched()):
+        delivery.settle(Outcome.RETURNED if error is None else outcome_of(error), error)
+    front._source._return_left(error)
+
+
+def valid_batch(size: int, within: Duration) -> float:
+    """Return the seconds of `within`, or raise `BadRequest` for invalid arguments of `batches`."""
+    if type(size) is not int or not 1 <= size <= HELD_MAX:
+        raise BadRequest(f"size={size!r}", hint=f"expected a whole number from 1 to {HELD_MAX}")
+    if (within_s := to_seconds("within", within, required=True)) < 0:
+        raise BadRequest(f"within={within!r}", hint="expected a duration, 0 or more")
+    return within_s
+
+
+class Cursor(Generic[T]):
+    """The iterator of one loop. Its next step acknowledges its event, and its end gives the event back."""
+
+    _request: _Request | None = None
+
+    def __init__(self, front: EventSource[Any]) -> None:
+        self._front = front
+        self._late_uses: list[None] = []
+        self._restart()
+
+    def __del__(self) -> None:
+        self._leave(self._request)
+
+    def __aiter__(self) -> Self:
+        return self._restart()
+
+    def __anext__(self) -> Coroutine[Any, Any, T]:
+        request: Any = self._request
+        if request.deliveries:
+            request = self._request = _begin(self._front, True, request.deliveries)
+        return self._step(request)
+
+    def _restart(self) -> Self:
+        """Begin a loop, which ends the caller's earlier loop."""
+        last = _own_request(self._front)
+        self._leave(self._request)
+        if last is not None and last.is_of_loop:
+            self._leave(last)
+        elif last is not None and last.untouched():
+            self._request = None
+            raise untouched_error(f"the subscription to {self._front.pattern}")
+        self._request = _begin(self._front, True, ())
+        return self
+
+    @staticmethod
+    def _leave(request: _Request | None) -> None:
+        for delivery in () if request is None else request.untouched():
+            delivery.leave()
+
+    async def _step(self, request: _Request) -> T:
+        front = self._front
+        if request.deliveries:
+            await self._acknowledge(request)
+        event: Any = front._take_ready() or await front._next(math.inf)
+        if event is None:
+            raise StopAsyncIteration
+        if event._deliveries:
+            request.hold(event._deliveries)
+        return event  # type: ignore[no-any-return]
+
+    async def _acknowledge(self, request: _Request) -> None:
+        if self._late_uses:
+            self._late_uses.clear()
+            raise BadRequest(
+                f"the loop over {self._front.pattern} has acknowledged an event that the program still works on",
+                hint="finish each event before the loop's next step; to hold several, read with `batches` or `acquire`",
+            )
+        try:
+            await _let_tasks_enter(self._front, request)
+        finally:
+            for delivery in request.untouched():
+                if delivery.settle(Outcome.HANDLED):
+                    delivery.late_uses = self._late_uses
+            request.deliveries = ()
+
+
+class BatchCursor(Cursor[EventBatch[T]]):
+    """The iterator of `batches`. It acknowledges nothing."""
+
+    def __init__(self, front: EventSource[Any], size: int, within: Duration) -> None:
+        self._within_s = valid_batch(size, within)
+        self._size = size
+        self._batch = EventBatch[T]()  # it outlives a cancelled read
+        self._due_at = 0.0
+        super().__init__(front)
+
+    async def _step(self, request: _Request) -> EventBatch[T]:
+        front, batch = self._front, self._batch
+        if request.deliveries:
+            await _check_previous(front, request)
+        if not batch:
+            if not await front._fill(batch, self._size, math.inf):
+                raise StopAsyncIteration
+            self._due_at = front._clock() + self._within_s
+        while len(batch) < self._size and await front._fill(batch, self._size, self._due_at - front._clock()):
+            pass
+        self._batch = EventBatch()
+        request.hold(tuple(it for event in batch for it in event._deliveries))  # type: ignore[attr-defined]
+        vars(batch)["_deliveries"] = request.deliveries
+        return batch

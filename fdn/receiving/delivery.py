@@ -1,0 +1,167 @@
+"""One delivery of an at-least-once event, and the methods with which its holder settles it.
+
+The first outcome counts, from any thread. Only the holder's word acknowledges, so every other end repeats the event.
+"""
+
+import enum
+import threading
+import weakref
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar
+
+from fdn.errors import BadRequest
+from fdn.values.imported_modules import imported
+
+if TYPE_CHECKING:
+    from fdn.receiving.source import EventSource
+
+__all__ = (
+    "UNHELD",
+    "Delivery",
+    "EventBatch",
+    "Marks",
+    "Outcome",
+    "current_runner",
+    "mark",
+    "outcome_of",
+    "valid_failure",
+)
+
+T = TypeVar("T")
+
+
+class Outcome(enum.Enum):
+    """The end of a delivery. A failure uses a retry, and a return does not."""
+
+    HANDLED = enum.auto()
+    FAILED = enum.auto()
+    RETURNED = enum.auto()
+
+
+def outcome_of(error: BaseException | None) -> Outcome:
+    """Return the outcome of work that has raised `error`. A cancellation or an exit is no fault of the event."""
+    if error is None:
+        return Outcome.HANDLED
+    return Outcome.FAILED if isinstance(error, Exception) else Outcome.RETURNED
+
+
+def current_runner() -> Any:
+    """Return the running task, or else the running thread."""
+    asyncio = imported("asyncio")
+    return (asyncio and asyncio._get_running_loop() and asyncio.current_task()) or threading.current_thread()
+
+
+class Delivery:
+    """The duty to settle one event. Its source refers to it weakly, so a delivery that the program drops goes back.
+
+    Attributes:
+        token: What the source needs to report the event, or to decode it again.
+        number: Identifies the event in its source. Events that come again do so in this order.
+        repeats: The earlier deliveries of the event by this source, of which `failures` have failed.
+        holder: Returns the task or thread that has read the event, or has entered it.
+        is_entered: Whether a `with` block has taken charge of the event.
+        was_refused: Whether the reader has had an error for reading past the event.
+        late_uses: Set when a loop has acknowledged the event. The loop raises once this list has an entry.
+    """
+
+    repeats = failures = 0
+    is_entered = was_refused = False
+    holder: "weakref.ref[Any] | None" = None
+    late_uses: list[None] | None = None
+
+    def __init__(self, source: "EventSource[Any] | None", token: Any = None, number: int = 0) -> None:
+        self.token = token
+        self.number = number
+        self._sources = [] if source is None else [source]  # `pop` is atomic, and safe in a signal handler
+
+    def __del__(self) -> None:
+        if self._sources:
+            self.is_entered = False
+            self.leave()
+
+    def __reduce__(self) -> tuple[type, tuple[None]]:
+        return Delivery, (None,)  # a copy settles nothing
+
+    @property
+    def is_untouched(self) -> bool:
+        """Whether the event is neither settled nor entered."""
+        return bool(self._sources) and not self.is_entered
+
+    def settle(self, outcome: Outcome, error: BaseException | None = None) -> bool:
+        """End the delivery. Return False if it has ended before."""
+        try:
+            source = self._sources.pop()
+        except IndexError:
+            return False
+        token, self.token = self.token, None
+        source._on_settled(self, token, outcome, error)
+        return True
+
+    def leave(self) -> None:
+        """Give an untouched event back soon, unless the program still enters or marks it. Finalizers call this."""
+        for source in self._sources[:]:
+            source._on_left(self)
+
+
+# The deliveries of an event that no reader holds: that of a handler, or of a replay.
+UNHELD: Final = (Delivery(None),)
+
+
+def valid_failure(error: object) -> BaseException:
+    """Return the argument of `mark_failed`, or raise `TypeError`."""
+    if not isinstance(error, BaseException):
+        raise TypeError(f'mark_failed takes an exception, such as ValueError("why"), and got {error!r:.100}')
+    return error
+
+
+def mark(deliveries: tuple[Delivery, ...], error: BaseException | None) -> None:
+    """Settle deliveries as handled, or as failed with `error`. Raise `BadRequest` if a failure can have no effect."""
+    if error is not None and deliveries is UNHELD:
+        raise BadRequest("no reader holds this event", hint="in a handler, raise the error") from error
+    for delivery in deliveries:
+        if delivery.settle(Outcome.HANDLED if error is None else Outcome.FAILED, error) or delivery.late_uses is None:
+            continue
+        delivery.late_uses.append(None)
+        if error is not None:
+            hint = "finish the event before the loop's next step, or read with `acquire`"
+            raise BadRequest("the loop has acknowledged this event already", hint=hint) from error
+
+
+class Marks:
+    """The explicit form of an event or a batch. It has no effect on an at-most-once event."""
+
+    __slots__ = ()
+    _deliveries: ClassVar[tuple[Delivery, ...]] = ()  # an instance's `__dict__` overrides it
+
+    def __enter__(self) -> Self:
+        for delivery in self._deliveries:
+            delivery.is_entered = True
+            delivery.holder = weakref.ref(current_runner())
+            if delivery.late_uses is not None:
+                delivery.late_uses.append(None)
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        for delivery in self._deliveries:
+            delivery.settle(outcome_of(error), error)
+
+    async def __aenter__(self) -> Self:
+        return self.__enter__()
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self.__exit__(kind, error, traceback)
+
+    def mark_handled(self) -> None:
+        """Acknowledge, from any task or thread. The first mark counts, or the end of a `with` block."""
+        mark(self._deliveries, None)
+
+    def mark_failed(self, error: BaseException) -> None:
+        """Fail with `error`, from any task or thread, as a handler does by raising it.
+
+        Raises:
+            BadRequest: A loop has acknowledged the event already, or the event belongs to a handler.
+        """
+        mark(self._deliveries, valid_failure(error))
+
+
+class EventBatch(list[T], Marks):
+    """A list of events from `batches`. `with batch:` or a mark settles all that have no mark of their own."""
