@@ -13,7 +13,7 @@ import msgspec
 from fdn.consensus.storage.database import transaction
 from fdn.errors import Corrupt
 from fdn.services.log import checksums
-from fdn.services.log.records import EventBatch, LogMetadata
+from fdn.services.log.records import LogBatch, LogMetadata
 
 __all__ = ("checked_metadata", "checked_tables", "unchecked_changes")
 
@@ -49,7 +49,7 @@ def checked_metadata(row: bytes) -> bytes:
     return row if "crc" in fields else checksums.encode_metadata(msgspec.convert(fields, LogMetadata))
 
 
-def unchecked_changes(db: sqlite3.Connection, id: int, header: EventBatch) -> bytes:
+def unchecked_changes(db: sqlite3.Connection, id: int, header: LogBatch) -> bytes:
     """Return the changes of a batch that lacks a header checksum. The column `crc` covers them with the events.
 
     Raises:
@@ -69,7 +69,7 @@ def _checked_facts(facts: dict[str, Any]) -> list[tuple[str, Any]]:
 
 def _checked_log(db: sqlite3.Connection, slot: int, name: str, uid: str, base: bytes, applied: int) -> tuple[Any, ...]:
     if len(_decode(base)) == _HEADER_FIELDS:
-        header = msgspec.msgpack.decode(base, type=EventBatch)
+        header = msgspec.msgpack.decode(base, type=LogBatch)
         digest = checksums.state_digest(db.execute("SELECT key, value FROM state WHERE slot = ?", (slot,)))
         base = checksums.encode_log(checksums.LogRecord(slot, name, uid, header, applied, digest))
     return slot, name, uid, base, applied

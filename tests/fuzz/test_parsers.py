@@ -33,7 +33,7 @@ from fdn.services.config.local_config import LocalConfig
 from fdn.services.config.model import Authorship, ConfigHead, ConfigOverride, ConfigState, next_release
 from fdn.services.journal.journal_file import JournalFile
 from fdn.services.log import checksums
-from fdn.services.log.records import EventBatch, LogMetadata, NewEvent, events_of
+from fdn.services.log.records import LogBatch, LogMetadata, NewEvent, events_of
 from fdn.services.partitions.store import RowReader
 from fdn.services.tasks.records import TaskRecord
 from fdn.settings import Settings
@@ -176,7 +176,7 @@ def test_mutated_text_is_accepted_or_refused_with_the_documented_error(parse):
     assert 0 < fuzz(lambda rng: mutated_text(rng, samples), parse, lambda error: isinstance(error, kind)) < ROUNDS
 
 
-BATCH = EventBatch(index=3, epoch=1, last=7)
+BATCH = LogBatch(index=3, epoch=1, last=7)
 EVENTS = msgspec.msgpack.encode([("n1", [NewEvent("orders.a", msgspec.Raw(b"\x01"))])])
 STREAM_RECORDS = {
     "row": (checksums.encode_metadata(LogMetadata("orders")), lambda data: checksums.decode_metadata("orders", data)),

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from fdn.errors import Corrupt
 from fdn.migrations.streams import unchecked_changes
 from fdn.services.log.checksums import LogRecord, batch_crc, verified_changes, with_header_crc
-from fdn.services.log.records import FOLDED, EventBatch
+from fdn.services.log.records import FOLDED, LogBatch
 
 __all__ = ("INDEX_MAX", "ROW_BYTES", "BatchTable")
 
@@ -40,7 +40,7 @@ class BatchTable:
     def __init__(self, database: sqlite3.Connection) -> None:
         self._db = database
 
-    def put(self, log: LogRecord, batches: Sequence[EventBatch]) -> None:
+    def put(self, log: LogRecord, batches: Sequence[LogBatch]) -> None:
         """Store consecutive batches."""
         epoch = -1
         for it in batches:
@@ -56,12 +56,12 @@ class BatchTable:
         """Remove a range of batches."""
         self._db.execute("DELETE FROM batches WHERE id > ? AND id <= ?", (_id(log, after), _id(log, last)))
 
-    def tip(self, log: LogRecord, index: int = INDEX_MAX) -> EventBatch:
+    def tip(self, log: LogRecord, index: int = INDEX_MAX) -> LogBatch:
         """Return the header of the last row at or before `index`, or the base."""
         with contextlib.closing(self.rows(log, log.base.index, index, order="DESC LIMIT 1")) as rows:
             return next((replace(it, events=b"", changes=b"") for it in rows), log.base)
 
-    def header(self, log: LogRecord, index: int) -> EventBatch:
+    def header(self, log: LogRecord, index: int) -> LogBatch:
         """Return the header of a batch that the log holds, or the base for an earlier index."""
         found = self.tip(log, index)
         # Only a compacted batch may lack its row.
@@ -69,7 +69,7 @@ class BatchTable:
             raise Corrupt(f"batch {index} of stream {log.name} is missing")
         return found if found.index >= index else replace(found, index=index)
 
-    def search(self, log: LogRecord, last: int, predicate: Callable[[EventBatch], bool]) -> EventBatch:
+    def search(self, log: LogRecord, last: int, predicate: Callable[[LogBatch], bool]) -> LogBatch:
         """Return the last header up to the index `last` for which `predicate` is true, or the base.
 
         This is a binary search, so `predicate` must be true for a prefix of the log, and false for the rest.
@@ -78,9 +78,9 @@ class BatchTable:
         count = bisect.bisect_left(indexes, True, key=lambda index: not predicate(self.header(log, index)))
         return self.header(log, log.base.index + count)
 
-    def walk(self, log: LogRecord, after: int, last: int, *, events: bool = True) -> Generator[EventBatch, None, None]:
+    def walk(self, log: LogRecord, after: int, last: int, *, events: bool = True) -> Generator[LogBatch, None, None]:
         """Yield the rows after the index `after`, up to the index `last`. The log must hold both indexes."""
-        previous = self.header(log, after) if after < log.compacted else EventBatch(after)
+        previous = self.header(log, after) if after < log.compacted else LogBatch(after)
         with contextlib.closing(self.rows(log, after, last, events=events)) as rows:
             for batch in rows:
                 if batch.index > log.compacted:
@@ -124,18 +124,18 @@ class BatchTable:
 
     def rows(
         self, log: LogRecord, after: int, last: int, *, events: bool = False, order: str = ""
-    ) -> Generator[EventBatch, None, None]:
+    ) -> Generator[LogBatch, None, None]:
         """Yield the verified rows after the index `after`, up to `last`. Their events are read only with `events`."""
         columns = f"id & {INDEX_MAX}, epoch, last, time, total_bytes, changes, crc, {'events' if events else 'NULL'}"
         query = f"SELECT {columns} FROM batches WHERE id > ? AND id <= ? ORDER BY id {order}"
         with contextlib.closing(self._db.execute(query, (_id(log, after), _id(log, last)))) as found:
             for index, epoch, sequence, time, total_bytes, stored, crc, content in found:
-                batch = EventBatch(index, epoch, sequence, time, total_bytes, content or b"")
+                batch = LogBatch(index, epoch, sequence, time, total_bytes, content or b"")
                 if (changes := verified_changes(batch, stored)) is None:
                     changes = unchecked_changes(self._db, _id(log, index), batch)
                 if events and crc != batch_crc(batch, stored):
                     raise Corrupt(f"batch {index} of stream {log.name} fails its checksum")
-                yield EventBatch(index, epoch, sequence, time, total_bytes, batch.events, changes)
+                yield LogBatch(index, epoch, sequence, time, total_bytes, batch.events, changes)
 
 
 def _id(log: LogRecord, index: int) -> int:

@@ -7,7 +7,7 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import Corrupt
-from fdn.services.log.records import FOLDED, EventBatch, LogMetadata
+from fdn.services.log.records import FOLDED, LogBatch, LogMetadata
 
 __all__ = (
     "LogRecord",
@@ -43,7 +43,7 @@ class LogRecord(msgspec.Struct, frozen=True):
     slot: int = 0
     name: str = ""
     uid: str = ""
-    base: EventBatch = EventBatch()
+    base: LogBatch = LogBatch()
     applied: int = 0
     digest: int = 0
     compacted: int = 0
@@ -71,7 +71,7 @@ def encode_log(log: LogRecord) -> bytes:
 
 def decode_log(slot: int, name: str, uid: str, base: bytes, applied: int) -> LogRecord:
     """Return a verified row of the table `logs`."""
-    header = msgspec.msgpack.decode(base, type=EventBatch)
+    header = msgspec.msgpack.decode(base, type=LogBatch)
     # The slice skips the header, then slot, name, uid and applied, and drops the checksum.
     log = LogRecord(slot, name, uid, header, applied, *_decode(base)[_HEADER_FIELDS + 4 : -1])
     if encode_log(log) != base:
@@ -102,20 +102,20 @@ def state_digest(items: Iterable[tuple[str, bytes]]) -> int:
     return digest
 
 
-def batch_crc(batch: EventBatch, changes: bytes) -> int:
+def batch_crc(batch: LogBatch, changes: bytes) -> int:
     """Return the column `crc` for a batch with the stored `changes`."""
     header = b"%d %d %d" % (batch.index, batch.epoch, batch.last)
     return zlib.crc32(batch.events, zlib.crc32(changes, zlib.crc32(header)))
 
 
-def with_header_crc(batch: EventBatch) -> bytes:
+def with_header_crc(batch: LogBatch) -> bytes:
     """Return the column `changes`. Its last key holds a checksum of the changes and the whole header."""
     head, entries = _recounted(memoryview(batch.changes or FOLDED), 1)
     crc = zlib.crc32(_CRC_KEY, zlib.crc32(entries, zlib.crc32(head, _header_crc(batch))))
     return b"".join((head, entries, _CRC_KEY, crc.to_bytes(4)))
 
 
-def verified_changes(header: EventBatch, stored: bytes) -> bytes | None:
+def verified_changes(header: LogBatch, stored: bytes) -> bytes | None:
     """Undo `with_header_crc`. Returns None if `stored` lacks that checksum."""
     if stored[-4 - len(_CRC_KEY) : -4] != _CRC_KEY:
         return None
@@ -126,7 +126,7 @@ def verified_changes(header: EventBatch, stored: bytes) -> bytes | None:
     return b"" if changes == FOLDED else changes
 
 
-def _header_crc(it: EventBatch) -> int:
+def _header_crc(it: LogBatch) -> int:
     return zlib.crc32(b"%d %d %d %d %a" % (it.index, it.epoch, it.last, it.total_bytes, float(it.time)))
 
 

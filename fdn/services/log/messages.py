@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from fdn.services.log.records import EventBatch, LogBase, LogLeadership, LogMetadata, NewEvent
+from fdn.services.log.records import LogBase, LogBatch, LogLeadership, LogMetadata, NewEvent
 
 __all__ = (
     "LeaderReply",
@@ -60,7 +60,7 @@ class Replicate(_ReplicaMessageHeader, tag=3, frozen=True):
     round: int
     after: tuple[int, int]
     commit: int
-    batches: list[EventBatch]
+    batches: list[LogBatch]
     base: LogBase | None = None  # for a replica that needs removed batches or folded changes
     row: LogMetadata | None = None  # the log's metadata, until the replica has confirmed this version
     boot: int = 0  # of the leader

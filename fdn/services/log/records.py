@@ -12,10 +12,10 @@ import msgspec
 __all__ = (
     "FOLDED",
     "AppDeclaration",
-    "EventBatch",
     "EventPage",
     "Incident",
     "LogBase",
+    "LogBatch",
     "LogLeadership",
     "LogMetadata",
     "LogMetadataHistory",
@@ -63,7 +63,7 @@ class EventPage(msgspec.Struct):
     last: int
 
 
-class EventBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class LogBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """One entry of a log, and one row of the store.
 
     Attributes:
@@ -88,7 +88,7 @@ class EventBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class LogBase(msgspec.Struct, frozen=True):
     """What replaces removed batches: the header of the newest one, and the state as of the index `applied`."""
 
-    header: EventBatch
+    header: LogBatch
     applied: int
     state: dict[str, bytes]
 
@@ -254,7 +254,7 @@ class LogMetadata(msgspec.Struct, frozen=True, omit_defaults=True):
 _decode_events = msgspec.msgpack.Decoder(list[tuple[str, list[NewEvent]]]).decode
 
 
-def events_of(batch: EventBatch) -> list[StoredEvent]:
+def events_of(batch: LogBatch) -> list[StoredEvent]:
     """Return a batch's events in order."""
     groups = _decode_events(batch.events) if batch.events else []
     # A batch stores only its last sequence number, so count back to the one before its first event.

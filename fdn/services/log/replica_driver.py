@@ -25,7 +25,7 @@ from fdn.services.log.disk import StreamDisk
 from fdn.services.log.forks import is_fork, new_leaderships
 from fdn.services.log.messages import ReplicaMessage
 from fdn.services.log.placement import REPLICAS_DEFAULT, ReplicaHealth, is_majority
-from fdn.services.log.records import EventBatch, LogMetadata, node_of
+from fdn.services.log.records import LogBatch, LogMetadata, node_of
 from fdn.services.log.replication import LogReplica, LogWrite
 from fdn.system_requests.retry import any_error, with_retries
 from fdn.values.entropy import random_bits
@@ -51,7 +51,7 @@ class LogLeader(Protocol):
 
     def refuse(self, reason: str) -> None: ...
     def on_progress(self) -> None: ...
-    def on_swept(self, base: EventBatch, /) -> None: ...
+    def on_swept(self, base: LogBatch, /) -> None: ...
     def end(self) -> None: ...
 
 

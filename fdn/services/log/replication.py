@@ -43,7 +43,7 @@ from fdn.services.log.placement import (
     with_move_finished,
     without_lost_peer,
 )
-from fdn.services.log.records import FOLDED, EventBatch, Incident, LogBase, LogMetadata
+from fdn.services.log.records import FOLDED, Incident, LogBase, LogBatch, LogMetadata
 from fdn.values.backoff import Backoff
 
 __all__ = ("LogReplica", "LogReplicaEffects", "LogWrite")
@@ -71,7 +71,7 @@ class LogWrite(msgspec.Struct, frozen=True):
     """
 
     uid: str
-    batches: list[EventBatch]
+    batches: list[LogBatch]
     truncates: bool = False
     base: LogBase | None = None
     state: LogBase | None = None
@@ -185,7 +185,7 @@ class LogReplica:
         self._propose_at: float | None = None
         self._followers: dict[str, _Follower] = {}
         # the leader's newest batches, kept in memory for the followers
-        self._tail: list[EventBatch] = []
+        self._tail: list[LogBatch] = []
         self._eager: list[str] | None = None  # the followers that get the last batch at once; None means all
         self._rounds = 0
         self._growth_began_at: float | None = None
@@ -276,7 +276,7 @@ class LogReplica:
                 self.set_trust(Trust.CURRENT)
                 self._host.on_role(self)
 
-    def append(self, batch: EventBatch, now: float) -> None:
+    def append(self, batch: LogBatch, now: float) -> None:
         """Add the leader's next batch. The followers write it while the leader does."""
         self.last = self._ends[batch.epoch] = batch.index
         is_small = len(batch.events) + len(batch.changes) < _SMALL_BYTES
@@ -324,7 +324,7 @@ class LogReplica:
         elif base_index <= self.durable_commit:
             self._ends = {epoch: end for epoch, end in self._ends.items() if end >= base_index}
 
-    def on_fetched(self, to: str, round: int, base: LogBase | None, batches: list[EventBatch], now: float) -> None:
+    def on_fetched(self, to: str, round: int, base: LogBase | None, batches: list[LogBatch], now: float) -> None:
         """Send a follower the batches that `LogReplicaEffects.fetch` has read."""
         if self.is_round_open(to, round) and (base or batches):
             self._send(to, self._followers[to], batches, now, base)
@@ -414,7 +414,7 @@ class LogReplica:
         self._replies.clear()
         self.on_emptied(forked_epoch)
         incident = Incident(self.metadata.name, "diverged", self.metadata.epoch, after, is_exact=is_exact)
-        self._write(LogWrite(self.metadata.uid, [], base=LogBase(EventBatch(), 0, {}), incident=incident))
+        self._write(LogWrite(self.metadata.uid, [], base=LogBase(LogBatch(), 0, {}), incident=incident))
 
     def _write(self, write: LogWrite | LogMetadata) -> None:
         self._unsynced.append(self.last)
@@ -654,7 +654,7 @@ class LogReplica:
             self._host.fetch(self, replica, follower.round, follower.match, follower.applied)
 
     def _send(
-        self, replica: str, follower: _Follower, batches: list[EventBatch], now: float, base: LogBase | None = None
+        self, replica: str, follower: _Follower, batches: list[LogBatch], now: float, base: LogBase | None = None
     ) -> None:
         after = self._position(batches[0].index - 1 if batches else base.header.index if base else self.last)
         size = sum(len(it.events) + len(it.changes) for it in batches)

@@ -26,7 +26,7 @@ from fdn.services.log.batch_table import ROW_BYTES, BatchTable
 from fdn.services.log.checksums import LogRecord, state_digest
 from fdn.services.log.future_batches import FutureBatches
 from fdn.services.log.incidents import counted, utc_text, write_incident
-from fdn.services.log.records import FOLDED, EventBatch, Incident, LogBase, LogMetadata, apply_changes, events_of
+from fdn.services.log.records import FOLDED, Incident, LogBase, LogBatch, LogMetadata, apply_changes, events_of
 from fdn.services.log.replication import LogWrite
 
 __all__ = ("FILE", "FORMAT", "StoreWrite", "StreamStore")
@@ -188,7 +188,7 @@ class StreamStore:
                 if trusts:
                     mark.set_trust(trusts[-1])
 
-    def load(self, uid: str) -> tuple[EventBatch, EventBatch, dict[str, bytes]]:
+    def load(self, uid: str) -> tuple[LogBatch, LogBatch, dict[str, bytes]]:
         """Return the headers of a log's base and last batch, and the state after that batch."""
         log, last = self._find(uid)
         state, tip = self._state(log), self._batches.header(log, last)
@@ -197,7 +197,7 @@ class StreamStore:
             self._set_log(replace(log, applied=last))
         return log.base, tip, state
 
-    def fetch(self, uid: str, after: int, applied: int = 0) -> tuple[LogBase | None, list[EventBatch]]:
+    def fetch(self, uid: str, after: int, applied: int = 0) -> tuple[LogBase | None, list[LogBatch]]:
         """Return the next batches for a follower whose state is at the index `applied`.
 
         The base comes too if retention has passed the index `after`, or if the follower needs changes that are folded.
@@ -215,7 +215,7 @@ class StreamStore:
         needs_base = after < log.base.index or max(index, applied) < min(log.compacted, previous.index)
         return LogBase(log.base, log.applied, self._state(log)) if needs_base else None, batches
 
-    def read(self, uid: str, start: int, since: float, limit: int, commit: int) -> tuple[int, int, list[EventBatch]]:
+    def read(self, uid: str, start: int, since: float, limit: int, commit: int) -> tuple[int, int, list[LogBatch]]:
         """Read committed batches from the sequence `start` and the time `since`, for about `limit` events.
 
         Returns:
@@ -234,7 +234,7 @@ class StreamStore:
         header = self._batches.header(log, index)
         return header.last, header.total_bytes, header.time if index > max(log.compacted, log.base.index) else 0.0
 
-    def sweep(self, logs: Sequence[tuple[LogMetadata, int]], wall: float) -> list[tuple[EventBatch, float]]:
+    def sweep(self, logs: Sequence[tuple[LogMetadata, int]], wall: float) -> list[tuple[LogBatch, float]]:
         """Fold state changes and apply retention, for each log up to a committed index.
 
         Returns:
@@ -414,7 +414,7 @@ class StreamStore:
                 digest ^= state_digest([(key, value)])
         return replace(log, applied=applied, digest=digest)
 
-    def _sweep(self, metadata: LogMetadata, commit: int, wall: float) -> tuple[EventBatch, float]:
+    def _sweep(self, metadata: LogMetadata, commit: int, wall: float) -> tuple[LogBatch, float]:
         """Fold, trim and compact one log. Return its new base, and the wall time of its next sweep."""
         log, last = self._find(metadata.uid, commit)
         table = self._batches
@@ -457,7 +457,7 @@ class StreamStore:
             self._set_log(log)
         return base, due_at
 
-    def _expired_future_index(self, log: LogRecord, tip: EventBatch, wall: float, keep_s: float) -> tuple[int, float]:
+    def _expired_future_index(self, log: LogRecord, tip: LogBatch, wall: float, keep_s: float) -> tuple[int, float]:
         """Return the last batch with a future time that has been here for `keep_s`, and when to check again."""
         if tip.time <= wall + _AHEAD_S or keep_s == math.inf:
             self._future.pop(log.uid, None)
@@ -534,7 +534,7 @@ class StreamStore:
             size += len(batch.changes) + ROW_BYTES
         return merged, size
 
-    def _read(self, log: LogRecord, after: int, last: int, last_sequence: float) -> list[EventBatch]:
+    def _read(self, log: LogRecord, after: int, last: int, last_sequence: float) -> list[LogBatch]:
         batches, size = [], 0
         with contextlib.closing(self._batches.walk(log, after, last)) as walk:
             for batch in itertools.islice(walk, _READ_BATCHES_MAX):

@@ -14,7 +14,7 @@ import msgspec
 
 from fdn.errors import BadRequest, Error, Overloaded, Unreachable
 from fdn.services.log.batch_table import ROW_BYTES
-from fdn.services.log.records import EventBatch
+from fdn.services.log.records import LogBatch
 from fdn.services.log.replication import LogReplica
 from fdn.services.partitions.overlay import RowOverlay, StoredRows
 
@@ -53,7 +53,7 @@ class PartitionLeader:
     def __init__(
         self,
         replica: LogReplica,
-        loaded: tuple[EventBatch, EventBatch, dict[str, bytes | None]],
+        loaded: tuple[LogBatch, LogBatch, dict[str, bytes | None]],
         stored: StoredRows,
         pending_bytes_max: int,
         wall: Callable[[], float],
@@ -162,7 +162,7 @@ class PartitionLeader:
                     future.set_result(None)
         self._flush()
 
-    def on_swept(self, folded: EventBatch) -> None:
+    def on_swept(self, folded: LogBatch) -> None:
         """Drop the changes from memory that are now folded into the table on disk."""
         if folded.index > self._folded.index:
             self._folded = folded
@@ -186,10 +186,10 @@ class PartitionLeader:
         changes, tip = _encode(batch.changes) if batch.changes else b"", self._tip
         # The fields `index`, `epoch`, `last`, `time` and `total_bytes`. `last` counts events, and a partition has none.
         header = batch.index, self.epoch, 0, max(self._wall(), tip.time), tip.total_bytes + len(changes) + ROW_BYTES
-        self._tip = EventBatch(*header)
+        self._tip = LogBatch(*header)
         self._schedule_tick(self.replica)
         # The batch has no events, only changes.
-        self.replica.append(EventBatch(*header, b"", changes), self._loop.time())
+        self.replica.append(LogBatch(*header, b"", changes), self._loop.time())
 
     def _deposed_error(self) -> Unreachable:
         return Unreachable(f"this node has stopped leading partition {self.number}", hint="try again")

@@ -27,7 +27,7 @@ from fdn.errors import BadRequest, Corrupt, Unreachable
 from fdn.services.log.batch_table import ROW_BYTES
 from fdn.services.log.checksums import LogRecord
 from fdn.services.log.incidents import counted
-from fdn.services.log.records import FOLDED, EventBatch, LogBase, LogMetadata
+from fdn.services.log.records import FOLDED, LogBase, LogBatch, LogMetadata
 from fdn.services.log.replication import LogWrite
 from fdn.services.log.store import StreamStore
 from fdn.services.partitions.lost_work import lost_work
@@ -89,14 +89,14 @@ class PartitionStore(StreamStore):
         assert self._reader is not None
         return RowReader(self._reader, self._find(uid)[0], self.reading, fail)
 
-    def load(self, uid: str) -> tuple[EventBatch, EventBatch, dict[str, bytes | None]]:  # type: ignore[override]
+    def load(self, uid: str) -> tuple[LogBatch, LogBatch, dict[str, bytes | None]]:  # type: ignore[override]
         """Return the headers of the last folded batch and the last batch, and the changes between them."""
         log, last = self._find(uid)
         if log.applied > last:  # `recover` has chosen a replica that was still being filled
             self._set_log(log := replace(log, applied=last))
         return self._batches.header(log, log.applied), self._batches.header(log, last), self._changes(log, last)[0]
 
-    def fetch(self, uid: str, after: int, applied: int = 0) -> tuple[LogBase | None, list[EventBatch]]:
+    def fetch(self, uid: str, after: int, applied: int = 0) -> tuple[LogBase | None, list[LogBatch]]:
         """Return the next batches for a follower. A base has no rows; the follower requests them in pages."""
         self._reads[uid] = min(after, self._reads.get(uid, after))
         return super().fetch(uid, after, applied)
@@ -203,7 +203,7 @@ class PartitionStore(StreamStore):
         self._put(table, [(key, _crc(key, value), value) for key, value in ordered if value is not None])
         return replace(log, applied=applied)
 
-    def _sweep(self, metadata: LogMetadata, commit: int, wall: float) -> tuple[EventBatch, float]:
+    def _sweep(self, metadata: LogMetadata, commit: int, wall: float) -> tuple[LogBatch, float]:
         """Fold and trim a log. Returns the header of the last folded batch, and the time of the next sweep."""
         (log, last), table = self._find(metadata.uid, commit), self._batches
         old, tip = log, table.header(log, last)
@@ -226,7 +226,7 @@ class PartitionStore(StreamStore):
             self._set_log(log)
         return tip, due_at if due_at > wall else math.inf
 
-    def _unfolded(self, log: LogRecord, last: int) -> Generator[tuple[EventBatch, _Changes], None, None]:
+    def _unfolded(self, log: LogRecord, last: int) -> Generator[tuple[LogBatch, _Changes], None, None]:
         """Yield the changes to fold in groups of about `_FOLD_BYTES`, each with the header of its last batch.
 
         One pass reads each batch once. A search for a header would read and verify whole batches again.
@@ -241,12 +241,12 @@ class PartitionStore(StreamStore):
                     yield replace(batch, changes=b""), changes
                     changes, size = {}, 0
 
-    def _trim(self, log: LogRecord, base: EventBatch) -> LogRecord:
+    def _trim(self, log: LogRecord, base: LogBatch) -> LogRecord:
         """Remove the batches up to the header `base`."""
         self._batches.remove(log, 0, base.index)
         return replace(log, base=base)
 
-    def _last_within(self, log: LogRecord, tip: EventBatch, total_bytes: int) -> EventBatch:
+    def _last_within(self, log: LogRecord, tip: LogBatch, total_bytes: int) -> LogBatch:
         """Return the header of the last batch up to `tip` whose total size is at most `total_bytes`."""
         if tip.total_bytes <= total_bytes:
             return tip

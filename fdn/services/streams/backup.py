@@ -23,7 +23,7 @@ from fdn.services.log.backup import LogBackupRequest, LogBackupServer, LogsBacku
 from fdn.services.log.checksums import state_digest
 from fdn.services.log.disk import StreamDisk
 from fdn.services.log.placement import REPLICAS_DEFAULT, ranked
-from fdn.services.log.records import EventBatch, LogMetadata, StreamPolicy
+from fdn.services.log.records import LogBatch, LogMetadata, StreamPolicy
 from fdn.services.log.replica_driver import ReplicaDriver
 from fdn.services.log.replication import LogReplica
 from fdn.services.log.settings import StreamingSettings
@@ -104,9 +104,9 @@ class RestoringStream(StreamLeader):
     def _add(self, last: int, time: float, events: bytes, changes: bytes) -> None:
         tip = self._tip
         header = tip.index + 1, self.epoch, last, max(time, tip.time), tip.total_bytes + len(events)
-        self._tip = EventBatch(*header)
+        self._tip = LogBatch(*header)
         self._touch(self.replica)
-        self.replica.append(EventBatch(*header, events, changes), self._loop.time())
+        self.replica.append(LogBatch(*header, events, changes), self._loop.time())
 
 
 class StreamBackupServer(LogBackupServer):

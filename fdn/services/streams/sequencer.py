@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from fdn.services.log.messages import Submission
-from fdn.services.log.records import EventBatch, NewEvent, apply_changes
+from fdn.services.log.records import LogBatch, NewEvent, apply_changes
 
 __all__ = ("Sequencer",)
 
@@ -42,7 +42,7 @@ class Sequencer:
         forgotten: The number of ids that `ids_max` has pushed out of the window.
     """
 
-    def __init__(self, epoch: int, tip: EventBatch, state: dict[str, bytes], ids_max: int) -> None:
+    def __init__(self, epoch: int, tip: LogBatch, state: dict[str, bytes], ids_max: int) -> None:
         self._epoch = epoch
         self.tip = tip
         self.state = state
@@ -114,7 +114,7 @@ class Sequencer:
         apply_changes(self.state, changes)
         self._changes.update(changes)
 
-    def cut(self, wall: float) -> EventBatch:
+    def cut(self, wall: float) -> LogBatch:
         """Close and return the next batch, which may be empty."""
         tip = self.tip
         if self._new_ids:
@@ -128,8 +128,8 @@ class Sequencer:
         last = tip.last + sum([len(each) for _, each in self._events])
         # The fields `index`, `epoch`, `last`, `time` and `total_bytes`.
         header = (tip.index + 1, self._epoch, last, max(wall, tip.time), tip.total_bytes + len(events))
-        self.tip, self._events, self._changes, self._new_ids = EventBatch(*header), [], {}, {}
-        return EventBatch(*header, events, changes)
+        self.tip, self._events, self._changes, self._new_ids = LogBatch(*header), [], {}, {}
+        return LogBatch(*header, events, changes)
 
     def _expire(self, wall: float, window_s: float) -> None:
         """Forget the ids of the oldest batches that have left the dedup window, or that exceed `ids_max`."""

@@ -18,7 +18,7 @@ import msgspec
 from fdn.errors import Corrupt, Error, NotLeader, Overloaded, Unreachable, may_have_run
 from fdn.services.log.disk import StreamDisk, damage_for_caller
 from fdn.services.log.messages import Submission
-from fdn.services.log.records import EventBatch, EventPage, events_of, overlap
+from fdn.services.log.records import EventPage, LogBatch, events_of, overlap
 from fdn.services.log.replication import LogReplica
 from fdn.services.log.reply_cache import LogReplyCache
 from fdn.services.log.settings import StreamingSettings
@@ -70,7 +70,7 @@ class StreamLeader:
     def __init__(
         self,
         replica: LogReplica,
-        loaded: tuple[EventBatch, EventBatch, dict[str, bytes]],
+        loaded: tuple[LogBatch, LogBatch, dict[str, bytes]],
         disk: StreamDisk,
         settings: StreamingSettings,
         wall: Callable[[], float],
@@ -86,7 +86,7 @@ class StreamLeader:
         self.state: Mapping[str, bytes] = state
         self.last, self._total_bytes = tip.last, tip.total_bytes
         self.is_ready = self.ended = False
-        self.on_commit: list[Callable[[EventBatch], None]] = []
+        self.on_commit: list[Callable[[LogBatch], None]] = []
         self.on_end: dict[Callable[[], None], None] = {}
         self._disk = disk
         self._settings = settings
@@ -99,9 +99,9 @@ class StreamLeader:
         self._refusal = ""
         self._warns_at = 1  # the number of forgotten ids at which the next warning is logged
         self._readers: set[asyncio.Future[None]] = set()
-        self._recent: list[tuple[int, EventBatch]] = []  # committed batches, each with its first sequence
+        self._recent: list[tuple[int, LogBatch]] = []  # committed batches, each with its first sequence
         self._next = _Waiters()
-        self._in_flight: tuple[EventBatch, _Waiters] | None = None
+        self._in_flight: tuple[LogBatch, _Waiters] | None = None
         self._append()
 
     @property
@@ -234,7 +234,7 @@ class StreamLeader:
             _wake(waiters.writers)
         self._flush()
 
-    def on_swept(self, base: EventBatch) -> None:
+    def on_swept(self, base: LogBatch) -> None:
         """Record the new `base` after retention has removed batches, and release the cached batches."""
         self.base, self._recent = base, []
 
@@ -249,7 +249,7 @@ class StreamLeader:
         for callback in self.on_end:
             self._loop.call_soon(callback)
 
-    def _on_events(self, batch: EventBatch) -> None:
+    def _on_events(self, batch: LogBatch) -> None:
         recent = self._recent
         recent.append((self.last + 1, batch))
         while len(recent) > _RECENT_MAX or batch.total_bytes - recent[0][1].total_bytes > _RECENT_BYTES_MAX:
@@ -259,7 +259,7 @@ class StreamLeader:
         for callback in self.on_commit:
             self._loop.call_soon(callback, batch)
 
-    async def _read_disk(self, start: int, since: float, limit: int) -> tuple[int, int, list[EventBatch]]:
+    async def _read_disk(self, start: int, since: float, limit: int) -> tuple[int, int, list[LogBatch]]:
         """Read from the store. Damage ends this leadership, and the reader's node then retries at the next leader."""
         try:
             return await self._disk.run(self._disk.store.read, self.uid, start, since, limit, self.replica.commit)

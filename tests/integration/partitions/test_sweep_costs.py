@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from fdn.services.log import batch_table
-from fdn.services.log.records import EventBatch, LogMetadata
+from fdn.services.log.records import LogBatch, LogMetadata
 from fdn.services.log.replication import LogWrite
 from fdn.services.partitions.store import PartitionStore
 
@@ -27,7 +27,7 @@ def test_large_batches_are_read_once_and_give_their_pages_to_the_rows(
         for index, (key, value) in enumerate(rows.items(), 1):
             changes = msgspec.msgpack.encode({key: value})
             total_bytes += len(changes) + batch_table.ROW_BYTES
-            store.write([LogWrite("u", batches=[EventBatch(index, 1, 0, 1.0, total_bytes, b"", changes)])])
+            store.write([LogWrite("u", batches=[LogBatch(index, 1, 0, 1.0, total_bytes, b"", changes)])])
         reads, verified = [], batch_table.verified_changes
         monkeypatch.setattr(batch_table, "verified_changes", lambda *row: reads.append(row[0].index) or verified(*row))
 

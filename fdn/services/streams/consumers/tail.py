@@ -8,7 +8,7 @@ import itertools
 from typing import TYPE_CHECKING, Final
 
 from fdn.messages.subject_matching import PatternTrie
-from fdn.services.log.records import EventBatch, events_of
+from fdn.services.log.records import LogBatch, events_of
 
 if TYPE_CHECKING:
     from fdn.services.streams.consumers.group_coordinator import GroupCoordinator
@@ -51,7 +51,7 @@ class StreamTail:
             self._saving.cancel()
             self._saving = None
 
-    def on_commit(self, batch: EventBatch) -> None:
+    def on_commit(self, batch: LogBatch) -> None:
         """Wake the groups whose pattern may match an event of the batch."""
         coordinators = self._coordinators.keys()
         # A stopped group scans nothing, so only the index moves its cursor over the events of other subjects.

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from fdn.services.log.catalog import LogCatalog
 from fdn.services.log.forks import last_leadership, with_history, write_back_record
 from fdn.services.log.messages import Replicate, SealedLog
-from fdn.services.log.records import EventBatch, LogMetadata, LogMetadataHistory
+from fdn.services.log.records import LogBatch, LogMetadata, LogMetadataHistory
 from fdn.services.log.replication import LogReplica
 
 
@@ -95,7 +95,7 @@ def test_the_only_copy_keeps_its_history(has_copy):
 
 def test_a_copy_ignores_the_same_epoch_of_another_history():
     follower = LogReplica(host := Mock(), "a", 7, TWIN, {0: 0}, 0)
-    follower.on_message(Replicate("s", "u", 2, "b", 1, (0, 0), 0, [EventBatch(1, 2)], boot=RESTORED.boot), 0.0)
+    follower.on_message(Replicate("s", "u", 2, "b", 1, (0, 0), 0, [LogBatch(1, 2)], boot=RESTORED.boot), 0.0)
     sealer = LogReplica(host, "a", 7, sealing(RESTORED), {0: 0}, 0)
     for sender, row in (("b", RESTORED), ("c", TWIN)):
         sealer.on_message(SealedLog("s", "u", 3, sender, (2, 9), 8, follows=last_leadership(row)), 0.0)

@@ -2,7 +2,7 @@ import msgspec
 import pytest
 
 from fdn.services.log import messages
-from fdn.services.log.records import EventBatch, LogMetadata
+from fdn.services.log.records import LogBatch, LogMetadata
 
 HEAD = ["s", "u", 2, "n/1"]
 NIL = msgspec.Raw(b"\xc0")
@@ -14,7 +14,7 @@ NIL = msgspec.Raw(b"\xc0")
         (messages.SealLog(*HEAD, LogMetadata("s", epoch=2)), [1, *HEAD, {"name": "s", "epoch": 2}, True]),
         (messages.SealedLog(*HEAD, end=(1, 9), boot=7), [2, *HEAD, [1, 9], 7, 0, False, None, 0]),
         (
-            messages.Replicate(*HEAD, round=5, after=(1, 9), commit=8, batches=[EventBatch(index=10, epoch=2, last=4)]),
+            messages.Replicate(*HEAD, round=5, after=(1, 9), commit=8, batches=[LogBatch(index=10, epoch=2, last=4)]),
             [3, *HEAD, 5, [1, 9], 8, [[10, 2, 4, 0.0, 0, b"", b""]], None, None, 0],
         ),
         (messages.Replicated(*HEAD, round=5, version=3, ends={2: 10}), [4, *HEAD, 5, 3, {2: 10}, 0]),

@@ -7,7 +7,7 @@ import pytest
 from fdn.consensus.storage.rollback_mark import Trust
 from fdn.services.log.messages import Replicate, Replicated, SealedLog, SealLog
 from fdn.services.log.placement import ReplicaHealth
-from fdn.services.log.records import EventBatch, LogMetadata
+from fdn.services.log.records import LogBatch, LogMetadata
 from fdn.services.log.replication import LogReplica
 
 ROW = LogMetadata("s", "u", 1, epoch=3, copies=("a", "b", "c"))
@@ -17,7 +17,7 @@ def test_a_copy_reports_its_seal_after_the_sync_and_refuses_the_former_leader():
     copy = LogReplica(host := Mock(), "a", 7, ROW, {0: 0, 3: 5}, 0)
     copy.on_metadata(sealed := ROW.next_version(epoch=4))
     copy.on_message(SealLog("s", "u", 4, "b", sealed), 0.0)
-    copy.on_message(Replicate("s", "u", 3, "c", 1, (3, 5), 5, [EventBatch(6, 3)]), 0.0)
+    copy.on_message(Replicate("s", "u", 3, "c", 1, (3, 5), 5, [LogBatch(6, 3)]), 0.0)
     assert (copy.last, host.send.called) == (5, False)
     copy.on_synced()
     host.send.assert_called_once_with("b", SealedLog("s", "u", 4, "a", (3, 5), 7))
@@ -66,7 +66,7 @@ def test_a_seal_that_needs_a_restarted_copy_waits_longer_for_a_fit_copy(last, at
 def test_batches_of_an_earlier_epoch_commit_only_with_one_of_this_epoch():
     copy = LogReplica(Mock(), "a", 7, ROW, {0: 0, 1: 5}, 0)
     copy.on_metadata(ROW.next_version(leader="a", boot=7, sealed=5))
-    copy.append(EventBatch(6, 3), 0.0)
+    copy.append(LogBatch(6, 3), 0.0)
     copy.on_synced()
     copy.on_synced()
     copy.tick(ReplicaHealth(up=frozenset("ab")), 0.0)
@@ -97,5 +97,5 @@ def test_a_leader_knows_the_epoch_of_a_batch_that_it_fetched_before_a_sweep():
     copy.tick(ReplicaHealth(up=frozenset("ab")), 0.0)
     copy.on_message(Replicated("s", "u", 3, "b", 1, 2, {1: 5}), 0.0)
     copy.on_trimmed(8)
-    copy.on_fetched("b", 2, None, [EventBatch(6, 2)], 0.0)
+    copy.on_fetched("b", 2, None, [LogBatch(6, 2)], 0.0)
     assert host.send.call_args.args[1].after == (1, 5)

@@ -10,13 +10,13 @@ import pytest
 
 from fdn.consensus.storage.database import is_damage
 from fdn.errors import ConfigError, Corrupt
-from fdn.services.log.records import FOLDED, EventBatch, LogMetadata, StreamPolicy
+from fdn.services.log.records import FOLDED, LogBatch, LogMetadata, StreamPolicy
 from fdn.services.log.replication import LogWrite
 from fdn.services.log.store import StreamStore
 
 ROW = LogMetadata("s", "u", 1, copies=("n/1",))
 BATCHES = [
-    EventBatch(
+    LogBatch(
         it, 1 + it // 4, 10 * it, float(it), 100 * it, bytes(100), msgspec.msgpack.encode({str(it % 2): b"%d" % it})
     )
     for it in range(1, 7)
@@ -59,7 +59,7 @@ def test_retention_removes_committed_batches_and_keeps_the_state(store, policy, 
 def test_a_torn_write_costs_only_its_own_transaction(store, tmp_path):
     wal = tmp_path / "streams.db-wal"
     synced = wal.stat().st_size
-    store.write([LogWrite("u", [EventBatch(6, 3, events=bytes(20_000))], truncates=True)])
+    store.write([LogWrite("u", [LogBatch(6, 3, events=bytes(20_000))], truncates=True)])
     data = wal.read_bytes()
     for number, torn in enumerate((data[:-1], data[: synced + 5000], data[:-9000] + b"x" * 512 + data[-8488:], data)):
         (tmp_path / f"{number}.db-wal").write_bytes(torn)
@@ -124,12 +124,12 @@ def test_values_without_checksums_are_no_damage(store, is_disk_full, monkeypatch
         db.execute("INSERT OR REPLACE INTO streams VALUES (?, ?)", ("s", encode(ROW.next_version(epoch=2))))
         db.execute("INSERT INTO batches VALUES (?, ?, ?, ?, ?, ?, ?, ?)", (2**40 + 7, 2, 60, 7.0, 600, crc, b"", b""))
         db.execute("REPLACE INTO state VALUES (1, 'group', x'01')")
-        db.execute("UPDATE logs SET base = ?, applied = 5", (encode(EventBatch()),))
+        db.execute("UPDATE logs SET base = ?, applied = 5", (encode(LogBatch()),))
         db.execute("UPDATE facts SET value = 3 WHERE name = 'serial'")
     for _ in range(2):
         with opened(store.path) as again:
             assert (again.trust, again.scrub(True), again.load("u")[2]["group"]) == (0, False, b"\x01")
-            assert again.fetch("u", 0)[1] == [*BATCHES, EventBatch(7, 2, 60, 7.0, 600)]
+            assert again.fetch("u", 0)[1] == [*BATCHES, LogBatch(7, 2, 60, 7.0, 600)]
     with contextlib.closing(sqlite3.connect(store.path)) as db, db:
         assert ("crc" in msgspec.msgpack.decode(*db.execute("SELECT row FROM streams").fetchone())) != is_disk_full
     with opened(store.path) as again:
@@ -141,14 +141,14 @@ def test_values_without_checksums_are_no_damage(store, is_disk_full, monkeypatch
 
 def test_the_write_ahead_log_gives_back_the_space_of_a_burst(store):
     wal = store.path.with_name(f"{store.path.name}-wal")
-    store.write([LogWrite("u", [EventBatch(7, 2, 70, 7.0, 8_000_000, bytes(8_000_000))])])
+    store.write([LogWrite("u", [LogBatch(7, 2, 70, 7.0, 8_000_000, bytes(8_000_000))])])
     assert wal.stat().st_size > 8_000_000
-    store.write([LogWrite("u", [EventBatch(8, 2, 80, 8.0, 8_000_001, b"x")])])
+    store.write([LogWrite("u", [LogBatch(8, 2, 80, 8.0, 8_000_001, b"x")])])
     assert wal.stat().st_size == 4_096_000
 
 
 def test_the_file_gives_back_the_space_of_removed_batches(store):
-    large = [EventBatch(it, 2, 10 * it, float(it), 100_000 * it, bytes(100_000)) for it in range(7, 37)]
+    large = [LogBatch(it, 2, 10 * it, float(it), 100_000 * it, bytes(100_000)) for it in range(7, 37)]
     store.write([LogWrite("u", large)])
     store.checkpoint()
     assert store.path.stat().st_size > 3_000_000
@@ -159,7 +159,7 @@ def test_the_file_gives_back_the_space_of_removed_batches(store):
 
 def test_a_file_on_a_nearly_full_disk_shrinks_without_more_space(store, monkeypatch):
     for it in range(7, 307):
-        store.write([LogWrite("u", [EventBatch(it, 2, 10 * it, float(it), 100_000 * it, bytes(100_000))])])
+        store.write([LogWrite("u", [LogBatch(it, 2, 10 * it, float(it), 100_000 * it, bytes(100_000))])])
     store.sweep([(ROW.next_version(policy=StreamPolicy(events_max=1000)), 306)], 400.0)
     store.checkpoint()
     monkeypatch.setattr(store, "_disk_free_bytes", lambda: 8_000_000)

@@ -1,7 +1,7 @@
 import msgspec
 
 from fdn.services.log.messages import Submission
-from fdn.services.log.records import EventBatch, NewEvent, events_of
+from fdn.services.log.records import LogBatch, NewEvent, events_of
 from fdn.services.streams.sequencer import Sequencer
 
 
@@ -10,7 +10,7 @@ def submission(number, *ids, boot=1):
 
 
 def test_a_new_leader_detects_duplicates_regardless_of_its_clock():
-    first = Sequencer(1, EventBatch(), {}, 10)
+    first = Sequencer(1, LogBatch(), {}, 10)
     assert first.submit("n1", submission(1, "a", "a", ""), 100.0, 5.0) == [1]
     assert [(event.sequence, event.id) for event in events_of(first.cut(100.0))] == [(1, "a"), (2, "")]
     second = Sequencer(2, first.tip, first.state, 10)
@@ -21,7 +21,7 @@ def test_a_new_leader_detects_duplicates_regardless_of_its_clock():
 
 
 def test_ids_and_publishers_are_bounded():
-    sequencer = Sequencer(1, EventBatch(), {}, 9)
+    sequencer = Sequencer(1, LogBatch(), {}, 9)
     for number in range(4200):
         sequencer.submit("n1", submission(1, str(number), boot=number), 0.0, 5.0)
         sequencer.cut(0.0)
@@ -29,7 +29,7 @@ def test_ids_and_publishers_are_bounded():
 
 
 def test_a_new_leader_knows_the_subject_of_an_id_unless_an_older_version_stored_it():
-    first = Sequencer(1, EventBatch(), {}, 10)
+    first = Sequencer(1, LogBatch(), {}, 10)
     first.submit("n1", submission(1, "a", "b"), 0.0, 5.0)
     first.cut(0.0)
     key = min(first.state)
