@@ -22,19 +22,21 @@ from tools.sim.cluster import command as cluster
 from tools.sim.cost import command as cost
 from tools.sim.healing import command as healing
 from tools.sim.options import command as options_command
+from tools.sim.readers import command as readers
 from tools.sim.scenarios import SCENARIOS, STUDIES
 from tools.sim.study import Study, StudyRequest
 
 __all__ = ("play",)
 
 _SEEDS_PER_JOB: Final = 10
-_WHOLE: Final = {"cluster": cluster.main, "cost": cost.main, "healing": healing.main}
+_WHOLE: Final = {"cluster": cluster.main, "cost": cost.main, "healing": healing.main, "readers": readers.play}
 _MUTANTS: Final = "`mutants` instead of a scenario plants each bug of tests/mutants, and checks that its drill fails."
 _REAL: Final = (
     "`options` compares tasks with a model of their options. "
     "`raft-real` is no simulation: it kills, stops and cuts off real nodes while clients use their store; `lines-real` "
     "does so while they use locks and all that is like them, registers and what converges. `values` sends values of "
-    "generated types through each carrier, a real gateway, a real Node.js process and storage."
+    "generated types through each carrier, a real gateway, a real Node.js process and storage. `readers` runs "
+    "generated reader programs on events, durable groups and job queues."
 )
 
 
