@@ -384,7 +384,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             from fdn.client.typed import decoding
 
             decode = decoding(bound.decode)
-            ordered_by = bound.key_of(ordered_by, pattern, self._warnings.warn)
+            ordered_by = bound.key_of(ordered_by, pattern)
         notify: Callable[[], object] = bool
         if on_gap is not None:
             from fdn.client.gap_notices import GapNotices
@@ -397,7 +397,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         )
         live = self._SUBSCRIPTION(self, inbox, decode)
         if handler is not None:
-            live._consume(bound or handler, retries, concurrency, event_key(ordered_by, pattern, self._warnings.warn))
+            live._consume(bound or handler, retries, concurrency, event_key(ordered_by))
         return live
 
     async def drain(self) -> None:

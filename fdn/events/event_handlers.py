@@ -21,7 +21,6 @@ from fdn.scopes.context import Context, Scope, get_scope
 from fdn.transports.parcel import Body
 from fdn.values import annotations
 from fdn.values.imported_modules import after_autoreload
-from fdn.warnings.kinds import Warn
 
 __all__ = ("AnnotatedHandler", "annotated_handler", "context_of")
 
@@ -60,11 +59,11 @@ class AnnotatedHandler:
         context = context_of(self._receiver(), event.origin, event.subject, event.attempt, **fields)
         return self._function(*arguments, **{signature.context_name: context})
 
-    def key_of(self, ordered_by: OrderedBy | None, pattern: str, warn: Warn) -> OrderedBy | None:
+    def key_of(self, ordered_by: OrderedBy | None, pattern: str) -> OrderedBy | None:
         """Return `ordered_by` as a function of the event. The given one describes the handler's own arguments."""
         if ordered_by is None:
             return None
-        signature, key_of = self.signature, key_function(ordered_by, self.signature, pattern, warn)
+        signature, key_of = self.signature, key_function(ordered_by, self.signature, pattern)
         if signature.event_class is None:
             return lambda event: key_of(*event.payload)
         return lambda event: key_of(signature.as_annotated(event))

@@ -12,7 +12,6 @@ from fdn.values.durations import Duration
 
 if TYPE_CHECKING:
     from fdn.messages.binding import Signature
-    from fdn.warnings.kinds import Warn
 
 __all__ = (
     "OrderedBy",
@@ -92,20 +91,16 @@ def has_annotations(handler: Any) -> bool:
         return False
 
 
-def field_of(name: str, pattern: str, warn: "Warn", payload: object = None) -> Hashable:
+def field_of(name: str, payload: object = None) -> Hashable:
     """Return the key of a payload under `ordered_by=name`. Maps without that field share one key."""
-    if isinstance(payload, Mapping) and name not in payload:
-        from fdn.warnings.messages import ORDER_FIELD_MISSING  # here, so that a client's import stays light
-
-        warn(ORDER_FIELD_MISSING, f"the subscription to {pattern}", f"events without {name!r} run one at a time")
     key: Hashable = _comparable(payload.get(name)) if isinstance(payload, Mapping) else getattr(payload, name)
     return key
 
 
-def event_key(ordered_by: OrderedBy | None, pattern: str, warn: "Warn") -> Callable[[Any], Hashable] | None:
+def event_key(ordered_by: OrderedBy | None) -> Callable[[Any], Hashable] | None:
     """Return `ordered_by` as a function of an event."""
     if isinstance(ordered_by, str):
-        return lambda event: field_of(ordered_by, pattern, warn, event.payload)
+        return lambda event: field_of(ordered_by, event.payload)
     return ordered_by
 
 
@@ -119,13 +114,13 @@ def _comparable(key: Hashable) -> Hashable:
     return plain
 
 
-def key_function(ordered_by: OrderedBy, signature: "Signature", pattern: str, warn: "Warn") -> Callable[..., Hashable]:
+def key_function(ordered_by: OrderedBy, signature: "Signature", pattern: str) -> Callable[..., Hashable]:
     """Return the function that finds an event's key in its handler's arguments, or raise `ConfigError`."""
     if not isinstance(ordered_by, str):
         return ordered_by
     name = ordered_by
     if signature.event_class is not None:
-        return lambda event: field_of(name, pattern, warn, event.payload)
+        return lambda event: field_of(name, event.payload)
     if len(signature.names) > 1:
         if name not in signature.names:
             raise ConfigError(
@@ -133,4 +128,4 @@ def key_function(ordered_by: OrderedBy, signature: "Signature", pattern: str, wa
                 hint="name one of its parameters, or give a function of them",
             )
         return lambda *arguments: _comparable(arguments[signature.names.index(name)])
-    return functools.partial(field_of, name, pattern, warn)
+    return functools.partial(field_of, name)

@@ -178,8 +178,7 @@ class HandledSubscription(Subscription[Any]):
         self._retries = retries
         if not self._is_inline and not is_coroutine and intercept is None:
             self._intercept = _call  # a plain function runs on a worker, which awaits a coroutine
-        warn = self._warnings.warn
-        self._key_of = None if ordered_by is None else key_function(ordered_by, self._signature, pattern, warn)
+        self._key_of = None if ordered_by is None else key_function(ordered_by, self._signature, pattern)
         # Holds events back while their key is busy. None without `ordered_by`, or with one worker, which keeps the
         # order anyway.
         self._order: KeyOrder[_EventJob] | None = None

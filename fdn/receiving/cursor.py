@@ -85,6 +85,11 @@ async def _let_tasks_enter(front: EventSource[Any], request: _Request) -> None:
 async def _check_previous(front: EventSource[Any], request: _Request) -> None:
     """Raise `BadRequest` unless the program has entered or marked the previous event."""
     await _let_tasks_enter(front, request)
+    _refuse_untouched(front, request)
+    request.deliveries = ()
+
+
+def _refuse_untouched(front: EventSource[Any], request: _Request) -> None:
     if untouched := request.untouched():
         error = untouched_error(f"the subscription to {front.pattern}")
         for delivery in untouched:
@@ -92,7 +97,6 @@ async def _check_previous(front: EventSource[Any], request: _Request) -> None:
                 delivery.settle(Outcome.FAILED, error)
             delivery.was_refused = True
         raise error
-    request.deliveries = ()
 
 
 def untouched_error(place: str) -> BadRequest:
@@ -193,9 +197,8 @@ class Cursor(Generic[T]):
         self._leave(self._request)
         if last is not None and last.is_of_loop:
             self._leave(last)
-        elif last is not None and last.untouched():
-            self._request = None
-            raise untouched_error(f"the subscription to {self._front.pattern}")
+        elif last is not None:
+            _refuse_untouched(self._front, last)
         self._request = _begin(self._front, True, ())
         return self
 

@@ -335,11 +335,11 @@ class Node(BlockingNodeVerbs):
         valid_retries(retries or 0, handler)
         if bound is not None:
             options["payload"] = None
-            ordered_by = bound.key_of(ordered_by, pattern, node._warnings.warn)
+            ordered_by = bound.key_of(ordered_by, pattern)
         inner = self._do(lambda: node.subscribe(pattern, timeout=timeout, latest=latest, **options))
         live = NodeSubscription[T](self, inner)
         if handler is not None:
-            live._consume(bound or handler, retries, concurrency, event_key(ordered_by, pattern, node._warnings.warn))
+            live._consume(bound or handler, retries, concurrency, event_key(ordered_by))
         return live
 
     def serve(

@@ -16,7 +16,6 @@ __all__ = (
     "MESSAGE_OPTION_IGNORED",
     "MQTT_WILDCARD",
     "OLD_HANDLER_RUNS",
-    "ORDER_FIELD_MISSING",
     "POLICY_VARIES",
     "PUBLISHED_WHILE_CUT_OFF",
     "RATE_MAX_EXCEEDED",
@@ -94,11 +93,6 @@ PUBLISHED_WHILE_CUT_OFF: Final = WarningKind(
     harm="A client publishes through a node that has lost its majority, or at least half of the members. "
     "Subscribers on the lost members miss the event, and the client stays at that node.",
     remedy="store the subject in a durable stream, or connect the client to another node",
-)
-ORDER_FIELD_MISSING: Final = WarningKind(
-    id="order_field_missing",
-    harm="Events lack the field of `ordered_by`, so they run one at a time.",
-    remedy="correct ordered_by=, or pass a function",
 )
 MQTT_WILDCARD: Final = WarningKind(
     id="mqtt_wildcard",

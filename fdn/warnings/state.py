@@ -17,7 +17,6 @@ __all__ = (
     "GROUP_SPLITS_EVENTS",
     "JOBLIB_IGNORES_THREADS",
     "KEY_FIELD_RENAMED",
-    "KEY_SPANS_STREAMS",
     "MAP_IGNORES_OPTIONS",
     "OUTBOX_NAME_SHARED",
     "PUT_WITHOUT_VALUE",
@@ -53,11 +52,6 @@ GROUP_SKIPS_EVENTS: Final = WarningKind(
     "the new pattern. Or it gets a wider pattern in a rollout, and has passed events of the added subjects.",
     remedy="narrow a pattern when the group has no lag, and widen it before the rollout; "
     "`fdn stream replay` reads the skipped events",
-)
-KEY_SPANS_STREAMS: Final = WarningKind(
-    id="key_spans_streams",
-    harm="A durable group gets events with one key from two streams. It keeps a key's order only within each stream.",
-    remedy="store all subjects of one key in one stream",
 )
 UPDATE_DROPS_EXPIRY: Final = WarningKind(
     id="update_drops_expiry",

@@ -14,23 +14,6 @@ def warned(caplog) -> list[str]:
     return re.findall(r"\[fdn warning (\w+)\]", caplog.text)
 
 
-@pytest.mark.parametrize("is_client", [False, True])
-@pytest.mark.parametrize(("field", "expected"), [("custmer", ["order_field_missing"]), ("customer", [])])
-@virtual
-async def test_a_misspelt_order_field_warns(is_client, field, expected, caplog):
-    handled = []
-
-    async def handle(event) -> None:
-        handled.append(event)
-
-    async with Cluster(1) as cluster, cluster.client() as client:
-        await (client if is_client else cluster[0]).subscribe("orders", handle, concurrency=4, ordered_by=field)
-        for customer in ("ann", None):
-            await cluster[0].publish("orders", {"customer": customer})
-        await cluster.advance(1)
-    assert (len(handled), warned(caplog)) == (2, expected)
-
-
 @pytest.mark.parametrize(("how", "expected"), [("service", ["delay_unconfirmed"]), ("awaited", []), ("task", [])])
 @virtual
 async def test_a_delay_whose_commit_no_code_awaits_warns(how, expected, caplog):

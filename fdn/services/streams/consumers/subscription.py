@@ -56,7 +56,6 @@ from fdn.services.streams.consumers.requests import (
     JoinGroup,
     SettleEvents,
 )
-from fdn.services.streams.consumers.spanning_keys import SpanningKeyDetector
 from fdn.system_requests.typed import Port
 from fdn.values.durations import NO_LIMIT_S
 from fdn.values.exception_reports import release_frames
@@ -145,7 +144,6 @@ class DurableSubscription(OnLoop[DurableEvent[T]]):
         self._ended = asyncio.Event()
         # Detects a long handler run for which the group's other events wait.
         self._holdups = ConsumerHoldups(access, self.durable, self._feeds.keys)
-        self._keys = SpanningKeyDetector(access.warnings, options)
         self._may_watch = handler is not None and may_list_groups
 
     def __repr__(self) -> str:
@@ -397,8 +395,6 @@ class DurableSubscription(OnLoop[DurableEvent[T]]):
         """Queue the runs of one pull, and schedule the return of those that do not start in time."""
         self._unstarted += sum(len(run.events) for run in runs)
         self._runs += runs
-        if len(self._feeds) > 1:
-            self._keys.examine(runs)
         self._wake_idle(len(runs))
         if self._may_watch and not self._holdups.is_watching and not self.closed:
             self._holdups.is_watching = True

@@ -99,13 +99,12 @@ async def test_a_further_next_is_refused_without_effect_and_cannot_spin(side, ki
         await asyncio.wait_for(anext(events), 5)
         with pytest.raises(fdn.BadRequest, match=r"`with`.*`batches` or `acquire`"):
             await asyncio.wait_for(anext(events), 5)
-        with pytest.raises(fdn.BadRequest, match="neither entered nor marked"):
-            aiter(events)
         events.mark_handled()
         assert (await anext(events)).payload == 1
-        for _ in range(2):
-            with pytest.raises(fdn.BadRequest):
-                await events.next(5)
+        with pytest.raises(fdn.BadRequest):
+            await events.next(5)
+        with pytest.raises(fdn.BadRequest):
+            aiter(events)
         again = await events.next(5)
         assert (again.payload, again.attempt) == (1, 2)
         assert await rest() == [1, 2]

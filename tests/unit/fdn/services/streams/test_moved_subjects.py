@@ -119,18 +119,6 @@ async def test_an_existing_group_reads_a_later_stream_from_its_own_start(since):
         assert await received(node, "shop.>", since=since) == []
 
 
-@pytest.mark.parametrize(("second_key", "warns"), [("k", True), ("other", False)])
-@virtual
-async def test_a_group_warns_of_one_key_in_two_streams(second_key, warns, caplog):
-    async with Cluster(1) as cluster:
-        node = cluster[0]
-        for name, key in (("created", "k"), ("paid", second_key)):
-            await node.streams.create(name, f"shop.{name}")
-            await node.publish(f"shop.{name}", name, key=key)
-        await received(node, "shop.>")
-        assert ("key_spans_streams" in caplog.text) == warns
-
-
 @virtual
 async def test_a_stream_warns_of_a_foreign_wildcard(caplog):
     async with Cluster(1) as cluster:
