@@ -102,7 +102,7 @@ async def events(cluster, client, size):
             for node in cluster:
                 for _ in range(count):
                     await node.publish("news", typed(size), **options)
-        return [(await news.next(5)).payload for _ in range(4 * count)]
+        return [event.payload for event in [await news.acquire(5) for _ in range(4 * count)]]
 
 
 @exit_of()

@@ -30,7 +30,6 @@ STAYING: Final = {
         "services/federation/event_forwarder:_run",
     ),
     "These run a user's handler again, or restart a process or a task, after any exception.": (
-        "client/event_reader:_run_series",
         "handlers/handler_retries:run_with_retries",
         "hosting/processes/node_supervisor:_supervise_worker",
         "services/config/part:_supervise",

@@ -24,15 +24,6 @@ def test_blocking_nodes_and_clients_are_warned(node, caplog):
     node.publish("s.paid", 1, id="7")
     with fdn.sync.Client(node.endpoint, strict=True) as client:
         for number, face in enumerate((node, client), 1):
-            with face.subscribe("s.>", durable=f"g{number}") as events:
-                next(iter(events))
-                iter(events)
-                assert caplog.text.count("[fdn warning loop_acknowledges]") == number
-                try:
-                    raise ConnectionError("the handling has failed")
-                except ConnectionError:
-                    with pytest.raises(fdn.BadRequest, match="loop_acknowledges"):
-                        iter(events)
             with pytest.raises(fdn.Conflict, match="event_id_reused"):
                 face.publish("s.shipped", 1, id="7")
             face.kv.put("k", "1", ttl="1h")

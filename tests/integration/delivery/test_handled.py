@@ -29,18 +29,23 @@ def publish(node, count):
 
 
 def take(events, count):
-    return sorted((event.payload, event.attempt) for event in (events.next(30) for _ in range(count)))
+    taken = []
+    for _ in range(count):
+        with events.next(30) as event:
+            taken.append((event.payload, event.attempt))
+    return sorted(taken)
 
 
 @pytest.mark.parametrize("fails", [False, True])
 def test_a_closed_iterator_gives_back_what_it_has_not_handled(node, subscriber, fails):
     with contextlib.suppress(ValueError), subscriber.subscribe("bill", queue="g") as events:
         publish(node, 4)
-        assert take(events, 2) == [(0, 1), (1, 1)]
+        assert take(events, 1) == [(0, 1)]
+        assert events.next(30).payload == 1
         successor = node.subscribe("bill", queue="g")
         if fails:
             raise ValueError
-    assert take(successor, 2 + fails) == [(1, 2), (2, 2), (3, 2)][not fails :]
+    assert take(successor, 3) == [(1, 2), (2, 2), (3, 2)]
 
 
 def test_a_blocking_handler_is_retried(node, subscriber):

@@ -67,16 +67,6 @@ async def joblib_ignores_threads(face, cluster):
         await asyncio.to_thread(backend.start_call)
 
 
-async def loop_acknowledges(face, cluster):
-    for subject, options in (("jobs", {"queue": "workers"}), ("orders.new", {"durable": "workers"})):
-        async with await face.subscribe(subject, **options) as events:
-            for number in range(2):
-                await cluster[0].publish(subject, number, delivery="at_least_once" if "queue" in options else None)
-                async for _ in events:
-                    events.mark_handled()
-                    break
-
-
 async def map_ignores_options(face, cluster):
     assert [it async for it in cluster[0].map("take", [None])] == [None]
 
@@ -132,16 +122,8 @@ async def test_the_nearest_correct_program_is_left_alone(kind, is_client, caplog
 @virtual
 async def test_strict_only_warns_of_a_use_that_may_be_harmless(caplog):
     async with Cluster(1, app=app, strict=True) as cluster:
-        for face in (cluster[0], cluster.client()):
-            for subject, options in (("jobs", {"queue": "a"}), ("orders.new", {"durable": f"g{id(face)}"})):
-                async with await face.subscribe(subject, **options) as events:
-                    for number in range(2):
-                        await face.publish(subject, number, delivery="at_least_once" if "queue" in options else None)
-                        async for _ in events:
-                            break
         assert [it async for it in cluster[0].map("refresh", [1])] == [1]
-    for kind in ("loop_acknowledges", "map_ignores_options"):
-        assert f"[fdn warning {kind}]" in caplog.text
+    assert "[fdn warning map_ignores_options]" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -23,32 +23,6 @@ def warns(caplog, kind, strict=False):
     assert strict or f"[fdn warning {kind}]" in caplog.text
 
 
-@faces
-@modes
-@virtual
-async def test_a_new_loop_warns_that_it_acknowledges(is_client, strict, caplog):
-    async def first_of(events):
-        async for event in events:
-            return event.payload
-        return None
-
-    async with Cluster(1, strict=strict) as cluster:
-        face = cluster.client() if is_client else cluster[0]
-        await face.streams.create("s", "s.>")
-        for number in range(3):
-            await face.publish("s.a", number, key="k")
-        async with await face.subscribe("s.>", durable="g") as events:
-            await first_of(events)
-            events.mark_handled()
-            await first_of(events)
-            try:
-                raise ConnectionError("the handling of event 1 has failed")
-            except ConnectionError:
-                with warns(caplog, "loop_acknowledges", strict):
-                    assert await first_of(events) == 2
-            assert not strict or await first_of(events) == 1
-
-
 @pytest.mark.parametrize("path", ["node", "client", "client beside a subscriber"])
 @pytest.mark.parametrize("strict", ["", "node", "client"])
 @virtual

@@ -3,14 +3,12 @@
 import asyncio
 import contextlib
 import contextvars
-import functools
 import threading
 from collections.abc import AsyncIterator
 
 import pytest
 
 import fdn
-import fdn.sync
 from fdn.scopes.scope_blocks import warning_logs
 from fdn.testing import Cluster, virtual
 
@@ -72,37 +70,6 @@ async def test_an_acknowledged_cast_to_a_clients_service(sender, caplog):
             await cluster[sender].cast("mail", confirm=True)
 
 
-@STRICT
-@virtual
-async def test_a_new_loop_after_an_unhandled_event(strict, caplog):
-    async with Cluster(1, strict=strict) as cluster, cluster.client(strict=strict) as client:
-        for reader in (cluster[0], client):
-            async with await reader.subscribe("jobs", queue="workers") as events:
-                for delivery in ("at_most_once", "at_least_once", "at_least_once"):
-                    await cluster[0].publish("jobs", delivery=delivery)
-                await anext(aiter(events))
-                await anext(aiter(events))
-                events.mark_handled()
-                await anext(aiter(events))
-                try:
-                    raise ConnectionError("the handling has failed")
-                except ConnectionError:
-                    with reported(caplog, "loop_acknowledges", strict):
-                        aiter(events)
-                    aiter(events)
-                caplog.clear()
-
-
-def test_a_new_blocking_loop_after_an_unhandled_event(caplog):
-    with fdn.sync.Node(bind="tcp://127.0.0.1:0", stateless=True) as node, fdn.sync.Client(node.endpoint) as client:
-        for reader in (node, client):
-            with reader.subscribe("jobs", queue=f"group{id(reader)}") as events:
-                node.publish("jobs", delivery="at_least_once")
-                assert iter(events).next(10)
-                with reported(caplog, "loop_acknowledges"):
-                    iter(events)
-
-
 @virtual
 async def test_a_block_whose_steps_run_in_copies_of_the_context(caplog):
     def dependency():
@@ -136,42 +103,3 @@ async def test_a_client_publishes_through_a_node_that_is_cut_off(delivery, caplo
         await other.publish("a", delivery=delivery)
         with reported(caplog, "published_while_cut_off"):
             await alone.publish("a", "secret", delivery=delivery)
-
-
-GROUPS = pytest.mark.parametrize("group", ["queue", "durable"])
-
-
-@GROUPS
-@pytest.mark.parametrize("is_client", [False, True])
-@virtual
-async def test_a_close_acknowledges_the_event_at_which_a_loop_was_left_and_warns(group, is_client, caplog):
-    async with Cluster(1, strict=True) as cluster, cluster.client(strict=True) as client:
-        await client.streams.create("jobs", "durable")
-        subscribe = functools.partial((client if is_client else cluster[0]).subscribe, group, **{group: "workers"})
-        async with await subscribe() as events:
-            await cluster[0].publish(group, 1, delivery="at_least_once")
-            assert await events.next(5)
-        assert "loop_acknowledges" not in caplog.text
-        with reported(caplog, "loop_acknowledges"):
-            async with await subscribe() as events:
-                await cluster[0].publish(group, 2, delivery="at_least_once")
-                async for _ in events:
-                    break
-        async with await subscribe() as events:
-            assert await events.next(5) is None
-
-
-@GROUPS
-def test_a_blocking_close_warns_after_an_interrupted_loop(group, caplog, tmp_path):
-    with (
-        fdn.sync.Node(bind="tcp://127.0.0.1:0", data_dir=str(tmp_path)) as node,
-        fdn.sync.Client(node.endpoint) as client,
-    ):
-        if group == "durable":
-            node.streams.create("jobs", "jobs")
-        for reader in (node, client):
-            with reported(caplog, "loop_acknowledges"), reader.subscribe("jobs", **{group: f"g{id(reader)}"}) as events:
-                node.publish("jobs", delivery="at_least_once")
-                with contextlib.suppress(KeyboardInterrupt):
-                    for _ in events:
-                        raise KeyboardInterrupt
