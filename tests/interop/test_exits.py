@@ -18,6 +18,7 @@ from fdn.settings import DataSettings
 from fdn.testing import Cluster, until, virtual
 from fdn.values.type_notes import NOTES, may_have_notes
 from tests.doubles.plain_clients import omit_feature
+from tests.doubles.readers import next_handled
 from tests.interop.exits_app import CHUNKS, FILE, LOOKALIKE, SMALL, Shelf, app, cart, idle, plain, shown, typed
 
 SMALL_FRAMES = DataSettings(frame_bytes_max=1024 * 1024)
@@ -102,7 +103,7 @@ async def events(cluster, client, size):
             for node in cluster:
                 for _ in range(count):
                     await node.publish("news", typed(size), **options)
-        return [event.payload for event in [await news.acquire(5) for _ in range(4 * count)]]
+        return [(await next_handled(news, 5)).payload for _ in range(4 * count)]
 
 
 @exit_of()

@@ -15,6 +15,7 @@ from fdn.runtime.data.data_plane import NoTicket
 from fdn.settings import DataSettings
 from fdn.testing import Cluster, virtual
 from fdn.transports.wire.envelope import Envelope, Kind
+from tests.doubles.readers import next_handled
 
 STEP_S = 0.002
 
@@ -235,7 +236,7 @@ async def test_a_client_without_handover_gets_its_backlog_before_its_node_stops(
             await asyncio.sleep(0.001)
         await cluster[-1].flush()
         await cluster.stop("n1")
-        assert [(await events.next(1)).payload for _ in range(500)] == list(range(500))
+        assert [(await next_handled(events, 1)).payload for _ in range(500)] == list(range(500))
 
 
 @virtual

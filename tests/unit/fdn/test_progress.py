@@ -12,6 +12,7 @@ from fdn.settings import CallSettings, DataSettings, DeliverySettings, EventSett
 from fdn.testing import Cluster, until, virtual
 from fdn.values.progress import NO_REPORT
 from tests.doubles.plain_clients import omit_feature
+from tests.doubles.readers import next_handled
 
 DOCUMENT = bytes(500_000)
 SMALL_WINDOW = DataSettings(client_window_bytes=2_000_000)
@@ -192,7 +193,7 @@ async def test_a_client_that_iterates_slowly_shows_its_progress():
         events = await cluster.client().subscribe("work")
         sending = asyncio.create_task(send_all(cluster[0].publish, 2500, b"", **ACKNOWLEDGED))
         for number in range(2500):
-            assert (await events.next(1)).payload[0] == number
+            assert (await next_handled(events, 1)).payload[0] == number
             await asyncio.sleep(3 * (number < 20))
         await sending
 

@@ -13,10 +13,11 @@ from fdn.testing import Cluster, virtual
 
 @pytest.mark.long(keep_one_in=8)
 @pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize("marks", [False, True])
 @pytest.mark.parametrize("ending", ["block", "close"])
 @pytest.mark.parametrize("is_client", [False, True])
 @virtual
-async def test_a_reader_that_ends_without_an_exception_has_handled_its_last_event(is_client, ending, fails):
+async def test_a_reader_that_ends_has_handled_its_last_event_only_after_a_mark(is_client, ending, marks, fails):
     async with Cluster(2) as cluster:
         events = await (cluster.client(1) if is_client else cluster[1]).subscribe("payouts", queue="bank")
         await cluster[0].publish("payouts", 7, delivery="effectively_once", confirm=True)
@@ -25,10 +26,12 @@ async def test_a_reader_that_ends_without_an_exception_has_handled_its_last_even
         with contextlib.suppress(ValueError):
             async with events if ending == "block" else contextlib.aclosing(events):
                 await asyncio.wait_for(anext(events), 1)
+                if marks:
+                    events.mark_handled()
                 if fails:
                     raise ValueError
         await cluster.advance(10)
-        assert again == [7] * fails
+        assert again == ([] if marks else [7])
 
 
 def deadline_at():

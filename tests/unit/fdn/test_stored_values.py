@@ -32,6 +32,7 @@ from fdn.services.log.records import StoredEvent
 from fdn.services.streams.consumers.event import mentions, order_key
 from fdn.testing import Cluster, virtual
 from fdn.values.type_notes import always_note
+from tests.doubles.readers import next_handled
 
 T = TypeVar("T")
 PRICE = decimal.Decimal("19.90")
@@ -305,7 +306,7 @@ async def test_a_stream_keeps_types_and_lets_a_subscriber_select_fields(is_clien
 
         await face.subscribe("orders.paid", on_paid, durable="books")
         async with await face.subscribe("orders.rich", durable="rich") as events:
-            assert [repr((await anext(events)).payload) for _ in range(2)] == [repr(RICH)] * 2
+            assert [repr((await next_handled(events)).payload) for _ in range(2)] == [repr(RICH)] * 2
         async with await face.subscribe("orders.paid", durable="paid", payload=Payment) as events:
             seen.append((await anext(events)).payload)
         seen += [it.payload async for it in face.replay("orders.paid", payload=Payment)]

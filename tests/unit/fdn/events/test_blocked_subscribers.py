@@ -7,6 +7,7 @@ import pytest
 import fdn
 from fdn.settings import DataSettings, DeliverySettings
 from fdn.testing import Cluster, virtual
+from tests.doubles.readers import next_handled
 from tests.unit.fdn.events.blocked_loop import blocked
 
 
@@ -18,7 +19,7 @@ async def send(publisher, numbers, pause_s=0.25):
 
 async def read(subscription):
     events = []
-    while (event := await subscription.next(5)) is not None:
+    while (event := await next_handled(subscription, 5)) is not None:
         events.append((event.payload, event.missed))
     return events
 

@@ -8,6 +8,7 @@ import fdn
 from fdn.client import latest_inbox
 from fdn.settings import EventSettings
 from fdn.testing import Cluster, virtual
+from tests.doubles.readers import next_handled
 
 pytestmark = pytest.mark.timeout(120)
 on_node_and_client = pytest.mark.parametrize("is_client", [False, True])
@@ -17,7 +18,7 @@ async def unread(subscription):
     """Return the events that have arrived, and those that follow within a second."""
     await asyncio.sleep(1)
     events = []
-    while (event := await subscription.next(1)) is not None:
+    while (event := await next_handled(subscription, 1)) is not None:
         events.append(event)
     return events
 

@@ -97,7 +97,7 @@ async def test_a_handler_is_named_with_its_line_only_while_it_holds_up_messages(
             assert not await problems_after(60)
             await send("work", "next")
             # These polls are not 5 s apart, so all could fall between the reader's taking and holding of the event.
-            while kind == "sync.Client" and "ordered_by" in options and not receiver._runs.order.held_by(0):
+            while kind == "sync.Client" and "ordered_by" in options and not receiver._consumer.order.held_by(0):
                 await call(kind, api.ping, "events")
             # A thread may need a moment to take the message.
             while not (problems := await problems_after(5)):  # noqa: ASYNC110

@@ -10,6 +10,7 @@ from fdn.events.delivery.acked_delivery import AckedDeliveryStats
 from fdn.transports.memory import MemoryConnection
 from fdn.transports.wire.batch import decode_batch
 from fdn.transports.wire.envelope import Kind
+from tests.doubles.readers import next_handled
 
 
 async def stats(node: fdn.Node) -> AckedDeliveryStats:
@@ -18,7 +19,7 @@ async def stats(node: fdn.Node) -> AckedDeliveryStats:
 
 async def payloads(subscription: fdn.Subscription[Any], count: int) -> list[Any]:
     async with asyncio.timeout(60):
-        return [(await anext(subscription)).payload for _ in range(count)]
+        return [(await next_handled(subscription)).payload for _ in range(count)]
 
 
 class Line:

@@ -16,6 +16,7 @@ from fdn.transports.memory import MemoryConnection
 from fdn.transports.transport import EventKind
 from fdn.transports.wire.batch import decode_batch
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+from tests.doubles.readers import next_handled
 from tests.unit.fdn.events.delivery.lossy import Line, payloads, stats
 from tests.unit.fdn.harness import Mallory, World, body, until, virtual
 
@@ -240,7 +241,7 @@ async def test_a_member_that_does_not_want_it_any_more_passes_it_on():
         second._events._local.discard(leaving)  # and nobody has been told
         for number in range(6):
             assert await first.publish("a", number, delivery="at_least_once", confirm=True) == 1
-        events = [await anext(staying) for _ in range(6)]
+        events = [await next_handled(staying) for _ in range(6)]
         assert sorted(event.payload for event in events) == list(range(6))
         assert sum(event.redelivered for event in events) == 3
         assert (await stats(second)).receiver.refused == 3

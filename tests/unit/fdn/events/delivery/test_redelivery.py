@@ -181,7 +181,7 @@ async def test_only_an_explicit_deadline_expires_an_event(explicit):
 
 
 @virtual
-async def test_an_iterator_event_is_handled_when_its_task_requests_the_next():
+async def test_an_iterator_event_is_handled_when_its_own_loop_requests_the_next():
     async with World() as world:
         sender, member = await world.cluster(2)
         events = await member.subscribe("bill", queue="g")
@@ -192,16 +192,16 @@ async def test_an_iterator_event_is_handled_when_its_task_requests_the_next():
 
         other = asyncio.create_task(other_reader())
         await Billing().send(sender)
-        await anext(events)
+        await anext(loop := aiter(events))
         assert (await settled(sender, 1)).handled == 0
         for handled in (1, 2):
-            await asyncio.wait_for(anext(events), 1)
+            await asyncio.wait_for(anext(loop), 1)
             assert (await settled(sender, 1)).handled == handled
         events.mark_handled()
         assert (await settled(sender, 1)).handled == 3
         other.cancel()
         await asyncio.wait([other])
-        assert [(await anext(events)).payload for _ in range(2)] == [4, 0]
+        assert [(await anext(loop)).payload for _ in range(2)] == [0, 4]
 
 
 @virtual
