@@ -74,6 +74,7 @@ class ClientWindow:
 
     Attributes:
         has_marks: Whether the client has the feature `marks`.
+        is_paced: Whether the window counts every event, because the publishers wait for this member of a queue group.
         is_closed: Whether further messages must wait at the node.
         is_stuck: Whether the client has reported a lasting holdup.
         is_silent: Whether the client has left a holdup query unanswered until the next one.
@@ -86,7 +87,7 @@ class ClientWindow:
 
     def __init__(self, session: Session, number: int, bytes_max: int, loop: asyncio.AbstractEventLoop) -> None:
         self.has_marks = MARKS in session.hello.features
-        self.is_closed = self.is_stuck = self.is_silent = False
+        self.is_paced = self.is_closed = self.is_stuck = self.is_silent = False
         self.sent_messages = self.arrived_messages = 0
         self.on_arrived: Callable[[int], None] = lambda total: None
         self.on_taken: Callable[[], None] = lambda: None
@@ -164,7 +165,7 @@ class ClientWindow:
         self._sent += size + messages * _ENVELOPE_BYTES
         if is_counted:
             self._counts_until = self._sent
-        if self._counts_until > self._taken:
+        if self._counts_until > self._taken or self.is_paced:
             self._counted += messages
         if (self._sent - self._marked >= self._step or self._counted >= self._mark_at_count) and self.has_marks:
             self.is_closed = self._is_full()

@@ -40,7 +40,7 @@ from fdn.client.pending import Pending
 from fdn.client.scopes import enter, meta_of, replied, within_deadline
 from fdn.client.serving import ClientJob
 from fdn.client.streams import ClientService, ClientStream, ClientSubscription, end_task, load_asyncio, start_task
-from fdn.client.unclosed_clients import EXITS, close_at_exit, close_dropped, open_clients
+from fdn.client.unclosed_clients import EXITS, LoopEndDrain, close_at_exit, close_dropped, open_clients
 from fdn.client.wait_timeouts import WaitTimeouts, delay_s
 from fdn.errors import Error, raised_by_handler
 from fdn.scopes.child_exit import run_at_child_exit
@@ -129,6 +129,7 @@ class Client(ClientMethods):
         self._direct = self._direct_calls(Client)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._timeouts: WaitTimeouts  # created when the client is bound to a loop
+        self._loop_end = LoopEndDrain(self._reference)
         self._jobs: JobTasks | None = None
         self._background: set[asyncio.Task[None]] = set()
         self._is_pumping = False
@@ -191,18 +192,24 @@ class Client(ClientMethods):
         await self._run_steps(self._operations.connect(wait))
 
     async def close(self) -> None:
-        """Wait until the node has all casts and events, and disconnect. Repeated calls are harmless.
+        """Drain the handlers, wait until the node has all messages, and disconnect. Repeated calls are harmless.
 
-        The wait lasts while the node makes progress, and for at most the client's timeout without any. The client logs
-        the number of messages that remain. That includes the backlog of its services and subscriptions, unless `drain`
-        has finished it. A later request reconnects.
+        The handlers get 10 s. The wait for the node lasts while it makes progress, and for at most the client's timeout
+        without any. The client logs the number of messages that remain. A later request reconnects.
+
+        A handler's call only waits for the node, and the close goes on in the background.
         """
         if self._loop is None or self._pid != os.getpid():
             return
+        if self._is_in_handler():
+            await self._close_after_handler()
+            return
+        self._loop_end._stopping = load_asyncio().current_task()
         try:
+            has_answered = await self._drain_handlers()
             while self._durable_subscriptions:
                 await self._durable_subscriptions.pop()._abort()
-            await self._run_steps(self._stops.confirm_goodbye())
+            await self._run_steps(self._stops.confirm_goodbye(is_node_silent=not has_answered))
         finally:  # also when `close` is cancelled
             try:
                 await self._shut_down()
@@ -217,6 +224,7 @@ class Client(ClientMethods):
     async def _shut_down(self) -> None:
         """Fail all pending work, send BYE, cancel the handlers, and release the sockets."""
         tasks = self._jobs.tasks() if self._jobs else []
+        self._loop_end.unregister()
         self._operations.closed = True
         self._core.close()
         self._closing = True  # keeps `_pump` from releasing the context; the loop below waits for the last sends
@@ -455,7 +463,14 @@ class Client(ClientMethods):
     def _subscribe_durably(self, pattern: str, handler: Any, **options: Any) -> Any:
         from fdn.services.streams.consumers.clients import subscribe_durably
 
+        if handler is not None:
+            self._loop_end.register(self._bind())
         return subscribe_durably(self, pattern, handler, **options)
+
+    def _note_handler(self, place: str, handler: Any, owner: Any, is_open: Callable[[Any], bool]) -> None:
+        super()._note_handler(place, handler, owner, is_open)
+        if handler is not None:
+            self._loop_end.register(self._bind())
 
     def _wrap_claim(self, acquisition: Acquisition, timeout: Duration | None) -> ClientClaim:
         from fdn.client.client_lock import ClientClaim

@@ -28,7 +28,6 @@ from fdn.events.handler_options import (
     limited_handler,
 )
 from fdn.messages.retries_argument import valid_retries
-from fdn.receiving.source import own_subscription_var
 from fdn.system_requests.api_variants import add_handles
 from fdn.values.argument_notes import payload_of
 from fdn.values.durations import Duration, to_seconds
@@ -120,11 +119,6 @@ class CoordinationDriver(Driver, Generic[_Claim]):
         from fdn.client.port import ClientPort
 
         return ClientPort(self)
-
-    @functools.cached_property
-    def _durable_subscriptions(self) -> set[Any]:
-        """The open durable subscriptions."""
-        return set()
 
     def _proxy(self, protocol: Any, name: str, retry: Any, timeout: Duration | None, match: str | None) -> Any:
         from fdn.client.typed import make_proxy, parse_match
@@ -322,7 +316,8 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
     ) -> ClientSubscription | DurableSubscription[Any]:
         """Subscribe to a subject or pattern. Iterate over the result, or pass `handler`.
 
-        A slow reader loses the oldest events. The next event's `missed` counts them.
+        A slow member of a `queue` makes publishers wait. Any other slow reader loses its oldest at-most-once events,
+        and the next event's `missed` counts them.
 
         Args:
             pattern: A subject. `*` matches one token, and a final `>` matches one or more tokens.
@@ -403,7 +398,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
     async def drain(self) -> None:
         """End all services, workers and subscriptions without loss. Return when their handlers have finished.
 
-        Call it before `close`. Iterators can still read their queued events, and the client can still send.
+        Unlike `close`, it has no time limit. Iterators can still read their queued events, and the client can send.
         A handler cannot wait for itself, so its call returns at once.
         """
 
@@ -412,7 +407,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
                 await resolved(subscription.drain())
             await self._await_steps(self._stops.drain_all())
 
-        if self._own_service() is not None or getattr(own_subscription_var.get(), "_client", None) is self:
+        if self._is_in_handler():
             contextvars.Context().run(self._in_background, drain_all)
         else:
             await drain_all()

@@ -1,8 +1,8 @@
 """The operations with which a client stops in good order: its drains, and its goodbye. No I/O.
 
-A *drain* ends a subscription or service without loss. The *goodbye* precedes every close. It discards and counts the
-backlogs that were not drained, and waits until the node has confirmed the client's last message. A message that was
-handed to the socket has not arrived yet. Wire format: `docs/spec/0001-wire.md`, sections 6.4 and 9.4.
+A *drain* ends a subscription or service without loss. A close drains those with handlers, and then says *goodbye*: it
+discards and counts the remaining backlogs, and waits until the node has confirmed the client's last message. A message
+in the socket has not arrived yet. Wire format: `docs/spec/0001-wire.md`, sections 6.4 and 9.4.
 
 `fdn.client.client_operations` describes the type `Steps`.
 """
@@ -24,10 +24,10 @@ from fdn.errors import DeadlineExceeded, Error
 if TYPE_CHECKING:
     from fdn.client.shared_inbox import SharedInbox
 
-__all__ = ("ClientStops",)
+__all__ = ("DRAIN_S", "ClientStops")
 
+DRAIN_S: Final = 10.0  # how long a close drains the handlers; a node's default `drain_timeout_s`
 _MEMBERS_S: Final = 35.0  # longer than a node waits for its members' last messages, in the environment `prod`
-_HANDLERS_S: Final = 1.0  # how long a close lets the running handlers of casts and events finish
 _STORING_S: Final = 1.0  # how long a close waits for the streams, while they acknowledge no event
 _STREAMS_S: Final = 10.0  # after this time, the drain of a service logs the open streams that it waits for
 _POLL_S: Final = 0.005  # between two checks for the end of handlers
@@ -43,7 +43,7 @@ class ClientStops:
 
     Args:
         clock: Returns monotonic seconds.
-        running_jobs: Returns the jobs whose handlers run, except that of the calling task or thread.
+        running_jobs: Returns the jobs whose handlers run.
         acknowledged_bytes: Returns the bytes that the nodes' kernels have acknowledged on `data` and `events`.
     """
 
@@ -104,7 +104,7 @@ class ClientStops:
             yield from self._wait_drained(shared)
             return
         barrier = Inbox(shared.pattern, "", core.new_number(), 0)
-        barrier.is_barrier = barrier.is_discarding = True
+        barrier.is_barrier = True
         core.receivers.subscribe(barrier)
         try:
             core.receivers.drain(barrier, self._clock())
@@ -202,38 +202,48 @@ class ClientStops:
 
     # -- the goodbye
 
-    def confirm_goodbye(self, *, runs_handlers: bool = True) -> Steps[None]:
-        """Run the close hooks, end the subscriptions and services, and wait for the nodes' confirmations.
+    def drain_handlers(self, is_durable_busy: Callable[[], bool]) -> Steps[bool]:
+        """Drain the services and the subscriptions with handlers, for at most `DRAIN_S`.
 
-        Args:
-            runs_handlers: False if no handler can run any more, because the event loop has ended.
+        Return False if the node has been silent for the client's timeout, so that a close need not wait for it again.
         """
+        core, until = self._core, self._clock() + DRAIN_S
+        if not (receivers := core.receivers.with_handlers()) and not is_durable_busy():
+            return True
+        has_answered = yield from self.wait_confirmed(until)  # the drains must not overtake this client's own messages
+        received = core.connection.received
+        for receiver in receivers:
+            core.receivers.drain(receiver, self._clock())
+            if not has_answered and receiver.expects_messages:
+                core.receivers.end_drain(receiver, self._clock())
+        while self._clock() < until and not self._operations.closed:
+            if not (is_durable_busy() or any(it.is_busy for it in receivers)):
+                break
+            yield from self._operations.sleep(_POLL_S)
+        if has_answered and core.receivers.services and not self._operations.closed:
+            has_answered = yield from self.wait_confirmed()  # a withdrawal would overtake a large reply
+            received = core.connection.received
+        return has_answered or received != core.connection.received
+
+    def confirm_goodbye(self, *, is_node_silent: bool = False) -> Steps[None]:
+        """Run the close hooks, end the subscriptions and services, and wait for the nodes' confirmations."""
         core, operations = self._core, self._operations
         operations.closes += 1
-        if not runs_handlers:
-            core.receivers.discard_backlogs()
+        if is_node_silent:
+            return
         until = self._clock() + operations.timeout_s
         while operations.close_hooks and self._has_node() and self._clock() < until:
             with contextlib.suppress(Error):
                 yield from operations.close_hooks.popitem()[1]()
-        inboxes = core.receivers.discard_backlogs()
-        until = self._clock() + min(_HANDLERS_S, operations.timeout_s)
-        while runs_handlers and self._clock() < until and self._has_running_handlers(inboxes):
-            yield from operations.sleep(_POLL_S)
-        for inbox in inboxes:
-            core.receivers.unsubscribe(inbox)
+        core.receivers.close_all()
         yield from self.wait_confirmed()
 
     def _has_node(self) -> bool:
         phase = self._core.connection.phase
         return phase is Phase.READY or (phase is Phase.DIALLING and bool(self._core.formers))
 
-    def _has_running_handlers(self, inboxes: list[Inbox]) -> bool:
-        """Return whether a cast or event is being handled. The caller of a call learns of its end by itself."""
-        return any(not job.number for job in self._running_jobs()) or any(it.is_handling() for it in inboxes)
-
-    def wait_confirmed(self) -> Steps[None]:
-        """Wait until every link is confirmed, and events are stored. Give up after the timeout without progress."""
+    def wait_confirmed(self, until: float = FOREVER) -> Steps[bool]:
+        """Wait until every link is confirmed and events are stored. Return False after the timeout without progress."""
         core, changed = self._core, Signal()
         core.is_closing = True
         pings: dict[ClientLink, list[Confirmation]] = {}
@@ -270,8 +280,8 @@ class ClientStops:
                 if is_due:
                     pings[link].append(ping := core.confirm(link))
                     ping.signal.add(changed.fire)
-            if not is_waiting or now >= ends_at:
-                return
+            if not is_waiting or now >= min(ends_at, until):
+                return not is_waiting or now < ends_at
             if now >= repeats_at:
                 repeats_at = now + _REPEAT_S
             yield Wait(changed, min(ends_at, now + _PROGRESS_POLL_S))

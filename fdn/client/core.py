@@ -285,8 +285,7 @@ class Core(CoreJobs, ConnectionListener):
         self.is_closing = False
         for link in self.links():
             self.notices.warn_of_unconfirmed(link)
-        for inbox in self.receivers.discard_backlogs():
-            self.receivers.unsubscribe(inbox)
+        self.receivers.close_all()
         error = closed_meanwhile()
         for pending in list(self._calls.values()):
             pending.fail(error)
@@ -603,8 +602,7 @@ class Core(CoreJobs, ConnectionListener):
     def _on_events(self, link: ClientLink, inbox: Inbox, received: ReceivedEnvelope, now: float) -> None:
         if link is self.connection.links["events"]:
             inbox.arrived += len(received.body) if received.kind == Kind.RUN else 1
-        if inbox.is_discarding:
-            self.receivers.discard_events(inbox, received, CLOSED)
+        if inbox.is_barrier:
             return
         if received.kind == Kind.EVENT:
             event = event_of(received, inbox.decodes_on_arrival)

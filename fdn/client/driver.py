@@ -4,6 +4,7 @@ A *driver* adds I/O and waiting to the sans-I/O `Core`. Code for both clients wa
 which suspends on asyncio and blocks otherwise. `Driver._BLOCKS` is true for the blocking client.
 """
 
+import contextvars
 import functools
 import os
 import sys
@@ -12,6 +13,7 @@ import weakref
 from collections.abc import Callable, Collection, Coroutine, Iterable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from fdn.client.awaitables import resolved
 from fdn.client.bodies import Decode, plain
 from fdn.client.client_operations import ClientOperations, Steps
 from fdn.client.client_reference import ClientReference
@@ -30,9 +32,10 @@ from fdn.client.environment import (
 from fdn.client.pending import Pending
 from fdn.client.publish_operations import PublishOperations
 from fdn.client.scopes import has_own_expiry
-from fdn.client.serving import ClientJob, ServedName
+from fdn.client.serving import ClientJob, ServedName, own_service_var
 from fdn.errors import BadRequest, ConfigError, Error, raised_by_handler
 from fdn.parts import TASK_WORKER, resolve
+from fdn.receiving.source import own_subscription_var
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.entropy import random_bits, random_bytes
 from fdn.values.imported_modules import is_interactive_session
@@ -62,6 +65,7 @@ class Driver:
 
     _BLOCKS = False
     _forked_pid = 0  # the child that may use the client. Its first use sets `_pid`.
+    _closes_begun = -1  # `ClientOperations.closes` at a handler's last `close`
     _is_dropped = False  # whether the finalizer has run, which Python calls only once
 
     if TYPE_CHECKING:  # each subclass implements these methods
@@ -219,12 +223,35 @@ class Driver:
 
     @property
     def _stops(self) -> ClientStops:
-        return ClientStops(self._operations, self._clock, self._other_jobs, self._sockets.acknowledged_bytes)
+        return ClientStops(self._operations, self._clock, self._runners, self._sockets.acknowledged_bytes)
 
-    def _other_jobs(self) -> list[ClientJob]:
-        """Return the jobs whose handlers run, except that of the calling task or thread."""
-        caller = self._sender_id()
-        return [job for job, runner in self._runners().items() if runner != caller]
+    @functools.cached_property
+    def _durable_subscriptions(self) -> set[Any]:
+        """The open durable subscriptions."""
+        return set()
+
+    def _is_in_handler(self) -> bool:
+        """Return whether the caller is a handler of this client, or a task or thread that one has started."""
+        if getattr(own_subscription_var.get(), "_client", None) is self:
+            return True
+        if (title := own_service_var.get()) and any(it.service.title is title for it in self._runners()):
+            return True
+        return any(it._source._is_in_handler for it in self._durable_subscriptions.copy())
+
+    async def _drain_handlers(self) -> bool:
+        """Drain all handlers for a close. Return False if the node is silent."""
+        durables = {it for it in self._durable_subscriptions.copy() if it._has_handler}
+        for subscription in durables:
+            self._in_background(functools.partial(_drain_durable, subscription))
+        steps = self._stops.drain_handlers(lambda: not durables.isdisjoint(self._durable_subscriptions))
+        return await self._await_steps(steps)
+
+    async def _close_after_handler(self) -> None:
+        """Close in the background, because the caller is a handler. Wait until the node has the earlier messages."""
+        if self._closes_begun != self._operations.closes:
+            self._closes_begun = self._operations.closes
+            contextvars.Context().run(self._in_background, lambda: resolved(self.close()))
+        await self._await_steps(self._stops.wait_confirmed())
 
     def _own_service(self) -> ServedName | None:
         """Return the service whose handler is the caller, or None."""
@@ -437,6 +464,10 @@ class Driver:
     def superseded(self) -> int:
         """The number of this client's casts and events that a newer value with `latest=` replaced before they left."""
         return sum(link.send_queue.superseded for link in self._core.connection.links.values())
+
+
+async def _drain_durable(subscription: Any) -> None:
+    await resolved(subscription.drain())
 
 
 def _after_fork() -> None:

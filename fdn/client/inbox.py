@@ -194,10 +194,8 @@ class Inbox:
         has_handler: Whether a handler reads the events. A program that iterates decides itself when to stop.
         is_draining: Whether the program wants no further events.
         is_drained: Whether the last event of a drain has arrived.
-        is_discarding: Whether the client closes, and only counts further events.
-        was_idle: Whether the reader was waiting for an event when the client began to close.
         on_gap: Called when events may have been missed. It must not raise.
-        is_handling: Returns whether the handler runs, other than in the calling task or thread.
+        is_handling: Returns whether the subscription has a handler whose loop has not ended.
         capacity: The most unread events.
         shared: The node's subscription, if this inbox is one of its readers.
         decodes_on_arrival: Whether the reader needs each payload only once, and as plain values.
@@ -224,7 +222,7 @@ class Inbox:
         self.refusals = 0
         self.arrived = 0
         self.dropped = self.superseded = 0
-        self.is_draining = self.is_drained = self.is_discarding = self.was_idle = False
+        self.is_draining = self.is_drained = False
         self.on_gap: Callable[[], object] = bool
         self.is_handling: Callable[[], bool] = bool
         self.signal = Signal()
@@ -262,6 +260,11 @@ class Inbox:
         return not (self.closed or self.is_drained) and self.error is None
 
     @property
+    def is_busy(self) -> bool:
+        """Whether a handler has or may still get events."""
+        return any(it.is_handling() for it in self.readers)
+
+    @property
     def is_resuming(self) -> bool:
         """Whether an earlier connection has confirmed the subscription, and the program waits for further events."""
         return self._was_confirmed and not self.confirmed and not self.is_draining
@@ -280,7 +283,7 @@ class Inbox:
         """Return whether a new subscription may share this one at the node."""
         if self.pattern != new.pattern or self.queue or new.queue or self.is_latest or new.is_latest:
             return False
-        is_ending = self.is_draining or self.is_discarding or new.is_discarding
+        is_ending = self.is_draining or self.is_barrier
         # With the timeout 0, the node's reply does not prove that the members know the subscription.
         return not (is_ending or self.is_behind) and (self.timeout_ms != 0 or new.timeout_ms == 0)
 

@@ -76,7 +76,7 @@ class ReceiverTable:
         self._route = route
         self.inboxes: dict[int, Inbox] = {}
         self.services: dict[str, ServedName] = {}
-        self._withdrawn: list[ServedName] = []  # withdrawn services that may still have queued casts
+        self._withdrawn: list[ServedName] = []  # withdrawn services whose handlers may still have work
         self.closed_inboxes: dict[int, Inbox] = {}
         self.held: dict[int, HeldMessages] = {}
         self.offer_retry_at = 0.0
@@ -211,36 +211,21 @@ class ReceiverTable:
         end = ReceivedEnvelope(Kind.END, "", receiver.number, 0, {}, None)
         self._on_envelope(self._connection.links[receiver.channel], end, now)
 
-    def discard_backlogs(self) -> list[Inbox]:
-        """Begin to close: withdraw the services, and count all unhandled casts and events. Return the subscriptions.
+    def with_handlers(self) -> list[Inbox | ServedName]:
+        """Return the receivers whose handlers run or may still run, also the withdrawn services."""
+        return [it for it in (*self.all(), *self._withdrawn) if it.is_busy]
 
-        Running handlers go on, and a subscription still reports their events until `unsubscribe`.
-        A service with `outlives_close` keeps its casts.
-        """
+    def close_all(self) -> None:
+        """End all services and subscriptions, and count their unhandled casts and events. Running handlers go on."""
         for service in list(self.services.values()):
             service.withdrawn = True
             self.withdraw(service, closed_meanwhile())
-        for service in self._withdrawn:
-            if not service.outlives_close:
-                self._notices.drops.report("cast", service.name, CLOSED, service.clear())
-        self._withdrawn = [it for it in self._withdrawn if it.queued]
-        readers = [reader for inbox in self.inboxes.values() for reader in inbox.readers]
-        for inbox in dict.fromkeys((*readers, *self.inboxes.values())):
-            inbox.was_idle |= bool(inbox.signal) and not inbox.is_draining
-            inbox.is_discarding = True
-            self._notices.count_discarded(inbox, inbox.discard(), CLOSED)
-            inbox.on_drained()
-        return readers
-
-    @property
-    def has_withdrawn_casts(self) -> bool:
-        """Whether casts wait for the handler of a withdrawn service."""
-        return any(it.queued for it in self._withdrawn)
-
-    def on_exit(self) -> None:
-        """Let the next close discard the casts of all services, because the process ends."""
-        for service in self._withdrawn:
-            service.outlives_close = False
+        while self._withdrawn:
+            service = self._withdrawn.pop(0)
+            self._notices.drops.report("cast", service.name, CLOSED, service.clear())
+        for reader in [reader for inbox in self.inboxes.values() for reader in inbox.readers]:
+            self._notices.count_discarded(reader, reader.discard(), CLOSED)
+            self.unsubscribe(reader)
 
     # -- connection events
 
@@ -434,7 +419,7 @@ class ReceiverTable:
 
     def _remove_service(self, service: ServedName) -> None:
         del self.services[service.name]
-        self._withdrawn = [it for it in (*self._withdrawn, service) if it.queued]
+        self._withdrawn = [it for it in (*self._withdrawn, service) if it.queued or it.running]
 
 
 def closed_meanwhile() -> Error:

@@ -153,13 +153,11 @@ class ServedName:
         signal: Fires when `confirmed`, `is_drained` or `error` changes.
         replies_if_cancelled: Whether a cancelled job also gets a reply, as section 4.24 demands of a task worker.
         chains_casts: Whether the driver accepts a job with `leads_run`.
-        outlives_close: Whether the queued casts still run after the close, on a blocking client's threads.
     """
 
     channel = "data"
     replies_if_cancelled = False
     chains_casts = False
-    outlives_close = False
 
     def __init__(
         self,
@@ -211,6 +209,11 @@ class ServedName:
     def expects_messages(self) -> bool:
         """Whether further jobs may arrive."""
         return not self.is_drained and self.error is None
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether jobs run, wait, or may still arrive."""
+        return bool(self.running or self._waiting) or self.expects_messages
 
     @property
     def is_backlogged(self) -> bool:

@@ -249,7 +249,7 @@ class BaseSubscription(EventSource[ClientEvent[Decoded]]):
         self._inbox.decodes_on_arrival &= not self._keeps_tokens
         consumer = Consumer(self, handler, retries, concurrency, key_of)
         self._inbox.backlog.find_holdup = lambda at_node: consumer.holdup(self.pending + at_node)
-        self._inbox.is_handling = self._is_handling
+        self._inbox.is_handling = lambda: not consumer.ended.is_set()
 
     def __repr__(self) -> str:
         return f"<subscription {self.pattern!r} queue={self.queue!r} pending={self.pending}>"
@@ -280,14 +280,7 @@ class BaseSubscription(EventSource[ClientEvent[Decoded]]):
         return self._inbox.superseded + (self._consumer.superseded if self._consumer else 0)
 
     def _has_ended(self) -> bool:
-        return self._is_shut or self._inbox.closed or self._inbox.is_discarding
-
-    def _is_handling(self) -> bool:
-        """Return whether a closing client has to wait for the handler."""
-        consumer: Any = self._consumer
-        return not (self._inbox.was_idle and not consumer.running) and not (
-            consumer.ended.is_set() or consumer.is_caller
-        )
+        return self._is_shut or self._inbox.closed
 
     def _take(self) -> ClientEvent | None:
         client, inbox = self._client, self._inbox
@@ -343,7 +336,7 @@ class BaseSubscription(EventSource[ClientEvent[Decoded]]):
 
     def _end_if_exhausted(self) -> None:
         """End a drained subscription, which the node has kept to receive the last reports."""
-        if self._is_exhausted and not (self._unsettled or self._again or self._inbox.is_discarding):
+        if self._is_exhausted and not (self._unsettled or self._again):
             self._unsubscribe()
 
     def _unsubscribe(self) -> None:
@@ -378,7 +371,7 @@ class BaseSubscription(EventSource[ClientEvent[Decoded]]):
             self._call(self._client._core.drops.report, "event", self.pattern, _ABANDONED, count)
 
     def _on_consumer_ended(self) -> None:
-        if self._inbox.is_drained and not self._inbox.is_discarding:
+        if self._inbox.is_drained:
             self._unsubscribe()
 
 

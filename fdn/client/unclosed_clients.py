@@ -12,9 +12,12 @@ import os
 import threading
 import time
 import weakref
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from fdn.client.client_operations import Steps
+from fdn.client.client_reference import ClientReference
+from fdn.client.client_stops import DRAIN_S
 from fdn.client.driver import DROPPED_POLL_S
 
 if TYPE_CHECKING:
@@ -22,12 +25,44 @@ if TYPE_CHECKING:
 
     from fdn.client.client import Client
 
-__all__ = ("EXITS", "close_at_exit", "close_dropped", "open_clients")
+__all__ = ("EXITS", "LoopEndDrain", "close_at_exit", "close_dropped", "open_clients")
 
 _EXIT_S: Final = 1.0  # how long the program's exit waits for a client's loop that runs on another thread
 EXITS: Final = "the program exits"
 # The clients that are bound to a loop, for `close_at_exit`.
 open_clients: weakref.WeakSet[Client] = weakref.WeakSet()
+
+
+class LoopEndDrain:
+    """Drains a client's handlers before their event loop ends. It is an `ExitingNode` of `loop_end`."""
+
+    name = "client"
+    _stop_s_max = 2 * DRAIN_S
+    _stopping: asyncio.Task[None] | None = None  # the task that closes the client
+
+    def __init__(self, client: ClientReference[Client]) -> None:
+        self._client = client
+        self._unregister: Callable[[], object] = bool
+
+    def register(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Hook into the loop, before a handler's first task starts. Idempotent."""
+        from fdn.runtime.loops import loop_end  # imported late, because it imports asyncio
+
+        if self._unregister is bool:
+            self._unregister = functools.partial(loop_end.unregister, self, loop)
+            loop_end.stop_with_loop(self, loop)
+
+    def unregister(self) -> None:
+        """Undo `register`."""
+        self._unregister()
+        self._unregister, self._stopping = bool, None
+
+    async def _stop_at_exit(self, *, is_interrupted: bool) -> None:
+        try:
+            if not is_interrupted and (client := self._client.get()) is not None:
+                await client._drain_handlers()
+        finally:
+            self.unregister()
 
 
 def close_dropped(client: Client, loop: asyncio.AbstractEventLoop) -> None:
@@ -87,6 +122,7 @@ def _close_now(client: Client, waits: bool, begun: threading.Event, done: thread
 def _leave_loop(client: Client) -> None:
     for descriptor in client._sockets.descriptors:
         client._unwatch(descriptor)
+    client._loop_end.unregister()
     client._loop = None
     client._checked_on = 0
 
@@ -94,11 +130,11 @@ def _leave_loop(client: Client) -> None:
 def _close_blocking(client: Client, *, waits: bool) -> None:
     _leave_loop(client)
     try:
-        client._core.receivers.discard_backlogs()
+        client._core.receivers.close_all()
         for job in client._jobs.abandon() if client._jobs else ():
             client._core.abandon(job, EXITS, client._clock())
         if waits and not client._in_memory:  # a node in memory has ended with the loop
-            _run_blocking(client, client._stops.confirm_goodbye(runs_handlers=False))
+            _run_blocking(client, client._stops.confirm_goodbye())
     finally:
         client._sockets.push()
         client._core.close()

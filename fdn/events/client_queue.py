@@ -4,8 +4,9 @@ A client never makes a publisher fail. What a full queue does depends on the eve
 
 - An at-least-once event makes its publisher wait while the client makes progress. Without progress, the queue takes it
   up to `delivery.unhandled_max` and `delivery.unhandled_bytes_max`. Beyond those, its sender gets a refusal.
-- An at-most-once event makes its publisher wait only in the *grace period* of a burst of large events. After that, the
-  queue keeps two further windows of bytes for a client that makes progress, and then drops its oldest events.
+- An at-most-once event for a queue group is *paced* in the same way, but beyond those limits the oldest is dropped.
+- Any other at-most-once event makes its publisher wait only in the *grace period* of a burst of large events. After
+  that, the queue keeps two further windows of bytes for a client that makes progress, and then drops its oldest events.
 
 No at-least-once event is dropped for a newer event.
 """
@@ -60,7 +61,7 @@ class ClientEventQueue(EventQueue):
         return EXHAUSTED if self._is_at_limit() else super().level
 
     def makes_wait(self, *, is_acknowledged: bool) -> bool:
-        if is_acknowledged:
+        if is_acknowledged or self._window.is_paced:
             return self._window.makes_progress
         return self.is_in_grace and self.size >= self._bytes_max and self.count < self._events_max
 
@@ -88,7 +89,7 @@ class ClientEventQueue(EventQueue):
         """Return whether the queue takes no further event that holds no credit."""
         events_max = self._events_max
         bytes_max = self._bytes_max + self._burst_bytes * self._window.makes_progress
-        if self.has_acknowledged:
+        if self.has_acknowledged or self._window.is_paced:
             events_max += self._delivery.unhandled_max
             bytes_max += self._delivery.unhandled_bytes_max
         return self.count >= events_max or self.size >= bytes_max
@@ -97,7 +98,9 @@ class ClientEventQueue(EventQueue):
         if self.makes_wait(is_acknowledged=delivery.is_acknowledged):
             if not isinstance(ticket, NoTicket):
                 ticket.held += 1
-                (self._held if delivery.is_acknowledged else self._held_in_grace).append(ticket)
+                (self._held if delivery.is_acknowledged or self._window.is_paced else self._held_in_grace).append(
+                    ticket
+                )
                 return True
             if self._admit_one():
                 return True

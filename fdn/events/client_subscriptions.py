@@ -252,12 +252,14 @@ class ClientSubscriptions:
         subscription._has_long_drain = origin.has_handover  # any other client gives up after a few seconds
         timeout_s = None if request.timeout_ms is None else max(0.0, request.timeout_ms / 1000)
         window_bytes = min(self._window_bytes, _LATEST_WINDOW_BYTES) if request.latest else self._window_bytes
-        self._windows[key] = ClientWindow(origin, envelope.id, window_bytes, self._loop)
-        if request.queue:
-            window = self._windows[key]
-            window.on_stuck = lambda: self._events.set_blocked(subscription, is_blocked=window.is_silent)
+        window = self._windows[key] = ClientWindow(origin, envelope.id, window_bytes, self._loop)
         on_dropped = functools.partial(self._drops.report, "event", subscription.pattern, "a client reads too slowly")
-        self._queues[key] = ClientEventQueue(self._windows[key], self._settings, on_dropped, is_latest=request.latest)
+        queue = self._queues[key] = ClientEventQueue(window, self._settings, on_dropped, is_latest=request.latest)
+        if request.queue:
+            window.is_paced = window.has_marks and not request.latest
+            window.on_stuck = lambda: self._events.set_blocked(
+                subscription, is_blocked=window.is_silent or (window.is_paced and queue.full and not queue.waits)
+            )
         subscription._on_gap = self._windows[key].report_gap
         subscription._use_queue(self._queues[key])
         deliver = None
@@ -310,6 +312,7 @@ class ClientSubscriptions:
         for key, window in list(self._windows.items()):
             subscription = self._subscriptions[key]
             self._queues[key].check_progress()
+            window.on_stuck()
             if (holdup := window.holdup(subscription.pending)) is not None:
                 yield WatchedReceiver(window, subscription.pattern, is_service=False, client=key[0].peer), holdup
 
@@ -504,7 +507,8 @@ class ClientSubscriptions:
                 while not outlet.try_send(envelope):
                     grace.on_blocked()
                     # new events wait in the subscription's queue meanwhile, or are dropped
-                    await (window.wait_capacity(outlet) if queue.has_acknowledged else outlet.wait_capacity())
+                    is_kept = queue.has_acknowledged or window.is_paced
+                    await (window.wait_capacity(outlet) if is_kept else outlet.wait_capacity())
             except BadRequest as too_large:
                 self._drops.report("event", event.subject, too_large)
                 missed += 1

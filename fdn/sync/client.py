@@ -112,7 +112,7 @@ class Client(BlockingDriver, BlockingClientVerbs):
         self._run_steps(self._operations.connect(wait))
 
     def close(self) -> None:
-        """Blocking form of `fdn.Client.close`: wait until the node has all casts and events, and disconnect."""
+        """Blocking form of `fdn.Client.close`: drain the handlers, wait for the node, and disconnect."""
         self._close()
 
     # -- public methods

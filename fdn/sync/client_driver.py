@@ -330,7 +330,7 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
             self._close_now()
 
     def _confirm_in_handler(self) -> None:
-        """Wait until the node has the accepted messages, because a signal handler may end the process next.
+        """Drain, and wait until the node has the accepted messages, because a signal handler may end the process next.
 
         The other threads borrow the lock of the interrupted method. That method holds no message but its own, as
         `_push` ensures, and its sockets stay open.
@@ -346,7 +346,8 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
             if is_borrowed:
                 self._lock.release()
             self._deferred.wait_all(self)
-            self._run_steps(self._stops.wait_confirmed())
+            if run_at_once(self._drain_handlers):
+                self._run_steps(self._stops.wait_confirmed())
         finally:
             if is_borrowed and not self._lock._is_owned():
                 self._lock.acquire()
@@ -359,21 +360,24 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
             self._close_now()
 
     def _close_now(self) -> None:
-        if self._direct is not None:
-            run_at_once(self._direct.close)
         self._deferred.wait_all(self)
-        if self._io_thread is None and not self._waiting:
-            self._after_lock()
+        if self._is_in_handler():
+            run_at_once(self._close_after_handler)
             return
-        try:
+        with contextlib.ExitStack() as last_steps:  # they also run when `close` is interrupted
+            if self._direct is not None:
+                last_steps.callback(run_at_once, self._direct.close)
+            if self._io_thread is None and not self._waiting:
+                self._after_lock()
+                return
+            last_steps.callback(self._shut_down)
             self._confirm_goodbye()
-        finally:  # also when `close` is interrupted
-            self._shut_down()
 
     def _confirm_goodbye(self) -> None:
+        has_answered = run_at_once(self._drain_handlers)
         for subscription in list(self._durable_subscriptions):
             subscription._abort()
-        self._run_steps(self._stops.confirm_goodbye())
+        self._run_steps(self._stops.confirm_goodbye(is_node_silent=not has_answered))
 
     def _shut_down(self) -> None:
         """Fail all pending work, send BYE, and end the threads and the sockets."""
@@ -398,8 +402,7 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
         if io_thread is not None:
             io_thread.end()
         self._reference.pinned = None
-        if not self._core.receivers.has_withdrawn_casts:  # otherwise the exit must count them
-            _open.discard(self)
+        _open.discard(self)
         if self._workers is not None:
             self._workers.end()
             self._workers = None
@@ -431,14 +434,13 @@ def _confirm_sent() -> None:
 
 @atexit.register
 def _close_at_exit() -> None:
-    """Close the clients that are still open when the program exits. Ctrl-C ends the wait for their nodes."""
+    """Close the clients that are still open when the program exits. Ctrl-C ends the waits."""
     waits = True
     for client in list(_open):
         if client._pid != os.getpid() or client._is_stalled(_EXIT_S):
             continue
         daemons = (it for it in threading.enumerate() if it.daemon and not it.name.startswith("fdn-"))
         client._daemons_at_exit = {it.ident for it in daemons}
-        client._core.receivers.on_exit()
         try:
             if waits and not client._in_memory:  # a node in memory may have ended with its loop
                 client._deferred.wait_all(client)

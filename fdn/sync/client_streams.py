@@ -37,9 +37,8 @@ class ClientService(streams.BaseService):
         """Stop accepting calls. Repeated calls are harmless.
 
         Running handlers go on, but their callers get `Unreachable`. The running tasks of a worker finish as usual.
-        The casts that the client already has still run, also after its `close`.
+        The casts that the client already has still run.
         """
-        self._service.outlives_close = True
         self._client._run_soon(self._client._core.receivers.withdraw, self._service)
 
     def drain(self) -> None:

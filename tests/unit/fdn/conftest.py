@@ -16,6 +16,12 @@ def node() -> Iterator[FakeNode]:
         made.close()
 
 
+@pytest.fixture
+def short_drain(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a client's close give up on a hung handler soon."""
+    monkeypatch.setattr("fdn.client.client_stops.DRAIN_S", 0.2)
+
+
 @pytest.fixture(scope="session")
 def agreeing() -> Iterator[fdn.sync.Node]:
     """A real node that agrees with itself, for clients that take locks."""

@@ -11,7 +11,7 @@ from tools.soaks.stops.record import Record
 
 EVENTS = "sender sent 0; receiver got 0; replacement offered; sender sent 1; receiver got 1; replacement got 1"
 BACKLOG = "sender sent 0 1 2; receiver got 0; STOP"
-CLOSES = {"who": "receiver", "how": "close"}
+CLOSES = {"who": "receiver", "how": "with"}
 DRAINS = {"who": "receiver", "how": "drain"}
 LATEST = {"verb": "latest"}
 CALL_ALL = DRAINS | {"verb": "call_all"}
@@ -64,7 +64,8 @@ def counts(story, *, verb="cast", delivery="at_most_once", log="", **choices):
         (BACKLOG, {}, {"lost": 2, "miscounted": 2}),
         (BACKLOG, {"log": dropped(2)}, {"lost": 2}),
         ("sender sent 0; receiver got 0; STOP", {"log": dropped(3, "other")}, {"miscounted": 3}),
-        # a close without a drain
+        (BACKLOG, CLOSES | {"log": dropped(2), "how": "close"}, {"lost": 2}),
+        # a close of the subscription, without a drain
         (BACKLOG, CLOSES | {"log": dropped(2)}, {}),
         (BACKLOG, CLOSES | {"log": dropped(1)}, {"lost": 1, "miscounted": 1}),
         (BACKLOG, CLOSES | {"log": dropped(5)}, {"miscounted": 3}),

@@ -129,7 +129,9 @@ def _stop_at(record: Record) -> int:
 
 
 def _drains(plan: Plan) -> bool:
-    """Whether the receiver owes its whole backlog. The stop of a node or bridge includes a drain."""
+    """Whether the receiver owes its whole backlog. The stop of a node, bridge or Python client includes a drain."""
+    if plan.receiver in ("client", "sync_client"):  # in the other ways, the program ends each subscription first
+        return plan.who != RECEIVER or plan.how in ("drain", "close", "exit")
     return plan.who != RECEIVER or plan.how == "drain" or plan.receiver in MEMBERS
 
 

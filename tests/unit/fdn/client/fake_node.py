@@ -34,6 +34,7 @@ class FakeNode:
         self._sockets: dict[str, zmq.Socket[bytes]] = {}
         self._sources: dict[str, bytes] = {}
         self.name = name
+        self.ends_drains = True
         self.credit = credit
         self.members: list[dict[str, Any]] = []
         self.endpoints: dict[str, str] = {}
@@ -160,6 +161,8 @@ class FakeNode:
         if envelope[0] == HELLO:
             greeting = self.greet(envelope[5])
             return [] if greeting is None else greeting if type(greeting) is bytes else [greeting]
+        if envelope[:2] == [UNSUBSCRIBE, "drain"] and self.ends_drains:
+            return [[END, "", envelope[2], 0, None, None]]
         return [] if envelope[0] == BYE else self.answer(channel, envelope)
 
 

@@ -13,7 +13,7 @@ from tests.contract.stage import opened
 
 @pytest.mark.parametrize("trouble", ["the items raise", "the caller gives up", "the node dies", "the server closes"])
 @virtual
-async def test_the_items_of_a_broken_upload_raise_in_a_blocking_handler(trouble):
+async def test_the_items_of_a_broken_upload_raise_in_a_blocking_handler(trouble, short_drain):
     loop = asyncio.get_running_loop()
     has_read = asyncio.Event()
     end = loop.create_future()

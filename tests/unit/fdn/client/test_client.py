@@ -215,7 +215,7 @@ def lambda_with_items(items: Iterator[int]) -> int:
     return 1
 
 
-def test_handlers_that_run_are_cancelled_at_the_end(node: FakeNode):
+def test_handlers_that_run_are_cancelled_at_the_end(node: FakeNode, short_drain):
     stopped = []
 
     async def stuck() -> None:

@@ -184,7 +184,8 @@ def test_deferred_messages_have_a_limit_and_their_failures_are_logged(node, on_l
 
 @pytest.mark.parametrize("closed", ["client", "subscription"])
 @pytest.mark.parametrize("drained", ["client", "subscription"])
-def test_a_close_ends_the_drain_of_a_blocking_client_without_an_error(node, drained, closed):
+def test_a_close_ends_the_drain_of_a_blocking_client_without_an_error(node, short_drain, drained, closed):
+    node.ends_drains = False
     with ThreadPoolExecutor(1) as pool, fdn.sync.Client(node.endpoint, timeout=20) as client:
         objects = {"client": client, "subscription": client.subscribe("a", print)}
         draining = pool.submit(objects[drained].drain)

@@ -1,7 +1,6 @@
 """The blocking client against a stand-in for a node that says what a test wants; loopback, ephemeral ports."""
 
 import os
-import queue
 import signal
 import subprocess
 import sys
@@ -469,25 +468,10 @@ def test_importing_it_is_cheap():
         assert (done.stdout.strip(), done.stderr) == ("[]", "")
 
 
-def test_the_casts_of_a_withdrawn_service_still_run_after_the_close(node: FakeNode, caplog):
-    closed, done = threading.Event(), queue.SimpleQueue[int]()
-
-    def index(number: int) -> None:
-        closed.wait(20)
-        done.put(number)
-
-    with client(node) as made, made.serve("index", index, concurrency=1), made.serve("ping", lambda: None):
-        node.say("data", *([CAST, "index", 0, 0, None, it] for it in range(5)), [CALL, "ping", 1, 0, None, None])
-        node.hears("data", REPLY, 1)
-    closed.set()
-    assert [done.get(timeout=10) for _ in range(5)] == list(range(5))
-    made.close()
-    assert "dropped" not in caplog.text
-
-
-def test_the_exit_counts_the_casts_that_a_withdrawn_service_has_left(node: FakeNode):
+def test_a_close_counts_the_casts_that_a_withdrawn_service_has_left(node: FakeNode):
     program = f"""
-import threading, fdn.sync
+import threading, fdn.sync, fdn.client.client_stops
+fdn.client.client_stops.DRAIN_S = 0.2
 asked = threading.Event()
 with fdn.sync.Client({node.endpoints["coordination"]!r}) as client, client.serve("ping", lambda: asked.set()):
     with client.serve("index", lambda number: threading.Event().wait(), concurrency=1):

@@ -1,8 +1,7 @@
 """The record of a seed's messages, stops and logged drops, and its oracle. It reads no clock, and knows no node.
 
-Each accepted message is handled once, and in its sender's order. There are three exceptions:
+Each accepted message is handled once, and in its sender's order. There are two exceptions:
 
-- A client that closes without a drain may discard its backlog. The logs must give the exact count.
 - A plain subscriber is owed only the events from its `subscribe` until its stop. It may miss a suffix, and no hole.
 - A message that a stopping receiver has handed to another one, as `redelivered`, begins late there.
 """
@@ -20,8 +19,6 @@ __all__ = ("Breach", "Ledger", "Message", "Run", "Stop")
 
 _DROP_LINE: Final = re.compile(r"dropped (\d+) (?:cast|event)\(s\) for '?(.*?)'?: ")
 _ORDERED: Final = ("cast", "event", "group", "durable", "watch")
-# An event of this age has reached a subscriber's backlog, so a close must count it. A younger one may be counted.
-_ARRIVED_S: Final = 0.5
 _SHOWN_MAX: Final = 4
 
 
@@ -97,7 +94,6 @@ class Ledger:
         self.stops: list[Stop] = []
         self.receivers: dict[Route, dict[str, float]] = collections.defaultdict(dict)
         self._begun: list[tuple[Message, Run]] = []
-        self._counted = collections.Counter[str]()  # by target
         self._drop_lines: dict[str, list[str]] = collections.defaultdict(list)
 
     def begin(self, number: int, run: Run) -> None:
@@ -108,9 +104,8 @@ class Ledger:
         self._begun.append((message, run))
 
     def on_log(self, who: str, line: str) -> None:
-        """Count a line of `fdn.messages.drop_log`, and ignore any other."""
+        """Keep a line of `fdn.messages.drop_log`, and ignore any other."""
         if found := _DROP_LINE.search(line):
-            self._counted[found[2]] += int(found[1])
             self._drop_lines[found[2]].append(f"{who}: {line}")
 
     def near(self, moment: float) -> str:
@@ -132,26 +127,18 @@ class Ledger:
             yield from (self._judge_shared if route.is_shared else self._judge_plain)(route, messages)
             if route.verb in _ORDERED:
                 yield from self._judge_order(route)
-        for target in sorted(self._counted.keys() - routes.keys()):
-            yield Breach("stops: a log counts drops for another target", "; ".join(self._drop_lines[target]))
+        for _, lines in sorted(self._drop_lines.items()):
+            yield Breach("stops: a log counts drops", "; ".join(lines))
 
     def _judge_shared(self, route: Route, messages: Sequence[Message]) -> Iterator[Breach]:
         yield from self._breach(route, "was handled twice", [(it, "") for it in messages if it.handled_by() > 1])
-        missing = [it for it in messages if it.is_accepted and not it.handled_by()]
-        # An acknowledged event goes to another member of its group. A client acknowledges no cast.
-        may_discard = route.verb == "cast" or route.delivery == "at_most_once"
-        closes = [it for it in self.stops if it.kind == "client_close" and it.process in self.receivers[route]]
-        closed_at = max((it.ended_at for it in closes if may_discard), default=-math.inf)
-        if lost := [(it, "") for it in missing if it.sent_at > closed_at]:
-            yield from self._breach(route, "was lost", lost)
-        else:
-            yield from self._judge_count(route, len(missing), [(it, "") for it in missing])
+        yield from self._breach(
+            route, "was lost", [(it, "") for it in messages if it.is_accepted and not it.handled_by()]
+        )
 
     def _judge_plain(self, route: Route, messages: Sequence[Message]) -> Iterator[Breach]:
         doubled: list[tuple[Message, str]] = []
         lost: list[tuple[Message, str]] = []
-        discarded: list[tuple[Message, str]] = []
-        certain = 0
         for receiver, since in self.receivers[route].items():
             doubled += [(it, receiver) for it in messages if it.handled_by(receiver) > 1]
             stop = next((it for it in self.stops if it.process == receiver and it.kind != "service_drain"), None)
@@ -162,28 +149,12 @@ class Ledger:
                 is_owed = message.sent_at > since
                 if stop is None or message.number < last.get(message.sender, -1):
                     is_lost = is_owed
-                elif route.verb == "watch" or not since - _ARRIVED_S < message.sent_at <= stop.ended_at:
-                    is_lost = False
-                elif stop.kind == "client_close":
-                    is_lost = False
-                    discarded.append((message, receiver))
-                    certain += is_owed and message.published_at < stop.began_at - _ARRIVED_S
                 else:
-                    is_lost = is_owed and message.published_at < stop.began_at
+                    is_lost = is_owed and route.verb != "watch" and message.published_at < stop.began_at
                 if is_lost:
                     lost.append((message, receiver))
         yield from self._breach(route, "was handled twice", doubled)
         yield from self._breach(route, "was lost", lost)
-        if not lost:
-            yield from self._judge_count(route, certain, discarded)
-
-    def _judge_count(self, route: Route, least: int, missing: Sequence[tuple[Message, str]]) -> Iterator[Breach]:
-        """Compare the logs with the messages that a close may have discarded, of which `least` must be counted."""
-        counted = self._counted[route.name]
-        if not least <= counted <= len(missing):
-            expected = f"{least}" if least == len(missing) else f"{least} to {len(missing)}"
-            head = f"the logs count {counted} discards, and the record has {expected}"
-            yield Breach(f"stops: the count of discarded {_noun(route)}s is wrong", self._list(route, head, missing))
 
     def _judge_order(self, route: Route) -> Iterator[Breach]:
         latest: dict[tuple[str, str], int] = {}
@@ -209,7 +180,7 @@ class Ledger:
             lines += [f"{f'for {receiver}: ' * bool(receiver)}{message}", f"  {self.near(message.sent_at)}"]
         if rest := sorted({it.number for it, _ in cases[_SHOWN_MAX:]}):
             lines.append(f"further messages: {', '.join(map(str, rest))}")
-        return "\n    ".join([*lines, *(f"log of {it}" for it in self._drop_lines[route.name])])
+        return "\n    ".join([*lines, *(f"log of {it}" for it in self._drop_lines.get(route.name, ()))])
 
 
 def _noun(route: Route) -> str:

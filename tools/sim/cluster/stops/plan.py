@@ -28,8 +28,8 @@ TRAFFIC_S: Final = 12.0
 NODE_STOPS: Final = ("node_stop", "node_drain", "rolling_restart")
 CLIENT_STOPS: Final = ("client_close", "client_drain", "service_drain")
 ANCHOR: Final = "c1"  # never stops, so its names have one instance, which must move between nodes
-SERVERS: Final = ("c2", "c3")  # answer calls, and therefore stop only with a drain
-LISTENERS: Final = ("c4", "c5")  # take only casts and events, and may close without a drain
+SERVERS: Final = ("c2", "c3")  # answer calls
+LISTENERS: Final = ("c4", "c5")  # take only casts and events
 _ANSWERING: Final = ("members", "anchor", "servers")
 # The possible audiences of each verb. A node refuses a client's offer of a service or task that it has itself.
 VERBS: Final[Mapping[str, tuple[str, ...]]] = {

@@ -140,8 +140,8 @@ class StopStory:
     # -- clients
 
     async def client_close(self, plan: PlannedFault, rng: random.Random) -> None:
-        """Close a client without a drain, and start another."""
-        await self._replace(plan, rng.choice(LISTENERS), drains=False)
+        """Close a client, and start another."""
+        await self._replace(plan, rng.choice((*SERVERS, *LISTENERS)), drains=False)
 
     async def client_drain(self, plan: PlannedFault, rng: random.Random) -> None:
         """Drain a client, close it, and start another."""
