@@ -206,10 +206,10 @@ class Client(ClientMethods):
             return
         self._loop_end._stopping = load_asyncio().current_task()
         try:
-            has_answered = await self._drain_handlers()
+            has_replied = await self._drain_handlers()
             while self._durable_subscriptions:
                 await self._durable_subscriptions.pop()._abort()
-            await self._run_steps(self._stops.confirm_goodbye(is_node_silent=not has_answered))
+            await self._run_steps(self._stops.confirm_goodbye(is_node_silent=not has_replied))
         finally:  # also when `close` is cancelled
             try:
                 await self._shut_down()

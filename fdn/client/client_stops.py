@@ -210,20 +210,20 @@ class ClientStops:
         core, until = self._core, self._clock() + DRAIN_S
         if not (receivers := core.receivers.with_handlers()) and not is_durable_busy():
             return True
-        has_answered = yield from self.wait_confirmed(until)  # the drains must not overtake this client's own messages
+        has_replied = yield from self.wait_confirmed(until)  # the drains must not overtake this client's own messages
         received = core.connection.received
         for receiver in receivers:
             core.receivers.drain(receiver, self._clock())
-            if not has_answered and receiver.expects_messages:
+            if not has_replied and receiver.expects_messages:
                 core.receivers.end_drain(receiver, self._clock())
         while self._clock() < until and not self._operations.closed:
             if not (is_durable_busy() or any(it.is_busy for it in receivers)):
                 break
             yield from self._operations.sleep(_POLL_S)
-        if has_answered and core.receivers.services and not self._operations.closed:
-            has_answered = yield from self.wait_confirmed()  # a withdrawal would overtake a large reply
+        if has_replied and core.receivers.services and not self._operations.closed:
+            has_replied = yield from self.wait_confirmed()  # a withdrawal would overtake a large reply
             received = core.connection.received
-        return has_answered or received != core.connection.received
+        return has_replied or received != core.connection.received
 
     def confirm_goodbye(self, *, is_node_silent: bool = False) -> Steps[None]:
         """Run the close hooks, end the subscriptions and services, and wait for the nodes' confirmations."""

@@ -374,10 +374,10 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
             self._confirm_goodbye()
 
     def _confirm_goodbye(self) -> None:
-        has_answered = run_at_once(self._drain_handlers)
+        has_replied = run_at_once(self._drain_handlers)
         for subscription in list(self._durable_subscriptions):
             subscription._abort()
-        self._run_steps(self._stops.confirm_goodbye(is_node_silent=not has_answered))
+        self._run_steps(self._stops.confirm_goodbye(is_node_silent=not has_replied))
 
     def _shut_down(self) -> None:
         """Fail all pending work, send BYE, and end the threads and the sockets."""

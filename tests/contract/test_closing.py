@@ -36,8 +36,9 @@ async def test_close_ends_holds_and_ephemeral_keys(kind):
 
 
 @pytest.mark.parametrize("kind", CLASSES)
+@pytest.mark.parametrize("end", ["drain", "close"])
 @virtual
-async def test_a_drain_before_close_finishes_the_backlog_of_a_service(kind):
+async def test_a_drain_and_a_close_finish_the_backlog_of_a_service(kind, end):
     async with Cluster(2) as cluster, opened(kind, cluster, cluster[1]) as api:
         handled = []
 
@@ -51,5 +52,5 @@ async def test_a_drain_before_close_finishes_the_backlog_of_a_service(kind):
         await cluster.settle()
         for number in range(200):
             await cluster[0].cast("work", number)
-        await call(kind, lambda: api.drain())
+        await call(kind, lambda: getattr(api, end)())
         assert sorted(handled) == list(range(200))

@@ -20,7 +20,7 @@ import msgspec
 
 from fdn.client.awaitables import resolved
 from fdn.client.bodies import plain
-from fdn.client.client_operations import END, Steps
+from fdn.client.client_operations import END
 from fdn.client.serving import ClientJob, ServedName
 from fdn.errors import Cancelled, ConfigError, DeadlineExceeded, Error, from_wire, to_wire
 from fdn.messages.interceptors import FunctionRun
@@ -97,24 +97,13 @@ class TaskWorker(ServedName):
     def validate(self, job: ClientJob) -> None:
         """Accept a job with or without a request stream, because large arguments arrive as one."""
 
-    def on_confirmed(self) -> None:
-        super().on_confirmed()
-        self._client._operations.close_hooks[self] = self._withdraw
-
     def end(self, error: Error) -> None:
         super().end(error)
-        self._client._operations.close_hooks.pop(self, None)
         self._place.end_threads()
 
     def call(self, job: ClientJob, items: object) -> Any:
         """Return the coroutine of one run, or on the blocking client its result."""
         return at_once(self._run(job)) if self._client._BLOCKS else self._run(job)
-
-    def _withdraw(self) -> Steps[None]:
-        """Withdraw from the task name before BYE, so that the node counts no crash for the open runs."""
-        self._client._core.receivers.withdraw(self)
-        # makes this a generator, as a close hook must be
-        yield from ()
 
     async def _run(self, job: ClientJob) -> msgspec.Raw | None:
         client, definition = self._client, self._definition

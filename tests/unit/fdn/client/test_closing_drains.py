@@ -175,9 +175,12 @@ else:
         client.publish("work", number)
         client.cast("work", 50 + number)
     signal.signal(signal.SIGTERM, lambda *_: (client.close(), os._exit(0)))
-    if how != "exit":
-        print("ready", flush=True)
+    if how == "handler":
         service.wait()
+    elif how != "exit":
+        print("ready", flush=True)
+        while True:  # Python misses a signal that arrives just before an endless wait
+            client.publish("other", 0) if how == "sigterm" else time.sleep(0.01)
 """
 
 

@@ -17,6 +17,7 @@ def at_node(node):
 async def unread(subscription):
     events = []
     while (event := await subscription.next(1)) is not None:
+        event.mark_handled()
         events.append(event)
     return events
 

@@ -103,7 +103,7 @@ def test_a_handler_of_events(node: FakeNode, caplog: pytest.LogCaptureFixture):
             node.say(
                 "events", [EVENT, "b", asked[2], 0, None, "plain"], [ERROR, "", asked[2], 0, None, {"code": "denied"}]
             )
-            await plain._wait_handled()
+            await plain._consumer.wait_ended()
             assert heard[-1] == "plain"
             assert "has ended" in caplog.text
 

@@ -95,7 +95,7 @@ async def test_a_later_event_does_not_acknowledge_a_running_event(end, again):
 
 @virtual
 async def test_one_slow_key_holds_back_a_bounded_number_of_events(monkeypatch, caplog):
-    monkeypatch.setattr("fdn.client.concurrent_runs._HELD_MAX", 3)
+    monkeypatch.setattr("fdn.receiving.consumer._HELD_MAX", 3)
     async with Cluster(1) as cluster, cluster.client() as client:
         subscription = await client.subscribe("a", lambda _: asyncio.sleep(2), concurrency=2, ordered_by="key")
         for key in (["cannot be hashed"], *[1] * 10):
@@ -110,24 +110,24 @@ async def test_one_slow_key_holds_back_a_bounded_number_of_events(monkeypatch, c
 @pytest.mark.parametrize("size", [100, 300_000])
 @virtual
 async def test_the_held_events_of_a_client_are_bounded_by_their_wire_size(size, monkeypatch):
-    monkeypatch.setattr("fdn.client.concurrent_runs._HELD_BYTES_MAX", 2.5 * size)
+    monkeypatch.setattr("fdn.receiving.consumer._HELD_BYTES_MAX", 2.5 * size)
     async with Cluster(1) as cluster, cluster.client() as client:
         subscription = await client.subscribe("a", lambda _: asyncio.sleep(2), concurrency=2, ordered_by=lambda _: 1)
         for _ in range(6):
             await cluster[0].publish("a", [bytes(size)])
         await asyncio.sleep(1)
-        assert subscription._runs.order.held == 3
+        assert subscription._consumer.order.held == 3
         await subscription.drain()
 
 
 def test_the_held_events_of_a_blocking_node_are_bounded_by_their_wire_size(monkeypatch):
-    monkeypatch.setattr("fdn.client.concurrent_runs._HELD_BYTES_MAX", 250)
+    monkeypatch.setattr("fdn.receiving.consumer._HELD_BYTES_MAX", 250)
     may_end = threading.Event()
     with fdn.sync.Node(bind="tcp://127.0.0.1:0") as node:
         subscription = node.subscribe("a", lambda _: may_end.wait(60), concurrency=2, ordered_by=lambda _: 1)
         for _ in range(6):
             node.publish("a", [bytes(100)])
-        order = subscription._runs.order
+        order = subscription._consumer.order
         eventually("the reader stops", lambda: order.full, 60)
         assert order.held == 3
         may_end.set()

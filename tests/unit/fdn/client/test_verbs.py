@@ -313,14 +313,17 @@ def test_subscribing_waits_for_the_node(world: World):
     world.hear("events", (Kind.EVENT, "a.b", sent.id, 0, None, 1), (Kind.REPLY, "", sent.id, 0, None, ["n3"]))
     inbox = wanted.value()
     assert inbox.unaware == ("n3",)
-    assert world.run(world.verbs.next_event(inbox, world.now)).value().payload == encode(1)
-    read = world.run(world.verbs.next_event(inbox, world.now + 1.0))
+    assert world.run(world.verbs.wait_event(inbox, world.now)).value()
+    assert inbox.take().payload == encode(1)
+    read = world.run(world.verbs.wait_event(inbox, world.now + 1.0))
     assert read.waits
     world.pass_time(1.0)
-    assert read.value() is None
-    read = world.run(world.verbs.next_event(inbox, world.now + 1.0))
+    assert read.value()
+    assert not world.run(world.verbs.wait_event(inbox, world.now)).value()
+    read = world.run(world.verbs.wait_event(inbox, world.now + 1.0))
     world.core.receivers.unsubscribe(inbox)
-    assert read.value() is END
+    assert read.value()
+    assert not world.run(world.verbs.wait_event(inbox, world.now + 1.0)).value()
 
 
 def test_a_subscription_that_is_refused_or_not_answered_leaves_nothing(world: World):
@@ -346,9 +349,10 @@ def test_events_that_came_are_read_before_the_error(world: World):
     world.hear("events", (Kind.REPLY, "", number, 0, None, []), (Kind.EVENT, "a.b", number, 0, None, 1))
     world.hear("events", (Kind.ERROR, "", number, 0, None, {"code": "overloaded", "message": "too slow"}))
     inbox = wanted.value()
-    assert world.run(world.verbs.next_event(inbox, world.now)).value().payload == encode(1)
+    assert world.run(world.verbs.wait_event(inbox, world.now)).value()
+    assert inbox.take().payload == encode(1)
     with pytest.raises(fdn.Overloaded):
-        world.run(world.verbs.next_event(inbox, world.now)).value()
+        world.run(world.verbs.wait_event(inbox, world.now)).value()
 
 
 def test_publishing_surely_waits_until_the_node_has_it(world: World):

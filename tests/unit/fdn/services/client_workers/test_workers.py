@@ -41,7 +41,6 @@ async def thin(client, to, handler, options=None):
 async def vanish(client, channels=("coordination", "data")):
     """End a client without a word, as SIGKILL does."""
     client._core._reconnect = False
-    client._operations.close_hooks.clear()
     for channel in channels:
         client._sockets._close_socket(channel, None, 0)
 
