@@ -31,6 +31,7 @@ from fdn.coordination.locks.claimable import Claimable
 from fdn.coordination.locks.claims import ClaimService, Hold
 from fdn.coordination.locks.lease import LeaseState
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Denied, Error, NoQuorum, NotFound
+from fdn.receiving.cursor import untouched_error, valid_batch
 from fdn.system_requests.retry import with_retries
 from fdn.system_requests.watch_iterator import WatchIterator
 from fdn.values.durations import Duration, to_seconds
@@ -45,21 +46,6 @@ _log = logging.getLogger(__name__)
 _IDLE_S: Final = 3600.0  # after this time, an idle worker leaves the wait queue and joins it again
 # The backoff of a worker after an error, and the poll interval of `acquire` on a draining node.
 _RETRY_S: Final = 0.2
-
-
-def untouched_error(place: str) -> BadRequest:
-    return BadRequest(
-        f"the previous item of {place} is neither entered nor released",
-        hint="handle each item in a `with` block; to hold several, use `batches` or `acquire`",
-    )
-
-
-def valid_batch(size: int, within: Duration) -> float:
-    if type(size) is not int or size < 1:
-        raise BadRequest(f"size={size!r}", hint="expected a whole number, 1 or more")
-    if (within_s := to_seconds("within", within, required=True)) < 0:
-        raise BadRequest(f"within={within!r}", hint="expected seconds, 0 or more")
-    return within_s
 
 
 class Queue(Claimable):
