@@ -10,8 +10,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import fdn.sync
-from fdn.services.streams.consumers import blocking
+from fdn.sync.loop_calls import LoopCall
 from tests.unit.fdn.cli.stream_shop import stream_shop
+
+FINISH_S = "fdn.services.streams.consumers.subscription._FINISH_S"
 
 
 def test_blocking_nodes_and_clients_consume_and_replay(capsys, tmp_path):
@@ -72,30 +74,37 @@ def test_threads_that_loop_side_by_side_keep_their_own_events(shop, monkeypatch)
 def test_the_threads_of_pools_may_take_turns_at_reading_and_marking(shop):
     events = shop.subscribe("orders", durable="turns", retries=0)
     with ThreadPoolExecutor(1) as one, ThreadPoolExecutor(1) as other, events:
-        assert [pool.submit(next, events).result().payload for pool in (one, other)] == [0, 1]
-        assert events.handled == 1
+        first, second = (pool.submit(next, events).result() for pool in (one, other))
+        assert (first.payload, second.payload, events.handled) == (0, 1, 0)
+        other.submit(first.mark_handled).result()
         events.mark_failed(ValueError("no card"))
         assert (events.handled, events.failed) == (1, 1)
 
 
 @pytest.mark.timeout(120)
-def test_an_event_that_an_interrupted_read_has_not_returned_comes_again(shop, monkeypatch):
-    class Interrupted(queue.SimpleQueue):
-        def get(self):
-            super().get()
-            raise KeyboardInterrupt
+@pytest.mark.parametrize("then", ["reads", "closes"])
+@pytest.mark.parametrize("read", [next, lambda events: next(events.batches(2))], ids=["next", "batch"])
+def test_an_event_that_an_interrupted_read_has_not_returned_goes_back(shop, monkeypatch, request, read, then):
+    def interrupt(call, timeout_s):
+        monkeypatch.undo()
+        call.wait(timeout_s)
+        raise KeyboardInterrupt
 
-    with shop.subscribe("orders", durable="signals") as events:
-        with monkeypatch.context() as patch:
-            patch.setattr(blocking, "queue", type("queue", (), {"SimpleQueue": Interrupted}))
-            with pytest.raises(KeyboardInterrupt):
-                next(events)
-        assert {next(events).payload for _ in range(4)} == {0, 1, 2, 3}
+    group = f"signals-{request.node.callspec.id}"
+    with shop.subscribe("orders", durable=group, retries=0) as events:
+        monkeypatch.setattr(LoopCall, "wait", interrupt)
+        with pytest.raises(KeyboardInterrupt) as kept:  # its traceback refers to the read's result
+            read(events)
+        if then == "reads":
+            with next(events.batches(4, within=30)) as batch:
+                assert {event.payload for event in batch} == {0, 1, 2, 3}
+        monkeypatch.setattr(FINISH_S, 1000)
+    assert (events.failed, bool(kept.value)) == (0, True)
 
 
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("overlaps", [False, True])
-def test_a_thread_takes_over_from_an_idle_one_that_has_left_its_loop(shop, overlaps):
+def test_a_thread_gets_the_event_of_an_idle_one_that_has_left_its_loop(shop, overlaps):
     name, inside, leave = f"keyed-{overlaps}".lower(), threading.Event(), threading.Event()
     shop.streams.create(name, name)
     for order in range(6):
@@ -119,8 +128,8 @@ def test_a_thread_takes_over_from_an_idle_one_that_has_left_its_loop(shop, overl
             first.result()
         second = other.submit(job)
         leave.set()
-        assert second.result(20) == [2, 3]
-        assert one.submit(job).result(20) == [4, 5]
+        assert second.result(20) == [1, 2]
+        assert one.submit(job).result(20) == [2, 3]
 
 
 @pytest.mark.timeout(120)
@@ -155,37 +164,21 @@ def test_a_handler_that_returns_a_generator_after_its_work_has_handled_its_event
 
 
 @pytest.mark.timeout(120)
-def test_the_result_of_iter_works_as_the_subscription(shop):
-    with iter(shop.subscribe("orders", durable="iterator")) as events:
-        next(events)
-    assert (events.closed, events.handled) == (True, 1)
-
-
-@pytest.mark.timeout(120)
-def test_a_job_of_a_pool_that_raises_fails_its_event(shop):
+def test_the_event_of_a_pools_job_that_raises_comes_again(shop):
     def read():
         for _ in events:
             raise ValueError("no card")
 
     with ThreadPoolExecutor(1) as pool, shop.subscribe("orders", durable="jobs") as events:
-        assert pool.submit(read).exception()
-        next(events)
-        assert (events.handled, events.failed) == (0, 1)
-
-
-@pytest.mark.timeout(120)
-def test_a_job_of_a_pool_that_returns_keeps_no_event_after_two_readers_have_overlapped(shop):
-    with ThreadPoolExecutor(1) as pool, shop.subscribe("orders", durable="returned") as events:
-        for _ in events:
-            pool.submit(next, events).result()
-            break
-        next(events)
-        assert events.handled == 2
+        assert (job := pool.submit(read)).exception()
+        with next(events.batches(4, within=30)) as batch:
+            assert ({event.payload for event in batch}, events.handled) == ({0, 1, 2, 3}, 0)
+        assert job.done()
 
 
 @pytest.mark.timeout(120)
 def test_a_close_in_a_signal_handler_lets_the_interrupted_loop_finish_its_event(shop, monkeypatch):
-    monkeypatch.setattr("fdn.services.streams.consumers.subscription._FINISH_S", 100)
+    monkeypatch.setattr(FINISH_S, 1000)
     events = shop.subscribe("orders", durable="terminated")
     before = signal.signal(signal.SIGUSR1, lambda *_: events.close())
     try:
@@ -199,47 +192,40 @@ def test_a_close_in_a_signal_handler_lets_the_interrupted_loop_finish_its_event(
 
 
 @pytest.mark.timeout(120)
-def test_a_blocking_node_does_not_wait_for_the_reader_that_stops_it(tmp_path, caplog):
-    with fdn.sync.Node(data_dir=str(tmp_path)) as node:
+def test_a_blocking_node_does_not_wait_for_the_reader_that_stops_it(tmp_path, monkeypatch):
+    monkeypatch.setattr(FINISH_S, 1000)
+    with fdn.sync.Node(data_dir=str(tmp_path), drain_timeout_s=1000) as node:
         node.streams.create("orders", "orders")
         node.publish("orders", 1, durable=True)
-        next(node.subscribe("orders", durable="left"))
-    assert "event_still_running" not in caplog.text
+        event = next(events := node.subscribe("orders", durable="left"))
+    assert (event.payload, events.handled) == (1, 0)
 
 
 @pytest.mark.timeout(120)
-def test_a_client_that_closes_beside_a_running_handler_warns(shop, caplog):
+def test_a_client_that_closes_beside_a_stuck_handler_gives_its_event_back(shop):
     began, finish = threading.Event(), threading.Event()
-    with fdn.sync.Client(shop.endpoint, timeout=60) as client:
+    with fdn.sync.Client(shop.endpoint) as client:
         client.subscribe("orders", lambda _: (began.set(), finish.wait()), durable="undrained")
         began.wait()
+    with shop.subscribe("orders", durable="undrained") as events, next(events.batches(4, within=30)) as batch:
+        assert {event.payload for event in batch} == {0, 1, 2, 3}
     finish.set()
-    assert "event_still_running" in caplog.text
 
 
 @pytest.mark.timeout(120)
-@pytest.mark.parametrize("collects", [False, True])
-def test_a_failure_in_a_blocking_loop_warns_only_of_a_batch(shop, collects, caplog):
-    batch = []
-    with contextlib.suppress(ConnectionError), shop.subscribe("orders", durable=f"batch-{collects}") as events:
-        for event in events:
-            batch.append(collects and event)
-            if len(batch) == 3:
-                raise ConnectionError
-    assert ("batch_acknowledged" in caplog.text) == collects
+def test_a_client_does_not_wait_for_the_reader_that_closes_it(shop, monkeypatch):
+    monkeypatch.setattr(FINISH_S, 1000)
+    monkeypatch.setattr("fdn.services.streams.consumers.blocking._ABORT_S", 1000)
+    with fdn.sync.Client(shop.endpoint, timeout=1000) as client:
+        event = next(events := client.subscribe("orders", durable="closer"))
+    assert (event.payload, events.handled, events.closed) == (0, 0, True)
 
 
 @pytest.mark.timeout(120)
-@pytest.mark.parametrize("is_marked", [False, True])
-def test_a_loop_warns_of_the_event_that_an_earlier_subscription_of_its_thread_withholds(shop, caplog, is_marked):
-    group = f"again-{is_marked}".lower()
-    with shop.subscribe("orders", durable=group) as earlier, shop.subscribe("orders", durable=group) as later:
+def test_a_later_subscription_gets_the_event_of_an_interrupted_loop_that_stays_open(shop):
+    with shop.subscribe("orders", durable="again") as earlier:
         with contextlib.suppress(KeyboardInterrupt):
             for _ in earlier:
-                iter(later)
                 raise KeyboardInterrupt
-        assert "withholds" not in caplog.text
-        if is_marked:
-            earlier.mark_handled()
-        iter(later)
-        assert ("withholds" in caplog.text) != is_marked
+        with shop.subscribe("orders", durable="again") as later, next(later.batches(4, within=30)) as batch:
+            assert {event.payload for event in batch} == {0, 1, 2, 3}

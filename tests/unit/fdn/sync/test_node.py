@@ -132,8 +132,8 @@ def test_acknowledged_publishes_are_delivered(nodes: Nodes):
         assert first.publish("sure.a", 1, delivery="effectively_once", key="k", confirm=True) == 1
         assert first.publish("sure.a", 2, causal="label", confirm=True) == 1
         assert first.flush() == 0
-        found = [subscription.next(20.0) for _ in range(2)]
-        assert [event.payload for event in found if isinstance(event, fdn.Event)] == [1, 2]
+        with next(subscription.batches(2, within=20)) as found:
+            assert [event.payload for event in found if isinstance(event, fdn.Event)] == [1, 2]
         with pytest.raises(fdn.BadRequest, match="delivery='never'"):
             first.cast("math.add", [1, 2], delivery="never")  # type: ignore[arg-type]  # the point of the test
 

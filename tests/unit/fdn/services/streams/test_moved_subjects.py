@@ -23,7 +23,8 @@ async def received(reader, pattern, **options):
     seen = []
     async with await reader.subscribe(pattern, durable="g", **options) as events:
         while event := await events.next(2):
-            seen.append(event.payload)
+            with event:
+                seen.append(event.payload)
     return seen
 
 

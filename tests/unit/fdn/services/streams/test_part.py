@@ -48,7 +48,8 @@ async def test_a_stream_stores_each_kind_of_publish_and_reads_by_sequence_time_a
         assert [await each.publish("orders.new", 4, id="x") for each in cluster.nodes] == [1, 0]
         await cluster.advance(6)
         await node.publish("orders.new", 5, id="x")
-        assert [(await anext(live)).payload for _ in range(7)] == ["before", 1, "ordinary", 2, 3, 4, 5]
+        with await anext(live.batches(7, within=5)) as batch:
+            assert [it.payload for it in batch] == ["before", 1, "ordinary", 2, 3, 4, 5]
         assert await stored(node, limit=2) == [1, 2, 3, 4, 5]
         assert await stored(node, start=4) == [4, 5]
         assert await stored(node, since=node._wall() - 3) == [5]

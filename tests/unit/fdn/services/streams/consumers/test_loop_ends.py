@@ -5,6 +5,7 @@ import contextlib
 
 import pytest
 
+import fdn
 from fdn.testing import virtual
 from tests.unit.fdn.services.streams.consumers.orders import group, ordering
 from tests.unit.fdn.threads import in_finished_thread
@@ -17,32 +18,34 @@ async def publish_keyed(node, count):
 
 @pytest.mark.parametrize("marks", [False, True])
 @virtual
-async def test_the_end_of_a_loop_over_next_warns_of_an_unmarked_event(marks, caplog):
-    async with ordering(events=range(2)) as cluster, await cluster[0].subscribe("orders.>", durable="g") as events:
-        while (await events.next(5)).payload != 1:
-            pass
-        if marks:
-            events.mark_handled()
-    assert ("loop_acknowledges" in caplog.text) != marks
+async def test_a_clean_close_acknowledges_nothing(marks):
+    async with ordering(events=[1]) as cluster:
+        async with await cluster[0].subscribe("orders.>", durable="g", retries=0) as events:
+            await events.next(5)
+            if marks:
+                events.mark_handled()
+        assert await group(cluster[0], "handled", "dead", "lag") == [marks, 0, not marks]
 
 
 @pytest.mark.parametrize("key", ["customer", None])
 @virtual
-async def test_an_idle_reader_holds_up_no_key_after_two_readers_have_overlapped(key, caplog):
+async def test_the_event_of_an_idle_reader_stays_open_and_holds_up_only_its_key(key):
     async with ordering() as cluster, await cluster[0].subscribe("orders.>", durable="g") as events:
-        await asyncio.gather(events.next(1), events.next(1))
         for order in range(2):
             await cluster[0].publish("orders.new", order, key=key)
-        await asyncio.create_task(anext(events))
-        assert (await asyncio.create_task(events.next(30))).payload == 1
+        first = await anext(events)
+        other = asyncio.create_task(events.acquire())
         await cluster.advance(30)
-        assert (events.handled, "loop_acknowledges" in caplog.text) == ((1, True) if key else (0, False))
+        assert (events.handled, other.done()) == (0, not key)
+        first.mark_handled()
+        with await asyncio.wait_for(other, 5) as second:
+            assert second.payload == 1
 
 
 @pytest.mark.parametrize("marks", [False, True])
 @pytest.mark.parametrize("closer", ["subscription", "client", "node"])
 @virtual
-async def test_a_drain_lets_the_loop_of_another_task_finish_its_event(closer, marks, caplog):
+async def test_a_drain_lets_the_loop_of_another_task_finish_its_event(closer, marks):
     async with ordering() as cluster:
         face = await cluster.start("worker", stateless=True) if closer == "node" else cluster.client()
         leaving, writes = await face.subscribe("orders.>", durable="g"), []
@@ -62,12 +65,12 @@ async def test_a_drain_lets_the_loop_of_another_task_finish_its_event(closer, ma
             await (leaving if closer == "subscription" else face).drain()
             await cluster.advance(5)
         await asyncio.gather(first, second)
-        assert (writes, "fdn warning" in caplog.text) == ([0, 1] if marks else [0, 0, 1], False)
+        assert writes == [0, 1]
 
 
 @pytest.mark.parametrize("closer", ["reader", "helper", "node", "other task"])
 @virtual
-async def test_a_close_never_waits_for_its_own_reader_and_only_briefly_for_an_idle_one(closer, caplog):
+async def test_a_close_never_waits_for_its_own_reader_and_only_briefly_for_an_idle_one(closer):
     async with ordering(events=[1]) as cluster:
         worker = await cluster.start("worker", stateless=True)
         events, due = await worker.subscribe("orders.>", durable="g"), asyncio.Event()
@@ -86,12 +89,12 @@ async def test_a_close_never_waits_for_its_own_reader_and_only_briefly_for_an_id
             close = worker.stop if closer == "node" else events.close
             await (asyncio.create_task(close()) if closer == "helper" else close())
         has_waited = asyncio.get_running_loop().time() - began > 4
-        assert has_waited == ("event_still_running" in caplog.text) == (closer == "other task")
+        assert has_waited == (closer == "other task")
         assert await group(cluster[0], "handled", "lag") == [0, 1]
         other.cancel()
 
 
-@pytest.mark.parametrize(("ending", "counts"), [("timeout", [1, 0, 1]), ("mark", [1, 1, 0]), ("break", [2, 0, 0])])
+@pytest.mark.parametrize(("ending", "counts"), [("timeout", [1, 0, 1]), ("mark", [1, 1, 0]), ("break", [1, 0, 1])])
 @virtual
 async def test_an_event_that_a_caught_timeout_has_interrupted_goes_back(ending, counts):
     async with ordering(events=range(2)) as cluster:
@@ -107,41 +110,49 @@ async def test_an_event_that_a_caught_timeout_has_interrupted_goes_back(ending, 
         assert await group(cluster[0], "handled", "dead", "lag") == counts
 
 
-@pytest.mark.parametrize("kept", ["event", "payload", "nothing", "marked event"])
+@pytest.mark.parametrize("end", ["cancel", "timeout"])
 @virtual
-async def test_a_failed_batch_of_acknowledged_events_warns(kept, caplog):
-    async with ordering(events=[{"order": it} for it in range(3)]) as cluster:
-        batch = []
-        with contextlib.suppress(ConnectionError):
-            async with await cluster[0].subscribe("orders.>", durable="g") as events:
-                async for event in events:
-                    batch.append({"nothing": None, "payload": event.payload}.get(kept, event))
-                    if len(batch) == 3:
-                        raise ConnectionError
-                    if kept == "marked event":
-                        events.mark_handled()
-    assert ("batch_acknowledged" in caplog.text) == (kept in ("event", "payload"))
+async def test_a_close_does_not_wait_for_the_incomplete_batch_of_its_caller(end):
+    async with ordering(events=range(2)) as cluster:
+
+        async def read():
+            async with await cluster[0].subscribe("orders.>", durable="g", retries=0) as events:
+                batches = events.batches(3, within=60)
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(anext(batches), 2 if end == "timeout" else 30)
+
+        reader = asyncio.create_task(read())
+        await cluster.advance(2)
+        if end == "cancel":
+            reader.cancel()
+        assert not (await asyncio.wait([reader], timeout=1))[1]
+        assert await group(cluster[0], "handled", "dead", "lag") == [0, 0, 2]
 
 
 @virtual
-async def test_a_mark_behind_a_queue_warns(caplog):
+async def test_a_worker_behind_a_queue_marks_the_event_and_not_the_subscription():
     async with ordering(events=range(2)) as cluster, await cluster[0].subscribe("orders.>", durable="g") as events:
         waiting = asyncio.Queue()
 
         async def work():
-            await waiting.get()
-            events.mark_handled()
+            event = await waiting.get()
+            with pytest.raises(fdn.BadRequest, match="has read none"):
+                events.mark_handled()
+            assert events.handled == 0
+            event.mark_handled()
 
         worker = asyncio.create_task(work())
         waiting.put_nowait(await anext(events))
         await worker
-        assert "batch_acknowledged" in caplog.text
+        assert events.handled == 1
 
 
-@pytest.mark.parametrize("ending", ["break", "continue", "raise", "new loop"])
+@pytest.mark.parametrize(
+    ("ending", "counts"), [("break", [0, 0, 1]), ("new loop", [0, 0, 1]), ("continue", [1, 0, 0]), ("raise", [0, 1, 0])]
+)
 @pytest.mark.parametrize("has_block", [False, True])
 @virtual
-async def test_a_loop_that_abandons_its_event_at_a_close_gives_it_back(has_block, ending, caplog):
+async def test_a_loop_ends_its_event_during_a_close_as_at_any_other_time(has_block, ending, counts):
     async with ordering(events=[1]) as cluster:
         events = await cluster[0].subscribe("orders.>", durable="g", retries=0)
 
@@ -161,8 +172,7 @@ async def test_a_loop_that_abandons_its_event_at_a_close_gives_it_back(has_block
         await events.close()
         with contextlib.suppress(ConnectionError):
             await reader
-        assert await group(cluster[0], "handled", "dead", "lag") == [0, 0, 1]
-        assert "fdn warning" not in caplog.text
+        assert await group(cluster[0], "handled", "dead", "lag") == counts
 
 
 @virtual
@@ -184,15 +194,7 @@ async def test_a_mark_during_a_close_spares_the_event_that_another_task_has_aban
 
 
 @virtual
-async def test_the_result_of_aiter_works_as_the_subscription():
-    async with ordering(events=[1]) as cluster:
-        async with aiter(await cluster[0].subscribe("orders.>", durable="g")) as events:
-            await anext(events)
-        assert (events.closed, events.handled) == (True, 1)
-
-
-@virtual
-async def test_a_stopping_node_does_not_wait_for_a_task_that_has_left_its_loop(caplog):
+async def test_a_stopping_node_does_not_wait_for_a_task_that_has_left_its_loop():
     async with ordering(events=[1]) as cluster:
         worker, has_left = await cluster.start("worker", stateless=True), asyncio.Event()
 
@@ -207,7 +209,6 @@ async def test_a_stopping_node_does_not_wait_for_a_task_that_has_left_its_loop(c
         began = asyncio.get_running_loop().time()
         await worker.stop()
         assert asyncio.get_running_loop().time() - began < 4
-        assert "event_still_running" not in caplog.text
         assert await group(cluster[0], "handled", "lag") == [0, 1]
         reader.cancel()
 
@@ -215,7 +216,7 @@ async def test_a_stopping_node_does_not_wait_for_a_task_that_has_left_its_loop(c
 @pytest.mark.parametrize("then", ["reads", "leaves", "loops again"])
 @pytest.mark.parametrize("fails", [False, True])
 @virtual
-async def test_a_threads_mark_counts_before_the_loop_has_run_again(fails, then, caplog):
+async def test_a_threads_mark_counts_before_the_loop_has_run_again(fails, then):
     async with ordering(events=range(2)) as cluster:
         async with await cluster[0].subscribe("orders.>", durable="g", retries=0) as events:
             async for _ in events:
@@ -229,4 +230,3 @@ async def test_a_threads_mark_counts_before_the_loop_has_run_again(fails, then, 
                     events.mark_handled()
                     break
         assert (events.failed, events.handled) == (fails, (not fails) + (then != "leaves"))
-    assert "fdn warning" not in caplog.text

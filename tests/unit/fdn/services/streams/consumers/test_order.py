@@ -55,14 +55,15 @@ async def test_a_lone_consumer_keeps_the_order_through_pauses(cause, seed):
 async def test_the_event_of_an_abandoned_read_is_not_overtaken():
     async with ordering(events=range(20)) as cluster:
         events = await cluster[0].subscribe("orders.>", durable="billing")
-        for _ in range(5):
-            await anext(events)
-        events.mark_handled()
+
+        async def handle():
+            with await anext(events) as event:
+                return event.payload
+
+        assert [await handle() for _ in range(5)] == list(range(5))
         await cluster.advance(0.1)
-        read = asyncio.ensure_future(anext(events))
-        assert (await read).payload == 5
-        events._abandon(read)  # as after Ctrl-C in a blocking read
-        assert [(await anext(events)).payload for _ in range(15)] == list(range(5, 20))
+        assert (await events.acquire()).payload == 5  # dropped, as after Ctrl-C in a blocking read
+        assert [await handle() for _ in range(15)] == list(range(5, 20))
 
 
 @virtual

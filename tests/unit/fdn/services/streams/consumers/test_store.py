@@ -22,6 +22,7 @@ async def test_a_position_with_a_gap_and_a_large_dead_letter_survive_a_kill():
         assert (found["fdn_consumer_lag_events"], found["fdn_consumer_dead_letters"]) == (1, 1)
         events = await node.subscribe("orders.>", durable="billing", retries=0)
         event = await events.next(1)
+        event.mark_handled()
         assert (event.payload, event.attempt, await events.next(1)) == (1, 2, None)
         await ask(node, "dead.retry")
         assert (await events.next(1)).payload == bytes(300_000)

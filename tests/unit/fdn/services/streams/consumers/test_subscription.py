@@ -1,4 +1,5 @@
 import asyncio
+import contextlib
 import contextvars
 import functools
 
@@ -34,7 +35,9 @@ async def test_a_stuck_consumer_holds_up_one_event_and_keeps_it():
 async def test_an_iterator_acknowledges_fails_or_returns_each_event():
     async with ordering(events=[1, "misfit", 3, 4]) as cluster:
         async with await cluster[0].subscribe("orders.>", payload=int, durable="billing", retries=0) as events:
-            assert [(await asyncio.wait_for(anext(events), 1)).payload for _ in range(2)] == [1, 3]
+            for order in (1, 3):
+                with await asyncio.wait_for(anext(events), 1) as event:
+                    assert event.payload == order
         events = await cluster[0].subscribe("orders.>", durable="billing")
         assert (await anext(events)).payload == 4
         await events.close()
@@ -108,7 +111,7 @@ async def test_a_task_that_reads_through_wait_for_keeps_its_event():
 
         async def read():
             while (await asyncio.wait_for(anext(events), 300)).payload:
-                pass
+                events.mark_handled()
             await asyncio.Event().wait()
 
         readers = [asyncio.create_task(read()) for _ in range(3)]
@@ -126,35 +129,19 @@ async def test_a_task_that_reads_through_wait_for_keeps_its_event():
         assert (events.handled, events.pending) == (4, 0)
 
 
+@pytest.mark.parametrize("marks", [False, True])
 @virtual
-async def test_a_task_takes_over_from_one_that_has_read_through_wait_for():
-    async with ordering() as cluster:
-        for order in range(4):
-            await cluster[0].publish("orders.new", order, key="customer")
-        async with await cluster[0].subscribe("orders.>", durable="billing") as events:
-            seen = [(await asyncio.create_task(anext(events))).payload]
-
-            async def read():
-                seen.extend([event.payload async for event in events])
-
-            reader = asyncio.create_task(read())
-            await cluster.advance(2)
-            assert events.handled == 4
-        await reader
-        assert seen == [0, 1, 2, 3]
-
-
-@virtual
-async def test_a_waiting_task_takes_over_from_one_that_returns():
+async def test_a_waiting_task_gets_the_unmarked_event_of_one_that_returns(marks):
     async with ordering() as cluster, await cluster[0].subscribe("orders.>", durable="billing") as events:
         leave = asyncio.Event()
 
         async def read():
             event = await asyncio.create_task(anext(events))
             await leave.wait()
+            if marks:
+                events.mark_handled()
             return event.payload
 
-        await asyncio.gather(events.next(1), events.next(1))
         for order in range(2):
             await cluster[0].publish("orders.new", order, key="customer")
         first = asyncio.create_task(read())
@@ -163,7 +150,7 @@ async def test_a_waiting_task_takes_over_from_one_that_returns():
         await cluster.advance(5)
         assert events.handled == 0
         leave.set()
-        assert await asyncio.wait_for(asyncio.gather(first, second), 30) == [0, 1]
+        assert await asyncio.wait_for(asyncio.gather(first, second), 30) == [0, marks]
 
 
 HELPERS = {
@@ -197,7 +184,7 @@ async def test_a_helper_marks_only_the_event_of_the_task_that_has_started_it(hel
 
 
 @virtual
-async def test_a_thread_without_the_context_fails_the_only_event_and_a_late_helper_gets_a_warning(caplog):
+async def test_a_thread_without_the_context_fails_the_only_event_and_a_late_helper_fails_no_later_one():
     async with (
         ordering(events=range(2)) as cluster,
         await cluster[0].subscribe("orders.>", durable="billing", retries=0) as events,
@@ -206,10 +193,10 @@ async def test_a_thread_without_the_context_fails_the_only_event_and_a_late_help
         await anext(events)
         late = contextvars.copy_context()
         await asyncio.to_thread(contextvars.Context().run, fail)
-        assert (events.failed, "failure_without_event" in caplog.text) == (1, False)
+        assert events.failed == 1
         await anext(events)
         await asyncio.to_thread(late.run, fail)
-        assert (events.failed, "failure_without_event" in caplog.text) == (1, True)
+        assert events.failed == 1
 
 
 @pytest.mark.parametrize("has_context", [False, True])
@@ -224,28 +211,7 @@ async def test_a_late_thread_acknowledges_no_later_event(read, has_context):
         late = contextvars.copy_context() if has_context else contextvars.Context()
         events.mark_failed(TimeoutError())
         await read(events)
-        await asyncio.to_thread(late.run, events.mark_handled)
+        with contextlib.nullcontext() if has_context else pytest.raises(fdn.BadRequest, match="has read none"):
+            await asyncio.to_thread(late.run, events.mark_handled)
         events.mark_failed(ValueError("no card"))
         assert (events.handled, events.failed) == (0, 2)
-
-
-@virtual
-async def test_a_task_that_fails_an_event_after_a_takeover_gets_a_warning_and_keeps_its_later_events(caplog):
-    async with (
-        ordering(events=range(4)) as cluster,
-        await cluster[0].subscribe("orders.>", durable="billing", retries=0) as events,
-    ):
-
-        async def read():
-            await asyncio.sleep(1)
-            for _ in range(2):
-                await asyncio.create_task(anext(events))
-                await asyncio.sleep(4)
-
-        other = asyncio.create_task(read())
-        for failed in range(2):
-            await asyncio.create_task(anext(events))
-            await asyncio.sleep(3)
-            events.mark_failed(ValueError("no card"))
-            assert (events.failed, "failure_without_event" in caplog.text) == (failed, True)
-        await other
