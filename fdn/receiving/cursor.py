@@ -23,12 +23,14 @@ T = TypeVar("T")
 class _Request:
     """One read. At-most-once events leave it empty, and the next read uses it again."""
 
-    __slots__ = ("deliveries", "is_of_loop", "reader")
+    __slots__ = ("deliveries", "is_of_loop", "passed_on", "reader", "unread")
 
     def __init__(self, is_of_loop: bool, deliveries: tuple[Delivery, ...]) -> None:
         self.is_of_loop = is_of_loop
         self.deliveries = deliveries  # those of the previous read, until the read has dealt with them
         self.reader = weakref.ref(current_runner())
+        self.unread: tuple[Delivery, ...] = ()  # those of the incomplete batch of an interrupted read
+        self.passed_on: tuple[weakref.ref[Delivery], ...] = ()  # replaces `deliveries` when the reader has returned
 
     def hold(self, deliveries: tuple[Delivery, ...]) -> None:
         self.deliveries = deliveries
@@ -37,6 +39,14 @@ class _Request:
 
     def untouched(self) -> list[Delivery]:
         return [it for it in self.deliveries if it.is_untouched]
+
+    def still_open(self) -> tuple[Delivery, ...]:
+        return tuple(delivery for reference in self.passed_on if (delivery := reference()) is not None)
+
+    def return_unread(self) -> None:
+        for delivery in self.unread:
+            if delivery.is_unread:  # another reader may have completed the batch
+                delivery.settle(Outcome.UNREAD)
 
 
 # by subscription; never changed in place
@@ -69,11 +79,17 @@ def _begin(front: EventSource[Any], is_of_loop: bool, deliveries: tuple[Delivery
 def _on_task_done(task: Any) -> None:
     """End the events of a task that has failed or was cancelled. A task that has returned may have passed them on."""
     for request in _requests.get().values():
-        for delivery in request.untouched() if request.reader() is task else ():
+        if request.reader() is not task:
+            continue
+        request.return_unread()
+        for delivery in request.untouched():
             if task.cancelled():
                 delivery.settle(Outcome.RETURNED)
             elif (error := task.exception()) is not None:
                 delivery.settle(outcome_of(error), error)
+        if not request.is_of_loop:  # the context lasts as long as the task's object, and must not withhold the event
+            request.passed_on = tuple(map(weakref.ref, request.deliveries))
+            request.deliveries = ()
 
 
 async def _let_tasks_enter(front: EventSource[Any], request: _Request) -> None:
@@ -143,7 +159,7 @@ def mark_last(front: EventSource[Any], error: BaseException | None) -> None:
     """Mark the caller's last event. A caller without a read may fail the only open event, which loses nothing."""
     request, held = _last_request(front), front._source._unsettled
     if front._has_handler or request is not None:
-        mark(UNHELD if request is None else request.deliveries, error)
+        mark(UNHELD if request is None else request.deliveries or request.still_open(), error)
     elif len(held) <= (error is not None):
         mark(tuple(front._source._held()), error)
     else:
@@ -154,6 +170,8 @@ def mark_last(front: EventSource[Any], error: BaseException | None) -> None:
 def return_own(front: EventSource[Any], error: BaseException | None = None) -> None:
     """Give back the events that a closing caller cannot finish any more, or fail them with `error`."""
     request, runner = _last_request(front), current_runner()
+    if request is not None:
+        request.return_unread()
     own = [it for it in front._source._held() if it.holder is not None and it.holder() is runner]
     for delivery in own + ([] if request is None else request.untouched()):
         delivery.settle(Outcome.RETURNED if error is None else outcome_of(error), error)
@@ -197,6 +215,8 @@ class Cursor(Generic[T]):
         self._leave(self._request)
         if last is not None and last.is_of_loop:
             self._leave(last)
+            if last is not self._request:
+                last.return_unread()
         elif last is not None:
             _refuse_untouched(self._front, last)
         self._request = _begin(self._front, True, ())
@@ -248,13 +268,26 @@ class BatchCursor(Cursor[EventBatch[T]]):
         front, batch = self._front, self._batch
         if request.deliveries:
             await _check_previous(front, request)
-        if not batch:
-            if not await front._fill(batch, self._size, math.inf):
-                raise StopAsyncIteration
-            self._due_at = front._clock() + self._within_s
-        while len(batch) < self._size and await front._fill(batch, self._size, self._due_at - front._clock()):
-            pass
+        request.unread = ()
+        batch[:] = [event for event in batch if all(it.is_untouched for it in _deliveries_of([event]))]
+        try:
+            if not batch:
+                if not await front._fill(batch, self._size, math.inf):
+                    raise StopAsyncIteration
+                self._due_at = front._clock() + self._within_s
+            while len(batch) < self._size and await front._fill(batch, self._size, self._due_at - front._clock()):
+                pass
+        except BaseException:
+            request.unread = _deliveries_of(batch)
+            raise
+        finally:
+            for delivery in _deliveries_of(batch):
+                delivery.is_unread = bool(request.unread)
         self._batch = EventBatch()
-        request.hold(tuple(it for event in batch for it in event._deliveries))  # type: ignore[attr-defined]
+        request.hold(_deliveries_of(batch))
         vars(batch)["_deliveries"] = request.deliveries
         return batch
+
+
+def _deliveries_of(events: list[Any]) -> tuple[Delivery, ...]:
+    return tuple(it for event in events for it in event._deliveries)

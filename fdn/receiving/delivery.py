@@ -35,6 +35,7 @@ class Outcome(enum.Enum):
     HANDLED = enum.auto()
     FAILED = enum.auto()
     RETURNED = enum.auto()
+    UNREAD = enum.auto()  # returned before the program has seen the event, so never at a cost
 
 
 def outcome_of(error: BaseException | None) -> Outcome:
@@ -59,12 +60,13 @@ class Delivery:
         repeats: The earlier deliveries of the event by this source, of which `failures` have failed.
         holder: Returns the task or thread that has read the event, or has entered it.
         is_entered: Whether a `with` block has taken charge of the event.
+        is_unread: Whether an interrupted read has kept the event from the program.
         was_refused: Whether the reader has had an error for reading past the event.
         late_uses: Set when a loop has acknowledged the event. The loop raises once this list has an entry.
     """
 
     repeats = failures = 0
-    is_entered = was_refused = False
+    is_entered = is_unread = was_refused = False
     holder: "weakref.ref[Any] | None" = None
     late_uses: list[None] | None = None
 
@@ -93,7 +95,7 @@ class Delivery:
         except IndexError:
             return False
         token, self.token = self.token, None
-        source._on_settled(self, token, outcome, error)
+        source._on_settled(self, token, Outcome.UNREAD if self.is_unread else outcome, error)
         return True
 
     def leave(self) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import concurrent.futures
+import contextlib
 import functools
 import inspect
 import os
@@ -13,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from fdn.client.port import ClientPort
 from fdn.errors import ConfigError, Error
 from fdn.receiving.cursor import return_own
+from fdn.receiving.delivery import Outcome
 from fdn.receiving.on_threads import OnThreads
 from fdn.runner.on_thread import on_thread
 from fdn.runner.thread_pool import WorkerThreads
@@ -102,15 +104,34 @@ class BlockingDurableSubscription(OnThreads[DurableEvent[T]]):
         return None  # a fetched event would go stale, so each read is a round trip
 
     async def _next(self, timeout_s: float, wanted: int = 1) -> Any:
-        return self._read(lambda: self._subscription._next(timeout_s, wanted))
+        async def take(found: list[Any]) -> None:
+            if (event := await self._subscription._next(timeout_s, wanted)) is not None:
+                found.append(event)
+
+        return next(iter(self._read(take)), None)
 
     async def _fill(self, batch: list[Any], size: int, timeout_s: float) -> bool:
-        return bool(self._read(lambda: self._subscription._fill(batch, size, timeout_s)))
+        batch += (events := self._read(lambda found: self._subscription._fill(found, size - len(batch), timeout_s)))
+        return bool(events)
 
-    def _read(self, make: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
-        if not (result := self._run_on_loop(make)) and self._subscription.error is not None:
+    def _read(self, take: Callable[[list[Any]], Coroutine[Any, Any, object]]) -> list[Any]:
+        """Return the events that `take` adds to a list. They go back if a signal handler's exception ends the wait."""
+        found: list[Any] = []
+
+        def give_back() -> None:
+            for event in found:
+                event._deliveries[0].settle(Outcome.UNREAD)
+
+        try:
+            self._run_on_loop(lambda: take(found))
+        except BaseException:
+            with contextlib.suppress(RuntimeError):  # the loop has closed
+                if self._pid == os.getpid():
+                    self._subscription._loop.call_soon_threadsafe(give_back)  # it follows the call's cancellation
+            raise
+        if not found and self._subscription.error is not None:
             raise self._subscription.error
-        return result
+        return found
 
     def _on_ended(self, watching: object) -> None:
         self._is_ended = True
@@ -153,7 +174,7 @@ class BlockingDurableSubscription(OnThreads[DurableEvent[T]]):
             if not self._is_over():
                 call.wait(None)
             return call.result() if call.has_result else None
-        except BaseException:  # a signal handler may have raised; an event that the call has read goes back
+        except BaseException:  # a signal handler may have raised
             call.cancel(loop)
             raise
         finally:

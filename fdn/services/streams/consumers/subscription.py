@@ -70,7 +70,12 @@ _log = logging.getLogger(__name__)
 _YIELD_INTERVAL_S: Final = 0.005  # how long handlers that never wait may run before they yield to the event loop
 _LEAVE_S: Final = 3.0
 _FINISH_S: Final = 5.0  # how long a close waits for other readers, which may be idle; half of a node's default drain
-_KINDS: Final = {Outcome.HANDLED: "handled", Outcome.FAILED: "failed", Outcome.RETURNED: "interrupted"}
+_KINDS: Final = {
+    Outcome.HANDLED: "handled",
+    Outcome.FAILED: "failed",
+    Outcome.RETURNED: "interrupted",
+    Outcome.UNREAD: "unbegun",
+}
 _REJOIN_S: Final = 0.5  # between the attempts to join of a subscription that has no stream, or is refused
 # the subscription whose handler runs in this context
 _handling: contextvars.ContextVar[object] = contextvars.ContextVar("fdn_durable", default=None)

@@ -121,8 +121,7 @@ def test_events(nodes: Nodes):
         event = next(subscription)
         assert isinstance(event, fdn.Event)
         assert event.payload == 7
-        with pytest.raises(fdn.BadRequest):
-            subscription.next(-1)
+        assert subscription.next(-1) is None
     assert list(subscription) == []
 
 

@@ -129,6 +129,39 @@ async def test_a_close_does_not_wait_for_the_incomplete_batch_of_its_caller(end)
         assert await group(cluster[0], "handled", "dead", "lag") == [0, 0, 2]
 
 
+@pytest.mark.parametrize("keeps_errors", [False, True])
+@pytest.mark.parametrize("is_durable", [False, True])
+@virtual
+async def test_the_incomplete_batches_of_cancelled_loops_use_no_retry(is_durable, keeps_errors):
+    async with ordering() as cluster:
+        options, errors = {"durable": "g", "retries": 0} if is_durable else {}, []
+        async with await cluster[0].subscribe("orders.>", **options) as events:
+            for order in range(2):
+                await cluster[0].publish("orders.new", order, delivery="at_least_once", confirm=True)
+            for _ in range(8):
+                try:
+                    await asyncio.wait_for(anext(events.batches(3, within=60)), 2)
+                except TimeoutError as error:
+                    errors += [error] * keeps_errors
+            with await asyncio.wait_for(anext(events.batches(2, within=5)), 10) as batch:
+                assert ([it.payload for it in batch], events.failed) == ([0, 1], 0)
+
+
+@virtual
+async def test_a_helper_marks_the_event_of_a_task_that_has_returned():
+    async with ordering(events=[1]) as cluster, await cluster[0].subscribe("orders.>", durable="g") as events:
+
+        async def work(event):
+            await asyncio.sleep(5)
+            events.mark_handled()
+
+        async def read():
+            return asyncio.create_task(work(await anext(events)))
+
+        await (await asyncio.create_task(read()))
+        assert events.handled == 1
+
+
 @virtual
 async def test_a_worker_behind_a_queue_marks_the_event_and_not_the_subscription():
     async with ordering(events=range(2)) as cluster, await cluster[0].subscribe("orders.>", durable="g") as events:

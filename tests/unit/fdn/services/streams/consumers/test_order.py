@@ -5,6 +5,7 @@ import random
 
 import pytest
 
+from fdn.receiving.delivery import Outcome
 from fdn.services.streams.consumers.feed import GroupFeed
 from fdn.testing import virtual
 from tests.unit.fdn.services.streams.consumers.orders import group, ordering
@@ -62,7 +63,7 @@ async def test_the_event_of_an_abandoned_read_is_not_overtaken():
 
         assert [await handle() for _ in range(5)] == list(range(5))
         await cluster.advance(0.1)
-        assert (await events.acquire()).payload == 5  # dropped, as after Ctrl-C in a blocking read
+        (await events.acquire())._deliveries[0].settle(Outcome.UNREAD)  # as after Ctrl-C in a blocking read
         assert [await handle() for _ in range(15)] == list(range(5, 20))
 
 
