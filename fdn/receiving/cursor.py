@@ -78,9 +78,7 @@ def _begin(front: EventSource[Any], is_of_loop: bool, deliveries: tuple[Delivery
 
 def _on_task_done(task: Any) -> None:
     """End the events of a task that has failed or was cancelled. A task that has returned may have passed them on."""
-    for request in _requests.get().values():
-        if request.reader() is not task:
-            continue
+    for request in (it for it in _requests.get().values() if it.reader() is task):
         request.return_unread()
         for delivery in request.untouched():
             if task.cancelled():
