@@ -61,7 +61,7 @@ def check_subscription(subscription: DeclaredSubscription) -> None:
             selects=True,
         )
         if subscription.ordered_by is not None and not subscription.durability:
-            key_function(subscription.ordered_by, signature, subscription.pattern, lambda *_: None)
+            key_function(subscription.ordered_by, signature, subscription.pattern)
 
 
 def check_timer(timer: DeclaredTimer) -> None:
