@@ -26,7 +26,7 @@ from fdn.events.handler_subscriptions import OrderedBy
 from fdn.events.subscriptions import policy_of
 from fdn.handlers.pool_options import mark_service, service_pool_limits, service_timeout_s, subscription_pool_limits
 from fdn.handlers.services import valid_name
-from fdn.messages.retries_argument import subscription_retries, valid_retries
+from fdn.messages.retries_argument import valid_retries
 from fdn.messages.subject_matching import valid_pattern, valid_queue
 from fdn.registry.check import CheckSpec, checks_of
 from fdn.registry.description import ServiceDescription
@@ -95,7 +95,7 @@ class App(AppContents, AppDecorators):
         weight: int = 1,
         endpoint: str = "",
         checks: Sequence[CheckSpec] = (),
-        retries: int = 0,
+        retries: int | None = None,
         processes: int | str = 0,
         memory: int | str | None = None,
         recycle_after: int | None = None,
@@ -119,7 +119,8 @@ class App(AppContents, AppDecorators):
             weight: The load balancing weight, from 1 to 1000.
             endpoint: The service's own `host:port`, for consumers outside fdn.
             checks: Health checks, as `fdn.Check` objects, strings or functions.
-            retries: How often the handler of a cast runs again after it has raised. Calls use their caller's `retry`.
+            retries: How often the handler of a cast runs again after it has raised. None is 5 for an at-least-once
+                cast, and otherwise 0. Calls use their caller's `retry`.
             processes: The number of worker processes that run the handlers, or "auto" for one on each core. Each
                 process has its own instance of a class. See docs/how-to/use-all-cores.md.
             memory: The limit of a worker process's memory, such as "512MiB". A call beyond it raises `WorkerDied`.
@@ -210,7 +211,7 @@ class App(AppContents, AppDecorators):
         check_latest(latest, is_durable=bool(durable))
 
         def declare(handler: H) -> H:
-            retry_count = subscription_retries(retries, handler, durable)
+            valid_retries(retries, handler)
             is_durable = durable or since is not None or backoff is not None
             durability = {"durable": durable, "since": since, "backoff": backoff} if is_durable else None
             pool = subscription_pool_limits(
@@ -228,7 +229,7 @@ class App(AppContents, AppDecorators):
                 queue_max,
                 effective_concurrency,
                 ordered_by,
-                retry_count,
+                retries,
                 durability,
                 pool,
                 latest,

@@ -56,7 +56,7 @@ class DeclaredService(msgspec.Struct, frozen=True):
     threads: int
     description: ServiceDescription
     checks: tuple[Check, ...]
-    retries: int = 0
+    retries: int | None = None
     pool: "PoolLimits | None" = None
     timeout_s: float | None = None
 
@@ -71,7 +71,7 @@ class DeclaredSubscription(msgspec.Struct, frozen=True):
     queue_max: int | None
     concurrency: int
     ordered_by: OrderedBy | None
-    retries: int = 0
+    retries: int | None = None
     durability: dict[str, Any] | None = None  # the arguments `durable`, `since` and `backoff`
     pool: "PoolLimits | None" = None
     latest: bool = False

@@ -392,7 +392,8 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         )
         live = self._SUBSCRIPTION(self, inbox, decode)
         if handler is not None:
-            live._consume(bound or handler, retries, concurrency, event_key(ordered_by))
+            may_outlive = self._BLOCKS and handler_timeout is not None
+            live._consume(bound or handler, retries, concurrency, event_key(ordered_by), may_outlive)
         return live
 
     async def drain(self) -> None:

@@ -240,14 +240,16 @@ class BaseSubscription(EventSource[ClientEvent[Decoded]]):
         if not client._BLOCKS:  # a blocking client sends after each step
             inbox.backlog.on_returned = client._push
 
-    def _consume(self, handler: Callable[[Any], Any], retries: int | None, concurrency: int, key_of: Any) -> None:
+    def _consume(
+        self, handler: Callable[[Any], Any], retries: int | None, concurrency: int, key_of: Any, may_outlive: bool
+    ) -> None:
         """Start the handler."""
         from fdn.receiving.consumer import Consumer
 
         # A retry decodes its event again, and an event that waits for its key counts with its size.
-        self._keeps_tokens = bool(retries) or key_of is not None
+        self._keeps_tokens = bool(retries) or key_of is not None or may_outlive
         self._inbox.decodes_on_arrival &= not self._keeps_tokens
-        consumer = Consumer(self, handler, retries, concurrency, key_of)
+        consumer = Consumer(self, handler, retries, concurrency, key_of, may_outlive)
         self._inbox.backlog.find_holdup = lambda at_node: consumer.holdup(self.pending + at_node)
         self._inbox.is_handling = lambda: not consumer.ended.is_set()
 
@@ -357,6 +359,9 @@ class BaseSubscription(EventSource[ClientEvent[Decoded]]):
 
     def _weight(self, token: EncodedEvent | None) -> tuple[int, Series | None]:
         return (0, None) if token is None else (len(token.payload), token._series)
+
+    def _publisher_key(self, token: EncodedEvent | None) -> str | bytes | None:
+        return None if token is None else token._key
 
     def _on_failed(self, subject: str, error: BaseException) -> None:
         import logging  # imported late, because it would slow the start of a script

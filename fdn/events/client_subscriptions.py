@@ -45,6 +45,7 @@ from fdn.messages.payloads import encode
 from fdn.receiving.delivery import current_runner
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.data.outlets import needs_dtypes
+from fdn.runtime.data.send_options import key_of
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import TaskSet, cancel_all, done_within, start_task
 from fdn.settings import Settings
@@ -481,6 +482,8 @@ class ClientSubscriptions:
                 # An event published with `latest=` belongs to a series, in which it supersedes older events.
                 if LATEST in given and (series := queued.series) is not None:
                     meta[LATEST] = series[-1]
+                if MetaKey.SEQUENCE in meta and (key := key_of(given)):  # a timed-out thread keeps this key
+                    meta[int(MetaKey.PARTITION_KEY)] = key
                 if _STAMP in given:
                     meta[_STAMP] = given[_STAMP]
             missed += event.missed

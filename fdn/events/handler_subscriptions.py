@@ -3,6 +3,7 @@
 A plain `def` runs inline, where the event arrives, unless it has retries, interceptors or `latest`. Every other
 handler runs on worker tasks, one event at a time unless `concurrency` is higher. Events with the same key
 (`ordered_by`) always run one at a time. A plain `def` that returns a coroutine moves to the workers with that event.
+One that fails at an at-least-once event moves there until they are idle, so that no later event overtakes the retry.
 
 Waiting events stay in the subscription's bounded queue, where the overflow policy applies to them. The workers' own
 queue gets one empty `_EventJob` for each event, and a worker fills it from the subscription's queue when it starts the
@@ -17,7 +18,7 @@ adds 1, and exactly one of these subtracts it:
 - `_take_in_order`, if the event has no valid key, or replaces a held event of its series.
 - `_drop_waiting`, when the subscription closes.
 
-With `_order`, the first two must go through `_finish`, which frees the key for its next event.
+With `_order`, the first two must call `_free_key`. A thread that has outlived its run keeps the key until it ends.
 """
 
 import asyncio
@@ -33,7 +34,7 @@ import msgspec
 from fdn.events.handler_options import OrderedBy, check_concurrency, key_function
 from fdn.events.queue import Gap, OverflowPolicy, QueuedEvent, missed_of
 from fdn.events.subscriptions import Subscription, event_of, wait_woken, wake
-from fdn.handlers.handler_retries import run_with_retries
+from fdn.handlers.handler_retries import Retrier, raise_again
 from fdn.handlers.inline_runs import run_observed
 from fdn.handlers.jobs import scope_of
 from fdn.handlers.worker_tasks import WorkerTasks
@@ -44,6 +45,7 @@ from fdn.messages.interceptors import Dispatch, Incoming
 from fdn.messages.message_metrics import Recorder
 from fdn.messages.observers import Activity, Observer, observe_instant
 from fdn.messages.payloads import DECODE_ERRORS, PLAIN, is_async_handler, validation_error
+from fdn.messages.retries_argument import overdue_thread, retries_of
 from fdn.receiving.delivery import UNHELD
 from fdn.receiving.key_order import KeyOrder
 from fdn.receiving.source import own_subscription_var
@@ -99,7 +101,7 @@ class HandledSubscription(Subscription[Any]):
         concurrency: The number of events handled at once. Above 1, events still begin in order.
         ordered_by: Selects an event's ordering key. A name means an attribute or map key of the payload, or a parameter
             if the handler has several. A function gets the handler's arguments, and returns the key.
-        retries: How often a handler that raises runs again.
+        retries: How often a handler that raises runs again. None depends on the event's delivery class.
         node_name: This node's name, for `Context.node`.
         intercept: Runs the handler through the interceptors; None if there are none.
     """
@@ -134,7 +136,7 @@ class HandledSubscription(Subscription[Any]):
         bytes_max: int,
         concurrency: int,
         ordered_by: OrderedBy | None = None,
-        retries: int = 0,
+        retries: int | None = None,
         node_name: str,
         node_id: str = "",
         intercept: Dispatch | None,
@@ -176,6 +178,8 @@ class HandledSubscription(Subscription[Any]):
             after_autoreload(self, lambda it, _: setattr(it, "_fast_decode", it._signature.single.decode))
         self._is_inline = not is_coroutine and intercept is None and not retries and not latest
         self._retries = retries
+        self._retrier = Retrier()
+        self._inline_paths: tuple[Any, Any] | None = None  # `_fast_decode` and `_take_run`, during a move for retries
         if not self._is_inline and not is_coroutine and intercept is None:
             self._intercept = _call  # a plain function runs on a worker, which awaits a coroutine
         self._key_of = None if ordered_by is None else key_function(ordered_by, self._signature, pattern)
@@ -249,6 +253,7 @@ class HandledSubscription(Subscription[Any]):
     def end(self) -> None:
         """See `Subscription.end`."""
         super().end()
+        self._retrier.drain(is_closed=True)
         if self._runs is not None:
             self._runs.stop_inline()
 
@@ -260,7 +265,8 @@ class HandledSubscription(Subscription[Any]):
             await self.close()
 
     async def wait_idle(self) -> None:
-        """Return when no event waits for the handler and none is being handled."""
+        """Return when no event waits for the handler and none is being handled. Call it only in a drain."""
+        self._retrier.drain()
         while self.busy:
             await wait_woken(self._idle_waiters)
 
@@ -319,8 +325,11 @@ class HandledSubscription(Subscription[Any]):
     def _run_inline(self, delivery: QueuedEvent, ticket: Ticket) -> None:
         """Run a plain function for an event at once, without queueing it."""
         if not self._is_inline:
-            (self._queue.put if self._observer is None else self._put_observed)(delivery, ticket)
-            return
+            if self._inline_paths is None or self.busy:
+                (self._queue.put if self._observer is None else self._put_observed)(delivery, ticket)
+                return
+            self._is_inline = True
+            self._fast_decode, self._take_run = self._inline_paths
         envelope = delivery.envelope
         if delivery.deadline_at and self._loop.time() >= delivery.deadline_at:
             self._report_expired()
@@ -359,6 +368,9 @@ class HandledSubscription(Subscription[Any]):
             else:
                 meter.sample(began)
         except BaseException as error:
+            is_retried = retries_of(self._retries, delivery.is_acknowledged) and not from_signal(error)
+            if is_retried and self._retry_on_workers(delivery, error):
+                return
             meter.failed(began or self._now(), scope, delivery.origin, error)
             self._fail(envelope.to, error)
             if from_signal(error):
@@ -380,10 +392,22 @@ class HandledSubscription(Subscription[Any]):
 
         return run_observed(self._observer, "event.in", delivery.envelope, delivery.origin, handle, decode)
 
+    def _retry_on_workers(self, delivery: QueuedEvent, error: BaseException) -> bool:
+        """Let a worker retry a failed inline run. Return False if the payload is invalid, or has no key."""
+        try:
+            arguments = self._arguments(delivery, 0)
+            hash(self._key_of and self._key_of(*arguments))
+        except Exception:
+            return False
+        paths = self._fast_decode, self._take_run
+        self._move_to_workers(delivery, raise_again(error), None)
+        self._inline_paths = paths
+        return True
+
     def _move_to_workers(self, delivery: QueuedEvent, coroutine: Coroutine[Any, Any, Any], scope: Scope | None) -> None:
         """Let a worker await the coroutine that a plain function has returned. Later events queue behind it."""
         self._is_inline = False
-        self._fast_decode = self._take_run = None
+        self._fast_decode = self._take_run = self._inline_paths = None
         self._intercept = _call
         job = _EventJob(delivery.deadline_at, delivery, scope=scope)
         if self._order is not None and self._key_of is not None:
@@ -425,8 +449,9 @@ class HandledSubscription(Subscription[Any]):
                 elif delivery.deadline_at and self._loop.time() >= delivery.deadline_at:
                     self._report_expired()
                 elif self._returned and job in self._returned:
-                    scope_var.set(job.scope)
-                    coroutine = self._returned.pop(job)
+                    scope = job.scope = job.scope or scope_of(envelope, delivery.deadline_at)
+                    scope_var.set(scope)
+                    coroutine = self._retried(self._returned.pop(job), job, delivery, scope)
                 elif fast_decode is not None and envelope.meta is None and not delivery.deadline_at:
                     if job.arguments is None:
                         coroutine = function(fast_decode(envelope.body))
@@ -436,7 +461,9 @@ class HandledSubscription(Subscription[Any]):
                     job.deadline_at = delivery.deadline_at
                     scope = job.scope = scope_of(envelope, delivery.deadline_at)
                     scope_var.set(scope)
-                    coroutine = (self._retried if self._retries else self._coroutine)(job, delivery, scope)
+                    coroutine = self._coroutine(job, delivery, scope)
+                    if self._retries or delivery.is_acknowledged:
+                        coroutine = self._retried(coroutine, job, delivery, scope)
             except DECODE_ERRORS as invalid:
                 self._fail_before_start(delivery, validation_error(invalid))
             except BaseException as error:
@@ -498,21 +525,26 @@ class HandledSubscription(Subscription[Any]):
     def _finish(self, job: _EventJob) -> None:
         """Count an event as finished, and queue the next event of its key."""
         self._unfinished -= 1
-        if self._order is None:
-            return
-        following = self._order.done(job.key)
+        if self._order is not None:
+            self._free_key(job, self._order)
+
+    def _free_key(self, job: _EventJob, order: KeyOrder[_EventJob], _thread: object = None) -> None:
+        following = order.done(job.key)
         if following is not None:
             self._workers.put(following)  # `_drop_waiting` clears `_order`, so no job is put after `stop_accepting`
         self._on_more()
 
-    def _retried(self, job: _EventJob, delivery: QueuedEvent, scope: Scope) -> Coroutine[Any, Any, Any]:
-        """Return the coroutine that runs the handler, and runs it again after a failure, up to `retries` times."""
+    def _retried(
+        self, first: Awaitable[Any], job: _EventJob, delivery: QueuedEvent, scope: Scope
+    ) -> Coroutine[Any, Any, Any]:
+        """Return the coroutine that awaits the handler's first run, and runs it again after each failure."""
 
-        def begin(envelope: Envelope) -> Coroutine[Any, Any, Any]:
+        def again(envelope: Envelope) -> Coroutine[Any, Any, Any]:
             return self._coroutine(job, msgspec.structs.replace(delivery, envelope=envelope), scope)
 
         job.arguments = None  # each run decodes a fresh payload
-        return run_with_retries(begin, delivery.envelope, self._retries)
+        retries = retries_of(self._retries, delivery.is_acknowledged)
+        return self._retrier.run(first, again, delivery.envelope, retries, delivery.receipt)
 
     def _coroutine(self, job: _EventJob, delivery: QueuedEvent, scope: Scope) -> Coroutine[Any, Any, Any]:
         arguments = job.arguments if job.arguments is not None else self._arguments(delivery, job.missed)
@@ -550,10 +582,12 @@ class HandledSubscription(Subscription[Any]):
             self._fail(delivery.envelope.to, error)
         elif error is not None and delivery.receipt is None:
             self._drops.report("event", self.pattern, "the handler was cancelled")
-        if self._order is None:
-            self._unfinished -= 1
-        else:
-            self._finish(job)
+        self._unfinished -= 1
+        if self._order is not None:
+            if error is not None and (thread := overdue_thread(error)):
+                thread.add_done_callback(functools.partial(self._free_key, job, self._order))
+            else:
+                self._free_key(job, self._order)
         if self._closed or self._idle_waiters:
             self._on_progress()
 

@@ -166,7 +166,7 @@ class Events:
         queue_max: int | None,
         concurrency: int,
         ordered_by: OrderedBy | None = None,
-        retries: int = 0,
+        retries: int | None = 0,
         latest: bool = False,
         decoder: "msgspec.msgpack.Decoder[Any]",
     ) -> Subscription[Any]:

@@ -37,7 +37,7 @@ from fdn.errors import (
 from fdn.handlers.holdup_watch import WatchedReceiver
 from fdn.handlers.inline_runs import run_inline, run_observed
 from fdn.handlers.job_runner import JobRunner
-from fdn.handlers.jobs import Job, scope_of
+from fdn.handlers.jobs import FailedCast, Job, scope_of
 from fdn.handlers.queued_jobs import QueuedJobs
 from fdn.handlers.request_stream import WITHDRAWN, deliver_item
 from fdn.handlers.result_encoder import ResultEncoder
@@ -511,22 +511,28 @@ class Dispatcher(QueuedJobs):
         if method is None or not self._accepting:
             self._n_not_found += 1
             return DispatchOutcome.REFUSED
-        inline = method.inline
-        if (
-            not inline
-            and method.workers is not None
-            and method.workers.full
-            and not self._takes_excess(method, origin, ticket)
-        ):
+        service, workers = method.service, method.workers
+        assert workers is not None
+        # An inline cast needs space in the mailbox too, for its retries.
+        if workers.full and not self._takes_excess(method, origin, ticket):
             return DispatchOutcome.FULL
+        service.is_retrying = service.is_retrying and workers.busy
+        deadline_at = self._now() + envelope.deadline_ms / 1000 if envelope.deadline_ms else 0.0
         method.counts.casts += 1
         if method.relay is not None:
             detail = "a cast with delivery= counts as handled when it leaves for the client or the other cluster"
             self.recorder.warnings.warn(DELIVERY_ENDS_EARLY, f"service {method.target}", detail)
-        if inline:
-            failure = self._cast_inline(method, origin, envelope)
+        if method.inline and not service.is_retrying:
+            failure = self._cast_inline(method, origin, envelope, is_retried=service.retries is None)
+            if failure is not None and not is_own_refusal(failure, method.target):
+                service.is_retrying = True
+                self._put(
+                    FailedCast(
+                        method, origin, envelope, ticket, deadline_at, receipt=receipt, arguments=(), error=failure
+                    )
+                )
+                return DispatchOutcome.ACCEPTED
         else:
-            deadline_at = self._now() + envelope.deadline_ms / 1000 if envelope.deadline_ms else 0.0
             job = Job(method, origin, envelope, ticket, deadline_at, receipt=receipt)
             if (failure := self._bind_cast(job)) is None:
                 self._put(job)
@@ -654,14 +660,18 @@ class Dispatcher(QueuedJobs):
         else:  # `end_deadline`, inlined for the common case
             force_setattr(scope, "deadline_at", 0.0)
 
-    def _cast_inline(self, method: Method, origin: Origin, envelope: Envelope) -> BaseException | None:
-        """Run a plain `def` handler for a cast. Return the error if the handler's parameters have refused it."""
+    def _cast_inline(
+        self, method: Method, origin: Origin, envelope: Envelope, *, is_retried: bool = False
+    ) -> BaseException | None:
+        """Run a plain `def` handler for a cast. Return its parameters' refusal, or any error if it `is_retried`."""
         meter, began = self._cast_meters.known.get(method.target) or self._cast_meters[method.target], self._now()
         scope = scope_of(envelope, began + envelope.deadline_ms / 1000 if envelope.deadline_ms else 0.0)
         try:
             method.fresh_context().run(self._run_inline, method, origin.peer, envelope, scope, "cast.in")
             meter.done(began, scope, origin.peer)
         except BaseException as error:
+            if is_retried and not from_signal(error) and not is_own_refusal(error, method.target):
+                return error
             meter.failed(began, scope, origin.peer, error)
             self.results.report_failed_cast(envelope.to, error)
             if from_signal(error):

@@ -10,18 +10,19 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any
 
 from fdn.errors import Error, may_have_run
-from fdn.handlers.handler_retries import run_with_retries
-from fdn.handlers.jobs import STREAMED, CallJob, Job
+from fdn.handlers.handler_retries import Retrier, raise_again
+from fdn.handlers.jobs import STREAMED, CallJob, FailedCast, Job
 from fdn.handlers.request_stream import RequestItems
 from fdn.handlers.result_encoder import ResultEncoder
 from fdn.handlers.services import Method, Relay
 from fdn.handlers.stream_flow_control import StreamSender
 from fdn.messages.attachments import with_own_buffers
 from fdn.messages.conflation import Series
-from fdn.messages.delivery_receipt import attempt_of
+from fdn.messages.delivery_receipt import Receipt, attempt_of
 from fdn.messages.interceptors import Dispatch, FunctionRun, Incoming, Interceptor, compose_dispatch
 from fdn.messages.observers import Activity, Observer, end, report_fault
 from fdn.messages.payloads import encode_value
+from fdn.messages.retries_argument import retries_of
 from fdn.metrics.error_share import is_handler_fault
 from fdn.runner.call_admission import admission_refusal
 from fdn.runner.run_limits import RunLimits
@@ -55,6 +56,7 @@ class JobRunner:
         observer: Observer | None = None,
         node_id: str = "",
     ) -> None:
+        self.retrier = Retrier()
         self._observer = observer
         self._node_name = node_name
         self._node_id = node_id
@@ -69,17 +71,32 @@ class JobRunner:
         Raises:
             BadRequest: The body does not match the handler's parameters.
         """
-        retries = job.method.service.retries
-        if retries and not job.is_call:
-            return run_with_retries(lambda envelope: self._run_once(job, envelope, scope), job.envelope, retries)
-        return self._run_once(job, job.envelope, scope)
+        method, service = job.method, job.method.service
+        if job.is_call or not (retries := retries_of(service.retries, job.receipt is not None)):
+            return self._run_once(job, job.envelope, scope)
+        # A plain `def` runs its casts in order on the loop. On a single thread, a key promises that order.
+        is_serial = method.executor is None or (service.threads == 1 and key_of(job.envelope.meta))
+        if job.receipt is not None and is_serial and not method.is_coroutine:
+            return self._run_in_turn(job, job.receipt, scope, retries)
+        return self._retried(job, scope, retries)
+
+    async def _run_in_turn(self, job: Job, receipt: Receipt, scope: Scope, retries: int) -> None:
+        """Run an at-least-once cast after the retries of the earlier ones. Until then, a drain may hand it over."""
+        receipt.begun = False
+        async with job.method.service.cast_turn:
+            if receipt.begin():
+                await self._retried(job, scope, retries)
+
+    def _retried(self, job: Job, scope: Scope, retries: int) -> Coroutine[Any, Any, Any]:
+        first = raise_again(job.error) if type(job) is FailedCast else self._run_once(job, job.envelope, scope)
+        job.arguments = None  # a retry gets a fresh decoding
+        return self.retrier.run(first, lambda it: self._run_once(job, it, scope), job.envelope, retries, job.receipt)
 
     def _run_once(self, job: Job, envelope: Envelope, scope: Scope) -> Coroutine[Any, Any, Any]:
         method = job.method
         if method.relay is not None:
             return self._run_relay(job, method.relay, scope)
         arguments = method.signature.arguments(envelope.body) if job.arguments is None else job.arguments
-        job.arguments = None  # a retry gets a fresh decoding
         # `plain` means an `async def` without a context or a request stream, not a plain `def`.
         if self._intercept is None and method.plain:
             coroutine: Coroutine[Any, Any, Any] = method.function(*arguments)

@@ -18,7 +18,7 @@ from fdn.scopes.context import Scope, new_span, new_trace, received_scope, scope
 from fdn.transports.wire.batch_trace import BatchTrace
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
-__all__ = ("SMALL_JOB_BYTES_MAX", "STREAMED", "CallJob", "Job", "scope_of")
+__all__ = ("SMALL_JOB_BYTES_MAX", "STREAMED", "CallJob", "FailedCast", "Job", "scope_of")
 
 SMALL_JOB_BYTES_MAX: Final = 4096  # the largest job that may wait for a client without holding its sender's credit
 STREAMED: Final[Any] = object()  # the result of a job that has sent its reply itself, as a stream
@@ -70,6 +70,12 @@ class Job(msgspec.Struct, eq=False):  # made for every message: a plain class co
         context = self.method.fresh_context()
         context.run(scope_var.set, scope_of(self.envelope, self.deadline_at))
         context.run(observe_instant, observer, self.activity, self.envelope.to, self.envelope, self.origin.peer, error)
+
+
+class FailedCast(Job, eq=False, kw_only=True):
+    """An at-least-once cast whose first run, inline, has raised `error`. A worker runs its retries."""
+
+    error: BaseException
 
 
 class CallJob(Job, eq=False):

@@ -31,6 +31,7 @@ from fdn.errors import (
     Unreachable,
     may_have_run,
 )
+from fdn.handlers.handler_retries import raise_again
 from fdn.handlers.job_runner import JobRunner
 from fdn.handlers.jobs import SMALL_JOB_BYTES_MAX, STREAMED, CallJob, Job, scope_of
 from fdn.handlers.request_stream import has_request_stream, receive_items
@@ -125,6 +126,7 @@ class QueuedJobs:
 
     async def drain(self) -> None:
         """Return when no job is queued or running. New work is still accepted, so use a timeout."""
+        self._runner.retrier.drain()
         while self._unfinished:
             drained = self._loop.create_future()
             self._drain_waiters.append(drained)
@@ -335,7 +337,7 @@ class QueuedJobs:
                 cast: Coroutine[Any, Any, Any] = function(*arguments)
                 return cast
             except BaseException as error:
-                return _raise(error)
+                return raise_again(error)
         if job.series is not None:
             del method.service.latest_jobs[job.series]
         if job.cancelled or (job.receipt is not None and not job.receipt.begin()):
@@ -358,7 +360,7 @@ class QueuedJobs:
                 return call
             return self._runner.run(job, scope)
         except BaseException as error:
-            return _raise(error)
+            return raise_again(error)
 
     def _drop_if_late(self, job: Job, left_s: float) -> bool:
         """Drop a job that has expired, or shed a call that cannot finish in time. Return whether the job ended."""
@@ -523,8 +525,3 @@ class QueuedJobs:
             hint="slow down, add nodes that serve it, or raise its concurrency or calls.mailbox_max",
             mailbox_max=service.mailbox_max,
         )
-
-
-async def _raise(error: BaseException) -> None:
-    """Stand in for a handler whose arguments could not be decoded."""
-    raise error

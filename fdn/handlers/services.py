@@ -214,7 +214,7 @@ class Service:
             mailbox.
         mailbox_max: The number of jobs that may queue. Further calls get `Overloaded`, and further casts are dropped.
         threads: The number of threads for blocking plain `def` methods. 0 runs those methods inline.
-        retries: The number of retries of a cast whose handler has raised.
+        retries: The number of retries of a cast whose handler has raised. None depends on the cast's delivery class.
         relay: Forwards the jobs to a client or another cluster. `target` is then only a placeholder function.
         system: Whether it is one of fdn's own services (`fdn.*`). Every node has those, so they are not announced.
         is_replaceable: Whether another service of the same name may replace it.
@@ -240,7 +240,7 @@ class Service:
         concurrency: int,
         mailbox_max: int,
         threads: int = 0,
-        retries: int = 0,
+        retries: int | None = 0,
         relay: Relay | None = None,
         system: bool = False,
         yields: bool = False,
@@ -260,6 +260,8 @@ class Service:
         self.is_replaceable = yields
         self.is_tunable = is_tunable and not threads
         self.retries = valid_retries(retries, target)
+        self.cast_turn = asyncio.Lock()  # keeps the order of at-least-once casts across retries
+        self.is_retrying = False  # whether its workers may have such a cast of an inline method
         self.version = str(version or "")  # no member could decode an offer with another type
         self.clients_make_progress: Callable[[], bool] | None = None  # None unless the service is relayed
         self.is_draining = False  # whether callers must choose other instances, while this one finishes its backlog

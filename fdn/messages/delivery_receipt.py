@@ -37,6 +37,7 @@ class Receipt:
 
     Args:
         on_end: Called once, with the receipt and whether the message was handled.
+        hand_over: See `ReceiptTracker.hand_over`.
 
     Attributes:
         envelope: The message.
@@ -48,10 +49,15 @@ class Receipt:
         keeper: The first taker of the message if it is given back, or None.
     """
 
-    __slots__ = ("_on_end", "begun", "deadline_at", "envelope", "group", "keeper", "open", "revoked")
+    __slots__ = ("_on_end", "begun", "deadline_at", "envelope", "group", "hand_over", "keeper", "open", "revoked")
 
     def __init__(
-        self, envelope: Envelope, group: str, deadline_at: float, on_end: "Callable[[Receipt, bool], None]"
+        self,
+        envelope: Envelope,
+        group: str,
+        deadline_at: float,
+        on_end: "Callable[[Receipt, bool], None]",
+        hand_over: "Callable[[Receipt, bool], bool]" = lambda *_: False,
     ) -> None:
         self.envelope = envelope
         self.group = group
@@ -59,6 +65,7 @@ class Receipt:
         self.open = 1
         self.begun = self.revoked = False
         self.keeper: ReceiptKeeper | None = None
+        self.hand_over = hand_over
         self._on_end = on_end
 
     def begin(self) -> bool:

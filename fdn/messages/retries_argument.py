@@ -1,35 +1,35 @@
 """The `retries=` argument of handlers: its validation, and the backoff between attempts. Clients import it too."""
 
-from collections.abc import Iterator
-from typing import Final
+from typing import Any, Final
 
 from fdn.errors import ConfigError
 from fdn.values.backoff import Backoff
 
-__all__ = ("retries_of", "retry_delays", "retry_pause_s", "subscription_retries", "valid_retries")
+__all__ = ("DRAINED_PAUSE_S_MAX", "RequestedPause", "overdue_thread", "retries_of", "retry_pause_s", "valid_retries")
 
 _BACKOFF: Final = Backoff(0.1, 5.0)
+DRAINED_PAUSE_S_MAX: Final = _BACKOFF.max_s  # a drain waits for no longer pause
 _ACKNOWLEDGED_RETRIES: Final = 5
+_REQUESTED_S_MAX: Final = 3600.0  # a pausing message holds up its key, and the pause may come from a foreign server
 
 
-def valid_retries(retries: int, handler: object) -> int:
-    """Return `retries` if `handler` can use it.
+class RequestedPause(Exception):
+    """The base of `fdn.RetryAfter`: an error that sets the seconds before its retry."""
+
+    pause_s: float
+
+
+def valid_retries(retries: int | None, handler: object) -> int | None:
+    """Return `retries` if `handler` can use it. None leaves the number to `retries_of`.
 
     Raises:
         ConfigError: `retries` is negative, is no integer, or is given without a handler.
     """
-    if type(retries) is not int or retries < 0:
+    if retries is not None and (type(retries) is not int or retries < 0):
         raise ConfigError(f"retries={retries!r}", hint="expected a whole number, 0 or more")
     if retries and handler is None:
         raise ConfigError(f"retries={retries} without a handler", hint="pass a handler, or retry inside the loop")
     return retries
-
-
-def subscription_retries(retries: int | None, handler: object, durable: str = "") -> int:
-    """Return a subscription's checked `retries`, or its default. A durable group also retries without a handler."""
-    if retries is None:
-        return _ACKNOWLEDGED_RETRIES if durable else 0
-    return valid_retries(retries, durable or handler)
 
 
 def retries_of(retries: int | None, is_acknowledged: bool) -> int:
@@ -39,9 +39,12 @@ def retries_of(retries: int | None, is_acknowledged: bool) -> int:
 
 def retry_pause_s(error: BaseException, failures: int) -> float:
     """Return the seconds to wait after `failures` failed runs, of which the last has raised `error`."""
-    return _BACKOFF.delay_s(failures)
+    return min(error.pause_s, _REQUESTED_S_MAX) if isinstance(error, RequestedPause) else _BACKOFF.delay_s(failures)
 
 
-def retry_delays(retries: int) -> Iterator[float]:
-    """Return the seconds to wait before each retry: 0.1, doubling up to 5."""
-    return map(_BACKOFF.delay_s, range(1, retries + 1))
+def overdue_thread(error: BaseException) -> Any:
+    """Return the future that resolves at the end of a thread that has outlived the run that `error` ended, or None.
+
+    Neither a retry nor a later event of the run's key may begin before. An interceptor may have wrapped the error.
+    """
+    return vars(error).get("_thread_end") or getattr(error.__context__, "__dict__", {}).get("_thread_end")

@@ -4,6 +4,8 @@ One reader takes the events in order. With `concurrency` above 1, it starts a *r
 event whose key is being handled is held back, and that key's run takes it next. The reader waits while all runs are
 busy or too many events are held back. Further events then stay in the subscription's own bounded queue.
 
+A run whose handler has timed out on a thread keeps its key until that thread ends, and frees its slot meanwhile.
+
 Each event begins in a clean context. As on a node, queued events form a *series*, which shares one coroutine and one
 copied context until a handler changes that context. On threads, the coroutine of an `async def` gets an event loop of
 its own.
@@ -20,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 from fdn.errors import Error
 from fdn.messages.conflation import Series
 from fdn.messages.holdups import Holdup
-from fdn.messages.retries_argument import retries_of, retry_pause_s
+from fdn.messages.retries_argument import DRAINED_PAUSE_S_MAX, overdue_thread, retries_of, retry_pause_s
 from fdn.receiving.delivery import UNHELD, Outcome, current_runner, mark
 from fdn.receiving.key_order import KeyOrder
 from fdn.receiving.source import POLL_S, EventSource, locator, own_subscription_var
@@ -31,8 +33,12 @@ if TYPE_CHECKING:
     class _Handled(EventSource[Any]):
         """What a consumer needs of its source, beyond the reading."""
 
+        queue: str
+
+        def close(self) -> object: ...
         def _enter_scope(self, event: Any) -> bool: ...  # returns whether the event has a trace or headers
         def _weight(self, token: Any) -> tuple[int, Series | None]: ...  # the payload's size, and the series
+        def _publisher_key(self, token: Any) -> Hashable: ...  # None without one
         def _on_failed(self, subject: str, error: BaseException) -> None: ...
         def _on_unhandled(self, count: int) -> None: ...  # counts at-most-once events that no handler will finish
         def _on_consumer_ended(self) -> None: ...
@@ -49,6 +55,7 @@ class Consumer:
 
     Args:
         key_of: Returns the ordering key of an event.
+        may_outlive: Whether the handler's thread goes on after a timeout.
 
     Attributes:
         running: The number of runs.
@@ -65,17 +72,24 @@ class Consumer:
         retries: int | None,
         concurrency: int,
         key_of: Callable[[Any], Hashable] | None,
+        may_outlive: bool,
     ) -> None:
         self._source: _Handled = source
         self._handler = handler
         self._retries = retries
         self._concurrency = concurrency
         self._key_of = key_of
-        self.running = self.superseded = self._begun = 0
+        self._is_serial = concurrency == 1 and not may_outlive  # whether the reader itself runs the handler
+        if may_outlive:
+            self._handler = functools.partial(_call_in_slot, threading.Semaphore(concurrency), handler)
+            if concurrency == 1 and key_of is None:
+                self._key_of = lambda event: source._publisher_key(_token_of(event)) or object()
+        self.running = self.superseded = self._begun = self._overdue = 0
         self.order: KeyOrder[Any] = KeyOrder(_HELD_MAX, _HELD_BYTES_MAX)
         self.ended = source._new_flag()
         self.at_risk: dict[int, bool] = {}
         self._reader: Any = None
+        self._is_draining = False
         self._runners: dict[Hashable, tuple[object, Any]] = {}  # each key's run and its task or thread, oldest first
         self._lock = threading.Lock()  # for the runs and the keys; no user code but a key's hash runs under it
         self._changed = source._new_flag()
@@ -91,12 +105,13 @@ class Consumer:
 
     async def wait_ended(self) -> None:
         """Wait for the end of the last run, unless the handler itself is the caller."""
+        self._is_draining = True
         if not self.is_caller:
             await self._wait_flag(self.ended)
 
     def holdup(self, waiting: int) -> Holdup | None:
         """Return the oldest run for which events of its key wait, or else the youngest run if all slots are taken."""
-        if self._concurrency == 1:
+        if self._is_serial:
             return Holdup(self._begun, waiting, locator(self._reader)) if waiting and self._reader else None
         with self._lock:
             runs = [it for key, it in self._runners.items() if self.order.held_by(key)][:1]
@@ -120,12 +135,12 @@ class Consumer:
         try:
             try:
                 while (event := source._take() or await source._next(float("inf"))) is not None:
-                    await (self._handle(event, source._take) if self._concurrency == 1 else self._begin(event))
+                    await (self._handle(event, source._take) if self._is_serial else self._begin(event))
             except Error as error:
                 logging.getLogger(type(source).__module__).error(
                     "the subscription to %s has ended: %s", source.pattern, error
                 )
-            await self._wait(lambda: not self.running)
+            await self._wait(lambda: not self.running and not (self._overdue and self.order.held))
         finally:
             self.drop_held()
             source._on_consumer_ended()
@@ -222,8 +237,14 @@ class Consumer:
         if not source._BLOCKS and _ends_task(error):  # no signal and no cancellation reaches a handler's thread
             source._on_unhandled(not deliveries)
             raise error
-        if token is None or failures > retries_of(self._retries, bool(deliveries)):
+        if is_last := token is None or failures > retries_of(self._retries, bool(deliveries)):
             self._fail(event, deliveries, error)
+        if not self._is_serial and (thread := overdue_thread(error)):
+            self._count_overdue(1)
+            while not (thread.done() or source._has_ended()):
+                await source._sleep(POLL_S)
+            self._count_overdue(-1)
+        if is_last:
             return None
         until = source._clock() + retry_pause_s(error, failures)
         while not source._has_ended():
@@ -231,9 +252,20 @@ class Consumer:
                 if (again := source._decode_again(token, failures)) is None:
                     mark(deliveries, None)
                 return again
+            if self._is_draining and left_s > DRAINED_PAUSE_S_MAX:
+                if not (deliveries and source.queue):
+                    self._fail(event, deliveries, error)
+                    return None
+                await self._finish(source.close())  # the group gets this event, and the later ones in order
             await source._sleep(min(left_s, POLL_S))
         source._on_unhandled(not deliveries)
         return None
+
+    def _count_overdue(self, change: int) -> None:
+        with self._lock:
+            self._overdue += change
+            self.running -= change
+        self._changed.set()
 
     def _fail(self, event: Any, deliveries: Any, error: BaseException) -> None:
         if not any(it.settle(Outcome.FAILED, error) for it in deliveries):
@@ -249,6 +281,11 @@ class Consumer:
             flag.wait()
         else:
             await flag.wait()
+
+
+def _call_in_slot(slots: threading.Semaphore, handler: Callable[[Any], Any], event: Any) -> Any:
+    with slots:  # a run that has waited for an overdue thread resumes beside the reader's runs
+        return handler(event)
 
 
 def _token_of(event: Any) -> Any:

@@ -282,7 +282,8 @@ class FunctionExecutor:
             # The run's clock pauses while it queues to reclaim a lent slot, so time may be left after the first wait.
             while not call.ended.done() and (left_s := holding.left_s(began + (limits.timeout_s or 0))):
                 await asyncio.wait([call.ended], timeout=left_s)
-        except asyncio.CancelledError:
+        except asyncio.CancelledError as cancelled:
+            vars(cancelled)["_thread_end"] = call.ended  # for `overdue_thread`
             self._abandon(call, holding)
             if must_stop:
                 call.interrupt()
@@ -295,6 +296,8 @@ class FunctionExecutor:
         if must_stop:
             call.interrupt()
             await asyncio.wait([call.ended], timeout=GRACE_S)
+        else:
+            vars(late)["_thread_end"] = call.ended
         if not call.ended.done() and self._counts["timed_out"].bit_count() == 1:  # the first, second, fourth and so on
             _log.warning("a thread of %s is blocked past its timeout; only processes= can end it", self.name)
         raise self._report_to_hooks(run, late)

@@ -115,6 +115,7 @@ def with_thread_time_limit(
     def run_on_new_thread(context: contextvars.Context, ends_at: float, step: Callable[[], Any]) -> Any:
         """Run `step` on a new thread, and wait for its result until `ends_at`. The caller has acquired `threads`."""
         outcome: concurrent.futures.Future[Any] = concurrent.futures.Future()
+        ended: concurrent.futures.Future[None] = concurrent.futures.Future()
 
         def run() -> None:
             try:
@@ -123,10 +124,13 @@ def with_thread_time_limit(
                 outcome.set_exception(error)
             finally:
                 threads.release()
+                ended.set_result(None)
 
         threading.Thread(target=run, name="fdn-limited", daemon=True).start()
         if not concurrent.futures.wait([outcome], max(0.0, ends_at - monotonic())).done:
-            raise handler_timeout_error(what, seconds)
+            late = handler_timeout_error(what, seconds)
+            vars(late)["_thread_end"] = ended  # for `overdue_thread`
+            raise late
         return outcome.result()
 
     def called(*args: Any, **kwargs: Any) -> Any:

@@ -339,7 +339,7 @@ class Node(BlockingNodeVerbs):
         inner = self._do(lambda: node.subscribe(pattern, timeout=timeout, latest=latest, **options))
         live = NodeSubscription[T](self, inner)
         if handler is not None:
-            live._consume(bound or handler, retries, concurrency, event_key(ordered_by))
+            live._consume(bound or handler, retries, concurrency, event_key(ordered_by), handler_timeout is not None)
         return live
 
     def serve(
@@ -352,7 +352,7 @@ class Node(BlockingNodeVerbs):
         concurrency: int | None = None,
         mailbox_max: int | None = None,
         threads: int = _HANDLER_THREADS,
-        retries: int = 0,
+        retries: int | None = None,
         labels: Mapping[str, str] | None = None,
         weight: int = 1,
         endpoint: str = "",

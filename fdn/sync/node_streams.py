@@ -17,6 +17,7 @@ from fdn.receiving.consumer import Consumer
 from fdn.receiving.on_threads import OnThreads
 from fdn.runner.on_thread import on_thread
 from fdn.runner.thread_pool import WorkerThreads
+from fdn.runtime.data.send_options import key_of
 from fdn.sync.readers import BlockingStream
 
 if TYPE_CHECKING:
@@ -70,14 +71,16 @@ class NodeSubscription(OnThreads[Event[T] | Gap]):
         subscription._reader = lambda: self._reader and self._reader()  # type: ignore[assignment]
         subscription._call(node._node._blocking_readers.add, self)
 
-    def _consume(self, handler: Callable[[Any], Any], retries: int | None, concurrency: int, key_of: Any) -> None:
+    def _consume(
+        self, handler: Callable[[Any], Any], retries: int | None, concurrency: int, key_of: Any, may_outlive: bool
+    ) -> None:
         """Start the handler."""
         if isinstance(handler, AnnotatedHandler):
             self._subscription._decode_body = handler.decode
             self._takes_gaps = handler.takes_gaps
-        self._keeps_tokens = bool(retries) or key_of is not None
+        self._keeps_tokens = bool(retries) or key_of is not None or may_outlive
         self._subscription._warns_of_discards = True
-        consumer = Consumer(self, handler, retries, concurrency, key_of)
+        consumer = Consumer(self, handler, retries, concurrency, key_of, may_outlive)
         self._subscription._find_holdup = lambda: consumer.holdup(self.pending)
 
     def __repr__(self) -> str:
@@ -205,6 +208,9 @@ class NodeSubscription(OnThreads[Event[T] | Gap]):
 
     def _weight(self, token: QueuedEvent | None) -> tuple[int, Series | None]:
         return (0, None) if token is None else (len(token.envelope.body), token.series)
+
+    def _publisher_key(self, token: QueuedEvent) -> str | bytes | None:
+        return key_of(token.envelope.meta)
 
     def _on_unhandled(self, count: int) -> None:
         self._subscription._call(self._subscription._discard, (), "the subscription has ended", count)

@@ -293,8 +293,8 @@ class NodeEventMethods(PoolOwner):
                 finish in any order.
             ordered_by: Keeps events with one key sequential under `concurrency`. Pass the name of a payload field or
                 handler parameter, or a function of the handler's arguments.
-            retries: The number of reruns after the handler raises. The pauses double from 0.1 s to 5 s.
-                None is 0, or 5 with `durable`.
+            retries: The number of reruns after the handler raises. The pauses double from 0.1 s to 5 s, unless it
+                raises `fdn.RetryAfter`. None is 5 for an at-least-once or durable event, and otherwise 0.
             timeout: The time limit for the members' confirmations. None uses the node's `events.subscribe_timeout_s`; 0
                 does not wait.
             durable: The name of a durable group on the streams that store `pattern`. Its consumers share the events,
@@ -362,7 +362,7 @@ class NodeEventMethods(PoolOwner):
                 queue_max=queue_max,
                 concurrency=concurrency,
                 ordered_by=ordered_by,
-                retries=0 if retries is None else retries,
+                retries=retries,
                 latest=latest,
                 decoder=PLAIN if payload is None else event_decoder(payload, self._kernel.identity.may_note),
             )

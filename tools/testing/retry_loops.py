@@ -30,7 +30,7 @@ STAYING: Final = {
         "services/federation/event_forwarder:_run",
     ),
     "These run a user's handler again, or restart a process or a task, after any exception.": (
-        "handlers/handler_retries:run_with_retries",
+        "handlers/handler_retries:run",
         "hosting/processes/node_supervisor:_supervise_worker",
         "services/config/part:_supervise",
         "workers/pool:_start_for_calls",

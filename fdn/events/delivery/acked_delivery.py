@@ -184,7 +184,6 @@ class AckedDelivery:
         self.intake = DeliveryIntake(
             self._receiver, self._past, dispatcher, events, loop, self._set_timer, self._redelivery.adopt, bounds
         )
-        self.intake.has_other_member = lambda *message: any(it != node for it in self._members(*message))
         self._absences = Absences(
             events.silent,
             self._sender,
@@ -197,6 +196,7 @@ class AckedDelivery:
             on_overdue=self.intake.on_gone,
         )
         self._receipts = self.intake.receipts
+        self._receipts.has_other_member = lambda *message: any(it != node for it in self._members(*message))
         events.publisher.local.on_refused = self._count_refused
         self._keys = events.publisher.local.handover = KeyHandover(events.publisher.local.subscriptions, bounds, loop)
         self._keys.on_given_back = self.intake.send_acks
@@ -443,9 +443,10 @@ class AckedDelivery:
         for receipt in self._receipts.open_receipts():
             # A receipt may have ended during this loop, together with an earlier one of its key.
             if receipt.open > 0 and receipt.group and (stopping or not receipt.begun):
-                members = self._members(receipt.envelope.kind, receipt.envelope.to, receipt.group)
                 # revoked: another node can take the message, so this node must not handle it
-                receipt.revoked = any(node != self._node for node in members)
+                receipt.revoked = self._receipts.has_other_member(
+                    receipt.envelope.kind, receipt.envelope.to, receipt.group
+                )
                 if receipt.revoked or (stopping and self._receipts.has_sender(receipt)):
                     receipt.return_to_sender()
                     count += 1
@@ -763,7 +764,8 @@ class AckedDelivery:
 
 
 def _event(message: Message) -> Envelope:
-    return Envelope(Kind.EVENT, message.to, 0, 0, message.meta or None, message.body)
+    # Any meta, even an empty one, avoids a handler's fast path, which has no retries.
+    return Envelope(Kind.EVENT, message.to, 0, 0, message.meta, message.body)
 
 
 def _wake(waiters: list[asyncio.Future[None]]) -> None:

@@ -60,7 +60,6 @@ class DeliveryIntake:
 
     Attributes:
         receipts: Tracks the queued messages until they are handled.
-        has_other_member: Returns whether another node can take a message, by its kind, subject and group.
         check_permission: Returns the error that denies a peer's message, or None to allow it. If unset, all messages
             are allowed.
         expired: The number of messages whose deadline had passed.
@@ -90,7 +89,6 @@ class DeliveryIntake:
         self._on_held = on_held
         self._acks_due: dict[tuple[str, int], Origin] = {}  # the peers and streams that are owed an ACK
         self._is_ack_scheduled = self._closed = False
-        self.has_other_member: Callable[[int, str, str], bool] = lambda *_: False
         self.check_permission: Callable[[Origin, Envelope], Error | None] | None = None
         self.expired = self.malformed = 0
         # The messages that wait for the handlers of a restarted node, by sender, stream and number. They hold no
@@ -203,7 +201,7 @@ class DeliveryIntake:
         """Offer a message, but leave it unacknowledged if only a later handler of this node can take it."""
         predecessor, envelope = self._events.predecessor, item.envelope
         position = item.origin.peer, item.stream, envelope.id
-        can_move = self.has_other_member(envelope.kind, envelope.to, _group_of(envelope))
+        can_move = self.receipts.has_other_member(envelope.kind, envelope.to, _group_of(envelope))
         if not predecessor.is_joining and (can_move or position not in self._early):
             outcome = self._offer(item, receipt)
             if can_move or outcome is not DispatchOutcome.REFUSED:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 from fdn.events.delivery.dedup_windows import NumberRanges
 from fdn.events.delivery.wire_format import pack_handled
 from fdn.messages.delivery_receipt import Receipt
+from fdn.runtime.data.send_options import key_of
 from fdn.runtime.links.sessions import Session
 from fdn.transports.wire.envelope import Envelope
 
@@ -48,6 +49,9 @@ class ReceiptTracker:
         ranges_max: Ranges of handled numbers remembered per stream.
         on_report_due: Called when `report` has something to send.
         on_returned: Called with each receipt that is given back.
+
+    Attributes:
+        has_other_member: Returns whether another node can take a message, by its kind, subject and group.
     """
 
     def __init__(
@@ -57,6 +61,7 @@ class ReceiptTracker:
         on_report_due: Callable[[], None],
         on_returned: Callable[[Receipt], None],
     ) -> None:
+        self.has_other_member: Callable[[int, str, str], bool] = lambda *_: False
         self._streams_max = streams_max
         self._ranges_max = ranges_max
         self._on_report_due = on_report_due
@@ -72,14 +77,14 @@ class ReceiptTracker:
 
     def issue(self, session: Session, stream: int, envelope: Envelope, group: str, deadline_at: float) -> Receipt:
         """Make the receipt of a message from another node."""
-        receipt = Receipt(envelope, group, deadline_at, self._on_end)
+        receipt = Receipt(envelope, group, deadline_at, self._on_end, self.hand_over)
         state = self._open[receipt] = self._state_of(session, stream)
         state.pending.add(envelope.id)
         return receipt
 
     def issue_local(self, envelope: Envelope, group: str, deadline_at: float) -> Receipt:
         """Make the receipt of a message that this node sends to itself."""
-        receipt = Receipt(envelope, group, deadline_at, self._on_end)
+        receipt = Receipt(envelope, group, deadline_at, self._on_end, self.hand_over)
         self._open[receipt] = None
         return receipt
 
@@ -92,6 +97,19 @@ class ReceiptTracker:
     def open_receipts(self) -> list[Receipt]:
         """Return the open receipts, oldest first."""
         return list(self._open)
+
+    def hand_over(self, failed: Receipt, is_closed: bool) -> bool:
+        """Give back a group's message that awaits its retry, and the waiting messages of its key. Return success.
+
+        Unless its subscription `is_closed`, the message needs another member, because it would come back here.
+        """
+        if is_closed or self.has_other_member(failed.envelope.kind, failed.envelope.to, failed.group):
+            key = key_of(failed.envelope.meta)
+            waiting = [it for it in self._open if not it.begun and it.group == failed.group] if key else []
+            for receipt in (failed, *(it for it in waiting if key_of(it.envelope.meta) == key)):
+                receipt.revoked = True
+                receipt.return_to_sender()
+        return failed.revoked
 
     def has_sender(self, receipt: Receipt) -> bool:
         """Whether another node keeps a copy of the message of an open receipt."""

@@ -5,13 +5,14 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.calls.client_workers import RemoteWorker, WorkerGone, WorkerRun
-from fdn.errors import BadRequest
+from fdn.errors import BadRequest, Error
 from fdn.messages.subject_matching import valid_pattern
 from fdn.services.client_workers.client_task_runner import refuse_unknown
 from fdn.services.log.records import StoredEvent
 from fdn.services.streams.consumers.options import durable_options
 from fdn.services.streams.consumers.part import ConsumersPart
 from fdn.services.streams.consumers.subscription import DeliveryInterrupted, DurableSubscription
+from fdn.services.tasks.context import RetryAfter
 from fdn.system_requests.retry import with_retries
 from fdn.transports.wire.envelope import MetaKey
 
@@ -57,6 +58,10 @@ async def consume(kernel: "Kernel", worker: RemoteWorker, group: str, options: M
             await worker.run(WorkerRun(body, _RESULT_BYTES_MAX))
         except WorkerGone as gone:
             raise DeliveryInterrupted(is_crash=gone.is_crash, is_begun=gone.is_begun) from None
+        except Error as error:
+            if isinstance(pause_s := error.facts.get("retry_after_s"), int | float):
+                raise RetryAfter(pause_s) from error
+            raise
 
     part = await kernel.load(ConsumersPart)
 

@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import BadRequest
+from fdn.messages.retries_argument import RequestedPause
 from fdn.values.durations import Duration, to_seconds
 
 if TYPE_CHECKING:
@@ -19,9 +20,10 @@ __all__ = (
 _EPOCH_NEAR_S: Final = 32 * 86_400.0
 
 
-class RetryAfter(Exception):
-    """Raised by a task or a step to request another run after a delay. The run counts towards `retries`.
+class RetryAfter(RequestedPause):
+    """Raised by a task, a step, or the handler of an event or cast, to set the pause before its next run.
 
+    The run counts towards `retries`. An event or cast pauses for at most one hour, and ignores `args` and `kwargs`.
     `retry_on` need not list it. `no_retry` excludes it only by naming `RetryAfter` itself, not a base class.
 
     Args:
@@ -74,7 +76,7 @@ class RetryAfter(Exception):
                 self._arguments_error = error.message, error.hint
 
     def __str__(self) -> str:
-        return f"the task asks for a retry in {self.pause_s:g} s, which needs one of its retries="
+        return f"the function asks for a retry in {self.pause_s:g} s, which needs one of its retries="
 
 
 class TaskContext:

@@ -19,7 +19,8 @@ import traceback
 from collections.abc import Callable
 from typing import Final, NamedTuple, cast
 
-from fdn.errors import Error
+from fdn.errors import BadRequest, Error
+from fdn.messages.retries_argument import RequestedPause, overdue_thread, retry_pause_s
 from fdn.runtime.diagnostics.log_ring import clipped
 from fdn.scopes.context import loop_time
 from fdn.services.log.records import StoredEvent
@@ -97,8 +98,8 @@ class GroupFeed:
         self._port, self._options, self._identity = port, options, identity
         self._wanted, self._on_runs = wanted, on_runs
         self._holding: dict[int, int] = {}  # by pull, the number of events whose outcome the leader has not confirmed
-        # unreported outcomes, as in `EventOutcome`: sequence, pull, kind, error and traceback
-        self._outcomes: list[tuple[int, int, str, str, str]] = []
+        # unreported outcomes, as in `EventOutcome`: sequence, pull, kind, error and traceback; then any requested pause
+        self._outcomes: list[tuple[int, int, str, str, str, float | None]] = []
         self._has_outcomes = asyncio.Event()
         self._rewind_outcomes = 0  # the leading outcomes that the leader must confirm to complete a rewind
         # the number of the last pull that was sent, and of the last one that was sent before a rewind
@@ -118,8 +119,15 @@ class GroupFeed:
             raise errors.exceptions[0] from None
 
     def report(self, pull: int, sequence: int, kind: str, error: BaseException | None = None) -> None:
-        """Queue an outcome for the leader. `kind` is one of `EventOutcome.kind`."""
-        self._outcomes.append((sequence, pull, kind, *(("", "") if error is None else _format_error(error))))
+        """Queue an outcome for the leader. `kind` is one of `EventOutcome.kind`.
+
+        While the thread of a timed-out run goes on, this consumer holds the event, and so its key.
+        """
+        if error is not None and (thread := overdue_thread(error)) and not thread.done():
+            asyncio.wrap_future(thread).add_done_callback(lambda _: self.report(pull, sequence, kind, error))
+            return
+        pause_s = retry_pause_s(error, 1) if isinstance(error, RequestedPause) else None
+        self._outcomes.append((sequence, pull, kind, *(("", "") if error is None else _format_error(error)), pause_s))
         self._has_outcomes.set()
 
     def give_back(self, run: EventRun) -> int:
@@ -205,13 +213,22 @@ class GroupFeed:
         sizes = itertools.accumulate(16 + len(each[3]) + len(each[4]) for each in self._outcomes)
         # The sum counts the leading outcomes that fit into one request.
         batch = self._outcomes[: sum(size <= _REPORT_CHARACTERS_MAX for size in sizes)]
-        outcomes, leave = cast("list[EventOutcome]", batch), leave and len(batch) == len(self._outcomes)
-        return SettleEvents(*self._identity, outcomes, self._options.retries, self._options.backoff_s, leave)
+        # The failures of one request share their pause. So a leader of 0.6.0 takes a requested one as the backoff.
+        pause_s = next((each[5] for each in batch if each[2] == "failed"), None)
+        outcomes = [each[:5] for each in itertools.takewhile(lambda it: it[2] != "failed" or it[5] == pause_s, batch)]
+        backoff_s = self._options.backoff_s if pause_s is None else pause_s
+        options = self._options.retries, backoff_s, leave and len(outcomes) == len(self._outcomes), pause_s is not None
+        return SettleEvents(*self._identity, cast("list[EventOutcome]", outcomes), *options)
 
     async def _settle(self, *, leave: bool) -> bool:
         """Send one batch of outcomes. Returns whether another request is needed."""
         report = self.next_report(leave=leave)
-        await with_retries(lambda: self._send_request(report), _RETRY_BACKOFF_S, on_retry=self._on_retry)
+        send = functools.partial(self._send_request, report)
+        try:
+            await with_retries(send, _RETRY_BACKOFF_S, on_retry=self._on_retry)
+        except BadRequest:
+            report.is_pause_requested = False  # a node of 0.6.0 refuses this field from a client
+            await with_retries(send, _RETRY_BACKOFF_S, on_retry=self._on_retry)
         del self._outcomes[: len(report.outcomes)]
         if self._rewind_outcomes:
             self._rewind_outcomes = max(0, self._rewind_outcomes - len(report.outcomes))

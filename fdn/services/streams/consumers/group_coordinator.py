@@ -254,7 +254,7 @@ class GroupCoordinator:
             elif event.failures < report.retries:
                 backoff_s = Backoff(report.backoff_s, self._settings.backoff_max_s).delay_s(event.failures + 1)
                 event.failures += 1
-                group.release(event, self._loop.time() + backoff_s)
+                group.release(event, self._loop.time() + (report.backoff_s if report.is_pause_requested else backoff_s))
             else:
                 self._dead_letter(event, error, traceback)
         if report.leave:

@@ -4,7 +4,7 @@ import time
 from typing import Any, Final, NamedTuple
 
 from fdn.errors import BadRequest, ConfigError
-from fdn.messages.retries_argument import subscription_retries
+from fdn.messages.retries_argument import retries_of, valid_retries
 from fdn.messages.subject_matching import valid_pattern, valid_queue
 from fdn.services.streams.consumers.moments import Moment, read_moment
 from fdn.services.streams.consumers.requests import PULL_EVENTS_MAX
@@ -76,7 +76,7 @@ def durable_options(
         read_moment("since", since or 0, time.time())
     except BadRequest as error:
         raise ConfigError(error.message, hint=error.hint) from None
-    retries = min(subscription_retries(retries, handler, durable), 2**62)
+    retries = min(retries_of(valid_retries(retries, durable), True), 2**62)
     field, prefetch_max = str(ordered_by or ""), min(prefetch_max, PULL_EVENTS_MAX)
     return DurableOptions(valid_pattern(pattern), durable, concurrency, field, retries, backoff_s, since, prefetch_max)
 

@@ -220,12 +220,16 @@ class EventOutcome(NamedTuple):
 
 @_reader("fdn.stream.settle", retry_safety="deduplicated")
 class SettleEvents(_ConsumerRequest[None]):
-    """Reports outcomes. With `leave`, the consumer gives back all other events."""
+    """Reports outcomes. With `leave`, the consumer gives back all other events.
+
+    With `is_pause_requested`, each failed event waits for exactly `backoff_s`. Otherwise that is the first backoff.
+    """
 
     outcomes: list[EventOutcome]
     retries: _Count = 0
     backoff_s: _Seconds = 0.5
     leave: bool = False
+    is_pause_requested: bool = False
 
 
 class GroupQuery(LeaderQuery[A]):

@@ -8,9 +8,9 @@ from tests.unit.fdn.harness import World, virtual
 
 @pytest.mark.parametrize("verb", ["publish", "cast"])
 @pytest.mark.parametrize("is_async", [False, True])
-@pytest.mark.parametrize(("options", "runs"), [({}, 1), ({"retries": 1}, 2), ({"retries": 9}, 3)])
+@pytest.mark.parametrize(("options", "runs"), [({}, 3), ({"retries": 0}, 1), ({"retries": 1}, 2), ({"retries": 9}, 3)])
 @virtual
-async def test_a_handler_that_raises_runs_again_only_with_retries(verb, is_async, options, runs):
+async def test_a_handler_that_raises_runs_again_within_its_retries(verb, is_async, options, runs):
     app, seen = fdn.App(), []
 
     def bill(items: list[int], context: fdn.Context) -> None:

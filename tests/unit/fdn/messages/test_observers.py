@@ -22,9 +22,9 @@ async def waits(number: int):
 
 
 for handler in (plain, waits):
-    app.service(handler.__name__)(handler)
-    app.subscribe(handler.__name__)(handler)
-app.service("thread", threads=1)(plain)
+    app.service(handler.__name__, retries=0)(handler)
+    app.subscribe(handler.__name__, retries=0)(handler)
+app.service("thread", threads=1, retries=0)(plain)
 app.service("narrow", concurrency=1, mailbox_max=1)(waits)
 app.service("unsendable")(lambda: object())
 

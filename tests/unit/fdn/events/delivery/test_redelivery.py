@@ -222,5 +222,5 @@ async def test_failures_validation_errors_and_policy_drops_count_as_handled():
             await member.subscribe("bill", on_worker, queue=policy, policy=policy, queue_max=1)
         for form in ("handler", "cast"):
             await Billing(form).send(sender, [0, 1, "misfit"], failed=int(form == "cast"))
-        stats = await settled(sender, 1)
+        stats = await settled(sender, 10)  # after the retries
         assert (stats.handled, stats.unhandled) == (14, 0)  # the misfit cast has failed at its sender

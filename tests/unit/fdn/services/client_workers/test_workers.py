@@ -272,6 +272,22 @@ async def test_a_consumer_gets_events_in_order_with_retries_and_through_a_crash(
 
 
 @virtual
+async def test_a_consumer_sets_the_pause_before_its_retry():
+    attempts = []
+
+    def handle(event):
+        attempts.append(event["attempt"])
+        raise fdn.Error("busy", retry_after_s=60)
+
+    async with Cluster(1, streams=ORDERS) as cluster:
+        await cluster[0].publish("orders.paid", 1)
+        await thin(cluster.client(), "fdn.durable.billing", handle, {"pattern": "orders.>", "retries": 1})
+        for expected in ([1], [1, 2]):
+            await cluster.advance(50)
+            assert attempts == expected
+
+
+@virtual
 async def test_a_worker_needs_its_permission_and_no_other(tmp_path):
     folder, files = KeyFolder(tmp_path), {}
     folder.init()

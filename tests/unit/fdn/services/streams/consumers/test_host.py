@@ -92,10 +92,6 @@ async def test_an_event_that_the_leaders_disk_lacks_for_now_does_not_expire():
 
 @virtual
 async def test_a_durable_subscription_retries_five_times_by_default():
-    app = fdn.App()
-    app.subscribe("orders.>", durable="billing")(refuse)
-    app.subscribe("orders.>")(refuse)
-    assert [each.retries for each in app.subscriptions] == [5, 0]
     async with ordering(events=[1]) as cluster:
         await cluster[0].subscribe("orders.>", refuse, durable="billing", backoff=0)
         await cluster.advance(1)
