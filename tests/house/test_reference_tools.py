@@ -92,6 +92,6 @@ def test_examples_compile_and_references_resolve(sections):
 def test_async_resources_have_aclose_and_a_repr():
     for name, cls in public_classes():
         # The block of an event or a batch settles it, and closes nothing.
-        if (hasattr(cls, "__aexit__") or hasattr(cls, "__anext__")) and not issubclass(cls, Marks):
+        if (hasattr(cls, "__aexit__") or hasattr(cls, "__anext__")) and not issubclass(cls, Marks | fdn.ItemBatch):
             assert hasattr(cls, "aclose") or hasattr(cls, "acquire"), name  # a lock's hold has `aclose`
             assert cls.__repr__ is not object.__repr__, name
