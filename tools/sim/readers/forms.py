@@ -41,6 +41,7 @@ class Form(NamedTuple):
 FORMS: Final = {
     "plain_loop": Form(_EVENTS),
     "loop_on_helper": Form(_EVENTS),
+    "loop_with_limit": Form(_EVENTS, needs_tasks=True),
     "mark_and_break": Form(_EVENTS, "mark_handled"),
     "loop_that_marks": Form(_EVENTS, "mark_failed"),
     "next_and_mark": Form(_EVENTS, "mark_failed"),
@@ -52,6 +53,7 @@ FORMS: Final = {
     "acquire_for_pool": Form(_EVENTS + _JOBS, "acquire", is_serial=False),
     "pool_takes_turns": Form(_EVENTS + _JOBS, "acquire"),
     "batches": Form(_EVENTS + _JOBS, "batches"),
+    "batches_with_limit": Form(_EVENTS + _JOBS, "batches", needs_tasks=True),
     "loop_feeds_pool": Form(_JOBS, is_serial=False),
 }
 
@@ -59,7 +61,7 @@ FORMS: Final = {
 @functools.cache
 def for_threads() -> Any:
     """Return this module without `async` and `await`."""
-    text = re.sub(r"\b(async|await) |\ba(?=next\()|(?<=Stop)Async", "", Path(__file__).read_text(encoding="utf-8"))
+    text = re.sub(r"\b(async|await) |\ba(?=(next|iter)\()|(?<=Stop)Async", "", Path(__file__).read_text(encoding="utf-8"))
     module = types.ModuleType(__name__)
     exec(compile(text, __file__, "exec", dont_inherit=True), vars(module))  # noqa: S102
     return module
@@ -216,10 +218,18 @@ async def _one_loop(run: Any, events: Any) -> None:
 
 
 async def plain_loop(run: Any, events: Any) -> None:
-    """Catch an error outside the loop, and loop again."""
+    """Catch an error outside the loop, and loop again: over the subscription, or over one iterator of it."""
+    iterable = events if run.rng.random() < 0.7 else aiter(events)
     while await _goes_on(run):
         with contextlib.suppress(ConnectionError):
-            await _one_loop(run, events)
+            await _one_loop(run, iterable)
+
+
+async def loop_with_limit(run: Any, events: Any) -> None:
+    """Let a timeout end the loop, during its wait or its work."""
+    while await _goes_on(run):
+        with contextlib.suppress(ConnectionError, TimeoutError):
+            await asyncio.wait_for(_one_loop(run, events), run.timeout_s())
 
 
 async def loop_on_helper(run: Any, events: Any) -> None:
@@ -330,6 +340,14 @@ async def batches(run: Any, events: Any) -> None:
             if run.skips(*batch):
                 break
             await _settle(run, batch)
+
+
+async def batches_with_limit(run: Any, events: Any) -> None:
+    """Let a timeout end the read of an incomplete batch."""
+    while await _goes_on(run):
+        with contextlib.suppress(StopAsyncIteration, TimeoutError):
+            lists = aiter(events.batches(_HELD_MAX, within=0.05))
+            await _settle(run, await asyncio.wait_for(anext(lists), run.timeout_s()))
 
 
 async def loop_feeds_pool(run: Any, queue: Any) -> None:

@@ -110,6 +110,8 @@ class Party:
             await self.do(self.api.connect)
         else:
             place: dict[str, Any] = {"name": self._name, "bind": f"memory://{self._name}", "join": [hub.endpoint]}
+            if self._name == "crash":  # its close reaches nobody
+                place |= {"drain_timeout_s": 0.1, "stop_timeout_s": 0.1}
             self.api = fdn.sync.Node(stateless=True, transport=self._transport, **place)
             await self.do(self.api.start)
 
@@ -130,7 +132,11 @@ class Party:
                 await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(it.close(), it.loop))
         else:
             self._cluster.network.cut(self._name, HUB)
-            self._cluster.network.reset(self._name, HUB)
+            self.reset()
+
+    def reset(self) -> None:
+        """Reset all connections, which loses the messages in flight."""
+        self._cluster.network.reset(self._name, HUB)
 
     async def close(self) -> None:
         """Close in order."""
@@ -139,5 +145,5 @@ class Party:
             await self.do(self.api.close)
 
     def _transport(self, loop: asyncio.AbstractEventLoop, limits: Any, keys: Any) -> MemoryTransport:
-        self._transports.append(MemoryTransport(self._cluster.network, loop, limits, keys))
+        self._transports.append(MemoryTransport(self._cluster.network, loop, limits, keys, NetworkHost(self._name)))
         return self._transports[-1]

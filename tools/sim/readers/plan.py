@@ -13,6 +13,7 @@ ENDINGS: Final = {
     "finish": "the readers get every event, and then another task closes the subscription",
     "shutdown": "the node or client closes",
     "crash": "the node or client dies",
+    "reset": "its connections are reset, and the readers go on",
     "close": "another task closes the subscription",
     "drain": "another task drains the subscription",
     "own_close": "a reader closes the subscription during its work",

@@ -27,11 +27,12 @@ _POLL_S: Final = 0.1
 _LEASE_S: Final = 3.0  # after which a dead reader's stored events and jobs come again
 _ALONE_S: Final = 1.5  # how long the other readers go on after one has ended
 _QUIET_S: Final = 0.3  # for the last acknowledgements, and for events that should not come
+_SHARED_ENDINGS: Final = ("crash", "shutdown", "reset")
 _PLANNED: Final = (EOFError, SystemExit)  # the exceptions that end a reader
 
 
 async def play_together(kind: str, plans: Sequence[Plan]) -> "list[Run]":
-    """Play programs on one class. Those that end with a crash or a shutdown share that ending."""
+    """Play programs on one class. Those with one of the `_SHARED_ENDINGS` share their node or client."""
     cluster = Cluster(seed=plans[0].seed, cluster="fdn", parts={"consumers": {"timeout_s": _LEASE_S}})
     if not kind.startswith("sync."):
         cluster.use_latencies()
@@ -40,7 +41,7 @@ async def play_together(kind: str, plans: Sequence[Plan]) -> "list[Run]":
         await hub.streams.create(_STREAM, ["durable.>"])
         operator = cluster.client(HUB, timeout=_PATIENCE_S)
         survivor = Party(cluster, kind, "survivor")
-        doomed = {it.ending: Party(cluster, kind, it.ending) for it in plans if it.ending in ("crash", "shutdown")}
+        doomed = {it.ending: Party(cluster, kind, it.ending) for it in plans if it.ending in _SHARED_ENDINGS}
         parties = [survivor, *doomed.values()]
         for party in parties:
             await party.start()
@@ -50,6 +51,8 @@ async def play_together(kind: str, plans: Sequence[Plan]) -> "list[Run]":
             await asyncio.gather(*(it.guarded(it.begin()) for it in runs if it.party is party))
             if party is doomed.get("crash"):
                 await party.crash()
+            elif party is doomed.get("reset"):
+                party.reset()
             closing = asyncio.create_task(party.close()) if party is doomed.get("shutdown") else None
             await asyncio.gather(*(it.guarded(it.end(closing)) for it in runs if it.party is party))
 
@@ -191,6 +194,9 @@ class Run:
         self.ledger.note(f"the ending {plan.ending} begins")
         if plan.ending == "finish":
             await asyncio.sleep(_QUIET_S)
+        elif plan.ending == "reset":
+            self.ending_has_begun.set()
+            is_stuck |= not await self._settles(lambda: False)
         elif plan.ending == "cancel" and not self.party.is_blocking:
             for task in self._reading:
                 task.cancel()
