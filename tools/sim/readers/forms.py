@@ -61,7 +61,9 @@ FORMS: Final = {
 @functools.cache
 def for_threads() -> Any:
     """Return this module without `async` and `await`."""
-    text = re.sub(r"\b(async|await) |\ba(?=(next|iter)\()|(?<=Stop)Async", "", Path(__file__).read_text(encoding="utf-8"))
+    text = re.sub(
+        r"\b(async|await) |\ba(?=(next|iter)\()|(?<=Stop)Async", "", Path(__file__).read_text(encoding="utf-8")
+    )
     module = types.ModuleType(__name__)
     exec(compile(text, __file__, "exec", dont_inherit=True), vars(module))  # noqa: S102
     return module

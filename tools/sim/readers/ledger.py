@@ -29,7 +29,7 @@ class Ledger:
     def __init__(self, plan: Plan, clock: Callable[[], float]) -> None:
         self._plan = plan
         self._clock = clock
-        self._began_at = clock()
+        self._began_at = self._noted_at = clock()
         self._lock = threading.RLock()
         self._running: list[tuple[str, int]] = []
         self.finished: set[int] = set()
@@ -42,7 +42,12 @@ class Ledger:
 
     def note(self, text: str) -> None:
         """Add a line to the story."""
-        self.story.append(f"{self._clock() - self._began_at:7.3f} {text}")
+        self._noted_at = self._clock()
+        self.story.append(f"{self._noted_at - self._began_at:7.3f} {text}")
+
+    def idle_s(self) -> float:
+        """Return the time since the story's last line."""
+        return self._clock() - self._noted_at
 
     def fault(self, kind: str, reason: str) -> None:
         """Record a fault."""
@@ -83,6 +88,10 @@ class Ledger:
         """Return the events whose work has never finished."""
         return [it for it in range(len(self._plan.keys)) if it not in self.finished]
 
+    def endless(self) -> list[int]:
+        """Return the events that have come far more often than their tries allow."""
+        return [it for it in self.unfinished() if self.misses[it] > _MISSES_MAX]
+
     def may_give_up(self, number: int) -> bool:
         """Return whether an event has used its tries. An ending may cost a job a try that its reader never saw."""
         unseen = self._plan.source == "jobs" and self._plan.ending != "finish"
@@ -92,7 +101,7 @@ class Ledger:
         """Judge each unfinished event, given the events that fdn has reported as failed for good."""
         for number in self.unfinished():
             misses = self.misses[number]
-            if misses > _MISSES_MAX:
+            if number in self.endless():
                 self.fault("hang", f"event {number} came {misses} times")
             elif number not in given_up:
                 self.fault("lost", f"event {number} never came again after {misses} unfinished deliveries")

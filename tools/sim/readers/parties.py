@@ -10,14 +10,16 @@ from typing import Any, Final
 
 import fdn
 import fdn.sync
+from fdn.settings import CallSettings
 from fdn.testing import Cluster
 from fdn.transports.memory import MemoryTransport
 from fdn.transports.simulated_connections import NetworkHost
 
-__all__ = ("CLASSES", "HUB", "Party", "Tasks", "Threads")
+__all__ = ("CLASSES", "HUB", "PATIENCE_S", "Party", "Tasks", "Threads")
 
 CLASSES: Final = ("Node", "Client", "sync.Node", "sync.Client")
 HUB: Final = "hub"  # the node that publishes and stores, and never fails
+PATIENCE_S: Final = 30.0  # without progress, after which an event counts as lost, and a program as hung
 _POOL_THREADS: Final = 6  # each of three readers may block one
 
 
@@ -105,14 +107,16 @@ class Party:
             self.api = cluster.client(HUB, name=self._name)
             await self.api.connect()
         elif self._kind == "sync.Client":
-            self.api = fdn.sync.Client(hub.endpoint, timeout=30)
+            self.api = fdn.sync.Client(hub.endpoint, timeout=PATIENCE_S)
             cluster.network.clients[self.api.id] = NetworkHost(self._name)
             await self.do(self.api.connect)
         else:
             place: dict[str, Any] = {"name": self._name, "bind": f"memory://{self._name}", "join": [hub.endpoint]}
             if self._name == "crash":  # its close reaches nobody
                 place |= {"drain_timeout_s": 0.1, "stop_timeout_s": 0.1}
-            self.api = fdn.sync.Node(stateless=True, transport=self._transport, **place)
+            self.api = fdn.sync.Node(
+                stateless=True, calls=CallSettings(timeout_s=PATIENCE_S), transport=self._transport, **place
+            )
             await self.do(self.api.start)
 
     async def do(self, function: Callable[..., Any], /, *args: Any, **options: Any) -> Any:

@@ -56,7 +56,7 @@ class Plan:
 def draw_plan(source: str, seed: int) -> Plan:
     """Return the plan of a seed."""
     rng = random.Random(f"{source} {seed}")
-    count = rng.randint(4, 8)
+    count = rng.randint(3, 5 if source == "jobs" else 8)  # a job costs several writes of consensus
     misses: list[float] = [*rng.choices((0, 1, 2), (6, 2, 1), k=count)]
     if rng.random() < 0.15:
         misses[rng.randrange(count)] = math.inf

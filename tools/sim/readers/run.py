@@ -13,16 +13,16 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
 import fdn
+from fdn.settings import CallSettings
 from fdn.testing import Cluster
 from tools.sim.readers import forms
 from tools.sim.readers.ledger import Ledger
-from tools.sim.readers.parties import HUB, Party, Tasks, Threads
+from tools.sim.readers.parties import HUB, PATIENCE_S, Party, Tasks, Threads
 from tools.sim.readers.plan import TRIES, Plan
 
 __all__ = ("Run", "play_together")
 
 _STREAM: Final = "stored"
-_PATIENCE_S: Final = 30.0  # after which an event counts as lost, and a program as hung
 _POLL_S: Final = 0.1
 _LEASE_S: Final = 3.0  # after which a dead reader's stored events and jobs come again
 _ALONE_S: Final = 1.5  # how long the other readers go on after one has ended
@@ -37,9 +37,9 @@ async def play_together(kind: str, plans: Sequence[Plan]) -> "list[Run]":
     if not kind.startswith("sync."):
         cluster.use_latencies()
     async with cluster:
-        hub = await cluster.start(HUB)
+        hub = await cluster.start(HUB, calls=CallSettings(timeout_s=PATIENCE_S))
         await hub.streams.create(_STREAM, ["durable.>"])
-        operator = cluster.client(HUB, timeout=_PATIENCE_S)
+        operator = cluster.client(HUB, timeout=PATIENCE_S)
         survivor = Party(cluster, kind, "survivor")
         doomed = {it.ending: Party(cluster, kind, it.ending) for it in plans if it.ending in _SHARED_ENDINGS}
         parties = [survivor, *doomed.values()]
@@ -157,7 +157,7 @@ class Run:
     async def guarded(self, phase: Awaitable[None]) -> None:
         """Run a phase, and record its exception or its hang as a fault."""
         try:
-            async with asyncio.timeout(4 * _PATIENCE_S):
+            async with asyncio.timeout(10 * PATIENCE_S):
                 await phase
         except Exception as error:
             self._record(error)
@@ -242,10 +242,10 @@ class Run:
     async def _open(self, party: Party, actor: str, options: dict[str, Any] | None) -> Any:
         """Return the queue, or a new member of the group. With `options`, the member has a handler."""
         if self.plan.source == "jobs":
-            ttl = _LEASE_S if (actor, self.plan.ending) == ("reader", "crash") else 4 * _PATIENCE_S
+            ttl = _LEASE_S if (actor, self.plan.ending) == ("reader", "crash") else 4 * PATIENCE_S
             return party.api.queue(self._name, ttl=ttl, tries=TRIES)
         group = self._name.replace(".", "-")
-        settings: dict[str, Any] = {"queue": group}
+        settings: dict[str, Any] = {"queue": group, "timeout": PATIENCE_S}
         if self.plan.source == "durable":
             settings = {"durable": group, "backoff": 0.01}
             if "ordered_by" in (self.plan.handler or {}):
@@ -258,7 +258,7 @@ class Run:
     async def _publish(self, number: int) -> None:
         key = self.plan.keys[number]
         if self.plan.source == "jobs":
-            await self._hub.queue(self._name).put(str(number), timeout=_PATIENCE_S)
+            await self._hub.queue(self._name).put(str(number), timeout=PATIENCE_S)
         else:
             payload = {"number": number, "customer": key}
             await self._hub.publish(self._name, payload, key=key, delivery="at_least_once", confirm=True)
@@ -294,9 +294,9 @@ class Run:
 
     async def _settles(self, is_enough: Callable[[], bool]) -> bool:
         """Wait until each event is finished or given up, or until `is_enough`. Return False if patience ends first."""
-        ends_at = asyncio.get_running_loop().time() + _PATIENCE_S
+        self.ledger.note("the wait for the events begins")
         while not is_enough() and not await self._is_settled():
-            if asyncio.get_running_loop().time() > ends_at:
+            if self.ledger.idle_s() > PATIENCE_S or self.ledger.endless():
                 return False
             await asyncio.sleep(_POLL_S)
         return True
@@ -309,7 +309,7 @@ class Run:
         return condition()
 
     async def _wait_for_threads(self, cause: str) -> None:
-        if not await self._until(lambda: all(it.done() for it in self._reading + self._jobs), _PATIENCE_S):
+        if not await self._until(lambda: all(it.done() for it in self._reading + self._jobs), PATIENCE_S):
             self.ledger.fault("hang", f"a task or thread has outlasted {cause}")
 
     def _watched(self, future: Any) -> Any:
