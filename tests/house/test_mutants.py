@@ -20,7 +20,7 @@ PATCHES = sorted((ROOT / "tests" / "mutants").rglob("*.patch"))
 def test_a_mutant_patch_applies_and_has_a_description(path: Path):
     mutant = mutants.read(path)
     assert mutant.what.endswith(".")
-    assert mutant.scenario.partition(" ")[0] in {*SCENARIOS, "cluster", "options", "healing", "values", ""}
+    assert mutant.scenario.partition(" ")[0] in {*SCENARIOS, "cluster", "options", "healing", "values", "readers", ""}
     assert "seed" not in mutant.scenario, "a change of timing moves a seed; give the bug a drill"
     done = subprocess.run(["git", "apply", "--check", str(path)], cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
