@@ -50,6 +50,7 @@ from fdn.receiving.delivery import UNHELD
 from fdn.receiving.key_order import KeyOrder
 from fdn.receiving.source import own_subscription_var
 from fdn.runtime.data.data_plane import Ticket
+from fdn.runtime.data.send_options import Key, key_of
 from fdn.scopes.background import start_task
 from fdn.scopes.context import Context, Scope, scope_var
 from fdn.scopes.process_exits import from_signal
@@ -200,6 +201,7 @@ class HandledSubscription(Subscription[Any]):
         self._concurrency = concurrency
         self._stopping_jobs: list[_EventJob] = []  # the jobs whose handlers wait for the node's stop
         self._returned: dict[_EventJob, Coroutine[Any, Any, Any]] = {}  # see `_move_to_workers`
+        self._withheld: list[QueuedEvent] = []  # after a close, the group's events that wait for their keys
         self._missed = 0  # events dropped since the last event was taken
         self._unfinished = 0  # events taken from the queue and not finished
         # The task that closes the workers, once the subscription is closed and idle.
@@ -274,6 +276,7 @@ class HandledSubscription(Subscription[Any]):
         """Cancel the running handlers and wait for them to end, because the node stops. Queued events are dropped."""
         self._drop_waiting("the node has stopped")
         await self._workers.close()
+        self._give_back_withheld()
         if self._closing is not None:
             await self._closing
 
@@ -304,18 +307,34 @@ class HandledSubscription(Subscription[Any]):
     def _drop_waiting(self, reason: str) -> None:
         """Drop and count all events that have not begun."""
         in_runs = sum(run.left for run in self._workers.runs())
-        dropped = list(self._queue.items)
+        dropped: list[object] = []
         for job in (*self._workers.stop_accepting(), *(() if self._order is None else self._order.clear())):
             if job in self._returned:
                 self._returned.pop(job).close()
             if job.delivery is not None:
                 self._unfinished -= 1
-                job.delivery.give_back()
                 dropped.append(job.delivery)
+        dropped += self._queue.items
+        self._queue.items.clear()
+        for event in dropped:
+            if type(event) is QueuedEvent and _group_key(event):
+                self._withheld.append(event)
+            elif type(event) is QueuedEvent:
+                event.give_back()
         self._discard(dropped, reason, in_runs)
         self._queue.clear()
 
+    def _give_back_withheld(self) -> None:
+        """Give back the events that cannot overtake a running event of their key."""
+        running = {_group_key(job.delivery) for job in self._workers.running() if job.delivery is not None}
+        free = [it for it in self._withheld if _group_key(it) not in running]
+        self._withheld = [it for it in self._withheld if _group_key(it) in running]
+        for event in free:
+            event.give_back()
+
     def _close_when_idle(self) -> None:
+        if self._withheld:
+            self._give_back_withheld()
         # Not awaited by `close`: a handler may well close its own subscription.
         if not self.busy and self._closing is None:
             self._closing = start_task(self._workers.close(), self._loop)
@@ -635,6 +654,11 @@ class HandledSubscription(Subscription[Any]):
     def _fail(self, subject: str, error: BaseException) -> None:
         self.failed += 1
         self._log.report(subject, error)
+
+
+def _group_key(event: QueuedEvent) -> Key | None:
+    """Return the key of an event that another member of its group may take."""
+    return key_of(event.envelope.meta) if event.receipt is not None and event.receipt.group else None
 
 
 async def _call(incoming: Incoming) -> Any:

@@ -182,6 +182,36 @@ async def test_an_end_during_a_pause_hands_the_key_over_in_order(verb, end, form
         assert done == [1, 2, 3]
 
 
+@pytest.mark.parametrize("options", [{}, {"concurrency": 2, "ordered_by": lambda number: "all"}], ids=["one", "two"])
+@pytest.mark.parametrize("closer", ["handler", "other"])
+@pytest.mark.parametrize("fails", [False, True])
+@virtual
+async def test_a_close_hands_a_key_over_after_its_running_event(fails, closer, options):
+    done, may_begin = [], asyncio.Event()
+
+    async def handle(number: int) -> None:
+        if number == 0:
+            await may_begin.wait()
+            return
+        if closer == "handler":
+            await subscription.close()
+        await asyncio.sleep(3)
+        if fails:
+            raise OSError
+        done.append(number)
+
+    async with Cluster(3) as cluster:
+        subscription = await cluster[0].subscribe("work", handle, queue="group", **options)
+        for number, key in enumerate("aaaab"):
+            await cluster[2].publish("work", number, key=key, confirm=True, **ACKED)
+        await cluster[1].subscribe("work", in_form("async", done.append)[0], queue="group")
+        may_begin.set()
+        await cluster.advance(1)
+        await subscription.close()
+        await cluster.advance(10)
+        assert done == [4, 1, 2, 3]
+
+
 @pytest.mark.parametrize(("error", "expected"), [(OSError(), [1, 1, 2]), (fdn.RetryAfter("10m"), [1, 2])])
 @virtual
 async def test_a_drain_without_a_group_awaits_only_a_short_pause(error, expected):
