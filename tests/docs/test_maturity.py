@@ -19,6 +19,6 @@ def test_each_level_follows_from_its_evidence():
 
 
 def test_each_named_command_exists():
-    simulations = {*SCENARIOS, "cluster", "healing", "lines-real", "options", "values"}
+    simulations = {*SCENARIOS, "cluster", "healing", "lines-real", "options", "readers", "values"}
     assert {*re.findall(r"`sim ([\w-]+)", PAGE)} <= simulations
     assert {*re.findall(r"`soak ([\w-]+)", PAGE)} <= {*SOAKS}

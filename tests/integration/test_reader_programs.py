@@ -13,7 +13,7 @@ from tools.sim.readers.plan import TRIES, draw_plan
 
 @pytest.mark.parametrize("kind", CLASSES)
 def test_generated_readers_lose_nothing(kind):
-    faults = play_seeds(range(8), classes=[kind], sources=["jobs"])["faults"]
+    faults = play_seeds(range(8), classes=[kind])["faults"]
     assert not faults, "\n".join(faults[0]["story"])
 
 

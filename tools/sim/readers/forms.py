@@ -163,7 +163,7 @@ async def _read(run: Any, events: Any) -> Any:
 
 
 async def _acquire(run: Any, events: Any) -> Any:
-    with contextlib.suppress(fdn.DeadlineExceeded, fdn.NoQuorum):  # a queue's timeout
+    with contextlib.suppress(fdn.DeadlineExceeded, fdn.NoQuorum, fdn.Unreachable):  # a queue's timeout
         return await events.acquire(timeout=run.timeout_s())
     return None
 
