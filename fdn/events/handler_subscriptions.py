@@ -120,6 +120,7 @@ class HandledSubscription(Subscription[Any]):
         "_now",
         "_observer",
         "_order",
+        "_retries",
         "_returned",
         "_stopping_jobs",
         "_unfinished",
@@ -388,7 +389,7 @@ class HandledSubscription(Subscription[Any]):
                 meter.sample(began)
         except BaseException as error:
             is_retried = retries_of(self._retries, delivery.is_acknowledged) and not from_signal(error)
-            if is_retried and self._retry_on_workers(delivery, error):
+            if is_retried and self._retry_on_workers(delivery, error, scope):
                 return
             meter.failed(began or self._now(), scope, delivery.origin, error)
             self._fail(envelope.to, error)
@@ -411,7 +412,7 @@ class HandledSubscription(Subscription[Any]):
 
         return run_observed(self._observer, "event.in", delivery.envelope, delivery.origin, handle, decode)
 
-    def _retry_on_workers(self, delivery: QueuedEvent, error: BaseException) -> bool:
+    def _retry_on_workers(self, delivery: QueuedEvent, error: BaseException, scope: Scope | None) -> bool:
         """Let a worker retry a failed inline run. Return False if the payload is invalid, or has no key."""
         try:
             arguments = self._arguments(delivery, 0)
@@ -419,7 +420,7 @@ class HandledSubscription(Subscription[Any]):
         except Exception:
             return False
         paths = self._fast_decode, self._take_run
-        self._move_to_workers(delivery, raise_again(error), None)
+        self._move_to_workers(delivery, raise_again(error), scope)
         self._inline_paths = paths
         return True
 
@@ -468,9 +469,8 @@ class HandledSubscription(Subscription[Any]):
                 elif delivery.deadline_at and self._loop.time() >= delivery.deadline_at:
                     self._report_expired()
                 elif self._returned and job in self._returned:
-                    scope = job.scope = job.scope or scope_of(envelope, delivery.deadline_at)
-                    scope_var.set(scope)
-                    coroutine = self._retried(self._returned.pop(job), job, delivery, scope)
+                    scope_var.set(job.scope)
+                    coroutine = self._returned.pop(job)
                 elif fast_decode is not None and envelope.meta is None and not delivery.deadline_at:
                     if job.arguments is None:
                         coroutine = function(fast_decode(envelope.body))
@@ -481,8 +481,8 @@ class HandledSubscription(Subscription[Any]):
                     scope = job.scope = scope_of(envelope, delivery.deadline_at)
                     scope_var.set(scope)
                     coroutine = self._coroutine(job, delivery, scope)
-                    if self._retries or delivery.is_acknowledged:
-                        coroutine = self._retried(coroutine, job, delivery, scope)
+                if (self._retries or delivery.is_acknowledged) and coroutine is not None:
+                    coroutine = self._retried(coroutine, job, delivery)
             except DECODE_ERRORS as invalid:
                 self._fail_before_start(delivery, validation_error(invalid))
             except BaseException as error:
@@ -553,12 +553,11 @@ class HandledSubscription(Subscription[Any]):
             self._workers.put(following)  # `_drop_waiting` clears `_order`, so no job is put after `stop_accepting`
         self._on_more()
 
-    def _retried(
-        self, first: Awaitable[Any], job: _EventJob, delivery: QueuedEvent, scope: Scope
-    ) -> Coroutine[Any, Any, Any]:
+    def _retried(self, first: Awaitable[Any], job: _EventJob, delivery: QueuedEvent) -> Coroutine[Any, Any, Any]:
         """Return the coroutine that awaits the handler's first run, and runs it again after each failure."""
 
         def again(envelope: Envelope) -> Coroutine[Any, Any, Any]:
+            scope = job.scope or scope_of(envelope, 0.0)
             return self._coroutine(job, msgspec.structs.replace(delivery, envelope=envelope), scope)
 
         job.arguments = None  # each run decodes a fresh payload

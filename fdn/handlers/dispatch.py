@@ -514,7 +514,7 @@ class Dispatcher(QueuedJobs):
         service, workers = method.service, method.workers
         assert workers is not None
         # An inline cast needs space in the mailbox too, for its retries.
-        if workers.full and not self._takes_excess(method, origin, ticket):
+        if (not method.inline or workers.busy) and workers.full and not self._takes_excess(method, origin, ticket):
             return DispatchOutcome.FULL
         service.is_retrying = service.is_retrying and workers.busy
         deadline_at = self._now() + envelope.deadline_ms / 1000 if envelope.deadline_ms else 0.0

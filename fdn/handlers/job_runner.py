@@ -71,12 +71,13 @@ class JobRunner:
         Raises:
             BadRequest: The body does not match the handler's parameters.
         """
-        method, service = job.method, job.method.service
-        if job.is_call or not (retries := retries_of(service.retries, job.receipt is not None)):
+        if job.is_call or not (job.method.service.retries or job.receipt):
             return self._run_once(job, job.envelope, scope)
+        method, service = job.method, job.method.service
+        retries = retries_of(service.retries, job.receipt is not None)
         # A plain `def` runs its casts in order on the loop. On a single thread, a key promises that order.
         is_serial = method.executor is None or (service.threads == 1 and key_of(job.envelope.meta))
-        if job.receipt is not None and is_serial and not method.is_coroutine:
+        if retries and job.receipt is not None and is_serial and not method.is_coroutine:
             return self._run_in_turn(job, job.receipt, scope, retries)
         return self._retried(job, scope, retries)
 

@@ -230,6 +230,9 @@ class Service:
         ConfigError: The name is invalid, there is no method to serve, or a handler's signature cannot be served.
     """
 
+    # CPython reaches all attributes more slowly once an instance's dict has 30.
+    __slots__ = ("__dict__", "__weakref__", "cast_turn", "is_retrying")
+
     def __init__(
         self,
         name: str,

@@ -764,8 +764,7 @@ class AckedDelivery:
 
 
 def _event(message: Message) -> Envelope:
-    # Any meta, even an empty one, avoids a handler's fast path, which has no retries.
-    return Envelope(Kind.EVENT, message.to, 0, 0, message.meta, message.body)
+    return Envelope(Kind.EVENT, message.to, 0, 0, message.meta or None, message.body)
 
 
 def _wake(waiters: list[asyncio.Future[None]]) -> None:
