@@ -329,7 +329,7 @@ async def pool_takes_turns(run: Any, events: Any) -> None:
 
     async def turn() -> None:
         if (event := await (_acquire if run.plan.source == "jobs" else _read)(run, events)) is not None:
-            await _settle(run, event)
+            await _in_block(run, event)
 
     while await _goes_on(run):
         await run.kit.on_helper(turn)

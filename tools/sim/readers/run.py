@@ -24,7 +24,10 @@ __all__ = ("Run", "play_together")
 
 _STREAM: Final = "stored"
 _POLL_S: Final = 0.1
-_LEASE_S: Final = 3.0  # after which a dead reader's stored events and jobs come again
+# After this time, a dead reader's stored events and jobs come again. A busy machine must not end a lease in real time.
+_VIRTUAL_LEASE_S: Final = 3.0
+_REAL_LEASE_S: Final = 8.0
+_STARTING_MAX: Final = 16  # the programs that run towards their ending at once; more would only delay each other
 _ALONE_S: Final = 1.5  # how long the other readers go on after one has ended
 _QUIET_S: Final = 0.3  # for the last acknowledgements, and for events that should not come
 _SHARED_ENDINGS: Final = ("crash", "shutdown", "reset")
@@ -33,8 +36,11 @@ _PLANNED: Final = (EOFError, SystemExit)  # the exceptions that end a reader
 
 async def play_together(kind: str, plans: Sequence[Plan]) -> "list[Run]":
     """Play programs on one class. Those with one of the `_SHARED_ENDINGS` share their node or client."""
-    cluster = Cluster(seed=plans[0].seed, cluster="fdn", parts={"consumers": {"timeout_s": _LEASE_S}})
-    if not kind.startswith("sync."):
+    is_virtual = not kind.startswith("sync.")
+    parts = {"consumers": {"timeout_s": _VIRTUAL_LEASE_S if is_virtual else _REAL_LEASE_S}}
+    cluster = Cluster(seed=plans[0].seed, cluster="fdn", parts=parts)
+    starting = asyncio.Semaphore(len(plans) if is_virtual else _STARTING_MAX)
+    if is_virtual:
         cluster.use_latencies()
     async with cluster:
         hub = await cluster.start(HUB, calls=CallSettings(timeout_s=PATIENCE_S))
@@ -47,8 +53,12 @@ async def play_together(kind: str, plans: Sequence[Plan]) -> "list[Run]":
             await party.start()
         runs = [Run(it, hub, operator, doomed.get(it.ending, survivor), survivor) for it in plans]
 
+        async def begin(run: Run) -> None:
+            async with starting:
+                await run.guarded(run.begin())
+
         async def end(party: Party) -> None:
-            await asyncio.gather(*(it.guarded(it.begin()) for it in runs if it.party is party))
+            await asyncio.gather(*(begin(it) for it in runs if it.party is party))
             if party is doomed.get("crash"):
                 await party.crash()
             elif party is doomed.get("reset"):
@@ -57,7 +67,8 @@ async def play_together(kind: str, plans: Sequence[Plan]) -> "list[Run]":
             await asyncio.gather(*(it.guarded(it.end(closing)) for it in runs if it.party is party))
 
         async def alone(run: Run) -> None:
-            await run.guarded(run.begin())
+            await asyncio.sleep(0)  # the shared endings take longer, so their programs start first
+            await begin(run)
             await run.guarded(run.end(None))
 
         await asyncio.gather(*map(end, doomed.values()), *(alone(it) for it in runs if it.party is survivor))
@@ -242,7 +253,8 @@ class Run:
     async def _open(self, party: Party, actor: str, options: dict[str, Any] | None) -> Any:
         """Return the queue, or a new member of the group. With `options`, the member has a handler."""
         if self.plan.source == "jobs":
-            ttl = _LEASE_S if (actor, self.plan.ending) == ("reader", "crash") else 4 * PATIENCE_S
+            lease_s = _REAL_LEASE_S if party.is_blocking else _VIRTUAL_LEASE_S
+            ttl = lease_s if (actor, self.plan.ending) == ("reader", "crash") else 4 * PATIENCE_S
             return party.api.queue(self._name, ttl=ttl, tries=TRIES)
         group = self._name.replace(".", "-")
         settings: dict[str, Any] = {"queue": group, "timeout": PATIENCE_S}
@@ -261,7 +273,9 @@ class Run:
             await self._hub.queue(self._name).put(str(number), timeout=PATIENCE_S)
         else:
             payload = {"number": number, "customer": key}
-            await self._hub.publish(self._name, payload, key=key, delivery="at_least_once", confirm=True)
+            count = await self._hub.publish(self._name, payload, key=key, delivery="at_least_once", confirm=True)
+            if self.plan.source == "events" and not count:
+                self.ledger.fault("error", f"event {number} has found no member; unaware: {self.events.unaware}")
 
     async def _start_successor(self) -> None:
         self.ledger.note("the successor starts")
