@@ -19,7 +19,6 @@ leases and keys, and a flooded or blocked socket delays no other socket's connec
   `fdn.bridge.request_connections`.
 - `fdn.bridge.one_way` serves PUB and PUSH programs, with the back-pressure of `fdn.bridge.receivers`.
 - `fdn.bridge.subs` serves SUB programs, and `fdn.bridge.pulls` PULL programs.
-- `fdn.bridge.durable_pulls` serves durable PULL programs, with `fdn.bridge.handover`.
 """
 
 __all__ = ()

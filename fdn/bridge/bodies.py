@@ -99,12 +99,20 @@ class BodyFormat:
         except (ValueError, TypeError, OverflowError, RecursionError, AttributeError) as error:
             raise BadRequest(f"the payload cannot be written as {self.name}: {error}") from None
 
-    def read_reply(self, frames: MessageParts) -> Any:
-        """Return the payload of a program's reply, or raise the error that the reply reports."""
+    def read_reply(self, frames: MessageParts, *, has_result: bool = True) -> Any:
+        """Return the payload of a program's reply, or raise the error that the reply reports.
+
+        Without `has_result`, the reply is an acknowledgement, which may have any format.
+        """
         if len(frames) == 1 and frames[0].startswith(_ERROR_PREFIX):
             code, _, message = frames[0].removeprefix(_ERROR_PREFIX).decode(errors="replace").partition(" ")
             raise from_wire({"code": code, "message": message})
-        payload = self.read(frames)
+        try:
+            payload = self.read(frames)
+        except BadRequest:
+            if has_result:
+                raise
+            return None
         if isinstance(payload, dict) and _ERROR in payload:
             raise from_wire({"code": payload[_ERROR], "message": payload.get("message")})
         return payload

@@ -59,8 +59,8 @@ async def run_bridge(
         roles = []
         for socket, client in zip(sockets, clients, strict=True):
             socket.all_ends = sockets
-            # With `serve=` and `work=`, `timeout=` limits the wait for the program's reply, not the client's calls.
-            if socket.options.timeout and socket.options.use not in ("serve", "work"):
+            # For a REP or ROUTER, `timeout=` limits the wait for the program's reply, not the client's calls.
+            if socket.options.timeout and not socket.options.is_replier:
                 client.timeout = socket.options.timeout
             roles.append(socket.spawn(_ROLES[socket.options.kind](socket, client)))
         try:

@@ -14,19 +14,17 @@ import os
 import select
 import socket
 from collections.abc import Callable, Iterator
-from typing import Final, NamedTuple
+from typing import Final
 
 import zmq
 
 from fdn.bridge.bridge_end import BridgeEnd
-from fdn.bridge.goodbyes import unsent_bytes
 from fdn.transports.channel import Channel
 from fdn.transports.zmq.monitor import Monitor
 from fdn.transports.zmq.reactor import Reactor
-from fdn.transports.zmq.unread_limit import acknowledged_bytes
 from fdn.values.backoff import Backoff
 
-__all__ = ("BROKEN_PROTOCOL", "IoBarrier", "ProgramConnections", "SendState", "borrowed")
+__all__ = ("BROKEN_PROTOCOL", "ProgramConnections", "borrowed")
 
 BROKEN_PROTOCOL: Final = "%s broke the protocol, as with a frame above 64 MiB; the bridge dials again"
 # an older connection counts as past its handshake, even if libzmq reports none, as for ZMTP 2.0
@@ -37,48 +35,6 @@ _CAUSES: Final[dict[int, str]] = {
     zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL: "the program's CURVE settings or protocol differ from the bridge's",
     zmq.EVENT_HANDSHAKE_FAILED_AUTH: "a key is refused; list the bridge's public key at the program, and check keys=",
 }
-
-
-class SendState(NamedTuple):
-    """The kernel's view of the bytes that the bridge has written to one connection.
-
-    Attributes:
-        is_ipc: Whether it is an ipc connection.
-        is_clear: For ipc, whether the program has read everything. For TCP, whether the send buffer has free space.
-        position: For ipc, the unread bytes. For TCP, all bytes that were ever written, or the unacknowledged bytes
-            if the kernel counts no others.
-    """
-
-    is_ipc: bool
-    is_clear: bool
-    position: int
-
-
-class IoBarrier:
-    """A barrier for a context's I/O thread: a private PAIR connection whose messages pass through that thread.
-
-    `stack` closes it.
-    """
-
-    def __init__(self, context: "zmq.Context[zmq.Socket[bytes]]", stack: contextlib.AsyncExitStack) -> None:
-        self._near = stack.enter_context(context.socket(zmq.PAIR))
-        self._far = stack.enter_context(context.socket(zmq.PAIR))
-        self._near.linger = self._far.linger = 0
-        address = f"ipc://@fdn-bridge-{os.urandom(16).hex()}"
-        self._far.bind(address)
-        self._near.connect(address)
-        self._sent = self._arrived = 0
-
-    async def cross(self) -> None:
-        """Wait until the I/O thread has written all that it could write at the time of this call."""
-        self._near.send(b"")
-        self._sent += 1
-        while self._arrived < self._sent:
-            if self._far.poll(1):  # an idle thread needs far less than the loop's shortest sleep
-                self._far.recv()
-                self._arrived += 1
-            else:
-                await asyncio.sleep(0)
 
 
 class ProgramConnections(dict[int, float]):
@@ -129,31 +85,12 @@ class ProgramConnections(dict[int, float]):
         # A connection with an error or a hang-up reports further bits, and so counts as congested too.
         return self.keys() - {descriptor for descriptor, events in poll.poll(0) if events == select.POLLOUT}
 
-    def send_states(self) -> dict[int, SendState]:
-        """Return the state of each connection that is still open."""
-        congested = self.congested()
-        found = {}
-        for descriptor in self:
-            with contextlib.suppress(OSError), borrowed(descriptor) as connection:
-                unread = unsent_bytes(connection)
-                if connection.family == socket.AF_UNIX:
-                    found[descriptor] = SendState(True, not unread, unread)
-                else:
-                    written = unread + (acknowledged_bytes(descriptor) or 0)
-                    found[descriptor] = SendState(False, descriptor not in congested, written)
-        return found
-
     def disconnect_all(self) -> None:
         """End all connections. ZeroMQ connects again, but a frozen program finishes no handshake."""
         self.catch_up()
         for descriptor in self:
             with contextlib.suppress(OSError), borrowed(descriptor) as connection:
                 connection.shutdown(socket.SHUT_RDWR)
-
-    def set_send_buffer(self, descriptor: int, size: int) -> None:
-        """Give a connection a kernel buffer of `size` bytes."""
-        with contextlib.suppress(OSError), borrowed(descriptor) as connection:
-            connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, size)
 
     def close(self) -> None:
         """Stop watching."""

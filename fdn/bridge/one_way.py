@@ -98,7 +98,7 @@ def _own_groups(socket: BridgeSocket) -> set[str]:
     """Return the groups in which the PULLs of the same bridge receive the events of a PUSH."""
     groups = PatternTrie[str]()
     for end in socket.all_ends:
-        if end.options.kind == "pull" and not end.options.durable:
+        if end.options.kind == "pull":
             groups.add(end.options.name, end.options.queue)
     return set(groups.matching(socket.options.name)) if socket.options.use == "publish" else set()
 

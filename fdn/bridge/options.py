@@ -35,12 +35,12 @@ _PUBLISHING: Final = "durable timeout concurrency"
 KINDS: Final[Mapping[str, Mapping[str, str]]] = {
     "req": _CALLER,
     "dealer": _CALLER,
-    "rep": _REPLIER,
+    "rep": {**_REPLIER, "subscribe": "queue durable topic timeout concurrency retries"},
     "router": _REPLIER,
     "pub": {"": _PUBLISHING, "publish": _PUBLISHING},
     "sub": {"": "topic", "subscribe": "topic"},
     "push": {"cast": "timeout", "submit": "timeout concurrency spread", "publish": _PUBLISHING},
-    "pull": {"subscribe": "queue durable topic timeout"},
+    "pull": {"subscribe": "queue topic timeout"},
     "tunnel": {"call": "bind limit timeout direct", "serve": "connect limit"},
 }
 _WORD: Final = re.compile(r"""#.*|(?:"[^"]*"|'[^']*'|\s*=\s*|[^\s,;])+""")  # a comment, or a word with quoted parts
@@ -81,6 +81,11 @@ class BridgeOptions:
     keys: Path | None = None
     server: Path | None = None
     direct: bool = False
+
+    @property
+    def is_replier(self) -> bool:
+        """Whether the program replies to the bridge's requests."""
+        return self.kind in ("rep", "router")
 
 
 def read_sockets(path: Path) -> list[BridgeOptions]:
@@ -146,6 +151,11 @@ def _checked(kind: str, values: dict[str, Any]) -> BridgeOptions:
     # No use was given, and this type of socket has no default use.
     if use not in uses:
         raise ValueError(f"a {kind.upper()} needs {'= or '.join(uses)}=")
+    if kind == "pull" and values.pop("durable", False):
+        raise ValueError(
+            "a PULL cannot acknowledge, so it would lose durable events; write rep in place of pull, with the same "
+            "options, and let the program read with a REP socket, which sends an empty reply after each event"
+        )
     allowed = f"{use} {uses[use]} {'' if kind == 'tunnel' else _TYPED}".split()
     if unused := [key for key in values if key not in allowed]:
         raise ValueError(f"{unused[0]}= has no effect here; this socket takes {', '.join(allowed)}")
@@ -161,6 +171,8 @@ def _checked(kind: str, values: dict[str, Any]) -> BridgeOptions:
             raise ValueError(f"{endpoint} appears twice")
     if kind == "pull" and not options.queue:
         raise ValueError("a PULL needs queue=GROUP")
+    if kind == "rep" and use == "subscribe" and not (options.queue and options.durable):
+        raise ValueError("a REP with subscribe= reads a durable group, and needs queue=GROUP durable=true")
     if kind in ("req", "rep") and options.envelope == "none":
         raise ValueError(f"a {kind.upper()} always has an envelope")
     if kind == "router" and binds and not options.envelope:

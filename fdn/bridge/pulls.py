@@ -1,4 +1,4 @@
-"""Feeds PULL programs with the events of a consumer group. `fdn.bridge.durable_pulls` has the durable groups.
+"""Feeds PULL programs with the events of a consumer group.
 
 A PULL that falls behind also subscribes in its *full group*, which makes the PUSHes wait (`fdn.bridge.receivers`). It
 leaves its own group while another member has capacity, as ZeroMQ skips a full peer. It leaves by draining its
@@ -22,7 +22,6 @@ import logging
 from collections.abc import AsyncIterator, Awaitable
 from typing import Final
 
-from fdn.bridge.durable_pulls import DurableMember
 from fdn.bridge.receivers import ReceiverCounts, full_group
 from fdn.bridge.sockets import BridgeSocket
 from fdn.bridge.subs import SLOW, take_event
@@ -44,7 +43,7 @@ _POLL_S: Final = 0.05
 
 async def feed_pulls(socket: BridgeSocket, client: Client) -> None:
     """Be a member of the group while a PULL is connected, until the bridge stops."""
-    member = DurableMember(socket, client) if socket.options.durable else _Member(socket, client)
+    member = _Member(socket, client)
 
     async def feed_while_connected() -> None:
         await socket.until(lambda: socket.is_writable and socket.connections)
@@ -55,7 +54,7 @@ async def feed_pulls(socket: BridgeSocket, client: Client) -> None:
 
 
 class _Member:
-    """One socket's membership of a consumer group that is not durable."""
+    """One socket's membership of a consumer group."""
 
     def __init__(self, socket: BridgeSocket, client: Client) -> None:
         self._socket = socket

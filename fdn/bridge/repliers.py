@@ -1,4 +1,4 @@
-"""Serves REP and ROUTER programs: offers them to the cluster as a service, or as a worker for a task.
+"""Serves REP and ROUTER programs: offers them to the cluster as a service, a task's worker or a durable consumer.
 
 The name is offered exactly while a program can accept a request. A request keeps its slot until its reply or its
 failure, even after its caller has left. So stale requests cannot pile up, and a late reply is never matched with
@@ -6,6 +6,9 @@ another request.
 
 The casts that wait when the last program leaves are the *backlog* of the withdrawn service. They wait for the next
 program within the socket's timeout, and precede the casts of the next offer.
+
+A durable event is a request too, and its reply acknowledges it. The bridge is in the group only while a program is
+connected. A program that leaves without a reply counts as a crashed consumer, so the group isolates a poison message.
 
 A reply finds its request in one of three ways:
 
@@ -28,7 +31,7 @@ import math
 import random
 from typing import Any, Final
 
-from fdn.bridge.bodies import MessageParts, within_size_limit
+from fdn.bridge.bodies import MessageParts, frames_of, within_size_limit
 from fdn.bridge.replier_shedding import LoadShedder
 from fdn.bridge.request_connections import RequestConnections
 from fdn.bridge.sockets import BridgeSocket
@@ -36,14 +39,16 @@ from fdn.client.client import Client, ClientService
 from fdn.errors import Overloaded, Unreachable
 from fdn.scopes.background import done_within, start_task
 from fdn.scopes.context import get_scope
+from fdn.services.streams.consumers.event import DeliveryInterrupted
 
 __all__ = ("serve_repliers",)
 
 _log = logging.getLogger(__name__)
 _GRACE_S: Final = 1.0
+_CLOSING_S: Final = 0.1  # libzmq reports a disconnection before it stops queueing requests for that connection
 _POLL_S: Final = 0.01  # a withdrawn service has no signal for the end of its handlers
-_CONCURRENCY: Final = {"serve": 64, "work": 1}
-_TIMEOUT_S: Final = {"serve": 30.0, "work": 3600.0}
+_CONCURRENCY: Final = {"serve": 64, "work": 1, "subscribe": 1}
+_TIMEOUT_S: Final = {"serve": 30.0, "work": 3600.0, "subscribe": 3600.0}
 _RETRIES: Final = 3  # the default retries of a task; a program's death counts as a failed run
 
 
@@ -52,7 +57,7 @@ async def serve_repliers(socket: BridgeSocket, client: Client) -> None:
     repliers = _Repliers(socket, client)
     reading = start_task(repliers.read())
     try:
-        await socket.run_until_stopped(repliers.offer)
+        await socket.run_until_stopped(repliers.consume if socket.options.use == "subscribe" else repliers.offer)
         await repliers.finish_backlog()
     finally:
         reading.cancel()
@@ -111,6 +116,7 @@ class _Repliers:
         self._number = b""  # the id of the last request on the socket's own connection
         self._backlog: asyncio.Task[None] | None = None  # ends when the withdrawn services have no cast left
         self._absent_until: float | None = None  # the end of the backlog's wait for the next program
+        self._closing_until = 0.0  # `_CLOSING_S` after the last disconnection
         socket.connections.on_disconnect.append(self._on_disconnect)
         if options.binds and self._envelope != "id":
             socket.warn("a ROUTER that connects can answer a wrong caller without envelope=id; use that, or a --tunnel")
@@ -135,6 +141,25 @@ class _Repliers:
         if self._options.use == "serve" and service.running:
             self._backlog = socket.spawn(_wait_idle(service, self._backlog))
 
+    async def consume(self) -> None:
+        """Wait for a program, and be a member of the durable group until the last program leaves."""
+        socket = self._socket
+        options = self._options
+        await socket.until(lambda: socket.is_writable)
+        if socket.is_stopping:
+            return
+        events = await self._client.subscribe(
+            options.name,
+            self._send_event,
+            durable=options.queue,
+            concurrency=self._concurrency,
+            retries=options.retries,
+        )
+        _log.info("%s has joined the group %s", socket, options.queue)
+        await socket.run_while(events.wait_closed(), lambda: socket.is_writable)
+        await events.close()
+        _log.info("%s has left the group %s", socket, options.queue)
+
     async def finish_backlog(self) -> None:
         """Wait until the withdrawn services have no cast left."""
         if self._backlog:
@@ -150,10 +175,13 @@ class _Repliers:
                 self._on_reply(self._number, frames)
 
     def close(self) -> None:
-        """Close the connections of single requests, and stop the timer."""
+        """Close the connections of single requests, stop the timer, and give the open events back."""
         if self._timer:
             self._timer.cancel()
         self._connections.close()
+        for number in [*self._open] if self._options.use == "subscribe" else ():
+            if reply := self._end(number):
+                reply.set_exception(DeliveryInterrupted(is_crash=False))
 
     def _on_reply(self, number: bytes, frames: MessageParts) -> None:
         socket = self._socket
@@ -213,25 +241,48 @@ class _Repliers:
         try:
             if self._shedder.is_shedding and self._options.use == "serve":
                 self._admit()
-            number = b"%d" % next(self._numbers)
             body = socket.body.write(payload)
             if not socket.is_writable and self._options.use == "serve" and _is_cast():
                 await self._wait_for_program()
-            await self._slots.acquire()
-            deadline_at = scope.deadline_at if not self._options.timeout and (scope := get_scope()) else 0.0
-            request = self._open[number] = _OpenRequest(socket.loop.create_future(), socket.loop.time(), deadline_at)
-            # No timer runs, so this starts one.
-            if self._timer is None:
-                self._check_timeouts()
-            if not self._send(number, body):
-                self._end(number)
-                raise Unreachable(f"no program takes requests at {socket}", hint="start the program, or raise limit=")
-            result = socket.body.read_reply(within_size_limit(await request.reply))
+            result = socket.body.read_reply(await self._exchange(body))
         except BaseException:
             socket.refused += 1
             raise
         socket.sent += 1
         return result
+
+    async def _send_event(self, event: Any) -> None:
+        """Send one durable event to a program. Returning acknowledges it."""
+        socket = self._socket
+        socket.received += 1
+        try:
+            try:
+                reply = await self._exchange(frames_of(event, socket.body, self._options.topic or "none"))
+            except Unreachable as error:  # an event that no program has got costs neither a retry nor a crash
+                raise DeliveryInterrupted(is_crash="maybe_carried_out" in error.facts, is_begun=False) from None
+            socket.body.read_reply(reply, has_result=False)
+        except BaseException:
+            socket.refused += 1
+            raise
+        socket.sent += 1
+
+    async def _exchange(self, body: MessageParts) -> MessageParts:
+        """Send a body to a program, and return the frames of its reply. Raise `Unreachable` if none comes."""
+        socket = self._socket
+        # A request in the queue of a closing connection would wait for the whole timeout, which is an hour here.
+        if self._options.use != "serve" and socket.loop.time() < self._closing_until:
+            await asyncio.sleep(_CLOSING_S)
+        await self._slots.acquire()
+        number = b"%d" % next(self._numbers)
+        deadline_at = scope.deadline_at if not self._options.timeout and (scope := get_scope()) else 0.0
+        request = self._open[number] = _OpenRequest(socket.loop.create_future(), socket.loop.time(), deadline_at)
+        # No timer runs, so this starts one.
+        if self._timer is None:
+            self._check_timeouts()
+        if not self._send(number, body):
+            self._end(number)
+            raise Unreachable(f"no program takes requests at {socket}", hint="start the program, or raise limit=")
+        return within_size_limit(await request.reply)
 
     async def _wait_for_program(self) -> None:
         """Wait until a program can accept a request. All casts of one absence share one timeout."""
@@ -258,6 +309,7 @@ class _Repliers:
         return not self._socket.send(frames)
 
     def _on_disconnect(self, descriptor: int, opened_at: float) -> None:
+        self._closing_until = self._socket.loop.time() + _CLOSING_S
         self._connections.discard_unused()
         for number, request in self._open.items():
             # A request sent before this connection opened went to another one, unless none is left.

@@ -34,7 +34,7 @@ from zmq.utils import z85
 
 from fdn.bridge.bodies import BODIES, MESSAGE_BYTES_MAX, MessageParts, Oversized
 from fdn.bridge.bridge_end import STOPPING, BridgeEnd, is_taken, unusable
-from fdn.bridge.connections import IoBarrier, ProgramConnections, borrowed
+from fdn.bridge.connections import ProgramConnections, borrowed
 from fdn.bridge.curve import ProgramKeys
 from fdn.bridge.goodbyes import POLL_S, Goodbyes, cork
 from fdn.bridge.large_messages import FRAME_BYTES, LARGE_BYTES, FrameReleases, ReadAhead
@@ -56,9 +56,6 @@ _LINGER_S: Final = 1.0  # the least time in which a closing socket writes its qu
 _SILENT_S: Final = 0.5  # a stopping bridge waits this long for the next bytes of a program that does not close
 _ENVELOPE_BYTES_MAX: Final = 1024  # the bytes that an oversized message keeps of each frame
 _COPIED_BYTES_MAX: Final = 4096  # the bytes of a message that are copied before its size is known
-_DURABLE_HWM: Final = 64  # so that one stalled PULL holds only a part of the unacknowledged events
-# the send buffer of a durable PULL's connections at a stop; Linux grants about 400 KB
-_LAST_BUFFER_BYTES: Final = 1024 * 1024
 _QUEUE_BYTES: Final = 64 * 1024 * 1024  # the bytes of large messages in one queue, for each 1,000 of `limit`
 _SHARED_FACTOR: Final = 4  # for a queue that several programs share
 # A lower high-water mark costs more for each small message. A PUSH and a durable PUB may wait long, so they get the
@@ -69,7 +66,6 @@ _REFILL_S: Final = 0.001  # the time in which ZeroMQ's thread refills its queue
 # Values of `options.kind`: the programs that send requests, and all programs that send unprompted.
 _CALLERS: Final = ("req", "dealer")
 _SENDERS: Final = (*_CALLERS, "pub", "push")
-_REPLIERS: Final = ("serve", "work")  # the values of `options.use` for a REP or ROUTER
 _ALL_PROGRAMS: Final = b""  # stands in for a routing id
 # Plain numbers, because operations on pyzmq's enums cost more than a send.
 _NOW: Final = int(zmq.DONTWAIT)
@@ -190,7 +186,7 @@ class BridgeSocket(BridgeEnd):
         kind, own = counterpart or _COUNTERPARTS[options.kind]
         made = self._context.socket(kind)
         chosen = {
-            zmq.SNDHWM: min(options.limit, _DURABLE_HWM) if options.durable else options.limit,
+            zmq.SNDHWM: options.limit,
             zmq.RCVHWM: self.receiving_hwm,
             zmq.IPV6: any(it.is_ipv6 for it in options.endpoints),
             zmq.HEARTBEAT_IVL: int(options.heartbeat * 1000),
@@ -204,10 +200,6 @@ class BridgeSocket(BridgeEnd):
         elif self._keys:
             require_curve(made, self._keys)
         return made
-
-    def new_barrier(self) -> IoBarrier:
-        """Return a barrier for this socket's I/O thread."""
-        return IoBarrier(self._context, self._stack)
 
     @property
     def queue_bytes_max(self) -> int:
@@ -305,8 +297,8 @@ class BridgeSocket(BridgeEnd):
 
     def send(self, frames: MessageParts) -> int:
         """Queue a message. Return 0, `EAGAIN` for a full queue, or `EHOSTUNREACH` for a caller that is gone."""
-        # Large requests to a `serve` or `work` program skip the byte accounting, because `concurrency` bounds them.
-        if (size := sum(map(len, frames))) > LARGE_BYTES and self.options.use not in _REPLIERS:
+        # Large requests to a REP or ROUTER skip the byte accounting, because `concurrency` bounds them.
+        if (size := sum(map(len, frames))) > LARGE_BYTES and not self.options.is_replier:
             return self._send_large(frames, size)
         return self._queue(frames)
 
@@ -320,19 +312,9 @@ class BridgeSocket(BridgeEnd):
             self._send(frames[-1], _NOW)
         except zmq.ZMQError as error:
             self.is_writable = False
+            self.changed.set()
             return cast(int, error.errno)
         return 0
-
-    def send_zero_copy(self, frames: MessageParts, on_released: Callable[[], None]) -> int:
-        """Queue a message as `send` does, but without a copy.
-
-        `on_released` runs when ZeroMQ has written or discarded the message.
-        """
-        last = memoryview(frames[-1])
-        lent = [zmq.Frame(it, copy=False) if len(it) > LARGE_BYTES else it for it in frames[:-1]]
-        if not (failure := self._queue([*lent, zmq.Frame(last, copy=False)])):
-            self._releases.watch(last, on_released)
-        return failure
 
     def _send_large(self, frames: MessageParts, size: int) -> int:
         """Queue a large message, and count its bytes until ZeroMQ releases it. Return the same values as `send`."""
@@ -344,7 +326,10 @@ class BridgeSocket(BridgeEnd):
             self.is_writable = False
             return errno.EAGAIN
         program = frames[0] if kind in _CALLERS else _ALL_PROGRAMS
-        if not (failure := self.send_zero_copy(frames, functools.partial(self._count_unsent, program, -size))):
+        last = memoryview(frames[-1])
+        lent = [zmq.Frame(it, copy=False) if len(it) > LARGE_BYTES else it for it in frames[:-1]]
+        if not (failure := self._queue([*lent, zmq.Frame(last, copy=False)])):
+            self._releases.watch(last, functools.partial(self._count_unsent, program, -size))
             self._count_unsent(program, size)
         return failure
 
@@ -409,10 +394,6 @@ class BridgeSocket(BridgeEnd):
         finally:
             if ending:
                 await cancel_all(ending)
-        if self.options.kind == "pull" and self.options.durable:  # ZeroMQ may hold acknowledged events
-            self.connections.catch_up()
-            for descriptor in self.connections:
-                self.connections.set_send_buffer(descriptor, _LAST_BUFFER_BYTES)
         # A caller's last replies must leave together with the end of file.
         while self.queued and self.loop.time() < self._ends_at and self.options.kind not in _CALLERS:  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
@@ -551,7 +532,7 @@ class BridgeSocket(BridgeEnd):
         self._socket.set(zmq.LINGER, 1 + int(1000 * max(0.0, self._ends_at - self.loop.time())))
         self.connections.catch_up()
         # A REP or ROUTER has confirmed each request by its reply.
-        for descriptor in self.connections if self._relay is None and self.options.use not in _REPLIERS else ():
+        for descriptor in self.connections if self._relay is None and not self.options.is_replier else ():
             with contextlib.suppress(OSError):
                 self._last_connections.append(socket.socket(fileno=os.dup(descriptor)))
 
@@ -569,7 +550,7 @@ class BridgeSocket(BridgeEnd):
             self.queued = 0
         elif self.queued:
             self._count_queue_unknown(f"{STOPPING} before a program took them")
-        elif not is_confirmed and not self.options.durable:
+        elif not is_confirmed:
             self.warn("the last messages may be lost: %s before a program took them", STOPPING)
         if self._goodbyes.has_unread_input and self.options.kind in _CALLERS:
             self.warn("requests that arrived during the stop may be lost, unread")
@@ -584,6 +565,6 @@ def _needs_relay(options: BridgeOptions) -> bool:
     """
     if options.kind == "req":
         return not options.binds or any(it.scheme == "ipc" for it in options.endpoints)
-    if options.use in _REPLIERS:  # without ids, a dialled ROUTER gets each request on a connection of its own
+    if options.is_replier:  # without ids, a dialled ROUTER gets each request on a connection of its own
         return not options.binds and (options.envelope or options.kind) in ("id", "rep")
     return options.kind in _SENDERS

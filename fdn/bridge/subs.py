@@ -43,8 +43,7 @@ def take_event(socket: BridgeSocket, event: Any, shape: str) -> MessageParts | N
     """Count an event, and the missed events before it. Return its frames, or None if it cannot be converted."""
     socket.received += 1
     # `event.missed` is the number of events lost before this one; it is negative if that number is unknown.
-    missed = 0 if socket.options.durable else event.missed
-    if missed > 0:
+    if (missed := event.missed) > 0:
         socket.received += missed
         socket.drop(SLOW, missed)
     elif missed:

@@ -31,6 +31,7 @@ _socket_option = functools.partial(click.option, multiple=True, metavar="SOCKET"
     "fdn bridge --req bind=5555   # requests such as: fdn.kv.put color red",
     "fdn bridge --pub 'connect=5557 body=json' --sub 'bind=ipc:///tmp/events body=json'",
     "fdn bridge --push 'bind=5558 publish=jobs' --pull 'bind=5559 subscribe=jobs queue=workers'",
+    "fdn bridge --rep 'bind=5562 subscribe=orders.> queue=billing durable=true'",
     "fdn bridge --tunnel 'bind=5560 call=broker' --tunnel 'connect=5561 serve=broker'",
     "fdn bridge --file bridge.conf",
 )
@@ -38,7 +39,9 @@ _socket_option = functools.partial(click.option, multiple=True, metavar="SOCKET"
 @cluster_options
 @_socket_option("--req", help="A REQ calls call=SERVICE, or the service or request that its first word names.")
 @_socket_option("--dealer", help="A DEALER makes the requests of a REQ, many at once.")
-@_socket_option("--rep", help="A REP is serve=SERVICE, or runs work=TASK.")
+@_socket_option(
+    "--rep", help="A REP is serve=SERVICE, runs work=TASK, or acknowledges the events of subscribe=PATTERN."
+)
 @_socket_option("--router", help="A ROUTER is serve=SERVICE, or runs work=TASK.")
 @_socket_option("--pub", help="A PUB publishes events under its topics; durable=true demands a stream.")
 @_socket_option("--sub", help="A SUB receives the events that it subscribes to.")

@@ -275,11 +275,11 @@ def test_programs_that_bind_may_restart(link, context, tmp_path, sender, receive
             eventually("a message arrives", arrives, PATIENCE_S)
 
 
-def test_stored_events_wait_for_a_pull(link):
+def test_stored_events_wait_for_a_rep(link):
     assert ask(link("req").program(), "fdn.stream.publish stored.a 1") == "ok"
     link("pub durable").program("XPUB").send(b"stored.a 2")
-    puller = link("pull subscribe=stored.> queue=late durable topic=word").program()
-    assert [puller.recv(), puller.recv()] == [b"stored.a 1", b"stored.a 2"]
+    worker = link("rep subscribe=stored.> queue=late durable topic=word").program()
+    assert [worker.recv_string(), ask(worker, "")] == ["stored.a 1", "stored.a 2"]
 
 
 def test_curve_admits_only_the_listed_keys(link, logged, tmp_path):

@@ -50,10 +50,9 @@ def test_a_waiting_push_holds_many_small_messages_and_few_large_ones(link):
     assert bridge.counts() == {"received": len(small + large), "sent": len(small + large)}
 
 
-@pytest.mark.parametrize("durable", ["", "durable"])
-def test_large_events_wait_before_the_queue_of_a_slow_pull(link, logged, client, durable):
-    subject = "stored.heavy" if durable else "weighty"
-    bridge = link(f"pull subscribe={subject} queue=heavy {durable}")
+def test_large_events_wait_before_the_queue_of_a_slow_pull(link, logged, client):
+    subject = "weighty"
+    bridge = link(f"pull subscribe={subject} queue=heavy")
     puller = bridge.program(rcvhwm=1, rcvbuf=65536)
     logged("has joined")
     events = numbered(80)

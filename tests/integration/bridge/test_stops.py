@@ -1,6 +1,5 @@
 """A stopping bridge passes on every message that it has taken, or counts it."""
 
-import itertools
 import json
 import logging
 import re
@@ -10,127 +9,10 @@ import socket
 import pytest
 import zmq
 
-from fdn.bridge.large_messages import FrameReleases
 from fdn.hosting.processes.ports import free_port
 from fdn.testing import ProcessCluster, eventually
 from fdn.testing.node_process import first_line
-from tests.doubles.kernels import KERNELS, imitate_kernel
 from tests.integration.bridge.linking import PATIENCE_S, busy
-
-_numbers = itertools.count()
-
-
-@pytest.fixture
-def stored(link):
-    """Return a function that stores events, and returns them with the options of a PULL."""
-
-    def store(count, size):
-        name = f"stop{next(_numbers)}"
-        sender = link(f"push publish=stored.{name} durable concurrency=64")
-        pusher = sender.program()
-        events = {b"%d " % number + bytes(size) for number in range(count)}
-        for event in events:
-            pusher.send(event)
-        eventually("all are stored", lambda: sender.socket.sent == count, PATIENCE_S)
-        return events, f"subscribe=stored.{name} queue={name} durable"
-
-    return store
-
-
-@pytest.mark.parametrize(
-    ("traits", "pulls", "size", "count"),
-    [
-        ("ipc", 1, 400, 500),
-        ("ipc", 3, 2000, 200),
-        ("tcp", 1, 1000, 900),
-        ("tcp", 1, 200_000, 30),
-        ("tcp curve", 1, 900_000, 8),
-        ("tcp curve", 2, 900_000, 14),
-        ("ipc curve", 2, 20_000, 40),
-    ],
-)
-def test_a_stop_loses_no_durable_event(link, stored, curve, tmp_path, traits, pulls, size, count):
-    events, group = stored(count, size)
-    keys, options = curve if "curve" in traits else ("", {})
-    line = f"pull bind={f'ipc://{tmp_path}/s' if 'ipc' in traits else free_port()} {group} {keys}"
-    first = link(line)
-    pullers = [first.program(rcvhwm=2, rcvbuf=65536, **options) for _ in range(pulls)]
-    eventually("each PULL has events", lambda: all(it.poll(0) for it in pullers), PATIENCE_S)
-    eventually("the PULLs are full", lambda: first.socket.received - first.socket.sent > 4, PATIENCE_S)
-    assert first.counts().get("sent", 0) < count
-    link(line)
-    arrived = set()
-    while arrived != events:
-        readable = zmq.select(pullers, [], [], PATIENCE_S)[0]
-        assert readable, f"{count - len(arrived)} events are lost"
-        arrived.update(it.recv() for it in readable)
-
-
-@pytest.mark.parametrize(("traits", "size", "count"), [("ipc", 100, 1500), ("tcp curve", 20_000, 500)])
-def test_a_stalled_durable_pull_leaves_the_events_to_the_other(link, stored, curve, tmp_path, traits, size, count):
-    events, group = stored(count, size)
-    keys, options = curve if "curve" in traits else ("", {})
-    bridge = link(f"pull bind={f'ipc://{tmp_path}/s' if 'ipc' in traits else 0} {group} {keys}")
-    quick = bridge.program(**options)
-    arrived = [quick.recv()]
-    stalled = bridge.program(rcvhwm=1, rcvbuf=65536, **options)
-    arrived += [quick.recv() for _ in range(count - 200)]
-    while len(arrived) < count:
-        arrived.append(zmq.select([stalled, quick], [], [], PATIENCE_S)[0][0].recv())
-    assert sorted(arrived) == sorted(events)
-
-
-def test_a_stalled_durable_pull_stops_no_other_while_the_releases_of_frames_lag(link, stored, monkeypatch, tmp_path):
-    def run_one_callback(releases):
-        releases._is_woken = False
-        if releases._due:
-            releases._due.popleft()()
-            releases._loop.call_soon(releases._run_callbacks)
-        releases._on_released()
-
-    monkeypatch.setattr(FrameReleases, "_run_callbacks", run_one_callback)
-    events, group = stored(1500, 100)
-    bridge = link(f"pull bind=ipc://{tmp_path}/s {group}")
-    quick = bridge.program()
-    arrived = {quick.recv() for _ in range(300)}
-    bridge.program(rcvhwm=1)
-    arrived |= {quick.recv() for _ in range(1000)}
-    assert len(arrived & events) == 1300
-
-
-@pytest.mark.parametrize("ending", ["they read on", "the bridge stops"])
-@pytest.mark.parametrize(
-    ("traits", "size", "stalls", "limit"), [("ipc", 100, 1, 32), ("tcp", 20_000, 5, 1000), ("tcp curve", 20_000, 1, 10)]
-)
-def test_stalled_durable_pulls_that_hold_the_whole_window_stop_no_other(
-    link, stored, curve, tmp_path, traits, size, stalls, limit, ending
-):
-    events, group = stored(900, size)
-    keys, options = curve if "curve" in traits else ("", {})
-    line = f"pull bind={f'ipc://{tmp_path}/s' if 'ipc' in traits else free_port()} {group} {keys} limit={limit}"
-    bridge = link(line)
-    quick = bridge.program(rcvhwm=10, rcvbuf=65536, **options)
-    arrived = [quick.recv()]
-    stalled = [bridge.program(rcvhwm=1, rcvbuf=65536, **options) for _ in range(stalls)]
-    arrived += [quick.recv() for _ in range(450)]
-    if ending == "the bridge stops":
-        bridge.counts()
-        link(line)
-    missing = events - set(arrived)
-    while missing:
-        arrived.append(zmq.select([*stalled, quick], [], [], PATIENCE_S)[0][0].recv())
-        missing.discard(arrived[-1])
-    assert ending == "the bridge stops" or len(arrived) == len(events)
-
-
-@pytest.mark.parametrize("kernel", KERNELS[1:])
-def test_a_durable_pull_with_keys_needs_no_counter_of_the_kernel(link, stored, curve, monkeypatch, kernel):
-    imitate_kernel(monkeypatch, kernel)
-    events, group = stored(400, 100)
-    keys, options = curve
-    puller = link(f"pull bind=0 {group} {keys}").program(**options)
-    while events:
-        events.discard(puller.recv())
 
 
 def test_a_socket_closes_while_another_still_finishes_its_work(link, logged):
@@ -321,34 +203,3 @@ def test_a_stop_logs_the_backlog_of_a_stalled_pull_once(link, logged, client, ca
     counts = bridge.counts()
     assert counts["dropped"] > 0
     assert sum(map(int, re.findall(r"dropped (\d+) \w+\(s\) for", caplog.text))) == counts["dropped"]
-
-
-@pytest.mark.parametrize("size", [10, 3000], ids=["small", "watched"])
-def test_the_log_names_the_acknowledged_events_that_a_leaving_pull_may_not_have_read(
-    link, logged, client, caplog, size
-):
-    subject = f"stored.unread{size}"
-    bridge = link(f"pull subscribe={subject} queue=unread{size} durable=true")
-    for departures in (1, 2):
-        worker = bridge.program()
-        logged("has joined", departures)
-        for _ in range(3):
-            client.publish(subject, bytes(size))
-        eventually("all are acknowledged", lambda: bridge.socket.sent == 3 * departures, PATIENCE_S)  # noqa: B023
-        worker.close()
-        logged("may be unread", departures)
-        logged("has left the group", departures)
-    sequences = [it.sequence for it in client.replay(subject)]
-    spans = re.findall(r"sequences (\d+) to (\d+) of the stream stored", caplog.text)
-    assert [int(it) for span in spans for it in span] == [sequences[it] for it in (0, 2, 3, 5)]
-    assert f"fdn stream replay {subject} --from-sequence {sequences[3]}" in caplog.text
-
-
-def test_a_durable_pull_that_leaves_without_an_event_causes_no_warning(link, logged, caplog):
-    bridge = link("pull subscribe=stored.idle queue=idle durable=true")
-    worker = bridge.program()
-    logged("has joined")
-    worker.close()
-    logged("has left the group")
-    bridge.close()
-    assert "be unread" not in caplog.text

@@ -210,8 +210,8 @@ def test_the_bridges_messages(gateway, link, body):
             reply.result(PATIENCE_S)
 
     node.publish(f"kept.{body}", VALUE)
-    puller = link(f"pull subscribe=kept.{body} queue={body} durable topic=none body={body}").program()
-    assert_plain(puller.recv())
+    worker = link(f"rep subscribe=kept.{body} queue={body} durable topic=none body={body}").program()
+    assert_plain(worker.recv())
 
     subscriber = link(f"sub subscribe=live.{body} topic=none body={body}").program(subscribe=b"")
     eventually("it is subscribed", lambda: (node.publish(f"live.{body}", VALUE), subscriber.poll(50))[1], PATIENCE_S)

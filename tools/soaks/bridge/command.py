@@ -11,7 +11,8 @@ In `nodes`, programs without retries talk through tunnels, while the node of eac
 In `kills`, a program in C and a program in Java use every kind of socket, each through a bridge with a narrow key.
 Each node, each program and a bridge are killed. After each kill, every socket must work again.
 `lost` counts the acknowledged keys, registers, tasks and events that are missing at the end. It also counts the tasks
-of a PUSH and the durable events of a PUB that went missing while only nodes died.
+of a PUSH and the durable events of a PUB that went missing while only nodes died,
+and the acknowledged events that the REP of a durable group has never got, whichever process died.
 `wrong_answers` counts wrong, foreign and doubled messages. `two_holders` counts overlapping holders of the lock.
 `hung` counts the requests that a living bridge did not answer within 20 s, and the sockets that did not recover.
 """
@@ -177,6 +178,7 @@ def _kill(folder: Path | None, minutes: float) -> dict[str, Any]:
         _start(cluster)
         sides = [stack.enter_context(contextlib.closing(_Side(*it, cluster))) for it in commands.items()]
         kills, stalled, lost = _cause(cluster, sides, minutes * 60)
+        lost += _unconsumed(sides)
         records = _records(sides)
         with cluster[0].client() as client:
             acknowledged, missing_work = _verify(client, records)
@@ -279,6 +281,15 @@ def _stalled(sides: Sequence[_Side]) -> list[tuple[str, str]]:
 def _unarrived(sides: Sequence[_Side], since: int) -> list[str]:
     sent = {it.tag for it in _records(sides) if it.row in ("store", "submit") and it.begin > since}
     return sorted(_wait(lambda: sent - {it.received for it in _records(sides)}))
+
+
+def _unconsumed(sides: Sequence[_Side]) -> list[str]:
+    """Return the acknowledged events that have not reached the durable group of each language."""
+    stored = [it.tag for it in _records(sides) if it.verb == "fdn.stream.publish" and it.is_good]
+    wanted = {f"{side.language} {tag}" for side in sides for tag in stored}
+    return sorted(
+        _wait(lambda: wanted - {f"{it.language} {it.received}" for it in _records(sides) if it.row == "consume"})
+    )
 
 
 def _verify(client: Client, records: Sequence[Exchange]) -> tuple[dict[str, int], list[Exchange]]:

@@ -28,7 +28,7 @@ ROWS: Final = {
     "cast": ("push", "cast=echo", "$"),
     "submit": ("push", "submit=job", "$"),
     "group": ("pull", "subscribe=news.> queue=soak", ""),
-    "consume": ("pull", "subscribe=stored.> queue=LANGUAGE durable=true", ""),
+    "consume": ("rep", "subscribe=stored.> queue=LANGUAGE durable=true concurrency=8", ""),
 }
 # The rows whose messages each receiving row may get.
 _SENDERS: Final = {

@@ -92,7 +92,7 @@ class _Flow:
         return False
 
     def receive(self) -> None:
-        kind = {"call": zmq.REP, "cast": zmq.REP, "task": zmq.REP, "event": zmq.SUB}.get(self._verb, zmq.PULL)
+        kind = {"event": zmq.SUB, "group": zmq.PULL}.get(self._verb, zmq.REP)
         if _HAS_TUNNELS and self._verb == "cast":
             kind = zmq.PULL
         with self._open(kind, binds=_HAS_TUNNELS) as socket:

@@ -55,7 +55,7 @@ _RECEIVING_SOCKETS: Final = {
     "cast": ("rep", "serve={} concurrency=1"),
     "event": ("sub", "subscribe={}"),
     "group": ("pull", "subscribe={} queue=workers"),
-    "durable": ("pull", "subscribe={0} queue={0} durable=true"),
+    "durable": ("rep", "subscribe={0} queue={0} durable=true"),
     "task": ("rep", "work={}"),
 }
 
