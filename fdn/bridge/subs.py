@@ -52,6 +52,7 @@ def take_event(socket: BridgeSocket, event: Any, shape: str) -> MessageParts | N
         return frames_of(event, socket.body, shape)
     except Error as error:
         socket.drop(error)
+        event.mark_failed(error)  # otherwise the loop's next step would acknowledge an at-least-once event
         return None
 
 

@@ -203,3 +203,34 @@ def test_a_stop_logs_the_backlog_of_a_stalled_pull_once(link, logged, client, ca
     counts = bridge.counts()
     assert counts["dropped"] > 0
     assert sum(map(int, re.findall(r"dropped (\d+) \w+\(s\) for", caplog.text))) == counts["dropped"]
+
+
+@pytest.mark.parametrize("ending", ["the PULL reads on", "the bridge stops"])
+def test_an_at_least_once_event_is_acknowledged_only_in_the_queue_of_its_pull(link, logged, client, ending):
+    subject = f"sure.{ending.split()[-1]}"
+    bridge = link(f"pull subscribe={subject} queue=q limit=2", grace_s=0.5)
+    puller = bridge.program(rcvhwm=1, rcvbuf=4096)
+    logged("has joined")
+    for event in (events := numbered(60, 200_000)):
+        client.publish(subject, event, delivery="at_least_once")
+    eventually("the PULL is full", lambda: bridge.socket.received and not bridge.socket.is_writable, PATIENCE_S)
+    other = link(f"pull subscribe={subject} queue=q").program()
+    logged("has joined", 2)
+    if ending == "the PULL reads on":
+        assert [puller.recv() for _ in events] == events
+        assert bridge.counts() == {"received": 60, "sent": 60}
+    else:
+        counts = bridge.counts()
+        rest = events[counts.get("sent", 0) + counts.get("unknown", 0) :]
+        assert rest
+        assert [other.recv() for _ in rest] == rest
+
+
+def test_an_at_least_once_event_without_frames_fails(link, logged, client, caplog):
+    puller = link("pull subscribe=formless queue=q body=json").program()
+    logged("has joined")
+    client.publish("formless", {None: 1}, delivery="at_least_once")
+    client.publish("formless", 2, delivery="at_least_once")
+    assert puller.recv() == b"2"
+    logged("of formless failed")
+    caplog.clear()
