@@ -37,9 +37,9 @@ from fdn.bridge.request_connections import RequestConnections
 from fdn.bridge.sockets import BridgeSocket
 from fdn.client.client import Client, ClientService
 from fdn.errors import Overloaded, Unreachable
+from fdn.receiving.delivery import DeliveryInterrupted
 from fdn.scopes.background import done_within, start_task
 from fdn.scopes.context import get_scope
-from fdn.services.streams.consumers.event import DeliveryInterrupted
 
 __all__ = ("serve_repliers",)
 

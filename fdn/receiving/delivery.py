@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 __all__ = (
     "UNHELD",
     "Delivery",
+    "DeliveryInterrupted",
     "EventBatch",
     "Marks",
     "Outcome",
@@ -36,6 +37,13 @@ class Outcome(enum.Enum):
     FAILED = enum.auto()
     RETURNED = enum.auto()
     UNREAD = enum.auto()  # returned before the program has seen the event, so never at a cost
+
+
+class DeliveryInterrupted(Exception):
+    """Ends a durable delivery without an outcome, because the process that handles it is gone. It costs no retry."""
+
+    def __init__(self, *, is_crash: bool, is_begun: bool = True) -> None:
+        self.kind = "crashed" if is_crash else "interrupted" if is_begun else "unbegun"
 
 
 def outcome_of(error: BaseException | None) -> Outcome:

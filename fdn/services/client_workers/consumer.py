@@ -7,11 +7,12 @@ from typing import TYPE_CHECKING, Any, Final
 from fdn.calls.client_workers import RemoteWorker, WorkerGone, WorkerRun
 from fdn.errors import BadRequest, Error
 from fdn.messages.subject_matching import valid_pattern
+from fdn.receiving.delivery import DeliveryInterrupted
 from fdn.services.client_workers.client_task_runner import refuse_unknown
 from fdn.services.log.records import StoredEvent
 from fdn.services.streams.consumers.options import durable_options
 from fdn.services.streams.consumers.part import ConsumersPart
-from fdn.services.streams.consumers.subscription import DeliveryInterrupted, DurableSubscription
+from fdn.services.streams.consumers.subscription import DurableSubscription
 from fdn.services.tasks.context import RetryAfter
 from fdn.system_requests.retry import with_retries
 from fdn.transports.wire.envelope import MetaKey

@@ -17,7 +17,6 @@ from fdn.transports.wire.envelope import MetaKey
 from fdn.values.type_notes import may_have_notes, without_notes
 
 __all__ = (
-    "DeliveryInterrupted",
     "DurableEvent",
     "decode_event",
     "has_field",
@@ -49,13 +48,6 @@ class DurableEvent(Event[T], frozen=True):
     at: float = 0.0
     id: str = ""
     key: str | bytes | None = None
-
-
-class DeliveryInterrupted(Exception):
-    """Ends a delivery without an outcome, because the client that handles it is gone. It costs no retry."""
-
-    def __init__(self, *, is_crash: bool, is_begun: bool = True) -> None:
-        self.kind = "crashed" if is_crash else "interrupted" if is_begun else "unbegun"
 
 
 def decode_event(

@@ -37,13 +37,13 @@ from fdn.errors import BadRequest, Error, NotFound, is_outage
 from fdn.messages.failure_log import FailureLog
 from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.receiving.cursor import return_own
-from fdn.receiving.delivery import Outcome
+from fdn.receiving.delivery import DeliveryInterrupted, Outcome
 from fdn.receiving.on_loop import OnLoop
 from fdn.scopes.background import cancel, cancel_all, done_within, start_task
 from fdn.scopes.context import scope_var
 from fdn.scopes.process_exits import ends_task
 from fdn.services.log.records import StoredEvent
-from fdn.services.streams.consumers.event import DeliveryInterrupted, DurableEvent, decode_event
+from fdn.services.streams.consumers.event import DurableEvent, decode_event
 from fdn.services.streams.consumers.feed import UNSTARTED_S, ConsumerIdentity, EventRun, GroupFeed
 from fdn.services.streams.consumers.holdups import ConsumerHoldups
 from fdn.services.streams.consumers.moments import resolve_moment
@@ -60,7 +60,7 @@ from fdn.system_requests.typed import Port
 from fdn.values.durations import NO_LIMIT_S
 from fdn.values.exception_reports import release_frames
 
-__all__ = ("DeliveryInterrupted", "DurableSubscription", "StoredHandler")
+__all__ = ("DurableSubscription", "StoredHandler")
 
 T = TypeVar("T")
 StoredHandler = Callable[[str, StoredEvent, int], Awaitable[object]]  # takes the stream, the event and the attempt
