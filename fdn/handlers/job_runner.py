@@ -86,6 +86,7 @@ class JobRunner:
         receipt.begun = False
         async with job.method.service.cast_turn:
             if receipt.begin():
+                job.began = self._loop.time()  # the wait for its turn is not the handler's time
                 await self._retried(job, scope, retries)
 
     def _retried(self, job: Job, scope: Scope, retries: int) -> Coroutine[Any, Any, Any]:

@@ -50,7 +50,7 @@ async def test_messages_and_errors_are_counted_exactly(handler, how):
                 for number in range(400):
                     await send("work", number, **options)
             await asyncio.gather(*(node.call("work@n1", n) for n in range(90, 100)), return_exceptions=True)
-        await cluster.advance(3)
+        await cluster.advance(30 if how == "kept" else 3)
         sent = {"call": 10, "cast": 400, "event": 400}
         for direction in ("in", "out"):
             assert await values(node, "fdn_messages", "kind", direction=direction, target="work") == sent
@@ -61,7 +61,12 @@ async def test_messages_and_errors_are_counted_exactly(handler, how):
             "event in ValueError": 4,
         }
         for each in (await node.metrics.query("fdn_message_duration_*", where={"direction": "in"})).series:
-            assert each.distribution.mean == pytest.approx(0.005 if handler is waits else 0, abs=1e-4)
+            run_s = 0.005 if handler is waits else 0
+            # One at-least-once message in 100 has five retries, whose pauses add up to 3.1 s.
+            retries_s = (
+                (3.1 + 5 * (0.01 if run_s else 0)) / 100 if how == "kept" and each.labels["kind"] != "call" else 0
+            )
+            assert each.distribution.mean == pytest.approx(run_s + retries_s, abs=1e-4)
 
 
 @virtual
