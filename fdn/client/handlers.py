@@ -13,11 +13,11 @@ from fdn.client.codec import Meta
 from fdn.client.serving import ClientJob
 from fdn.client.typed import decode_with, node_body
 from fdn.errors import BadRequest, ConfigError
-from fdn.events.event_handlers import Receiver, context_of
+from fdn.events.event_handlers import Receiver
 from fdn.messages.binding import handler_hints, signature_of
 from fdn.messages.delivery_receipt import attempt_of
 from fdn.metrics.error_share import blame_caller
-from fdn.scopes.context import Context
+from fdn.scopes.context import Context, context_of, get_scope
 from fdn.values.imported_modules import after_autoreload
 from fdn.values.type_notes import always_note
 
@@ -128,7 +128,7 @@ class Handler:
             injected[signature.stream_name] = _decoded(items, signature.stream_decoder)
         if signature.context_name is not None:
             key, attempt = job.meta.get(Meta.PARTITION_KEY), attempt_of(job.meta)
-            context = context_of(self._receiver(), job.caller, job.service.name, attempt, key=key)
+            context = context_of(self._receiver(), get_scope(), job.caller, job.service.name, attempt, key)
             injected[signature.context_name] = context
         return self._function(*arguments, **injected)
 

@@ -17,18 +17,15 @@ from fdn.errors import ConfigError
 from fdn.events.handler_options import OrderedBy, key_function
 from fdn.events.queue import Gap
 from fdn.messages.binding import Signature, context_class_of, event_in, handler_hints, signature_of
-from fdn.scopes.context import Context, Scope, get_scope
+from fdn.scopes.context import context_of, get_scope
 from fdn.transports.parcel import Body
 from fdn.values import annotations
 from fdn.values.imported_modules import after_autoreload
 
-__all__ = ("AnnotatedHandler", "annotated_handler", "context_of")
+__all__ = ("AnnotatedHandler", "annotated_handler")
 
-_NO_SCOPE: Final = Scope()
 _OPEN: Final = (Any, object)  # the annotations that ask for nothing
-Receiver: TypeAlias = Callable[
-    [], tuple[str, str]
-]  # returns the name and the id of the node or client that runs a handler
+Receiver: TypeAlias = Callable[[], tuple[str, str]]  # returns the name and id of the handler's node or client
 
 
 class AnnotatedHandler:
@@ -56,7 +53,7 @@ class AnnotatedHandler:
         if signature.context_name is None:
             return self._function(*arguments)
         fields = {name: getattr(event, name) for name in ("missed", "stream", "sequence") if hasattr(event, name)}
-        context = context_of(self._receiver(), event.origin, event.subject, event.attempt, **fields)
+        context = context_of(self._receiver(), get_scope(), event.origin, event.subject, event.attempt, **fields)
         return self._function(*arguments, **{signature.context_name: context})
 
     def key_of(self, ordered_by: OrderedBy | None, pattern: str) -> OrderedBy | None:
@@ -134,25 +131,6 @@ def annotated_handler(
 
     after_autoreload(made, reload)
     return made
-
-
-def context_of(receiver: tuple[str, str], caller: str, target: str, attempt: int, **fields: Any) -> Context:
-    """Return the context of the message in whose scope the running handler is. `receiver` is a name and an id."""
-    scope = get_scope() or _NO_SCOPE
-    return Context(
-        node=receiver[0],
-        node_id=receiver[1],
-        caller=caller,
-        target=target,
-        trace_id=scope.trace_id.hex(),
-        span_id=scope.span_id.hex(),
-        parent_id=scope.parent_id.hex(),
-        deadline_at=scope.deadline_at,
-        headers=dict(scope.headers or {}),  # the casts of a run share their scope
-        redelivered=attempt > 1,
-        attempt=attempt,
-        **fields,
-    )
 
 
 def _is_optional(parameter: inspect.Parameter) -> bool:

@@ -52,7 +52,7 @@ from fdn.receiving.source import own_subscription_var
 from fdn.runtime.data.data_plane import Ticket
 from fdn.runtime.data.send_options import Key, key_of
 from fdn.scopes.background import start_task
-from fdn.scopes.context import Context, Scope, scope_var
+from fdn.scopes.context import Context, Scope, context_of, scope_var
 from fdn.scopes.process_exits import from_signal
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.values.imported_modules import after_autoreload
@@ -168,8 +168,7 @@ class HandledSubscription(Subscription[Any]):
         check_concurrency(handler, concurrency, ordered_by)
         self._signature = signature_of(f"of {pattern}", handler, may_note=may_note, selects=True)
         self._function = self._signature.adapt(handler)
-        self._node_name = node_name
-        self._node_id = node_id
+        self._receiver = node_name, node_id
         self._intercept = intercept
         is_coroutine = is_async_handler(handler)
         # the decoder of a handler that takes only the payload
@@ -625,21 +624,9 @@ class HandledSubscription(Subscription[Any]):
         return {} if name is None else {name: self._context(delivery, scope, missed)}
 
     def _context(self, delivery: QueuedEvent, scope: Scope, missed: int) -> Context:
-        attempt = attempt_of(delivery.envelope.meta)
-        return Context(
-            node=self._node_name,
-            node_id=self._node_id,
-            caller=delivery.origin,
-            target=delivery.envelope.to,
-            trace_id=scope.trace_id.hex(),
-            span_id=scope.span_id.hex(),
-            parent_id=scope.parent_id.hex(),
-            deadline_at=scope.deadline_at,
-            headers=scope.headers or {},
-            missed=missed + missed_of(delivery.envelope.meta),
-            redelivered=attempt > 1,
-            attempt=attempt,
-        )
+        subject, meta = delivery.envelope.to, delivery.envelope.meta
+        missed += missed_of(meta)
+        return context_of(self._receiver, scope, delivery.origin, subject, attempt_of(meta), missed=missed)
 
     def _fail_before_start(self, delivery: QueuedEvent, error: BaseException) -> None:
         envelope = delivery.envelope

@@ -28,7 +28,7 @@ from fdn.runner.call_admission import admission_refusal
 from fdn.runner.run_limits import RunLimits
 from fdn.runtime.data.send_options import key_of
 from fdn.scopes.background import TimeSlice
-from fdn.scopes.context import Context, Scope, set_scope
+from fdn.scopes.context import Context, Scope, context_of, set_scope
 from fdn.scopes.process_exits import ends_task
 from fdn.transports.wire.envelope import Envelope
 
@@ -58,8 +58,7 @@ class JobRunner:
     ) -> None:
         self.retrier = Retrier()
         self._observer = observer
-        self._node_name = node_name
-        self._node_id = node_id
+        self._receiver = node_name, node_id
         self._results = results
         self._loop = loop
         self._newest: dict[Series, Job] = {}  # the newest cast of each `latest=` series that has or awaits a thread
@@ -150,21 +149,7 @@ class JobRunner:
 
     def context(self, caller: str, envelope: Envelope, scope: Scope) -> Context:
         """Return the `Context` that describes a message to its handler."""
-        attempt = attempt_of(envelope.meta)
-        return Context(
-            node=self._node_name,
-            node_id=self._node_id,
-            caller=caller,
-            target=envelope.to,
-            trace_id=scope.trace_id.hex(),
-            span_id=scope.span_id.hex(),
-            parent_id=scope.parent_id.hex(),
-            deadline_at=scope.deadline_at,
-            headers=scope.headers or {},
-            redelivered=attempt > 1,
-            attempt=attempt,
-            key=key_of(envelope.meta),
-        )
+        return context_of(self._receiver, scope, caller, envelope.to, attempt_of(envelope.meta), key_of(envelope.meta))
 
     async def _run_job(
         self, job: Job, arguments: tuple[Any, ...], keywords: Mapping[str, Any], context: Context

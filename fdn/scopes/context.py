@@ -45,6 +45,7 @@ __all__ = (
     "callees_var",
     "client_scope",
     "clock_var",
+    "context_of",
     "current_meta",
     "current_scope",
     "deadline",
@@ -262,6 +263,38 @@ class Context(msgspec.Struct, frozen=True):
         A streaming call without a deadline has a limit of one year.
         """
         return self.deadline_at - loop_time() if self.deadline_at else math.inf
+
+
+def context_of(
+    receiver: tuple[str, str],
+    scope: Scope | None,
+    caller: str,
+    target: str,
+    attempt: int,
+    key: str | bytes | None = None,
+    missed: int = 0,
+    stream: str = "",
+    sequence: int = 0,
+) -> Context:
+    """Return the context of a message. `receiver` is the name and the id of the node or client that handles it."""
+    scope = scope or Scope()
+    return Context(
+        node=receiver[0],
+        node_id=receiver[1],
+        caller=caller,
+        target=target,
+        trace_id=scope.trace_id.hex(),
+        span_id=scope.span_id.hex(),
+        parent_id=scope.parent_id.hex(),
+        deadline_at=scope.deadline_at,
+        headers={**scope.headers} if scope.headers else {},  # the casts of a run share their scope
+        redelivered=attempt > 1,
+        attempt=attempt,
+        key=key,
+        missed=missed,
+        stream=stream,
+        sequence=sequence,
+    )
 
 
 @contextlib.contextmanager

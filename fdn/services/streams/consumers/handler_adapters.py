@@ -10,7 +10,7 @@ from fdn.messages.binding import signature_of
 from fdn.messages.interceptors import Incoming
 from fdn.messages.observers import begin, end
 from fdn.messages.payloads import PLAIN, decoder_for
-from fdn.scopes.context import Context, Scope, received_scope, scope_var
+from fdn.scopes.context import Scope, context_of, received_scope, scope_var
 from fdn.services.log.records import StoredEvent
 from fdn.services.streams.consumers.event import decode_event, traced_meta
 from fdn.services.streams.consumers.subscription import StoredHandler
@@ -26,7 +26,8 @@ def payload_handler(handler: Callable[..., Any], pattern: str, kernel: "Kernel")
     """Adapt a node's handler, whose annotations declare the payload's type and any `Context` parameter."""
     # An event may be older than a constraint, so it gets no checks.
     signature = signature_of(f"of {pattern}", handler, checks=False, selects=True)
-    function, intercept, identity = signature.adapt(handler), kernel.events.intercept, kernel.identity
+    function, intercept = signature.adapt(handler), kernel.events.intercept
+    node = kernel.identity.name, kernel.identity.node
 
     def call(stream: str, event: StoredEvent, attempt: int, scope: Scope) -> Any:
         arguments = signature.arguments(event.body)
@@ -35,21 +36,7 @@ def payload_handler(handler: Callable[..., Any], pattern: str, kernel: "Kernel")
             arguments = (signature.as_annotated(msgspec.structs.replace(encoded, payload=arguments[0])),)
         if intercept is None and signature.context_name is None:
             return function(*arguments)
-        context = Context(
-            node=identity.name,
-            node_id=identity.node,
-            caller=event.origin,
-            target=event.subject,
-            trace_id=scope.trace_id.hex(),
-            span_id=scope.span_id.hex(),
-            parent_id=scope.parent_id.hex(),
-            deadline_at=0.0,
-            headers=scope.headers or {},
-            redelivered=attempt > 1,
-            attempt=attempt,
-            stream=stream,
-            sequence=event.sequence,
-        )
+        context = context_of(node, scope, event.origin, event.subject, attempt, stream=stream, sequence=event.sequence)
         keywords = {} if signature.context_name is None else {signature.context_name: context}
 
         def run(*values: Any) -> Any:
