@@ -42,7 +42,6 @@ from fdn.messages.binding import signature_of
 from fdn.messages.delivery_receipt import attempt_of
 from fdn.messages.holdups import Holdup
 from fdn.messages.interceptors import Dispatch, Incoming
-from fdn.messages.message_metrics import Recorder
 from fdn.messages.observers import Activity, Observer, observe_instant
 from fdn.messages.payloads import DECODE_ERRORS, PLAIN, is_async_handler, validation_error
 from fdn.messages.retries_argument import overdue_thread, retries_of
@@ -105,6 +104,7 @@ class HandledSubscription(Subscription[Any]):
         retries: How often a handler that raises runs again. None depends on the event's delivery class.
         node_name: This node's name, for `Context.node`.
         intercept: Runs the handler through the interceptors; None if there are none.
+        **options: The other arguments of `Subscription`.
     """
 
     # The hot attributes: CPython reaches all attributes more slowly once an instance's dict has 30.
@@ -132,8 +132,6 @@ class HandledSubscription(Subscription[Any]):
         pattern: str,
         handler: Callable[..., Any],
         *,
-        queue: str,
-        policy: OverflowPolicy,
         events_max: int,
         bytes_max: int,
         concurrency: int,
@@ -142,27 +140,11 @@ class HandledSubscription(Subscription[Any]):
         node_name: str,
         node_id: str = "",
         intercept: Dispatch | None,
-        loop: asyncio.AbstractEventLoop,
-        detach: Callable[[Subscription[Any]], None],
-        withdraw: Callable[[Subscription[Any]], Awaitable[None]],
-        recorder: Recorder | None = None,
         observer: Observer | None = None,
-        latest: bool = False,
         may_note: Callable[[], bool] = always_note,
+        **options: Any,
     ) -> None:
-        super().__init__(
-            pattern,
-            queue=queue,
-            policy=policy,
-            events_max=events_max,
-            bytes_max=bytes_max,
-            decoder=PLAIN,
-            loop=loop,
-            detach=detach,
-            withdraw=withdraw,
-            recorder=recorder,
-            latest=latest,
-        )
+        super().__init__(pattern, events_max=events_max, bytes_max=bytes_max, decoder=PLAIN, **options)
         self._has_handler = self._warns_of_discards = self._has_long_drain = True
         self._now = self._meters.now
         check_concurrency(handler, concurrency, ordered_by)
@@ -177,7 +159,7 @@ class HandledSubscription(Subscription[Any]):
         self._fast_decode = single.decode if single is not None and intercept is None and not retries else None
         if self._fast_decode is not None:
             after_autoreload(self, lambda it, _: setattr(it, "_fast_decode", it._signature.single.decode))
-        self._is_inline = not is_coroutine and intercept is None and not retries and not latest
+        self._is_inline = not is_coroutine and intercept is None and not retries and not self._is_latest
         self._retries = retries
         self._retrier = Retrier()
         self._inline_paths: tuple[Any, Any] | None = None  # `_fast_decode` and `_take_run`, during a move for retries
@@ -193,7 +175,7 @@ class HandledSubscription(Subscription[Any]):
         # This lets `drain` notice that the subscription's own handler calls it.
         context.run(own_subscription_var.set, self)
         self._workers = context.run(
-            WorkerTasks, self._begin, self._end, concurrency, _UNLIMITED, loop, pattern, observer=observer
+            WorkerTasks, self._begin, self._end, concurrency, _UNLIMITED, self._loop, pattern, observer=observer
         )
         self._observer = observer
         # The number of jobs in the workers' queue that have no event yet.
@@ -212,7 +194,7 @@ class HandledSubscription(Subscription[Any]):
             self.deliver = self._usual_deliver = self._run_inline
         self._runs: HandlerRuns | None = None
         # Runs wait outside the queue's items, where no policy could drop them. Calling an `async def` cannot raise.
-        may_queue_runs = policy is OverflowPolicy.WAIT and inspect.iscoroutinefunction(self._function)
+        may_queue_runs = self.policy is OverflowPolicy.WAIT and inspect.iscoroutinefunction(self._function)
         is_plain = self._fast_decode is not None and observer is None and self._order is None
         if is_plain and (self._is_inline or may_queue_runs):
             from fdn.events import handler_runs  # imported late, because many nodes have no such handler
