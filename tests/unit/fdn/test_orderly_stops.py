@@ -344,6 +344,7 @@ async def test_a_close_counts_the_events_that_its_handler_has_not_finished(close
             await asyncio.sleep(0.25)
             if closes == "subscription":
                 await subscription.close()
+        await asyncio.sleep(0.1)  # a client's close lets a running handler go on
     assert handled
     assert dropped(caplog) == 300 - len(handled)
 

@@ -44,4 +44,4 @@ def test_a_value_and_its_text_pass_the_same_tests_and_share_a_key(value, text):
     matcher = PatternMatcher("p", parse_pattern(f"a where k == '{text}' 2 times within 1m by k"), 10)
     matcher.feed(fdn.Event("a", {"k": value}, "n1"), 0)
     assert [it.key for it in matcher.feed(fdn.Event("a", {"k": text}, "n1"), 1)] == [text]
-    assert field_of("k", "a", print, {"k": value}) == text  # the key of `ordered_by`
+    assert field_of("k", {"k": value}) == text  # the key of `ordered_by`
