@@ -6,7 +6,6 @@ together, in order: to another member on this node, or else back to their sender
 """
 
 import asyncio
-import functools
 import logging
 from collections.abc import Callable
 from typing import Any, Final
@@ -17,11 +16,11 @@ from fdn.events.local_subscriptions import LocalSubscriptions
 from fdn.events.queue import QueuedEvent, UnlimitedTicket
 from fdn.events.subscriptions import Subscription
 from fdn.messages.delivery_receipt import Receipt, attempt_of
-from fdn.messages.subject_matching import PatternTrie
 from fdn.runtime.data.send_options import Key, key_of
 from fdn.scopes.background import cancel
 from fdn.settings import DeliverySettings
 from fdn.transports.wire.envelope import Envelope, MetaKey
+from fdn.values.wildcards import includes
 
 __all__ = ("KeyBacklog", "KeyHandover")
 
@@ -68,7 +67,7 @@ class KeyHandover:
         """Return the backlog that a new event must follow, or None."""
         if key and self._by_key:
             for backlog in self._by_key.get((group, key), ()):
-                if _trie_of(backlog.member.pattern).matching(subject):
+                if includes(backlog.member.pattern, subject):
                     return backlog
         return None
 
@@ -196,10 +195,3 @@ class KeyHandover:
         member.deliver(delivery, UnlimitedTicket())
         self.track(member, delivery)
         return not delivery.is_refused
-
-
-@functools.lru_cache(maxsize=1024)
-def _trie_of(pattern: str) -> PatternTrie[str]:
-    trie: PatternTrie[str] = PatternTrie()
-    trie.add(pattern, pattern)
-    return trie

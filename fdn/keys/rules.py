@@ -16,6 +16,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from fdn.values.text import trim, unquote
+from fdn.values.wildcards import includes, overlap
 
 __all__ = ("ACTS", "DEFAULTS", "EVERYTHING", "Rule", "Rules", "prefix_pattern", "split_comment")
 
@@ -80,25 +81,13 @@ class Rule(NamedTuple):
         """Return whether this rule matches every subject of `what`, which may itself be a pattern."""
         if self.act != act:
             return self.act == EVERYTHING
-        requested, mine = what.split(ACTS[act]), self._parts()
-        for index, part in enumerate(mine):
-            if part == ">":
-                return len(requested) > index
-            if index == len(requested) or requested[index] == ">" or part not in ("*", requested[index]):
-                return False
-        return len(requested) == len(mine)
+        return includes(self.what, what, ACTS[act])
 
     def overlaps(self, act: str, what: str) -> bool:
         """Return whether this rule matches at least one subject of `what`, which may itself be a pattern."""
         if self.act != act:
             return self.act == EVERYTHING
-        requested, mine = what.split(ACTS[act]), self._parts()
-        for one, other in zip(requested, mine, strict=False):
-            if ">" in (one, other):
-                return True
-            if one != other and "*" not in (one, other):
-                return False
-        return len(requested) == len(mine)
+        return overlap(self.what, what, ACTS[act])
 
     def _parts(self) -> list[str]:
         return self.what.split(ACTS.get(self.act, "."))

@@ -35,6 +35,7 @@ from fdn.metrics.error_share import is_callers_fault, is_handler_fault
 from fdn.metrics.histogram import HistogramMetric
 from fdn.scopes.context import Scope, scope_var
 from fdn.transports.wire.envelope import Envelope
+from fdn.values.wildcards import includes
 from fdn.warnings.log import WarningLog
 
 __all__ = ("OTHER", "FoldedSubject", "Meter", "MeterTable", "Recorder", "RunTimer", "WorkMeters")
@@ -341,7 +342,7 @@ class MeterTable:
         self._is_full = True
         if name in self.declared:
             return name
-        return next((it for it in self.declared if ("*" in it or ">" in it) and _covers(it, name)), OTHER)
+        return next((it for it in self.declared if ("*" in it or ">" in it) and includes(it, name)), OTHER)
 
     def _meter(self, name: str) -> Meter:
         return Meter(self._activity, name, self.now, self._spans)
@@ -472,12 +473,6 @@ class RunTimer:
         finished = max(0, taken - unfinished)
         self._meter.ran(each_s * finished, finished)
         return self._began - each_s
-
-
-def _covers(pattern: str, subject: str) -> bool:
-    wanted, tokens = pattern.split("."), subject.split(".")
-    fits = len(tokens) >= len(wanted) if wanted[-1] == ">" else len(tokens) == len(wanted)
-    return fits and all(it in ("*", ">", token) for it, token in zip(wanted, tokens, strict=False))
 
 
 def _clock_of(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:

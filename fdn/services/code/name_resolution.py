@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from fdn.services.code.contracts import Contract
 from fdn.services.code.outline import CallSite, CodeDefinition, ModuleOutline
 from fdn.services.code.requests import CodeCaller, NodeApps
+from fdn.values.wildcards import overlap
 
 __all__ = ("CodeLookup", "normalize_name", "reaches", "seen_callers")
 
@@ -28,16 +29,7 @@ def normalize_name(text: str) -> str:
 
 def reaches(name: str, contract: Contract) -> bool:
     """Return whether a message to a target or subject arrives at a handler. Either side may have wildcards."""
-    if contract.kind != "subscription":
-        return name == contract.name
-    ones, others = name.split("."), contract.name.split(".")
-    for one, other in zip(ones, others, strict=False):
-        # in a subject, `>` matches all remaining tokens, and `*` matches one
-        if ">" in (one, other):
-            return True
-        if one != other and "*" not in (one, other):
-            return False
-    return len(ones) == len(others)
+    return overlap(name, contract.name) if contract.kind == "subscription" else name == contract.name
 
 
 def seen_callers(members: Iterable[NodeApps], contract: Contract) -> list[CodeCaller]:

@@ -50,6 +50,7 @@ from fdn.transports.wire.handshake import Role
 from fdn.values.argument_notes import or_omitted
 from fdn.values.json_numbers import refuse_rounded
 from fdn.values.unset_marks import TEXT_MARK, has_json_mark, with_json_mark
+from fdn.values.wildcards import includes
 
 if TYPE_CHECKING:
     from fdn.assembly.kernel import Kernel
@@ -263,7 +264,7 @@ class GatewayOperations:
     async def publish(self, incoming: GatewayRequest) -> dict[str, bool]:
         subject = valid_subject(incoming.path["name"])
         self.check(incoming, ("publish", subject))
-        pattern = next((it for it in (await self._schema())["events"] if _matches(it, subject)), "")
+        pattern = next((it for it in (await self._schema())["events"] if includes(it, subject)), "")
         options = {"key": incoming.query.key, "id": self._own_id(incoming) or None, "durable": incoming.query.durable}
         # One signature does not speak for every subscriber, so an event always gets the mark.
         payload = await self._convert_body("events", pattern, incoming.body)
@@ -289,7 +290,7 @@ class GatewayOperations:
         except BadRequest:
             return "gap", {"missed": 1}
         for pattern, signature in (await self._schema())["events"].items():
-            if _matches(pattern, subject):
+            if includes(pattern, subject):
                 payload = self._events.shown(payload, signature["input"])
         return "message", {"subject": subject, "payload": payload}
 
@@ -544,10 +545,3 @@ def _split_arguments(body: Any) -> tuple[list[Any], dict[str, Any]]:
     if isinstance(body, dict) or body is None:
         return [], body or {}
     raise BadRequest("the body is not an object or an array", hint='send the arguments by name, such as {"count": 2}')
-
-
-def _matches(pattern: str, subject: str) -> bool:
-    """Return whether a subject matches a pattern, in which `*` is one token and a final `>` is one or more."""
-    wanted, tokens = pattern.split("."), subject.split(".")
-    fits = len(tokens) >= len(wanted) if wanted[-1] == ">" else len(tokens) == len(wanted)
-    return fits and all(it in ("*", ">", token) for it, token in zip(wanted, tokens, strict=False))

@@ -25,9 +25,7 @@ __all__ = (
     "WithdrawnSubject",
     "apply_changes",
     "events_of",
-    "includes",
     "node_of",
-    "overlap",
 )
 
 FOLDED: Final = b"\x80"  # an empty map: the `changes` of a batch whose real changes exist only in the state
@@ -271,18 +269,6 @@ def node_of(replica: str) -> str:
     return replica.partition("/")[0]
 
 
-def overlap(one: str, other: str) -> bool:
-    """Return whether some subject matches both patterns."""
-    ones, others = one.split("."), other.split(".")
-    for left, right in zip(ones, others, strict=False):
-        # `>` matches all remaining tokens, and `*` matches one token.
-        if left == ">" or right == ">":
-            return True
-        if left != right and left != "*" and right != "*":
-            return False
-    return len(ones) == len(others)
-
-
 def apply_changes(state: dict[str, bytes], changes: Mapping[str, bytes | None]) -> None:
     """Change `state` in place. None deletes a key."""
     for key, value in changes.items():
@@ -290,14 +276,3 @@ def apply_changes(state: dict[str, bytes], changes: Mapping[str, bytes | None]) 
             state.pop(key, None)
         else:
             state[key] = value
-
-
-def includes(pattern: str, other: str) -> bool:
-    """Return whether `pattern` matches every subject that `other` matches."""
-    tokens, others = pattern.split("."), other.split(".")
-    for wide, narrow in zip(tokens, others, strict=False):
-        if wide == ">":
-            return True
-        if narrow == ">" or wide not in ("*", narrow):
-            return False
-    return len(tokens) == len(others)

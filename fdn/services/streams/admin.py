@@ -21,7 +21,7 @@ import msgspec
 from fdn.errors import Conflict, Denied, Error, NoQuorum, NotFound, Overloaded
 from fdn.runtime.control.request_dispatch import responds_to
 from fdn.services.log.placement import REPLICAS_DEFAULT, ranked, with_survivors
-from fdn.services.log.records import AppDeclaration, LogMetadata, StreamPolicy, includes
+from fdn.services.log.records import AppDeclaration, LogMetadata, StreamPolicy
 from fdn.services.streams.declaration_merge import lowered_options, policy_of, with_declaration
 from fdn.services.streams.requests import (
     AwaitCatalog,
@@ -38,6 +38,7 @@ from fdn.services.streams.withdrawn_subjects import is_abandoned, with_subjects,
 from fdn.settings.streams import checked_stream
 from fdn.system_requests.retry import with_retries
 from fdn.values.entropy import random_bytes
+from fdn.values.wildcards import includes
 
 if TYPE_CHECKING:
     from fdn.services.streams.part import StreamsPart

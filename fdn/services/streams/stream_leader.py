@@ -18,11 +18,12 @@ import msgspec
 from fdn.errors import Corrupt, Error, NotLeader, Overloaded, Unreachable, may_have_run
 from fdn.services.log.disk import StreamDisk, damage_for_caller
 from fdn.services.log.messages import Submission
-from fdn.services.log.records import EventPage, LogBatch, events_of, overlap
+from fdn.services.log.records import EventPage, LogBatch, events_of
 from fdn.services.log.replication import LogReplica
 from fdn.services.log.reply_cache import LogReplyCache
 from fdn.services.log.settings import StreamingSettings
 from fdn.services.streams.sequencer import Sequencer
+from fdn.values.wildcards import overlap
 
 __all__ = ("StreamLeader",)
 

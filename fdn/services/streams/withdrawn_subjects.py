@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from fdn.services.log.records import LogMetadata, WithdrawnSubject, overlap
+from fdn.services.log.records import LogMetadata, WithdrawnSubject
+from fdn.values.wildcards import overlap
 
 if TYPE_CHECKING:
     from fdn.runtime.membership.view import View

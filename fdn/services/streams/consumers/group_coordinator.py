@@ -23,7 +23,7 @@ import msgspec
 from fdn.errors import Error, NotFound, NotLeader, Overloaded, Unreachable
 from fdn.scopes.background import cancel, start_task
 from fdn.services.log.long_polls import LONG_POLL_S
-from fdn.services.log.records import StoredEvent, includes, overlap
+from fdn.services.log.records import StoredEvent
 from fdn.services.streams.consumers.durable_group import DurableGroup, UnackedEvent
 from fdn.services.streams.consumers.event import has_field, order_key
 from fdn.services.streams.consumers.group_store import DeadLetter, GroupStore
@@ -31,6 +31,7 @@ from fdn.services.streams.consumers.requests import POLL_S, PulledEvents, PullEv
 from fdn.services.streams.consumers.settings import ConsumerSettings
 from fdn.services.streams.consumers.tail import StreamTail
 from fdn.values.backoff import Backoff
+from fdn.values.wildcards import includes, overlap
 from fdn.warnings.state import DEAD_LETTER_WITHOUT_PAYLOAD, GROUP_SKIPS_EVENTS
 
 if TYPE_CHECKING:

@@ -15,7 +15,6 @@ import msgspec
 from fdn.errors import BadRequest, Conflict, NotFound, Overloaded
 from fdn.messages.subject_matching import valid_pattern, valid_queue
 from fdn.runtime.control.request_dispatch import responds_to
-from fdn.services.log.records import includes, overlap
 from fdn.services.streams.consumers.durable_group import DurableGroup, GroupPosition
 from fdn.services.streams.consumers.event import mentions
 from fdn.services.streams.consumers.group_coordinator import GroupCoordinator, reply_bytes_max
@@ -43,6 +42,7 @@ from fdn.services.streams.consumers.requests import (
 )
 from fdn.services.streams.consumers.tail import StreamTail
 from fdn.services.streams.part import StreamsPart
+from fdn.values.wildcards import includes, overlap
 from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:

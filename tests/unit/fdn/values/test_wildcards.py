@@ -1,6 +1,6 @@
 import pytest
 
-from fdn.services.log.records import overlap
+from fdn.values.wildcards import overlap
 
 
 @pytest.mark.parametrize(
