@@ -33,7 +33,7 @@ import msgspec
 
 from fdn.events.handler_options import OrderedBy, check_concurrency, key_function
 from fdn.events.queue import Gap, OverflowPolicy, QueuedEvent, missed_of
-from fdn.events.subscriptions import Subscription, event_of, wait_woken, wake
+from fdn.events.subscriptions import Subscription, event_of
 from fdn.handlers.handler_retries import Retrier, raise_again
 from fdn.handlers.inline_runs import run_observed
 from fdn.handlers.jobs import scope_of
@@ -50,7 +50,7 @@ from fdn.receiving.key_order import KeyOrder
 from fdn.receiving.source import own_subscription_var
 from fdn.runtime.data.data_plane import Ticket
 from fdn.runtime.data.send_options import Key, key_of
-from fdn.scopes.background import start_task
+from fdn.scopes.background import start_task, wait_woken, wake
 from fdn.scopes.context import Context, Scope, context_of, scope_var
 from fdn.scopes.process_exits import from_signal
 from fdn.transports.wire.envelope import Envelope, Kind

@@ -33,14 +33,14 @@ from fdn.receiving.on_loop import OnLoop
 from fdn.receiving.source import locator
 from fdn.runtime.data.data_plane import Ticket
 from fdn.runtime.data.send_options import clusters_of
-from fdn.scopes.background import done_within
+from fdn.scopes.background import done_within, wait_woken, wake
 from fdn.scopes.context import Scope, inherited_meta, unpack_headers, unpack_trace, unpack_tracestate
 from fdn.scopes.tracing import parse_trace, traceparent_of
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.values.durations import NO_LIMIT_S
 from fdn.warnings.messages import DELIVERY_ENDS_EARLY
 
-__all__ = ("Event", "Subscription", "after_gap", "event_of", "meta_to_forward", "policy_of", "wait_woken", "wake")
+__all__ = ("Event", "Subscription", "after_gap", "event_of", "meta_to_forward", "policy_of")
 
 T = TypeVar("T")
 I_co = TypeVar("I_co", covariant=True)  # the item type of the iterator: `Event[T]`, or `Event[T] | Gap`
@@ -538,22 +538,3 @@ def policy_of(policy: str) -> OverflowPolicy:
 def _ignore(delivery: QueuedEvent, ticket: Ticket) -> None:
     """Drop an event that arrived after the subscription's end."""
     delivery.give_back()
-
-
-async def wait_woken(waiters: list[asyncio.Future[None]]) -> None:
-    """Wait for `wake`."""
-    waiters.append(waiter := asyncio.get_running_loop().create_future())
-    try:
-        await waiter
-    finally:
-        if waiter in waiters:
-            waiters.remove(waiter)
-
-
-def wake(waiters: list[asyncio.Future[None]]) -> None:
-    """Wake all waiters in the list, and empty it."""
-    woken = waiters[:]
-    waiters.clear()
-    for waiter in woken:
-        if not waiter.done():
-            waiter.set_result(None)

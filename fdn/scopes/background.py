@@ -23,6 +23,8 @@ __all__ = (
     "settle",
     "start_task",
     "stop_task",
+    "wait_woken",
+    "wake",
 )
 
 _T = TypeVar("_T")
@@ -107,6 +109,25 @@ def settle(future: asyncio.Future[Any] | None, outcome: object = None) -> None:
         future.set_exception(outcome)
     else:
         future.set_result(outcome)
+
+
+async def wait_woken(waiters: list[asyncio.Future[None]]) -> None:
+    """Wait for `wake`."""
+    waiters.append(waiter := asyncio.get_running_loop().create_future())
+    try:
+        await waiter
+    finally:
+        if waiter in waiters:
+            waiters.remove(waiter)
+
+
+def wake(waiters: list[asyncio.Future[None]]) -> None:
+    """Wake all waiters in the list, and empty it."""
+    woken = waiters[:]
+    waiters.clear()
+    for waiter in woken:
+        if not waiter.done():
+            waiter.set_result(None)
 
 
 async def stop_task(task: asyncio.Future[Any] | None) -> None:

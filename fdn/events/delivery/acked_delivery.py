@@ -66,7 +66,7 @@ from fdn.runtime.diagnostics.facts import Fact
 from fdn.runtime.links.sessions import Session
 from fdn.runtime.loops.loop_sleep import sleep_on
 from fdn.runtime.membership.view import EMPTY_VIEW, View
-from fdn.scopes.background import cancel, done_within
+from fdn.scopes.background import cancel, done_within, wait_woken, wake
 from fdn.scopes.context import inherited_meta, scope_var
 from fdn.settings import Settings
 from fdn.transports.channel import Channel
@@ -430,7 +430,7 @@ class AckedDelivery:
     async def drain(self) -> None:
         """Wait until no copy is unacknowledged. The caller must apply a timeout."""
         while self._sender.unacked:
-            await self._wait(self._drain_waiters)
+            await wait_woken(self._drain_waiters)
 
     async def hand_over(self, *, stopping: bool) -> None:
         """End a drain: give back the unhandled messages that another node can take.
@@ -608,7 +608,7 @@ class AckedDelivery:
         try:
             async with timeout_at(ends_at):
                 while self._sender.full:
-                    await self._wait(self._space_waiters)
+                    await wait_woken(self._space_waiters)
         except TimeoutError:
             raise DeadlineExceeded(
                 f"{held}, and none was acknowledged in time", hint="the receivers cannot keep up; publish more slowly"
@@ -657,15 +657,6 @@ class AckedDelivery:
         ends_at = self._loop.time() + timeout_s
         return min(ends_at, scope.deadline_at) if scope is not None and scope.deadline_at else ends_at
 
-    async def _wait(self, waiters: list[asyncio.Future[None]]) -> None:
-        waiter = self._loop.create_future()
-        waiters.append(waiter)
-        try:
-            await waiter
-        finally:
-            if waiter in waiters:
-                waiters.remove(waiter)
-
     def _set_timer(self) -> None:
         """Set the timer for the next message expiry, or the next timeout of a wait for causal predecessors."""
         ends = [at for at in (self._sender.next_expiry(), self._receiver.next_deadline()) if at is not None]
@@ -691,9 +682,9 @@ class AckedDelivery:
         """Reset the timer, and wake the callers that wait for buffer space or for an empty buffer."""
         self._set_timer()
         if self._space_waiters and not self._sender.full:
-            _wake(self._space_waiters)
+            wake(self._space_waiters)
         if self._drain_waiters and not self._sender.unacked:
-            _wake(self._drain_waiters)
+            wake(self._drain_waiters)
 
     def _members(self, kind: int, to: str, group: str) -> Sequence[str]:
         """Return the living nodes that serve the target of a cast, or that belong to the queue group of an event."""
@@ -765,11 +756,3 @@ class AckedDelivery:
 
 def _event(message: Message) -> Envelope:
     return Envelope(Kind.EVENT, message.to, 0, 0, message.meta or None, message.body)
-
-
-def _wake(waiters: list[asyncio.Future[None]]) -> None:
-    woken = waiters[:]
-    waiters.clear()
-    for waiter in woken:
-        if not waiter.done():
-            waiter.set_result(None)

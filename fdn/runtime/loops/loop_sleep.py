@@ -2,19 +2,16 @@
 
 import asyncio
 
+from fdn.scopes.background import settle
+
 __all__ = ("sleep_on",)
 
 
 async def sleep_on(loop: asyncio.AbstractEventLoop, seconds: float) -> None:
     """Sleep for the given number of seconds."""
     done: asyncio.Future[None] = loop.create_future()
-    timer = loop.call_later(seconds, _end, done)
+    timer = loop.call_later(seconds, settle, done)
     try:
         await done
     finally:
         timer.cancel()
-
-
-def _end(done: "asyncio.Future[None]") -> None:
-    if not done.done():  # otherwise the sleeper was cancelled in this same loop iteration
-        done.set_result(None)

@@ -21,6 +21,7 @@ from collections.abc import Callable
 from typing import Final
 
 from fdn.messages.timing_wheel import TimingWheel
+from fdn.scopes.background import settle
 
 __all__ = ("CallWindow", "FirstCall")
 
@@ -60,7 +61,7 @@ class FirstCall:
         loop = asyncio.get_running_loop()
         future: asyncio.Future[None] = loop.create_future()
         self._waiters[future] = None
-        timer = loop.call_later(min(_FIRST_CALL_S_MAX, _FIRST_CALL_SHARE * budget_s), _wake, future)
+        timer = loop.call_later(min(_FIRST_CALL_S_MAX, _FIRST_CALL_SHARE * budget_s), settle, future)
         if len(self._waiters) == mailbox_max:
             self._wake_all()
         try:
@@ -81,12 +82,7 @@ class FirstCall:
     def _wake_all(self) -> None:
         self._holds_back = False
         for future in self._waiters:
-            _wake(future)
-
-
-def _wake(future: "asyncio.Future[None]") -> None:
-    if not future.done():
-        future.set_result(None)
+            settle(future)
 
 
 class CallWindow:
