@@ -20,11 +20,11 @@ from fdn.django.results import BaseBackend, change, error_of, errors, new_result
 from fdn.django.running import define
 from fdn.django.transactions import note_other_transactions
 from fdn.parts import resolve
+from fdn.receiving.on_threads import run_at_once
 from fdn.services.outbox.outbox_table import columns_of, read_task
 from fdn.services.tasks.face.api import eager_ports, store_task
 from fdn.services.tasks.face.definition import TaskDefinition
 from fdn.services.tasks.face.submission import new_task
-from fdn.sync.blocking import run_at_once
 
 __all__ = ("TaskBackend", "client")
 

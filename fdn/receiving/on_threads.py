@@ -16,7 +16,7 @@ from fdn.scopes.interruptions import start_daemon
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.monotonic_clock import monotonic
 
-__all__ = ("OnThreads",)
+__all__ = ("OnThreads", "run_at_once")
 
 T = TypeVar("T")
 E_co = TypeVar("E_co", covariant=True)
@@ -56,7 +56,7 @@ class OnThreads(Marking[E_co]):
         Raises:
             BadRequest: This thread's previous event is at-least-once, and is neither entered nor marked.
         """
-        event: E_co | None = _run(read_next(self, to_seconds("timeout", timeout, required=True)))
+        event: E_co | None = run_at_once(lambda: read_next(self, to_seconds("timeout", timeout, required=True)))
         return event
 
     def acquire(self, timeout: Duration | None = None) -> E_co | None:
@@ -64,7 +64,7 @@ class OnThreads(Marking[E_co]):
 
         Settle each with `with event:` or its marks, in any thread.
         """
-        event: E_co | None = _run(acquire(self, timeout))
+        event: E_co | None = run_at_once(lambda: acquire(self, timeout))
         return event
 
     def batches(self, size: int, *, within: Duration = 0.1) -> Iterator[EventBatch[E_co]]:
@@ -81,7 +81,7 @@ class OnThreads(Marking[E_co]):
         An iterator can still read the queued events. A handler has finished them when this call returns, unless the
         handler itself is the caller.
         """
-        _run(self._drain())
+        run_at_once(self._drain)
 
     async def _sleep(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251
@@ -91,7 +91,7 @@ class OnThreads(Marking[E_co]):
             start_daemon("fdn-left-event", threading.Timer(seconds, function).run)
 
     def _start_run(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        self._threads.submit(lambda: _run(work()))
+        self._threads.submit(lambda: run_at_once(work))
 
     @functools.cached_property
     def _threads(self) -> WorkerThreads:
@@ -108,16 +108,21 @@ class _BlockingCursor(Generic[T]):
 
     def __next__(self) -> T:
         try:
-            return _run(self._cursor.__anext__())
+            return run_at_once(self._cursor.__anext__)
         except StopAsyncIteration:
             raise StopIteration from None
 
 
-def _run(coroutine: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine that blocks instead of suspending."""
+def run_at_once(make: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    """Run a coroutine on this thread without an event loop, and return its result.
+
+    The coroutine must never suspend: everything that it awaits must block instead.
+    """
+    coroutine = make()
     try:
         coroutine.send(None)
     except StopIteration as end:
         result: T = end.value
         return result
-    raise RuntimeError(f"{coroutine!r} waits for an event loop")
+    coroutine.close()
+    raise RuntimeError(f"{coroutine!r} waits for an event loop; a handle may await only its port")

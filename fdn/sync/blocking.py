@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Protocol, 
 from fdn.client.awaitables import resolved
 from fdn.coordination.locks.with_blocks import BlockPlace, OpenBlocks, block_place
 from fdn.errors import Error
+from fdn.receiving.on_threads import run_at_once
 from fdn.scopes.interrupted_reads import InterruptibleGenerator
 from fdn.scopes.interruptions import cannot_wait
 from fdn.system_requests.api_variants import add_lazily
@@ -30,7 +31,6 @@ __all__ = (
     "blocking_form",
     "blocking_proxy",
     "call_blocking",
-    "run_at_once",
 )
 
 T = TypeVar("T")
@@ -61,21 +61,6 @@ if TYPE_CHECKING:
         ) -> Callable[_P, Iterator[T]]: ...
         @overload
         def __call__(self, protocol: Callable[..., T], /, *name: _Options.args, **options: _Options.kwargs) -> T: ...
-
-
-def run_at_once(make: Callable[[], Coroutine[Any, Any, T]]) -> T:
-    """Run a coroutine on this thread without an event loop, and return its result.
-
-    The coroutine must never suspend: everything that it awaits must block instead.
-    """
-    coroutine = make()
-    try:
-        coroutine.send(None)
-    except StopIteration as end:
-        result: T = end.value
-        return result
-    coroutine.close()
-    raise RuntimeError(f"{coroutine!r} waits for an event loop; a handle may await only its port")
 
 
 def at_once(value: Any) -> Any:

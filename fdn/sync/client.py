@@ -22,9 +22,10 @@ from fdn.client.handler_coroutines import Items, feed, send_items, serve_job
 from fdn.client.pending import Pending
 from fdn.client.scopes import enter, meta_of, within_deadline
 from fdn.client.serving import ClientJob, own_service_var
+from fdn.receiving.on_threads import run_at_once
 from fdn.runner.thread_pool import WorkerThreads
 from fdn.scopes.interruptions import cannot_wait
-from fdn.sync.blocking import add_blocking_forms, at_once, blocking_proxy, run_at_once
+from fdn.sync.blocking import add_blocking_forms, at_once, blocking_proxy
 from fdn.sync.client_driver import BlockingDriver
 from fdn.sync.client_streams import ClientService, ClientStream, ClientSubscription
 from fdn.sync.deferred_sends import POLL_S

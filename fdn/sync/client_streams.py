@@ -9,8 +9,7 @@ from fdn.client.client_operations import Steps
 from fdn.client.decoded import Decoded
 from fdn.client.inbox import ClientEvent, Inbox
 from fdn.client.pending import Pending
-from fdn.receiving.on_threads import OnThreads
-from fdn.sync.blocking import run_at_once
+from fdn.receiving.on_threads import OnThreads, run_at_once
 from fdn.sync.readers import BlockingStream
 from fdn.values.durations import Duration
 

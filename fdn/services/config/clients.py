@@ -10,12 +10,12 @@ from fdn.client.awaitables import resolved
 from fdn.client.client_methods import CoordinationDriver
 from fdn.client.port import ClientPort
 from fdn.errors import Error, NotFound
+from fdn.receiving.on_threads import run_at_once
 from fdn.services.config.api import ClusterConfig
 from fdn.services.config.declaration import Config
 from fdn.services.config.requests import ConfigRelease, ConfigWrite
 from fdn.services.config.schema import ConfigSchema
 from fdn.sync import Client
-from fdn.sync.blocking import run_at_once
 
 __all__ = ("config",)
 

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, cast, o
 
 from fdn.errors import BadRequest, Error, Overloaded
 from fdn.parts import resolve
+from fdn.receiving.on_threads import run_at_once
 from fdn.runner.current_node import current_node, current_run_var
 from fdn.runner.virtual_time import hold_virtual_clock
 from fdn.services.tasks.face.api import eager_ports, store_task
@@ -29,7 +30,6 @@ from fdn.services.tasks.face.task_methods import declaring_apps
 from fdn.services.tasks.face.task_run import TaskRun
 from fdn.services.tasks.face.task_sender import TaskSender
 from fdn.services.tasks.requests import GetTask, NewTask
-from fdn.sync.blocking import run_at_once
 from fdn.system_requests.typed import Port
 from fdn.transports.offload import OnDemandExecutor
 from fdn.values.durations import Duration, refuse_months, to_seconds

@@ -21,6 +21,7 @@ from fdn.declarations import AppContents, shared_tasks
 from fdn.errors import Cancelled, Error, NotFound
 from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import PLAIN
+from fdn.receiving.on_threads import run_at_once
 from fdn.runner.function_runner import Runner
 from fdn.runner.run_hooks import call_with_hooks, wraps_async
 from fdn.scopes.context import Context, scope_var
@@ -32,7 +33,7 @@ from fdn.services.tasks.face.task_methods import declaring_apps
 from fdn.services.tasks.face.task_run import TaskRun
 from fdn.services.tasks.requests import NewTask, TaskState
 from fdn.services.tasks.value_encoding import choose_form
-from fdn.sync.blocking import call_blocking, run_at_once
+from fdn.sync.blocking import call_blocking
 from fdn.system_requests.typed import Port
 from fdn.values.durations import Duration
 from fdn.values.exception_reports import traceback_text

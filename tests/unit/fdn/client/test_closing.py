@@ -6,10 +6,10 @@ import contextlib
 import pytest
 
 import fdn
+from fdn.receiving.on_threads import run_at_once
 from fdn.runner.thread_pool import WorkerThreads
 from fdn.services.config.clients import _RetryingConfigPort
 from fdn.services.streams.consumers.blocking import _ThreadedPort
-from fdn.sync.blocking import run_at_once
 from fdn.testing import Cluster, virtual
 
 pytestmark = pytest.mark.timeout(60)
