@@ -88,10 +88,6 @@ if TYPE_CHECKING:
     from fdn.assembly.client_gateways import ClientGateways
     from fdn.assembly.client_list import ClientLists
     from fdn.assembly.kernel import KernelNode
-    from fdn.calls.client_services import ClientServices
-    from fdn.calls.flow_queues import FlowQueues
-    from fdn.calls.gateway import Gateway
-    from fdn.discovery.discovery_loop import DiscoveryLoop
     from fdn.events.delivery.acked_delivery import AckedDelivery
     from fdn.messages.offers import Interest
     from fdn.messages.record_acks import Receivers
@@ -173,7 +169,6 @@ class Assembly:
         self._hands_over = False  # whether this node drains, and its clients can move to another member
         self._has_default_folder = False  # whether fdn has chosen the `data_dir`, and no setting states it
         self._has_drained_for_stop = False
-        self._discovery: DiscoveryLoop | None = None
         self._import_s = 0.0  # the time that the command line took to import the node and its apps
         self._stopping: asyncio.Task[None] | None = None
         self._announcer = RecordAnnouncer(
@@ -551,7 +546,7 @@ class Assembly:
             DiscoveryLoop,  # imported lazily, because only nodes with discovery need it
         )
 
-        discovery = self._discovery = await self._host.call(
+        discovery = await self._host.call(
             lambda: DiscoveryLoop(
                 self.settings, self._endpoints, self._control, self._host.loop, self._rng.getrandbits(64)
             )
@@ -620,18 +615,6 @@ class Assembly:
     @property
     def _acked_delivery(self) -> "AckedDelivery":
         return self._acked.get()
-
-    @property
-    def _gateway(self) -> "Gateway":
-        return self._clients.get().calls
-
-    @property
-    def _client_services(self) -> "ClientServices":
-        return self._clients.get().services
-
-    @property
-    def _flow_queues(self) -> "FlowQueues":
-        return self._clients.get().queues
 
     # -- the clients of this node
 

@@ -105,8 +105,6 @@ class CrdtReplica:
         self._objects: dict[tuple[CrdtKind, str], dict[str, dict[str, CrdtEntry]]] = {}
         self._tombstones: list[tuple[int, bytes]] = []  # a heap of tombstones: removal time and entry key
         self._tombstone_count = 0
-        # The number of entries that `_index` could not interpret.
-        self._ignored = 0
 
     def handle(self, input: ReplicaInput, now: float) -> list[ReplicaEffect]:
         """Handle one input, and return its effects.
@@ -190,8 +188,7 @@ class CrdtReplica:
                 # Only a check: it raises `ValueError` unless the value is a number.
                 int(stored.value)
         except (msgspec.MsgspecError, ValueError):
-            self._ignored += 1  # an entry of a later release: it is replicated, but not interpreted
-            return
+            return  # an entry of a later release: it is replicated, but not interpreted
         self._clock.observe(entry.version[0])
         writers = self._objects.setdefault((kind, name), {}).setdefault(key, {})
         if writer in writers and removed_at_ms(writers[writer]) is not None:

@@ -93,7 +93,7 @@ async def test_a_hung_receiver_stops_only_its_own_senders_and_loses_nothing(verb
         await asyncio.sleep(2)
         for each in cluster.nodes:
             assert not each._data.flows._accounts
-            assert not each._flow_queues.backlogs
+            assert not each._clients.get().queues.backlogs
 
 
 @virtual
@@ -231,7 +231,7 @@ async def test_calls_that_give_up_behind_a_waiting_cast_leave_nothing_behind(mon
                 with pytest.raises(fdn.DeadlineExceeded):
                     await client.call("ticks", [0, b""], timeout=0.1)
             await asyncio.sleep(1)
-            assert cluster[0]._flow_queues.count == 1
+            assert cluster[0]._clients.get().queues.count == 1
 
 
 @pytest.mark.parametrize("verb", ["cast", "publish"])
@@ -247,7 +247,7 @@ async def test_latest_conflates_in_the_client_and_at_its_node(verb, monkeypatch)
                 if number % 10 == 0:
                     await asyncio.sleep(0.01)
             await asyncio.sleep(1)
-            assert cluster[0]._flow_queues.count == 2  # the first value is being sent
+            assert cluster[0]._clients.get().queues.count == 2  # the first value is being sent
             assert client.superseded > 50
             hung.go.set()
             await until(lambda: hung.numbers[-1:] == [-1])

@@ -125,7 +125,8 @@ def no_streams_left(*nodes: fdn.Node) -> bool:
     """Whether nothing of any stream is left on these nodes: no call, no job, no task that sends items."""
     tasks = [task.get_name() for task in asyncio.all_tasks()]
     return not any(name.startswith("fdn-items") for name in tasks) and all(
-        node._streams.count == node._dispatcher.stats().running == node._gateway.count == 0 for node in nodes
+        node._streams.count == node._dispatcher.stats().running == node._clients.get().calls.count == 0
+        for node in nodes
     )
 
 

@@ -255,7 +255,7 @@ async def test_a_slot_granted_to_a_just_cancelled_call_goes_to_the_next_call():
     async with World() as world:
         first, _ = await cluster(world)
         await serving(world, first, wanted={"concurrency": 1})
-        services = first._client_services
+        services = first._clients.get().services
         served = services._served["job"]
         (provider,) = served.providers
         provider.running = 1
@@ -378,7 +378,7 @@ async def test_a_service_being_withdrawn_when_the_node_stops_leaves_no_workers()
         (asked,) = await begun(client)
         client.say(Kind.REPLY, asked.id, 1)
         assert await call == 1
-        services = node._client_services
+        services = node._clients.get().services
 
         async def hangs(timeout_s: float) -> None:
             await asyncio.Event().wait()

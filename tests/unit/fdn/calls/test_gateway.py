@@ -373,7 +373,7 @@ async def test_a_client_that_sends_more_than_it_was_granted_is_refused_once_and_
         await asyncio.sleep(1)
         assert len(client.of(number, Kind.ERROR, Kind.REPLY)) == 1
         assert client.values(number, Kind.ERROR)[0]["code"] == "bad_request"
-        assert first._gateway.overruns == 1
+        assert first._clients.get().calls.overruns == 1
         for target in ("s.one", "s.inline"):  # items for what takes none, and for nobody
             number = client.ask(target)
             client.say(Kind.ITEM, number, 1, to="request")
