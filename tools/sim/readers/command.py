@@ -32,7 +32,6 @@ _TOGETHER: Final = 50  # the seeds that share a cluster
 _RUNS_FOR_ALL: Final = 1000  # from which the runs must reach each form and each ending
 _FAULTS_SHOWN: Final = 30
 _PACKAGES: Final = ("fdn", "transports", "topologies", "consensus")
-_PLAY: Final = "import sys; from tools.sim.readers.command import play; sys.exit(play(sys.argv[1:]))"
 
 
 def play(arguments: Sequence[str]) -> int:
@@ -138,4 +137,9 @@ def _play_against(commit: str, arguments: Sequence[str]) -> int:
         subprocess.run(["tar", "-x"], cwd=folder, input=archive.stdout, check=True)
         shutil.copytree(here, Path(folder, "tools/sim/readers"))
         Path(folder, "tools/__init__.py").touch()
-        return subprocess.run([sys.executable, "-c", _PLAY, *arguments], cwd=folder, check=False).returncode
+        command = [sys.executable, "-m", "tools.sim.readers.command", *arguments]
+        return subprocess.run(command, cwd=folder, check=False).returncode
+
+
+if __name__ == "__main__":  # for another interpreter than that of `.venv`
+    sys.exit(play(sys.argv[1:]))
