@@ -126,7 +126,7 @@ async def _halt_if_dead(run: Any) -> None:
 def handler(run: Any, actor: str, stalls: bool) -> Callable[..., Any]:
     """Return a subscription's handler."""
 
-    async def handle(event: fdn.Event[Any]) -> None:
+    async def handle(event: Any) -> None:
         await work(run, event, actor=actor, stalls=stalls)
 
     return handle

@@ -115,7 +115,9 @@ class Run:
 
     def number(self, event: Any) -> int:
         """Return the number of an event or an item."""
-        return int(event.value if self.plan.source == "jobs" else event.payload["number"])
+        if self.plan.source == "jobs":
+            return int(event.value)
+        return int(getattr(event, "payload", event)["number"])  # a node's handler gets only the payload
 
     def pause_s(self) -> float:
         """Draw the time of some work."""
