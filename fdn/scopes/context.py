@@ -278,22 +278,22 @@ def context_of(
 ) -> Context:
     """Return the context of a message. `receiver` is the name and the id of the node or client that handles it."""
     scope = scope or Scope()
-    return Context(
-        node=receiver[0],
-        node_id=receiver[1],
-        caller=caller,
-        target=target,
-        trace_id=scope.trace_id.hex(),
-        span_id=scope.span_id.hex(),
-        parent_id=scope.parent_id.hex(),
-        deadline_at=scope.deadline_at,
-        headers={**scope.headers} if scope.headers else {},  # the casts of a run share their scope
-        redelivered=attempt > 1,
-        attempt=attempt,
-        key=key,
-        missed=missed,
-        stream=stream,
-        sequence=sequence,
+    return Context(  # in the order of the fields, because keywords would slow each message
+        receiver[0],
+        caller,
+        target,
+        scope.trace_id.hex(),
+        scope.span_id.hex(),
+        scope.deadline_at,
+        {**scope.headers} if scope.headers else {},  # the casts of a run share their scope
+        missed,
+        attempt > 1,
+        attempt,
+        scope.parent_id.hex(),
+        receiver[1],
+        stream,
+        sequence,
+        key,
     )
 
 
