@@ -44,11 +44,10 @@ if TYPE_CHECKING:
 else:
     AppDecorators = object
 
-__all__ = ("App", "DeclaredService", "DeclaredSubscription", "DeclaredTimer", "Lifespan")
+__all__ = ("App", "DeclaredService", "DeclaredSubscription", "DeclaredTimer")
 
 T = TypeVar("T")
 H = TypeVar("H", bound=Callable[..., Any])
-Lifespan = Callable[["Node"], AbstractAsyncContextManager[Any]]
 L = TypeVar("L", bound=Callable[["Node"], AbstractAsyncContextManager[Any] | AsyncIterator[Any]])
 
 

@@ -29,7 +29,6 @@ from fdn.values.type_notes import may_have_notes, without_notes
 from fdn.values.unset_marks import without_marks
 
 __all__ = (
-    "NO_ARGUMENTS",
     "RawArguments",
     "apply_declared_times",
     "arguments_digest",
@@ -50,8 +49,6 @@ __all__ = (
 )
 
 RawArguments: TypeAlias = tuple[list[msgspec.Raw], dict[str, msgspec.Raw]]
-# MessagePack for `([], {})`.
-NO_ARGUMENTS: Final = b"\x92\x90\x80"
 _LEGACY_ENCODINGS_MAX: Final = 16  # legacy encodings tried per submission, so that the leader stays responsive
 # MessagePack for nil
 _NIL: Final = b"\xc0"
