@@ -140,7 +140,7 @@ class App(AppContents, AppDecorators):
         limit_s = service_timeout_s(name, handler_timeout)
 
         def declare(target: T) -> T:
-            valid_retries(retries, target)
+            valid_retries(retries)
             capability_names = tuple(capabilities)
             service = DeclaredService(
                 name,
@@ -210,7 +210,7 @@ class App(AppContents, AppDecorators):
         check_latest(latest, is_durable=bool(durable))
 
         def declare(handler: H) -> H:
-            valid_retries(retries, handler)
+            valid_retries(retries)
             is_durable = durable or since is not None or backoff is not None
             durability = {"durable": durable, "since": since, "backoff": backoff} if is_durable else None
             pool = subscription_pool_limits(

@@ -187,6 +187,7 @@ class RemainingWork:
             self._clients.built.goodbyes.hurry(drains_all=False)
 
     async def _drain_handlers(self) -> None:
+        await self._events.finish_readers()
         # Event handlers and cast handlers may each create work for the other kind.
         await self._events.drain()
         while self._dispatcher.unfinished or self._events.handling or self._busy_readers():

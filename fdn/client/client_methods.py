@@ -372,7 +372,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             self._note_handler(f"the subscription to {pattern}", handler, subscription, lambda it: not it.closed)
             return cast("DurableSubscription[Any]", subscription)
         check_concurrency(handler, concurrency, ordered_by)
-        valid_retries(retries or 0, handler)
+        valid_retries(retries)
         if bound is None:
             decode = decode_as(payload, self._core.may_note)
         else:
@@ -391,6 +391,9 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             f"the subscription to {pattern}", handler, inbox, lambda it: not (it.closed or it.is_draining)
         )
         live = self._SUBSCRIPTION(self, inbox, decode)
+        live._retries = retries
+        if queue:
+            self._group_readers.add(live)
         if handler is not None:
             may_outlive = self._BLOCKS and handler_timeout is not None
             live._consume(bound or handler, retries, concurrency, event_key(ordered_by), may_outlive)

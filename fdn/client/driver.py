@@ -35,6 +35,7 @@ from fdn.client.scopes import has_own_expiry
 from fdn.client.serving import ClientJob, ServedName, own_service_var
 from fdn.errors import BadRequest, ConfigError, Error, raised_by_handler
 from fdn.parts import TASK_WORKER, resolve
+from fdn.receiving.cursor import finish_readers
 from fdn.receiving.source import own_subscription_var
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.entropy import random_bits, random_bytes
@@ -139,6 +140,7 @@ class Driver:
         self._operations.progress_timeout_s = timeout if is_default_timeout else 0.0
         self._publishing = PublishOperations(self._operations, self._clock)
         self._is_direct = direct
+        self._group_readers: weakref.WeakSet[Any] = weakref.WeakSet()  # the subscriptions with a `queue`
         self._reference: ClientReference[Any] = ClientReference(self)
         self._set_up()
         _clients.add(self)
@@ -240,6 +242,9 @@ class Driver:
 
     async def _drain_handlers(self) -> bool:
         """Drain all handlers for a close. Return False if the node is silent."""
+        await finish_readers(
+            *(it for it in (*self._group_readers.copy(), *self._durable_subscriptions.copy()) if not it._has_handler)
+        )
         durables = {it for it in self._durable_subscriptions.copy() if it._has_handler}
         for subscription in durables:
             self._in_background(functools.partial(_drain_durable, subscription))

@@ -21,6 +21,7 @@ from fdn.client.serving import ServedName
 from fdn.errors import BadRequest, Cancelled
 from fdn.messages.conflation import Series
 from fdn.messages.holdups import Holdup
+from fdn.receiving.cursor import finish_readers
 from fdn.receiving.delivery import Outcome
 from fdn.receiving.on_loop import OnLoop
 from fdn.receiving.source import EventSource, locator
@@ -369,7 +370,8 @@ class BaseSubscription(EventSource[ClientEvent[Decoded]]):
         from fdn.values.exception_reports import log_failure
 
         self.failed += 1
-        log_failure(logging.getLogger(type(self).__module__), error, "the handler of %s failed", self.pattern)
+        text = "the handler of %s failed" if self._has_handler else "an event of %s has failed for good"
+        log_failure(logging.getLogger(type(self).__module__), error, text, self.pattern)
 
     def _on_unhandled(self, count: int) -> None:
         if count:
@@ -398,7 +400,9 @@ class ClientSubscription(BaseSubscription[Decoded], OnLoop[ClientEvent[Decoded]]
         self._tasks: dict[asyncio.Task[None], None] = {}  # those of the consumer
 
     async def close(self) -> None:
-        """End the subscription. In a consumer group, the unacknowledged at-least-once events go to another member."""
+        """End the subscription, as `fdn.Subscription.close` does. Running handlers are cancelled."""
+        if self.queue and not self._has_handler:
+            await finish_readers(self)
         self._posted.flush()
         self._shut()
         self._unsubscribe()

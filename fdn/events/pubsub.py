@@ -46,6 +46,7 @@ from fdn.messages.offers import Interest
 from fdn.messages.retries_argument import valid_retries
 from fdn.messages.route_directory import BalancingPolicy
 from fdn.messages.subject_matching import PatternTrie
+from fdn.receiving.cursor import finish_readers
 from fdn.runtime.data.data_plane import DataPlane, Handler, NoTicket, Origin, Ticket
 from fdn.runtime.membership.view import EMPTY_VIEW, View
 from fdn.scopes.background import cancel, start_task
@@ -178,7 +179,7 @@ class Events:
             Denied: This node may not subscribe to the pattern.
         """
         self.check_may_subscribe(pattern, len(self._local))
-        valid_retries(retries, handler)
+        valid_retries(retries)
         common: dict[str, Any] = {
             "queue": queue,
             "policy": policy_of(policy),
@@ -194,6 +195,7 @@ class Events:
         check_concurrency(handler, concurrency, ordered_by)
         if handler is None:
             subscription: Subscription[Any] = Subscription(pattern, decoder=decoder, **common)
+            subscription._retries = retries
         else:
             subscription = HandledSubscription(
                 pattern,
@@ -433,6 +435,10 @@ class Events:
         for subscription in self._local:
             if isinstance(subscription, HandledSubscription):
                 await subscription.wait_idle()
+
+    async def finish_readers(self) -> None:
+        """Wait briefly until the iterators of consumer groups hold no at-least-once event."""
+        await finish_readers(*(it for it in self._local if it.queue and not it._has_handler), stops=False)
 
     async def close(self) -> None:
         """End every subscription, and cancel the handlers. Iterators can still read their queued events."""

@@ -28,6 +28,7 @@ from fdn.messages.message_metrics import Recorder
 from fdn.messages.observers import Observer, observe_instant
 from fdn.messages.payloads import DECODE_ERRORS, decode
 from fdn.messages.subject_matching import valid_pattern, valid_queue, warn_of_mqtt
+from fdn.receiving.cursor import finish_readers
 from fdn.receiving.delivery import Marks, Outcome
 from fdn.receiving.on_loop import OnLoop
 from fdn.receiving.source import locator
@@ -405,9 +406,11 @@ class Subscription(OnLoop[I_co]):
     async def close(self) -> None:
         """End the subscription, and notify the cluster. Repeated calls are harmless.
 
-        In a consumer group, the unacknowledged at-least-once events go to another member. Other queued events are
-        dropped and counted.
+        In a consumer group, other readers get 5 s to finish their at-least-once events. The unacknowledged ones go to
+        another member. Other queued events are dropped and counted.
         """
+        if self.queue and self._unsettled:
+            await finish_readers(self)
         self._posted.flush()
         self._leave()
         self._shut()

@@ -262,7 +262,7 @@ class Service:
         # the parameter `yields` is documented above as `is_replaceable`
         self.is_replaceable = yields
         self.is_tunable = is_tunable and not threads
-        self.retries = valid_retries(retries, target)
+        self.retries = valid_retries(retries)
         self.cast_turn = asyncio.Lock()  # keeps the order of at-least-once casts across retries
         self.is_retrying = False  # whether its workers may have such a cast of an inline method
         self.version = str(version or "")  # no member could decode an offer with another type

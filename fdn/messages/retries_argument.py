@@ -19,16 +19,14 @@ class RequestedPause(Exception):
     pause_s: float
 
 
-def valid_retries(retries: int | None, handler: object) -> int | None:
-    """Return `retries` if `handler` can use it. None leaves the number to `retries_of`.
+def valid_retries(retries: int | None) -> int | None:
+    """Return `retries` if it is valid. None leaves the number to `retries_of`.
 
     Raises:
-        ConfigError: `retries` is negative, is no integer, or is given without a handler.
+        ConfigError: `retries` is negative, or is no integer.
     """
     if retries is not None and (type(retries) is not int or retries < 0):
         raise ConfigError(f"retries={retries!r}", hint="expected a whole number, 0 or more")
-    if retries and handler is None:
-        raise ConfigError(f"retries={retries} without a handler", hint="pass a handler, or retry inside the loop")
     return retries
 
 

@@ -39,7 +39,6 @@ if TYPE_CHECKING:
         def _enter_scope(self, event: Any) -> bool: ...  # returns whether the event has a trace or headers
         def _weight(self, token: Any) -> tuple[int, Series | None]: ...  # the payload's size, and the series
         def _publisher_key(self, token: Any) -> Hashable: ...  # None without one
-        def _on_failed(self, subject: str, error: BaseException) -> None: ...
         def _on_unhandled(self, count: int) -> None: ...  # counts at-most-once events that no handler will finish
         def _on_consumer_ended(self) -> None: ...
 
@@ -134,7 +133,7 @@ class Consumer:
         source._enter_scope(None)  # drops the trace and the deadline of the code that has subscribed
         try:
             try:
-                while (event := source._take() or await source._next(float("inf"))) is not None:
+                while (event := await source._next(float("inf"))) is not None:
                     await (self._handle(event, source._take) if self._is_serial else self._begin(event))
             except Error as error:
                 logging.getLogger(type(source).__module__).error(
@@ -216,7 +215,7 @@ class Consumer:
             if thread:
                 del self.at_risk[thread]
             try:
-                if has_scope or before != context:
+                if has_scope or deliveries or before != context:
                     return
             except Exception:  # an incomparable value, so a variable has changed
                 return

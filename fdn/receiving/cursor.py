@@ -15,9 +15,22 @@ from fdn.receiving.delivery import UNHELD, Delivery, EventBatch, Outcome, curren
 from fdn.receiving.source import HELD_MAX, POLL_S, EventSource
 from fdn.values.durations import Duration, to_seconds
 
-__all__ = ("BatchCursor", "Cursor", "acquire", "mark_last", "read_next", "return_own", "untouched_error", "valid_batch")
+__all__ = (
+    "BatchCursor",
+    "Cursor",
+    "acquire",
+    "finish_readers",
+    "holds_event",
+    "mark_last",
+    "read_next",
+    "return_own",
+    "untouched_error",
+    "valid_batch",
+)
 
 T = TypeVar("T")
+_FINISH_S: Final = 5.0  # how long a close waits for other readers, which may be idle; half of a node's default drain
+_FINISH_POLL_S: Final = 0.005
 
 
 class _Request:
@@ -176,6 +189,33 @@ def return_own(front: EventSource[Any], error: BaseException | None = None) -> N
     front._source._return_left(error)
 
 
+def _own_deliveries() -> list[Delivery]:
+    return [it for request in _requests.get().values() for it in (*request.deliveries, *request.unread)]
+
+
+def holds_event() -> bool:
+    """Return whether the caller works on an unsettled event of any subscription."""
+    return any(it.token is not None for it in _own_deliveries())
+
+
+async def finish_readers(*fronts: EventSource[Any], stops: bool = True) -> None:
+    """Give other tasks and threads a short time to finish their events, so that no group repeats finished work.
+
+    Args:
+        stops: Whether their loops end meanwhile.
+    """
+    own, runner = set(_own_deliveries()), current_runner()
+    deadlines = [front._clock() + _FINISH_S for front in fronts]
+    for front in fronts if stops else ():
+        front._source._is_stopping = True
+    for front, until in zip(fronts, deadlines, strict=True):
+        while front._clock() < until:
+            others = set(front._source._held()) - own - {it for it in front._source._left[:] if it.is_untouched}
+            if all(it.holder is not None and it.holder() is runner for it in others):
+                break
+            await front._sleep(_FINISH_POLL_S)
+
+
 def valid_batch(size: int, within: Duration) -> float:
     """Return the seconds of `within`, or raise `BadRequest` for invalid arguments of `batches`."""
     if type(size) is not int or not 1 <= size <= HELD_MAX:
@@ -231,24 +271,29 @@ class Cursor(Generic[T]):
             await self._acknowledge(request)
         event: Any = front._take_ready() or await front._next(math.inf)
         if event is None:
+            self._refuse_late_use()
             raise StopAsyncIteration
         if event._deliveries:
             request.hold(event._deliveries)
         return event  # type: ignore[no-any-return]
 
-    async def _acknowledge(self, request: _Request) -> None:
+    def _refuse_late_use(self) -> None:
         if self._late_uses:
             self._late_uses.clear()
             raise BadRequest(
                 f"the loop over {self._front.pattern} has acknowledged an event that the program still works on",
                 hint="finish each event before the loop's next step; to hold several, read with `batches` or `acquire`",
             )
+
+    async def _acknowledge(self, request: _Request) -> None:
+        self._refuse_late_use()
         try:
             await _let_tasks_enter(self._front, request)
         finally:
             for delivery in request.untouched():
                 if delivery.settle(Outcome.HANDLED):
                     delivery.late_uses = self._late_uses
+                    delivery.looped = weakref.ref(self._front._source)
             request.deliveries = ()
 
 
@@ -273,15 +318,20 @@ class BatchCursor(Cursor[EventBatch[T]]):
                 if not await front._fill(batch, self._size, math.inf):
                     raise StopAsyncIteration
                 self._due_at = front._clock() + self._within_s
-            while len(batch) < self._size and await front._fill(batch, self._size, self._due_at - front._clock()):
-                pass
+            while len(batch) < self._size and not front._is_last_try(batch[-1]):
+                if not await front._fill(batch, self._size, self._due_at - front._clock()):
+                    break
         except BaseException:
             request.unread = _deliveries_of(batch)
             raise
         finally:
             for delivery in _deliveries_of(batch):
                 delivery.is_unread = bool(request.unread)
-        self._batch = EventBatch()
+        # An event's last try is a batch of its own, so that one bad event takes no other with it.
+        self._batch = EventBatch([batch.pop()] if len(batch) > 1 and front._is_last_try(batch[-1]) else [])
+        request.unread = _deliveries_of(self._batch)
+        for delivery in request.unread:
+            delivery.is_unread = True
         request.hold(_deliveries_of(batch))
         vars(batch)["_deliveries"] = request.deliveries
         return batch

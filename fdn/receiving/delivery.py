@@ -71,11 +71,14 @@ class Delivery:
         is_unread: Whether an interrupted read has kept the event from the program.
         was_refused: Whether the reader has had an error for reading past the event.
         late_uses: Set when a loop has acknowledged the event. The loop raises once this list has an entry.
+        looped: Returns the source of such an event, which counts and logs a late failure.
+        is_copy: Whether this is a held event's copy, as in a process pool. It can settle nothing.
     """
 
     repeats = failures = 0
-    is_entered = is_unread = was_refused = False
+    is_entered = is_unread = is_copy = was_refused = False
     holder: "weakref.ref[Any] | None" = None
+    looped: "weakref.ref[EventSource[Any]] | None" = None
     late_uses: list[None] | None = None
 
     def __init__(self, source: "EventSource[Any] | None", token: Any = None, number: int = 0) -> None:
@@ -88,8 +91,8 @@ class Delivery:
             self.is_entered = False
             self.leave()
 
-    def __reduce__(self) -> tuple[type, tuple[None]]:
-        return Delivery, (None,)  # a copy settles nothing
+    def __reduce__(self) -> tuple[type, tuple[None], dict[str, bool]]:
+        return Delivery, (None,), {"is_copy": self.is_copy or bool(self._sources)}
 
     @property
     def is_untouched(self) -> bool:
@@ -105,6 +108,16 @@ class Delivery:
         token, self.token = self.token, None
         source._on_settled(self, token, Outcome.UNREAD if self.is_unread else outcome, error)
         return True
+
+    def note_use(self, error: BaseException | None = None) -> None:
+        """Note that the program enters, marks or fails the event. Raise `BadRequest` for a copy."""
+        if self.is_copy:
+            hint = "pass `event.payload` to the other process, and settle the event in the one that has read it"
+            raise BadRequest("a copy of an event cannot settle it", hint=hint)
+        if self.late_uses is not None:
+            self.late_uses[:] = [None]
+            if isinstance(error, Exception) and (source := self.looped and self.looped()):
+                source._on_failed(source.pattern, error)
 
     def leave(self) -> None:
         """Give an untouched event back soon, unless the program still enters or marks it. Finalizers call this."""
@@ -128,10 +141,9 @@ def mark(deliveries: tuple[Delivery, ...], error: BaseException | None) -> None:
     if error is not None and deliveries is UNHELD:
         raise BadRequest("no reader holds this event", hint="in a handler, raise the error") from error
     for delivery in deliveries:
-        if delivery.settle(Outcome.HANDLED if error is None else Outcome.FAILED, error) or delivery.late_uses is None:
-            continue
-        delivery.late_uses.append(None)
-        if error is not None:
+        delivery.note_use(error)
+        delivery.settle(Outcome.HANDLED if error is None else Outcome.FAILED, error)
+        if error is not None and delivery.late_uses is not None:
             hint = "finish the event before the loop's next step, or read with `acquire`"
             raise BadRequest("the loop has acknowledged this event already", hint=hint) from error
 
@@ -146,12 +158,12 @@ class Marks:
         for delivery in self._deliveries:
             delivery.is_entered = True
             delivery.holder = weakref.ref(current_runner())
-            if delivery.late_uses is not None:
-                delivery.late_uses.append(None)
+            delivery.note_use()
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         for delivery in self._deliveries:
+            delivery.note_use(error)
             delivery.settle(outcome_of(error), error)
 
     async def __aenter__(self) -> Self:

@@ -3,16 +3,18 @@
 import contextlib
 import functools
 import math
+import os
 import threading
 import time
 from collections.abc import Callable, Coroutine, Iterator
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
-from fdn.receiving.cursor import BatchCursor, Cursor, acquire, read_next, return_own
+from fdn.receiving.cursor import BatchCursor, Cursor, acquire, finish_readers, read_next, return_own
 from fdn.receiving.delivery import EventBatch
 from fdn.receiving.on_loop import Marking
+from fdn.receiving.source import own_subscription_var
 from fdn.runner.thread_pool import WorkerThreads
-from fdn.scopes.interruptions import start_daemon
+from fdn.scopes.interruptions import is_in_signal_handler, start_daemon
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.monotonic_clock import monotonic
 
@@ -30,9 +32,14 @@ class OnThreads(Marking[E_co]):
     _new_flag = staticmethod(threading.Event)
 
     if TYPE_CHECKING:
+        queue: str
 
-        def close(self) -> None: ...
+        def _close(self) -> None: ...
         async def _drain(self) -> None: ...
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._pid = os.getpid()
 
     def __enter__(self) -> Self:
         return self
@@ -74,6 +81,20 @@ class OnThreads(Marking[E_co]):
             within: The longest wait for further events, after a list's first event.
         """
         return _BlockingCursor(BatchCursor(self, size, within))
+
+    def close(self) -> None:
+        """End the subscription. Repeated calls are harmless.
+
+        In a consumer group, other threads get 5 s to finish their at-least-once events, and the rest goes to another
+        member. So does a thread that a signal handler has interrupted: the signal handler's call only begins the close.
+        """
+        if self.queue and self._unsettled and self._pid == os.getpid() and own_subscription_var.get() is not self:
+            if is_in_signal_handler():
+                self._is_stopping = True
+                start_daemon("fdn-close", self.close)
+                return
+            run_at_once(lambda: finish_readers(self))
+        self._close()
 
     def drain(self) -> None:
         """End the subscription without losing events. Return when the members have stopped sending.

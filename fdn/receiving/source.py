@@ -40,6 +40,8 @@ class EventSource(Generic[E_co]):
     _consumer: "Consumer | None" = None
     _keeps_tokens = False  # whether the consumer needs the token of an at-most-once event too
     _repeats_itself = True  # False if a consumer or a stream's leader repeats the failed events
+    _retries: int | None = None
+    _is_stopping = False  # whether a close waits for the open deliveries, so that readers get no further event
     _is_shut = False
     _reader: "weakref.ref[Any] | None" = None  # the task or thread that has begun to read last
     _resume_at = 0.0  # the end of the pause before the repeated events
@@ -54,6 +56,7 @@ class EventSource(Generic[E_co]):
         async def _wait(self, timeout_s: float, wanted: int) -> bool: ...
         def _wake(self) -> None: ...  # from any thread
         def _report(self, token: Any, outcome: Outcome, error: BaseException | None) -> None: ...  # from any thread
+        def _on_failed(self, subject: str, error: BaseException) -> None: ...  # counts and logs, from any thread
         def _decode_again(self, token: Any, repeats: int) -> Any: ...  # None if the event has expired
 
         # The driver implements these methods.
@@ -96,6 +99,8 @@ class EventSource(Generic[E_co]):
 
     def _take_ready(self) -> Any:
         """Return the next event, or None if the reader must wait."""
+        if self._is_stopping:
+            return None
         if self._left:
             self._return_left()
         while self._again:
@@ -115,7 +120,7 @@ class EventSource(Generic[E_co]):
     async def _next(self, timeout_s: float, wanted: int = 1) -> Any:
         """Return the next event, or None after the timeout or at the end. The reader has use for `wanted` events."""
         until = self._clock() + timeout_s
-        while (event := self._take_ready()) is None:
+        while (event := self._take_ready()) is None and not self._is_stopping:
             left_s = max(0.0, until - self._clock())
             if self._again and left_s:
                 await self._sleep(max(0.0, min(left_s, self._resume_at - self._clock(), POLL_S)))
@@ -129,11 +134,15 @@ class EventSource(Generic[E_co]):
             batch.append(event)
         return event is not None
 
+    def _is_last_try(self, event: Any) -> bool:
+        """Return whether an event has come again so often that a further failure may end it."""
+        return bool(event._deliveries) and event.attempt > max(1, retries_of(self._retries, True))
+
     # -- settling
 
     def _on_settled(self, delivery: Delivery, token: Any, outcome: Outcome, error: BaseException | None) -> None:
         del self._unsettled[id(delivery)]
-        if outcome is Outcome.RETURNED and not self._has_ended():
+        if outcome is Outcome.RETURNED and not (self._is_stopping or self._has_ended()):
             # Without a cost, an event that ends each loop would block its key for ever.
             if delivery.number in self._returned_once:
                 hint = "mark the event before `break`, and catch errors around `with event:`"
@@ -142,7 +151,7 @@ class EventSource(Generic[E_co]):
                 self._returned_once.clear()
             self._returned_once.add(delivery.number)
         failures = delivery.failures + (outcome is Outcome.FAILED)
-        if outcome is Outcome.HANDLED or not self._repeats_itself or failures > retries_of(None, True):
+        if outcome is Outcome.HANDLED or not self._repeats_itself or failures > retries_of(self._retries, True):
             self._report(token, outcome, error)
             return
         if outcome is Outcome.FAILED and error is not None:

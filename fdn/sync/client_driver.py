@@ -30,11 +30,12 @@ from fdn.client.core import StartJob
 from fdn.client.driver import DROPPED_POLL_S
 from fdn.client.signals import Wait
 from fdn.errors import Error
+from fdn.receiving.cursor import holds_event
 from fdn.receiving.on_threads import run_at_once
 from fdn.runner.slot_lending import holding_var, wait_in_slices
 from fdn.runner.thread_pool import WorkerThreads
 from fdn.scopes.child_exit import run_at_child_exit, run_before_child_ends
-from fdn.scopes.interruptions import cannot_wait, holds_logging_lock, start_daemon
+from fdn.scopes.interruptions import cannot_wait, holds_logging_lock, is_in_signal_handler, start_daemon
 from fdn.sync.deferred_sends import LOGGING_DEADLOCK, POLL_S, DeferredSends
 from fdn.sync.io_thread import ClientIoThread, WatchedDescriptors
 from fdn.sync.log_queue import LogQueue
@@ -361,7 +362,7 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
 
     def _close_now(self) -> None:
         self._deferred.wait_all(self)
-        if self._is_in_handler():
+        if self._is_in_handler() or (holds_event() and is_in_signal_handler()):
             run_at_once(self._close_after_handler)
             return
         with contextlib.ExitStack() as last_steps:  # they also run when `close` is interrupted

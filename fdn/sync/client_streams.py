@@ -100,8 +100,7 @@ class ClientSubscription(streams.BaseSubscription[Decoded], OnThreads[ClientEven
         OnThreads.__init__(self)
         super().__init__(client, inbox, decode)
 
-    def close(self) -> None:
-        """End the subscription. In a consumer group, the unacknowledged at-least-once events go to another member."""
+    def _close(self) -> None:
         self._shut()
         self._unsubscribe()
 

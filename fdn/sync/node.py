@@ -6,6 +6,7 @@ This module holds the methods that differ from their asyncio forms. `add_blockin
 import asyncio
 import atexit
 import contextlib
+import contextvars
 import functools
 import math
 import os
@@ -36,6 +37,7 @@ from fdn.messages.blob import Blob, Progress
 from fdn.messages.payloads import encode_value, wire_size
 from fdn.messages.retries_argument import valid_retries
 from fdn.parts import resolve
+from fdn.receiving.cursor import holds_event
 from fdn.registry.check import CheckSpec
 from fdn.runner.slot_lending import holding_var, wait_in_slices
 from fdn.runtime.diagnostics.call_site import call_site
@@ -183,8 +185,8 @@ class Node(BlockingNodeVerbs):
     def stop(self) -> None:
         """Drain, leave the cluster, and release everything. Idempotent. Ctrl-C cuts the drain short.
 
-        In a signal handler that has interrupted the job of a queue item, it only begins the stop, so that the job can
-        finish.
+        In a signal handler that has interrupted the work on a queue item or an event, it only begins the stop, so that
+        the work can finish.
         """
         if self._pid != os.getpid() or self._loop is None or self._loop.is_closed() or sys.is_finalizing():
             return
@@ -192,7 +194,7 @@ class Node(BlockingNodeVerbs):
             self._stop_on_thread()
             return
         self._check_thread()
-        if is_in_signal_handler() and self._has_item():
+        if is_in_signal_handler() and (holds_event() or self._has_item()):
             self._begin_stop(self._loop)
             return
         try:
@@ -220,7 +222,7 @@ class Node(BlockingNodeVerbs):
     def _begin_stop(self, loop: asyncio.AbstractEventLoop) -> None:
         """Begin to stop, and wait only for the queued messages, because a signal handler may end the process next."""
         self._deferred.wait_all(self)
-        LoopCall(self._node.stop).start(loop)
+        contextvars.Context().run(LoopCall(self._node.stop).start, loop)  # the stop is not the reader's own
         with contextlib.suppress(Error, TimeoutError):
             self._do(self._node._remaining.flush_sends, self.settings.stop_timeout_s)
 
@@ -332,12 +334,13 @@ class Node(BlockingNodeVerbs):
             }
             return self._do(lambda: subscribe_node(self._node, pattern, handler, timeout=timeout, **options))
         check_concurrency(handler, concurrency, ordered_by)
-        valid_retries(retries or 0, handler)
+        valid_retries(retries)
         if bound is not None:
             options["payload"] = None
             ordered_by = bound.key_of(ordered_by, pattern)
         inner = self._do(lambda: node.subscribe(pattern, timeout=timeout, latest=latest, **options))
         live = NodeSubscription[T](self, inner)
+        live._retries = retries
         if handler is not None:
             live._consume(bound or handler, retries, concurrency, event_key(ordered_by), handler_timeout is not None)
         return live

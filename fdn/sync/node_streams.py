@@ -67,8 +67,9 @@ class NodeSubscription(OnThreads[Event[T] | Gap]):
         self._report = subscription._report  # type: ignore[method-assign]
         self._decode_again = subscription._decode_again  # type: ignore[method-assign]
         self._wake = subscription._wake  # type: ignore[method-assign]
-        self._on_failed = subscription._on_failed
+        self._on_failed = subscription._on_failed  # type: ignore[method-assign]
         subscription._reader = lambda: self._reader and self._reader()  # type: ignore[assignment]
+        subscription._unsettled = self._unsettled  # for the node's drain
         subscription._call(node._node._blocking_readers.add, self)
 
     def _consume(
@@ -79,7 +80,7 @@ class NodeSubscription(OnThreads[Event[T] | Gap]):
             self._subscription._decode_body = handler.decode
             self._takes_gaps = handler.takes_gaps
         self._keeps_tokens = bool(retries) or key_of is not None or may_outlive
-        self._subscription._warns_of_discards = True
+        self._subscription._has_handler = self._subscription._warns_of_discards = True
         consumer = Consumer(self, handler, retries, concurrency, key_of, may_outlive)
         self._subscription._find_holdup = lambda: consumer.holdup(self.pending)
 
@@ -107,11 +108,10 @@ class NodeSubscription(OnThreads[Event[T] | Gap]):
         """The number of events whose payload did not fit, or whose last run has failed."""
         return self._subscription.failed
 
-    def close(self) -> None:
-        """End the subscription. In a consumer group, the unacknowledged at-least-once events go to another member."""
-        self._node._do_unless_stopped(self._close)
+    def _close(self) -> None:
+        self._node._do_unless_stopped(self._close_on_loop)
 
-    async def _close(self) -> None:
+    async def _close_on_loop(self) -> None:
         self._subscription._posted.flush()
         self._subscription._leave()
         self._shut()
@@ -149,9 +149,9 @@ class NodeSubscription(OnThreads[Event[T] | Gap]):
         try:
             return self._node._do(lambda: self._fetch(timeout_s))
         except Error:
-            if self._consumer is None:
+            if self._consumer is None and not self._subscription.closed:
                 raise
-            return False  # the node has stopped, which is no failure of the handler
+            return False  # the node has stopped
 
     async def _fetch(self, timeout_s: float) -> bool:
         """On the loop, wait for one event, and fetch those behind it too, because a round trip is expensive."""

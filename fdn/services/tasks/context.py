@@ -76,7 +76,7 @@ class RetryAfter(RequestedPause):
                 self._arguments_error = error.message, error.hint
 
     def __str__(self) -> str:
-        return f"the function asks for a retry in {self.pause_s:g} s, which needs one of its retries="
+        return f"the function asks for a retry in {self.pause_s:g} s"
 
 
 class TaskContext:

@@ -9,7 +9,7 @@ import os
 import sys
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from fdn.client.port import ClientPort
 from fdn.errors import ConfigError, Error
@@ -18,7 +18,7 @@ from fdn.receiving.delivery import Outcome
 from fdn.receiving.on_threads import OnThreads
 from fdn.runner.on_thread import on_thread
 from fdn.runner.thread_pool import WorkerThreads
-from fdn.scopes.background import as_future, done_within
+from fdn.scopes.background import as_future
 from fdn.scopes.interruptions import cannot_wait, is_in_signal_handler, start_daemon
 from fdn.services.streams.consumers.clients import client_subscription
 from fdn.services.streams.consumers.event import DurableEvent
@@ -28,7 +28,6 @@ from fdn.sync.loop_calls import LoopCall
 __all__ = ("BlockingDurableSubscription", "subscribe_client", "subscribe_node")
 
 T = TypeVar("T")
-_ABORT_S: Final = 1.0  # how long a client's close waits for the threads that have events
 
 
 class BlockingDurableSubscription(OnThreads[DurableEvent[T]]):
@@ -46,10 +45,11 @@ class BlockingDurableSubscription(OnThreads[DurableEvent[T]]):
     def __init__(
         self, subscription: DurableSubscription[T], threads: WorkerThreads, wait_obstacle: Callable[[], str] = str
     ) -> None:
+        super().__init__()
         self._has_handler = subscription._has_handler
+        self._retries = subscription._retries
         self._client_obstacle = wait_obstacle
         self._subscription = subscription
-        self._pid = os.getpid()
         self._is_ended = False
         self._calls: set[LoopCall[Any]] = set()  # those for which threads wait
         self._watching = as_future(subscription._ended.wait())
@@ -142,15 +142,7 @@ class BlockingDurableSubscription(OnThreads[DurableEvent[T]]):
         return self._is_ended or self._subscription._loop.is_closed() or sys.is_finalizing()
 
     def _abort(self) -> None:
-        self._run_on_loop(self._abort_on_loop)
-
-    async def _abort_on_loop(self) -> None:
-        subscription = self._subscription
-        if subscription._running and not subscription._is_in_handler:
-            subscription._stop()
-            return_own(subscription)
-            await done_within(_ABORT_S, subscription._ended.wait())  # nothing can cancel a thread
-        await subscription._abort()
+        self._run_on_loop(self._subscription._abort)
 
     def _wait_obstacle(self) -> str:
         is_own_loop = asyncio._get_running_loop() is self._subscription._loop

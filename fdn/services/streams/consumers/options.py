@@ -76,7 +76,7 @@ def durable_options(
         read_moment("since", since or 0, time.time())
     except BadRequest as error:
         raise ConfigError(error.message, hint=error.hint) from None
-    retries = min(retries_of(valid_retries(retries, durable), True), 2**62)
+    retries = min(retries_of(valid_retries(retries), True), 2**62)
     field, prefetch_max = str(ordered_by or ""), min(prefetch_max, PULL_EVENTS_MAX)
     return DurableOptions(valid_pattern(pattern), durable, concurrency, field, retries, backoff_s, since, prefetch_max)
 

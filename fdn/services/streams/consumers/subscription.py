@@ -16,7 +16,7 @@ A subscription is in one of four states:
   into the subscription's `error`.
 - Running: it has a feed. `_pause` suspends it without leaving the group.
 - Closing: `close` or an error has set `_closing`. No event begins, and running handlers finish. So do the readers
-  that do not wait for the end themselves, within `_FINISH_S`.
+  that do not wait for the end themselves, within 5 s.
 - Ended: `_ended` is set, after the feeds have left their groups or `_leave_s` has passed.
 
 When a feed fails, `_read` decides. After a deleted stream, it drops the feed and joins again. After a removed group, it
@@ -36,7 +36,7 @@ from typing import Any, Final, TypeVar
 from fdn.errors import BadRequest, Error, NotFound, is_outage
 from fdn.messages.failure_log import FailureLog
 from fdn.messages.payloads import PLAIN, decoder_for
-from fdn.receiving.cursor import return_own
+from fdn.receiving.cursor import finish_readers, return_own
 from fdn.receiving.delivery import DeliveryInterrupted, Outcome
 from fdn.receiving.on_loop import OnLoop
 from fdn.scopes.background import cancel, cancel_all, done_within, start_task
@@ -69,7 +69,6 @@ _Started = tuple[EventRun, StoredEvent, int, float]
 _log = logging.getLogger(__name__)
 _YIELD_INTERVAL_S: Final = 0.005  # how long handlers that never wait may run before they yield to the event loop
 _LEAVE_S: Final = 3.0
-_FINISH_S: Final = 5.0  # how long a close waits for other readers, which may be idle; half of a node's default drain
 _KINDS: Final = {
     Outcome.HANDLED: "handled",
     Outcome.FAILED: "failed",
@@ -112,6 +111,7 @@ class DurableSubscription(OnLoop[DurableEvent[T]]):
     ) -> None:
         super().__init__(asyncio.get_running_loop())
         self._has_handler = handler is not None
+        self._retries = options.retries
         self._is_on_member = is_on_member  # on a member, the part renews long polls and announces new streams
         self.pattern, self.durable = options.pattern, options.group
         self.handled = self.failed = 0
@@ -131,7 +131,6 @@ class DurableSubscription(OnLoop[DurableEvent[T]]):
         self._has_tried = self._has_joined = False
         self._is_noticed = False  # whether the program has closed the subscription, or has seen its error
         self._is_paused = False
-        self._is_aborted = False
         self._watchers = 0  # tasks in `wait_closed`
         self._joins = itertools.count()
         # wakes `_join_forever`; `ConsumersPart` also sets it when a stream begins to store matching subjects
@@ -233,7 +232,7 @@ class DurableSubscription(OnLoop[DurableEvent[T]]):
     async def _abort(self, leave_s: float = _LEAVE_S) -> None:
         """Cancel the running handlers, and close. The last report may take `leave_s`."""
         self._leave_s = leave_s
-        self._is_aborted = True
+        self._shut()
         if not self._is_in_handler:
             cancel(*self._workers)
         await self.close()
@@ -285,7 +284,10 @@ class DurableSubscription(OnLoop[DurableEvent[T]]):
     async def _close(self) -> None:
         try:
             await asyncio.gather(*self._workers, return_exceptions=True)
-            await self._finish_reading()
+            if self.error is None:  # so that no other consumer overtakes the readers
+                await finish_readers(self, stops=False)
+            self._shut()
+            self._posted.flush()
             await cancel_all(*self._tasks)
             async with asyncio.timeout(self._leave_s):
                 await asyncio.gather(*(feed.leave() for feed in self._feeds.values()), return_exceptions=True)
@@ -294,15 +296,6 @@ class DurableSubscription(OnLoop[DurableEvent[T]]):
         finally:
             self._ended.set()
             self._on_closed(self)
-
-    async def _finish_reading(self) -> None:
-        """Let the readers finish their events, so that no other consumer overtakes them. Give back the rest."""
-        ends_at = self._loop.time() + _FINISH_S
-        while self._unsettled and not (self._is_aborted or self.error) and self._loop.time() < ends_at:
-            self._return_left()
-            await asyncio.sleep(_YIELD_INTERVAL_S)
-        self._shut()
-        self._posted.flush()
 
     # -- streams
 
@@ -490,7 +483,7 @@ class DurableSubscription(OnLoop[DurableEvent[T]]):
         yield_at, self._yield_at = self._yield_at, math.inf
         while event is not None:
             batch.append(event)
-            if len(batch) == size:
+            if len(batch) == size or self._is_last_try(event):
                 break
             run, *rest = (delivery := event._deliveries[0]).token
             if run.events:  # only the batch's last event of a key keeps the rest of its run
@@ -504,6 +497,10 @@ class DurableSubscription(OnLoop[DurableEvent[T]]):
         self.handled += outcome is Outcome.HANDLED
         self.failed += outcome is Outcome.FAILED
         self._call(self._end, token, _KINDS[outcome], error if outcome is Outcome.FAILED else None)
+
+    def _on_failed(self, subject: str, error: BaseException) -> None:
+        self.failed += 1
+        self._call(self._failures.report, subject, error)
 
     def _end(self, started: _Started, kind: str, error: BaseException | None = None) -> None:
         """Report an event's outcome, adapt the prefetch count, and continue or give back the rest of its run.

@@ -2,9 +2,11 @@
 
 import asyncio
 import contextlib
+import copy
 import functools
 import gc
 import itertools
+import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -206,6 +208,72 @@ async def test_a_handler_cannot_fail_its_event_in_silence(side, kind):
     assert attempts == [1, 2]
 
 
+@pytest.mark.parametrize("retries", [1, 7])
+@SIDES
+@KINDS
+@virtual
+async def test_a_bad_event_takes_no_other_event_of_its_batch_with_it(side, kind, retries):
+    written, tries = [], 0
+    async with orders(side, kind, count=8, retries=retries) as (events, _):
+        async for batch in events.batches(5, within=1):
+            with contextlib.suppress(ValueError), batch:
+                if 2 in (rows := [event.payload for event in batch]):
+                    tries += 1
+                    raise ValueError
+                written += rows
+            if 7 in written:
+                break
+    assert (written, tries) == ([0, 1, 3, 4, 5, 6, 7], retries + 1)
+
+
+@pytest.mark.parametrize("closed", ["subscription", "owner"])
+@SIDES
+@KINDS
+@virtual
+async def test_a_close_lets_another_task_finish_its_batch(side, kind, closed):
+    async with Cluster(2) as cluster, cluster.client() as client:
+        await cluster[0].streams.create("orders", "durable")
+        owner = await cluster.start("worker", stateless=True) if side == "node" else client
+        events, has_begun = await owner.subscribe(kind, **{kind: "billing"}), asyncio.Event()
+
+        async def write():
+            async for batch in events.batches(5):
+                with batch:
+                    has_begun.set()
+                    await asyncio.sleep(3)
+
+        writer = asyncio.create_task(write())
+        await cluster[0].publish(kind, 1, delivery="at_least_once")
+        await has_begun.wait()
+        successor = await cluster[1].subscribe(kind, **{kind: "billing"})
+        await (events if closed == "subscription" else owner).aclose()
+        await writer
+        assert await successor.acquire(30) is None
+
+
+@SIDES
+@KINDS
+@virtual
+async def test_a_failure_after_the_loops_step_is_counted_and_ends_the_loop_loudly(side, kind):
+    async with orders(side, kind, count=1) as (events, _):
+        loop = aiter(events)
+        event, following = await anext(loop), asyncio.ensure_future(anext(loop))
+        await asyncio.sleep(1)
+        with contextlib.suppress(ValueError), event:
+            raise ValueError
+        assert events.failed == 1
+        await events.close()
+        with pytest.raises(fdn.BadRequest, match="still works on"):
+            await following
+
+
+@virtual
+async def test_a_copy_for_another_process_refuses_to_settle():
+    async with orders("client", "queue") as (events, _):
+        with pytest.raises(fdn.BadRequest, match="a copy"), copy.deepcopy(await events.acquire(5)):
+            pass
+
+
 @SIDES
 @virtual
 async def test_at_most_once_events_accept_the_explicit_form_and_need_none(side):
@@ -311,3 +379,23 @@ def test_only_the_reader_or_the_event_itself_acknowledges(threads):
             next(threads)
         pool.submit(event.mark_handled).result()
     assert next(threads).payload == 1
+
+
+@pytest.mark.parametrize("closed", ["subscription", "owner"])
+@SIDES
+@KINDS
+def test_a_signal_handlers_close_lets_the_interrupted_loop_finish_its_event(blocking, side, kind, closed):
+    node, subject = blocking["node"], f"{kind}.{next(_names)}"
+    owner = fdn.sync.Node(join=[node.endpoint], stateless=True) if side == "node" else fdn.sync.Client(node.endpoint)
+    with owner, owner.subscribe(subject, **{kind: subject}) as events:
+        former = signal.signal(signal.SIGUSR1, lambda *_: (events if closed == "subscription" else owner).close())
+        try:
+            node.publish(subject, "finished", delivery="at_least_once")
+            for _ in events:
+                signal.raise_signal(signal.SIGUSR1)
+        finally:
+            signal.signal(signal.SIGUSR1, former)
+    with node.subscribe(subject, **{kind: subject}) as successor:
+        node.publish(subject, "later", delivery="at_least_once")
+        with successor.next(60) as event:
+            assert event.payload == "later"
