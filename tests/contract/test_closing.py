@@ -52,5 +52,5 @@ async def test_a_drain_and_a_close_finish_the_backlog_of_a_service(kind, end):
         await cluster.settle()
         for number in range(200):
             await cluster[0].cast("work", number)
-        await call(kind, lambda: getattr(api, end)())
+        await call(kind, lambda: api.drain() if end == "drain" else api.close())
         assert sorted(handled) == list(range(200))

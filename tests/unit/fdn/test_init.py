@@ -64,6 +64,7 @@ PUBLIC_API = {
     "Election": "fdn.coordination.locks.election",
     "Error": "fdn.errors",
     "Event": "fdn.events.subscriptions",
+    "EventBatch": "fdn.receiving.delivery",
     "Eventual": "fdn.coordination.eventual",
     "EventualCounter": "fdn.coordination.eventual",
     "EventualMap": "fdn.coordination.eventual",

@@ -34,11 +34,11 @@ async def test_calls_that_a_departed_client_has_not_begun_go_to_another_instance
         await doomed.serve("who", hang, concurrency=1)
         await cluster.client(0).serve("who", lambda: "survivor")
         caller = cluster.client(0) if is_client else cluster[0]
-        calls = [asyncio.create_task(caller.call("who")) for _ in range(20)]
+        calls = [asyncio.create_task(caller.call("who", timeout=30)) for _ in range(20)]
         await begun.wait()
-        closing = asyncio.create_task(doomed.close())
+        closing = asyncio.create_task(doomed.close())  # it waits 10 s for the hung handler
         for _ in range(40):  # some are sent before their node learns of the withdrawal
-            calls.append(asyncio.create_task(caller.call("who")))
+            calls.append(asyncio.create_task(caller.call("who", timeout=30)))
             await asyncio.sleep(0.0002)
         await closing
         results = await asyncio.gather(*calls, return_exceptions=True)
@@ -57,7 +57,7 @@ async def test_streams_that_a_departed_client_has_not_begun_go_to_another_instan
         doomed = cluster.client(1)
         await doomed.serve("who", hang, concurrency=1)
         await cluster.client(0).serve("who", lambda: "survivor")
-        reads = [asyncio.ensure_future(anext(cluster[0].stream("who"))) for _ in range(20)]
+        reads = [asyncio.ensure_future(anext(cluster[0].stream("who", timeout=30))) for _ in range(20)]
         await begun.wait()
         await doomed.close()
         assert (await asyncio.gather(*reads, return_exceptions=True)).count("survivor") == len(reads) - 1

@@ -135,6 +135,7 @@ async def test_how_long_a_close_takes(kind, state, expected_s):
 
 PROGRAM = """
 import asyncio, os, signal, sys, time, fdn, fdn.sync
+signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores it
 endpoint, kind, how = sys.argv[1:]
 run_s = 60 if how == "second ctrl-c" else 0.01
 
