@@ -4,10 +4,10 @@
 import os
 import sys
 
-if sys.version_info < (3, 11):  # noqa: UP036  (the whole point of the file)
+if sys.version_info < (3, 14):
     sys.exit(
-        f"tools: fdn needs Python 3.11 or newer, and this is {sys.version.split()[0]} ({sys.executable}). "
-        "Run it with a newer one, for example: python3.11 -m tools"
+        f"tools: fdn needs Python 3.14 or newer, and this is {sys.version.split()[0]} ({sys.executable}). "
+        "Run it with a newer one, for example: python3.14 -m tools"
     )
 
 if not __package__:

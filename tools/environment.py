@@ -33,7 +33,7 @@ class Stamp:
     """What a `.venv` holds, or is about to hold."""
 
     root: str  # a checkout that was moved has a .venv whose scripts point nowhere
-    python: str  # "3.11.7"
+    python: str  # "3.14.8"
     digest: str  # of setup.cfg and pyproject.toml
     extras: tuple[str, ...] = ()
     ours: bool = True  # we made it, so we may remake it
@@ -53,7 +53,7 @@ class Stamp:
         try:
             held = json.loads((venv / _STAMP_NAME).read_text(encoding="utf-8"))
             return cls(**{**held, "extras": tuple(held["extras"])})
-        except (OSError, ValueError, TypeError, KeyError):
+        except OSError, ValueError, TypeError, KeyError:
             return None
 
     def write(self, venv: Path) -> None:
@@ -145,13 +145,13 @@ def ensure(root: Path, extras: Collection[str], interpreter: str = "") -> Path:
 
 
 def _version_of(interpreter: str) -> str:
-    hint = "pass the path of Python 3.11 or newer; `micromamba create -p DIR -c conda-forge python=3.14` installs one"
+    hint = "pass the path of Python 3.14 or newer; `micromamba create -p DIR -c conda-forge python=3.15` installs one"
     try:
         said = subprocess.run([interpreter, "--version"], capture_output=True, text=True, check=False).stdout
     except OSError as error:
         raise StepFailedError(f"--python {interpreter}: {error.strerror}; {hint}") from None
     found = re.match(r"Python (3\.(\d+)\S*)", said)
-    if found is None or int(found[2]) < 11:
+    if found is None or int(found[2]) < 14:
         raise StepFailedError(f"--python {interpreter} is {said.strip()[:80] or 'no Python 3'}; {hint}")
     return found[1]
 

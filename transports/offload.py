@@ -56,7 +56,7 @@ class DiskThread(DiskExecutor):
         future: concurrent.futures.Future[_T] = concurrent.futures.Future()
         job = (future, functools.partial(fn, *args, **kwargs))
         if self._thread.ident is None:
-            with contextlib.suppress(RuntimeError):  # Python 3.12 starts no thread during the exit
+            with contextlib.suppress(RuntimeError):  # Python starts no thread during the exit
                 self._thread.start()
         if self._thread.ident is not None:
             self._jobs.put(job)
@@ -107,7 +107,7 @@ class OnDemandExecutor(concurrent.futures.Executor):
                 threading.Thread(target=self._work, args=(job,), name=self._name, daemon=self._daemon).start()
                 self._threads += 1
                 return future
-        if deliver := _run(job):  # Python 3.12 starts no thread during the exit
+        if deliver := _run(job):  # Python starts no thread during the exit
             deliver()
         return future
 

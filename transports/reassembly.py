@@ -206,7 +206,7 @@ class Reassembly:
             return None  # the transfer was refused, or was malformed
         try:
             message = _end_decoder.decode(body)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             self._drop(incoming, malformed=True)
             return None
         if message is None:
@@ -271,7 +271,7 @@ class Reassembly:
     def _on_data_chunk(self, transfer: int, chunk: Parcel) -> TransferRefusal | None:
         try:
             total, part, size, offset = _chunk_decoder.decode(chunk.body)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             self._malformed += 1
             return None
         incoming = self._incoming.get(transfer)

@@ -115,7 +115,7 @@ class NodeBlobStore:
     def knows_holder(self, reference: Reference) -> bool:
         return any(self._is_member(node) for node in reference.holders)
 
-    async def chunks(self, reference: Reference) -> AsyncGenerator[Buffer, None]:
+    async def chunks(self, reference: Reference) -> AsyncGenerator[Buffer]:
         from fdn.blobs.partial_file import wrong_reference
 
         transfer = BlobFetch(self._fetcher, reference)

@@ -21,7 +21,7 @@ class BlobThreadPool:
         """Run `work` on a thread, and return its result. On cancellation, wait for it to end, and close its result."""
         future = asyncio.get_running_loop().run_in_executor(self._executor, work, *arguments)
         try:
-            await asyncio.wait((future,))  # from Python 3.14, `shield` logs the error of work that nobody awaits
+            await asyncio.wait((future,))  # `shield` logs the error of work that nobody awaits
             return future.result()
         except asyncio.CancelledError:
             await asyncio.wait((future,))

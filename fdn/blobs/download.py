@@ -128,7 +128,7 @@ class BlobFetch:
                 raise mismatch
             await self._exclude(holder, mismatch)
 
-    async def chunks(self, outline: BlobOutline, first: int = 0) -> AsyncGenerator[Buffer, None]:
+    async def chunks(self, outline: BlobOutline, first: int = 0) -> AsyncGenerator[Buffer]:
         """Yield the verified chunks in order, from index `first` on, with at most `blobs.window_pieces` requests ahead.
 
         Raises:

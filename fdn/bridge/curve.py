@@ -78,7 +78,7 @@ def _key(text: str, place: str) -> bytes:
     word = unquote(text.split()[0].rstrip(",;"))
     try:
         key: bytes = z85.decode(word) if len(word) == 40 else bytes.fromhex(word)
-    except (ValueError, KeyError, struct.error):
+    except ValueError, KeyError, struct.error:
         key = b""
     if len(key) != 32:
         raise ConfigError(f"{place}: the line begins with no key", hint="write 40 characters of Z85, or 64 hex digits")

@@ -250,7 +250,7 @@ class ProgramRelay:
         try:
             outer, address = listener.accept()
             self._add(outer, address[0] if isinstance(address, tuple) else "localhost")
-        except (BlockingIOError, ConnectionAbortedError):
+        except BlockingIOError, ConnectionAbortedError:
             pass
         except OSError as error:
             self._pause(listener, error)

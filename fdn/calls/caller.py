@@ -430,7 +430,7 @@ class Caller(PendingCalls):
                         route.watch(node, future)
                     try:
                         reply = await future
-                    except (asyncio.CancelledError, GeneratorExit):
+                    except asyncio.CancelledError, GeneratorExit:
                         self._on_abandoned(call_id)
                         raise
                     finally:
@@ -658,7 +658,7 @@ class Caller(PendingCalls):
         call_id, future = self._send_call(PING, node, connection, None, None, self._loop.time() + timeout_s)
         try:
             await future
-        except (asyncio.CancelledError, GeneratorExit):
+        except asyncio.CancelledError, GeneratorExit:
             self._on_abandoned(call_id)
             raise
 

@@ -97,7 +97,7 @@ class ClientHandover:
             return
         try:
             moved = _moved_decoder.decode(envelope.body)
-        except (msgspec.DecodeError, UnicodeError):
+        except msgspec.DecodeError, UnicodeError:
             origin.listener.count_unexpected(origin.source, 1)
             return
         if origin.is_client:

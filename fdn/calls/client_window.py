@@ -196,7 +196,7 @@ class ClientWindow:
                 self._on_mark(_total_decoder.decode(envelope.body))
             else:
                 self._on_report(*_report_decoder.decode(envelope.body))
-        except (msgspec.DecodeError, UnicodeError):
+        except msgspec.DecodeError, UnicodeError:
             self._session.listener.count_unexpected(self._session.source, 1)
 
     def holdup(self, waiting_here: int) -> Holdup | None:

@@ -94,7 +94,7 @@ class OvertakenMessages:
         if isinstance(origin, Session) and not origin.is_client:
             try:
                 self._drop_target(origin.channel, *_notice_decoder.decode(envelope.body))
-            except (msgspec.DecodeError, UnicodeError):
+            except msgspec.DecodeError, UnicodeError:
                 origin.listener.count_unexpected(origin.source, 1)
 
     async def close(self) -> None:

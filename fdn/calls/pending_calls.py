@@ -36,7 +36,7 @@ from fdn.values.unfit_arguments import REASON
 __all__ = ("PendingCalls", "decode_error", "lost_call")
 
 _log = logging.getLogger(__name__)
-_set_result: Final = Future.set_result  # CPython 3.11 does not cache the methods of a future
+_set_result: Final = Future.set_result  # bound once, for the hot path
 _CALL: Final = int(Kind.CALL)
 # A pending call: the callee's node id, the future of the reply, the target, and the call's bucket in `TimingWheel`.
 _Pending = tuple[str, "asyncio.Future[Body]", str, set[int]]

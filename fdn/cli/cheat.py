@@ -126,8 +126,7 @@ def command(invocation: Invocation, /, topic: str | None) -> None:
         )
         return
     for number, (name, recipes) in enumerate(chosen.items()):
-        # `chr(10)` is a newline between two topics. Before Python 3.12, an f-string's expression allows no backslash.
-        click.echo(f"{chr(10) if number else ''}{click.style(name, bold=True) if _colored(invocation) else name}")
+        click.echo(f"{'\n' if number else ''}{click.style(name, bold=True) if _colored(invocation) else name}")
         for recipe in recipes:
             for line in (f"# {recipe.about}" if recipe.about else "", recipe.line):
                 if line:

@@ -40,7 +40,7 @@ def _completer(words: Callable[[Invocation], Iterable[str]]) -> Complete:
         with contextlib.redirect_stderr(io.StringIO()):
             try:
                 found = sorted(set(words(invocation)))
-            except (Error, OSError, KeyError, TypeError):  # the last two: a malformed reply
+            except Error, OSError, KeyError, TypeError:  # the last two: a malformed reply
                 return []
         # Any peer may have chosen a name, so the shell gets only names without special characters.
         return [word for word in found if word.startswith(incomplete) and word.isprintable() and " " not in word]

@@ -50,7 +50,7 @@ class ClusterContext:
         try:
             # Signal 0 only tests whether the process exists. `OverflowError` means a number too large for a process id.
             os.kill(self.pid, 0)
-        except (ProcessLookupError, OverflowError):
+        except ProcessLookupError, OverflowError:
             return True
         except PermissionError:
             pass  # the process exists, and belongs to another user

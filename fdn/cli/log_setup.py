@@ -65,7 +65,7 @@ def yielding_to_basic_config(settings: LogSettings, *, forces_format: bool) -> I
         def __bool__(self) -> bool:
             return super().__len__() > 0
 
-        def copy(self) -> "Handlers":  # from Python 3.14, `removeHandler` replaces the list by its copy
+        def copy(self) -> "Handlers":  # `removeHandler` replaces the list by its copy
             return Handlers(self[:])
 
         def append(self, handler: logging.Handler) -> None:

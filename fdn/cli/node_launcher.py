@@ -183,7 +183,6 @@ def serve(invocation: Invocation, options: NodeOptions, apps: Sequence[str], loa
         from fdn.hosting.node_main import make_node, run_node
         from fdn.hosting.process_tuning import settle_process
         from fdn.hosting.restarts import ProcessRestarter
-        from fdn.node import Node
 
         gc.freeze()  # so `settle_process` scans only the objects of the apps
 

@@ -133,7 +133,7 @@ class ReplyProgram:
             raise Error(f"{program} ended with status {done.returncode}{': ' if stderr else ''}{stderr}")
         try:
             return json.loads(done.stdout)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return done.stdout.decode("utf-8", "replace").removesuffix("\n")
 
 

@@ -57,7 +57,7 @@ While you write it: `fdn run $package.app:app --reload`. The tests: `python -m p
     "pyproject.toml": """[project]
 name = "$name"
 version = "0.1.0"
-requires-python = ">=3.11"
+requires-python = ">=3.14"
 dependencies = ["fdn-cluster"]
 
 [build-system]

@@ -108,7 +108,7 @@ def command(
         else:
             target, ignored = _local_target(stack, invocation, plan, config, nodes or 3, display)
         run = SoakRun(plan, target, display.report, display.progress)
-        report = asyncio.run(_run(run)) | {"ignored_settings": ignored}
+        report = {**asyncio.run(_run(run)), "ignored_settings": ignored}
     status = ExitCode.OK if report["passed"] else ExitCode.FAILED
     # The report has a fraction, and the option is a percentage.
     if report["passed"] and availability and round(100 * report["availability"], 3) < availability:

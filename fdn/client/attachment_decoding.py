@@ -44,7 +44,7 @@ def on_ext(code: int, data: bytes) -> Any:
         except ValueError:
             if is_extended(data):
                 raise
-        except (TypeError, ImportError, msgpack.UnpackException):
+        except TypeError, ImportError, msgpack.UnpackException:
             pass  # the reader gets the raw extension, because the rest of the message is valid
     return msgpack.ExtType(code, data)
 

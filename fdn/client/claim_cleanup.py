@@ -137,7 +137,7 @@ class ClaimCleanup:
             if not port.blocks and not self._is_loop_ending:
                 await loop_end.aclose()
 
-    async def _wait_at_loop_end(self) -> AsyncGenerator[None, None]:
+    async def _wait_at_loop_end(self) -> AsyncGenerator[None]:
         """Give the running task time to finish when `asyncio.run` ends, and then cancel it.
 
         `asyncio.run` cancels all tasks once, and a cancelled release starts its cleanup only afterwards. Last of all,

@@ -342,7 +342,7 @@ class ClientClaim(BaseClaim):
         acquisition = self._acquisition
         reported: LeaseState | None = None
 
-        async def changes() -> AsyncGenerator[LeaseState, None]:
+        async def changes() -> AsyncGenerator[LeaseState]:
             nonlocal reported
             while reported is not LeaseState.EXPIRED:
                 state: LeaseState = await acquisition.port.client._await_steps(acquisition.next_state_steps(reported))

@@ -1,17 +1,10 @@
 """The type variable of `returns=` and `payload=`. It is `Any` when a call names no type."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any, TypeVar
 
 __all__ = ("UNTYPED", "Decoded")
 
 # a default for `TypeForm[T]`; with `TypeForm[T] | None`, mypy would reject a union such as `X | None`
 UNTYPED: Any = None
 
-if TYPE_CHECKING:
-    from typing_extensions import TypeVar
-
-    Decoded = TypeVar("Decoded", default=Any)
-else:
-    from typing import TypeVar
-
-    Decoded = TypeVar("Decoded")  # a default needs Python 3.13
+Decoded = TypeVar("Decoded", default=Any)

@@ -73,9 +73,7 @@ class FlowWaits:
         finally:
             allowances.stop_waiting(receiver, wake)
 
-    def for_acknowledgement(
-        self, link: ClientLink, event: Pending, progress_timeout_s: float
-    ) -> Generator[Wait, None, None]:
+    def for_acknowledgement(self, link: ClientLink, event: Pending, progress_timeout_s: float) -> Generator[Wait]:
         """Wait until the node has answered an event, or until the event's deadline, which progress extends."""
         handlers = self._own_handlers()
         while not event.over:

@@ -97,7 +97,7 @@ async def _put_all(client: Driver, items: Items, put: Callable[[Any], Steps[bool
     return True
 
 
-async def _each(items: Any, blocks: bool) -> AsyncGenerator[Any, None]:
+async def _each(items: Any, blocks: bool) -> AsyncGenerator[Any]:
     # Some objects iterate in both ways, such as Django's query sets.
     if isinstance(items, AsyncIterable) and not blocks:
         async for item in items:

@@ -374,7 +374,7 @@ class ConsensusBackup(_StoreWriter):
         self._reverted += [key for key in keys if key in self._recent]
         self._outdated &= self._spared
 
-    async def verify(self) -> AsyncGenerator[None, None]:
+    async def verify(self) -> AsyncGenerator[None]:
         async for page in pages(self._get, "", min(self._unverified, default="")):
             for entry in page["rows"]:
                 self._unverified.pop(entry["key"], None)

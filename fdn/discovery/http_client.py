@@ -159,7 +159,7 @@ class DiscoveryHttpClient:
         except OSError as error:
             raise LookFailed(f"the certificates {self._ca} cannot be used: {error}") from error
         if self._ca:
-            # Python 3.13 demands extensions that the CAs of many clusters lack. Chain, dates and name stay checked.
+            # Python demands extensions that the CAs of many clusters lack. Chain, dates and name stay checked.
             context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         return context
 

@@ -121,7 +121,7 @@ class TaskBackend(BaseBackend):  # type: ignore[misc]
             return self._result_of_row(row)
         try:
             info = self._client.tasks.get(str(result_id))
-        except (fdn.NotFound, fdn.BadRequest):
+        except fdn.NotFound, fdn.BadRequest:
             missing = errors.TaskResultDoesNotExist(result_id)
             missing.add_note("an id from a transaction or an outbox ends if unique or debounce merges its call")
             raise missing from None
@@ -153,7 +153,7 @@ class TaskBackend(BaseBackend):  # type: ignore[misc]
             if name not in self._definitions:
                 self._definitions[name] = define(path, self.alias, queue)
             self._definitions[name].signature.bind(result.args, result.kwargs)
-        except (fdn.BadRequest, fdn.ConfigError):
+        except fdn.BadRequest, fdn.ConfigError:
             return name, None
         return name, self._definitions[name]
 

@@ -69,7 +69,7 @@ def define(path: str, backend: str, queue: str) -> TaskDefinition:
         options["shared"] = options.get("shared") or name_of(path, "default")
     function = _task_function(path, backend, queue)
     vars(function)["__signature__"] = _named_parameters(task)
-    definition = define_task(function, **options | {"name": name_of(path, queue)})
+    definition = define_task(function, **{**options, "name": name_of(path, queue)})
     # `queue_of` is the name under which `pause`, `cancel_all` and the like apply to all queues of the task.
     limits = msgspec.structs.replace(definition.limits, queue_of=name_of(path, "default"))
     # for an `async def`, `_call` applies it

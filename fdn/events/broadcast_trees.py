@@ -194,7 +194,7 @@ class EventTrees:
     def _take(self, id: plumtree.BroadcastId, payload: bytes) -> None:
         try:
             event = _decoder.decode(payload)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             self._malformed += 1
             return
         now = self._loop.time()

@@ -48,7 +48,7 @@ class ClientReceipts:
         """Mark the events up to the number in the body of a HANDLED as handled. A malformed body is ignored."""
         try:
             upto = _decode_number(body)
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             return
         while self._receipts and self._ended < upto:
             self._pop().handled()

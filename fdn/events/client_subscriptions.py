@@ -515,7 +515,7 @@ class ClientSubscriptions:
             except BadRequest as too_large:
                 self._drops.report("event", event.subject, too_large)
                 missed += 1
-            except (asyncio.CancelledError, Unreachable):
+            except asyncio.CancelledError, Unreachable:
                 if not is_reported:  # otherwise its receipt goes to another member of the group
                     subscription._leave()
                     queued.give_back()

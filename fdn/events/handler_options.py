@@ -87,7 +87,7 @@ def has_annotations(handler: Any) -> bool:
 
     try:
         return any(it.annotation is not it.empty for it in signature(handler).parameters.values())
-    except (TypeError, ValueError):  # a built-in function may have no signature
+    except TypeError, ValueError:  # a built-in function may have no signature
         return False
 
 

@@ -85,7 +85,7 @@ class MissedEvents:
         """Pass a member's counts to the subscriptions. Ignore a client's notice, and a malformed one."""
         try:
             rows = () if origin.is_client else _notices.decode(envelope.body)
-        except (ValueError, TypeError, RecursionError):
+        except ValueError, TypeError, RecursionError:
             return
         counts = {(pattern, group): count for pattern, group, count in rows}
         for subscription in self._here if counts else ():

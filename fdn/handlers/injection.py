@@ -124,7 +124,7 @@ def _bind(function: Callable[..., Any], injectables: Mapping[type, object]) -> C
     try:
         hints = annotations.hints_of(function)
         signature = annotations.signature(function)
-    except (TypeError, NameError, ValueError):
+    except TypeError, NameError, ValueError:
         return function  # the code that serves the function reports a more specific error
     wanted = {name: injectables[hints[name]] for name in signature.parameters if hints.get(name) in injectables}
     if not wanted:

@@ -43,7 +43,7 @@ def read_window(value: object) -> Window | None:
         try:
             window: Window = _window_decoder.decode(value)
             return window
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return None
     match value:
         case [int(items), int(size)]:

@@ -1,7 +1,7 @@
 """Worker tasks: the asyncio tasks that run a service's `async def` handlers, and await its threads.
 
 A service has up to `concurrency` long-lived tasks that take jobs from one bounded queue. A job runs inside its worker's
-task, but in a copied context. Both are necessary. On Python 3.11, a coroutine that is stepped outside a task breaks
+task, but in a copied context. Both are necessary. A coroutine that is stepped outside a task breaks
 `asyncio.timeout()`. A coroutine that is awaited in the worker's own context would leak context variables to the next
 job.
 
@@ -116,7 +116,7 @@ End = Callable[[Any, Any, BaseException | None, bool], None]
 
 
 class _YieldToLoop(Awaitable[None]):
-    def __await__(self) -> Generator[None, None, None]:
+    def __await__(self) -> Generator[None]:
         yield
 
 

@@ -153,7 +153,7 @@ def is_stopped(folder: Path) -> bool:
     """Return whether this is the folder of a node that does not run."""
     try:
         open_identity(str(folder)).release()
-    except (Error, OSError):
+    except Error, OSError:
         return False
     return True
 

@@ -59,11 +59,6 @@ _KEPT_WHILE_TRIMMING_BYTES: Final = 1024 * 1024
 _TRIM_WINDOW_S: Final = 0.2
 _TRIM_THREAD_NAME: Final = "fdn-memory"
 
-# One batch of requests allocates more objects than the default threshold before Python 3.13, so each batch would
-# trigger a useless collection.
-_YOUNG_OBJECTS_DEFAULT: Final = 700
-_YOUNG_OBJECTS: Final = 2000  # the default of Python 3.13
-
 # The wanted limit of open files. Most systems allow 1024 by default, which unidentified connections alone could use up.
 _OPEN_FILES_MAX: Final = 65_536
 
@@ -87,8 +82,6 @@ def settle_process() -> None:
         for name in START_MODULES:
             importlib.import_module(name)
         gc.freeze()
-    if gc.get_threshold()[0] == _YOUNG_OBJECTS_DEFAULT:  # keep a threshold that the program has set
-        gc.set_threshold(_YOUNG_OBJECTS)
     atexit.register(gc.unfreeze)  # the app's globals may hold a file that only their collection flushes
     if sys.platform == "linux":
         mallopt = getattr(ctypes.CDLL(None), "mallopt", None)  # other C libraries have none, or one that does nothing

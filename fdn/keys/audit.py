@@ -110,7 +110,7 @@ class AuditLog:
         if self._recorded is None:
             try:
                 self._recorded = frozenset(self._recorded_path.read_text(encoding="utf-8").splitlines())
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 self._keep_recorded(self._in_force)
         self._write_differences()
 
@@ -223,7 +223,7 @@ def entries(path: Path) -> Iterator[dict[str, Any]]:
     for number, line in enumerate(_lines(path), 1):
         try:
             yield dict(json.loads(line))
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             yield {"what": "damaged", "why": f"line {number} is not a valid entry"}
 
 

@@ -137,7 +137,7 @@ def write_authorized(folder: Path, authorized: Authorized, mode: int = 0o644) ->
     path = folder / AUTHORIZED
     try:
         text = authorized.merged_into(decode(path.read_bytes(), str(path), strict=False))
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         text = str(authorized)
     write_atomically(path, text, mode)
 

@@ -307,7 +307,7 @@ def handler_hints(name: str, function: Callable[..., Any]) -> dict[str, Any]:
         hints = annotations.hints_of(_annotated(function))
         if hints or annotations.is_function(function) or hasattr(function, "__annotations__"):
             return hints
-        parameters = inspect.signature(function, eval_str=True).parameters.values()  # Python 3.14
+        parameters = inspect.signature(function, eval_str=True).parameters.values()
         return {each.name: each.annotation for each in parameters if each.annotation is not each.empty}
 
 

@@ -86,7 +86,7 @@ def plain_packed(value: Any, may_be_large: bool = False) -> bytes | None:
         pack, others = packer = _new_packer()
     try:
         packed: bytes = pack(value)
-    except (ValueError, BufferError, RecursionError):  # msgspec encodes the value, or names its fault
+    except ValueError, BufferError, RecursionError:  # msgspec encodes the value, or names its fault
         return None
     if len(packed) >= ATTACHED_BYTES_MIN:  # the packer is dropped, because it keeps its largest buffer
         return packed if may_be_large and not others else None

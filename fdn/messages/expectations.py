@@ -188,7 +188,7 @@ def fields_of(annotation: Any) -> list[Field]:
         return []
     try:
         hints = annotations.hints_of(cls)
-    except (NameError, TypeError):  # no receiver can name such a class, and its values are inspected one by one
+    except NameError, TypeError:  # no receiver can name such a class, and its values are inspected one by one
         hints = {}
     bound = dict(zip(getattr(cls, "__parameters__", ()), typing.get_args(annotation), strict=False))
     places = {name: index for index, name in enumerate(cls._fields)} if is_named_tuple else _places_of(cls, hints)

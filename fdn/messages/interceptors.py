@@ -114,7 +114,7 @@ class FunctionRun(msgspec.Struct, frozen=True, dict=True):
             function, args, kwargs = notes["call"]
             try:
                 bound = annotations.signature(function).bind_partial(*args, **kwargs).arguments
-            except (TypeError, ValueError):  # a built-in function, or a decorator with other parameters
+            except TypeError, ValueError:  # a built-in function, or a decorator with other parameters
                 bound = {"args": args, **kwargs}
             notes["bound"] = {key: it for key, it in bound.items() if key not in notes.get("supplied", ())}
         return dict(notes.get("bound", {}))

@@ -175,7 +175,7 @@ def decode_offers(encoded: bytes) -> Offers:
     """Decode an offers record. Return empty offers if it is unreadable, such as one from another version."""
     try:
         return _decoder.decode(encoded)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return _NOTHING
 
 
@@ -184,7 +184,7 @@ def sections(encoded: bytes) -> tuple[bytes, bytes]:
     """Return the encoded services and the encoded interests of a record, to see cheaply which of the two changed."""
     try:
         found = _sections_decoder.decode(encoded)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return b"", b""
     return bytes(found.services) + bytes(found.aside), bytes(found.interests)
 
@@ -193,7 +193,7 @@ def decode_interests(encoded: bytes) -> tuple[Interest, ...]:
     """Decode the second result of `sections`. Return no interests if it is unreadable."""
     try:
         return _interests_decoder.decode(encoded)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return ()
 
 
@@ -204,7 +204,7 @@ def split_offers(encoded: bytes) -> list[bytes]:
     """
     try:
         parts = _services_decoder.decode(encoded)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return []
     return [bytes(part) for part in (*parts.services, *parts.aside)]
 
@@ -213,5 +213,5 @@ def decode_offer(encoded: bytes) -> Offer | None:
     """Decode one result of `split_offers`. Return None if it is unreadable."""
     try:
         return _offer_decoder.decode(encoded)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None

@@ -74,7 +74,7 @@ def encode(value: object) -> Any:
     try:
         body = msgspec.Raw(_encoder.encode(value))
     # `encode_hook` raises `TooLarge` for a large array, and msgspec `BufferError` for a view that is not contiguous.
-    except (TooLarge, BufferError):
+    except TooLarge, BufferError:
         return _encode_parts(value)
     except _UNENCODABLE as error:
         raise _unsendable(value, error) from error

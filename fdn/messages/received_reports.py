@@ -32,7 +32,7 @@ class Reports:
         """Replace all reports by those in the plain values of a notice. Ignore an unreadable notice."""
         try:
             self._reports = {str(receiver): _read(*fields[:4]) for receiver, fields in notice.items()}
-        except (AttributeError, LookupError, OverflowError, TypeError, ValueError):
+        except AttributeError, LookupError, OverflowError, TypeError, ValueError:
             return
         self._heard_at = now
         self._progress_at = {receiver: at for receiver, at in self._progress_at.items() if now < at + _KEPT_S}

@@ -194,7 +194,7 @@ def _zone_restorer(offset_s: float, name: str) -> Restorer:
     fixed = datetime.timezone(offset)
     try:
         zone = zoneinfo.ZoneInfo(name)
-    except (ValueError, OSError, zoneinfo.ZoneInfoNotFoundError):  # it has no name, or this host lacks the zone
+    except ValueError, OSError, zoneinfo.ZoneInfoNotFoundError:  # it has no name, or this host lacks the zone
         return operator.methodcaller("astimezone", fixed)
 
     def restore(value: datetime.datetime) -> datetime.datetime:

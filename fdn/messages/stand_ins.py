@@ -377,7 +377,7 @@ def _check_unconverted_fields(cls: Any, given: dict[str, Any], run: _Load) -> No
 def _is_default(plain: Any, default: Any) -> bool:
     try:
         return encode_inline(plain) == encode_inline(default)
-    except (TypeError, ValueError, OverflowError):  # no sender can write it
+    except TypeError, ValueError, OverflowError:  # no sender can write it
         return are_equal(plain, default)
 
 
@@ -410,7 +410,7 @@ def _needs_help(annotation: Any) -> bool:
     cls = _class_of(bare)
     if any(isinstance(it, msgspec.Meta) or _skips_validation(it) for it in metadata):
         return True
-    if _is_pydantic_record(bare) or typing.is_typeddict(cls):  # before Python 3.12, pydantic refuses typing's class
+    if _is_pydantic_record(bare) or typing.is_typeddict(cls):
         return True
     if is_model(cls):
         return bool(getattr(cls, "model_config", {}).get("table"))  # a table of SQLModel

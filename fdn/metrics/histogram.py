@@ -119,7 +119,7 @@ class _BatchFolder:
                 if not self._batches_left:
                     EXECUTOR.submit(self._import_numpy)
             return self._fold_sorted(samples, into)
-        except (TypeError, ValueError, struct.error, RuntimeError):  # RuntimeError: no thread can be started
+        except TypeError, ValueError, struct.error, RuntimeError:  # RuntimeError: no thread can be started
             return False
 
     def _import_numpy(self) -> None:

@@ -22,7 +22,7 @@ from types import FrameType
 from typing import Any, Final
 
 from fdn.metrics.histogram import HistogramMetric
-from fdn.metrics.thread_frames import current_frames, frame_attribute
+from fdn.metrics.thread_frames import current_frames
 from fdn.values.monotonic_clock import monotonic
 from fdn.values.process_hooks import ProcessHooks
 
@@ -230,7 +230,7 @@ def _is_handler(innermost: FrameType) -> bool:
     """Return whether the stack has a frame of fdn, which means that fdn has called the function."""
     frame: FrameType | None = innermost
     while frame and not frame.f_code.co_filename.startswith(_FDN):
-        frame = frame_attribute(frame, "f_back")
+        frame = frame.f_back
     return frame is not None
 
 
@@ -241,7 +241,7 @@ def _handler_name(innermost: FrameType) -> str:
     while frame and not ((path := frame.f_code.co_filename).startswith(_FDN) and name):
         if not path.startswith(_FDN) and (not path.startswith(_STANDARD_LIBRARY) or "-packages" in path):
             name = f"{frame.f_code.co_qualname} ({os.path.basename(path)})"
-        frame = frame_attribute(frame, "f_back")
+        frame = frame.f_back
     return name.encode(errors="replace").decode()
 
 
@@ -249,7 +249,7 @@ def _location(innermost: FrameType) -> str:
     """Name the innermost frame outside the standard library."""
     frame: FrameType | None = innermost
     while frame and (path := frame.f_code.co_filename).startswith(_STANDARD_LIBRARY) and "-packages" not in path:
-        frame = frame_attribute(frame, "f_back")
+        frame = frame.f_back
     frame = frame or innermost
     location = f"{frame.f_code.co_name} ({os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno})"
     return location.encode(errors="replace").decode()

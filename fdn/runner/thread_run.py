@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterator
 from typing import Any, Final
 
 from fdn.metrics.interpreter_pauses import GIL
-from fdn.metrics.thread_frames import current_frames, frame_attribute
+from fdn.metrics.thread_frames import current_frames
 from fdn.values.monotonic_clock import monotonic
 from fdn.values.text import indented
 from fdn.values.units import format_duration
@@ -136,7 +136,7 @@ class ThreadRun:
         while frame is not None:
             if not str(frame.f_globals.get("__name__")).startswith(("fdn.runner.", "threading")):
                 shown.append(f"{frame.f_code.co_qualname} ({indented(frame.f_code.co_filename)}:{frame.f_lineno})")
-            frame = frame_attribute(frame, "f_back")
+            frame = frame.f_back
         if len(shown) > _FRAMES_MAX:  # the outermost frames are the user's
             shown[_FRAMES_MAX // 2 : -_FRAMES_MAX // 2] = ["..."]
         return " < ".join(shown)

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from types import FrameType
 from typing import Any, Final
 
-from fdn.metrics.thread_frames import coroutine_of, current_frames, frame_attribute, suspended_local
+from fdn.metrics.thread_frames import current_frames, suspended_local
 from fdn.runner.function_executor import FunctionExecutor
 from fdn.runner.on_thread import on_thread
 from fdn.runtime.diagnostics.inspection import await_chain
@@ -35,7 +35,7 @@ def wait_location(runner: "asyncio.Task[Any] | int") -> str:
 
 
 def _frames_of_task(task: "asyncio.Task[Any]") -> Iterable[FrameType]:
-    frames = [frame for frame, _ in await_chain(coroutine_of(task)) if frame is not None]
+    frames = [frame for frame, _ in await_chain(task.get_coro()) if frame is not None]
     for frame in frames:
         if frame.f_code in _AWAIT_THREADS and (call := suspended_local(frame, "call")) is not None:
             return _frames_of_thread(call.thread)
@@ -47,7 +47,7 @@ def _frames_of_thread(thread: int) -> Iterable[FrameType]:
     frame = current_frames().get(thread)
     while frame is not None:
         frames.append(frame)
-        frame = frame_attribute(frame, "f_back")
+        frame = frame.f_back
     return reversed(frames)
 
 

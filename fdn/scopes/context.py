@@ -148,7 +148,7 @@ scope_var: contextvars.ContextVar[Scope | None] = contextvars.ContextVar("fdn_sc
 callees_var: contextvars.ContextVar[set[str] | None] = contextvars.ContextVar("fdn_callees", default=None)
 # The event loop's clock, for threads. Only a loop in virtual time sets it.
 clock_var: contextvars.ContextVar[Callable[[], float]] = contextvars.ContextVar("fdn_clock", default=monotonic)
-# Bound once for hot paths: CPython 3.11 creates a bound method at each call of a method on an imported name.
+# Bound once, for hot paths.
 get_scope: Final = scope_var.get
 set_scope: Final = scope_var.set
 get_callees: Final = callees_var.get

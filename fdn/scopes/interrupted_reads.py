@@ -13,10 +13,10 @@ __all__ = ("InterruptibleAsyncGenerator", "InterruptibleGenerator")
 _T = TypeVar("_T")
 
 
-class InterruptibleGenerator(Generator[_T, None, None]):
+class InterruptibleGenerator(Generator[_T]):
     """Wraps a generator. After an interrupted read, each read raises `Cancelled` until `close`."""
 
-    def __init__(self, items: Generator[_T, None, None]) -> None:
+    def __init__(self, items: Generator[_T]) -> None:
         self._items = items
         self._is_interrupted = False
 
@@ -36,10 +36,10 @@ class InterruptibleGenerator(Generator[_T, None, None]):
         return self._items.throw(*error)
 
 
-class InterruptibleAsyncGenerator(AsyncGenerator[_T, None]):
+class InterruptibleAsyncGenerator(AsyncGenerator[_T]):
     """Wraps an async generator. After a cancelled read, each read raises `Cancelled` until `aclose`."""
 
-    def __init__(self, items: AsyncGenerator[_T, None]) -> None:
+    def __init__(self, items: AsyncGenerator[_T]) -> None:
         self._items = items
         self._is_interrupted = False
 

@@ -12,7 +12,7 @@ __all__ = ("PostedCalls",)
 class PostedCalls:
     """Runs posted calls on one event loop, in their order.
 
-    Awaiting a thread does not ensure that its `call_soon_threadsafe` has run: from Python 3.13 on, a finished thread is
+    Awaiting a thread does not ensure that its `call_soon_threadsafe` has run: a finished thread is
     awaited without a pass of the loop. So code that depends on the posted calls begins with `flush`.
     """
 

@@ -55,7 +55,7 @@ async def contain_exits(work: Awaitable[T]) -> T:
     """
     try:
         return await work
-    except (Exception, asyncio.CancelledError):
+    except Exception, asyncio.CancelledError:
         raise
     except BaseException as error:
         if ends_task(error):
@@ -110,6 +110,6 @@ def _from_handler_task(error: BaseException) -> bool:
     for entry in _traceback_entries(error):
         callback = entry.tb_frame.f_locals.get("self")
         if isinstance(callback, asyncio.Handle):
-            context = getattr(callback, "_context", {})  # public as `get_context` from Python 3.12
+            context = callback.get_context()
             return callees_var in context or context.get(scope_var) is not None
     return False

@@ -15,7 +15,6 @@ import asyncio
 import contextlib
 import contextvars
 import functools
-import gc
 import inspect
 import os
 import sys
@@ -149,10 +148,4 @@ def _async_generators(frame: types.FrameType | None) -> list[object]:
         if frame.f_code.co_flags & inspect.CO_ASYNC_GENERATOR:
             frames.append(frame)
         frame = frame.f_back
-    if hasattr(frames[0], "f_generator"):  # Python 3.14
-        return [it.f_generator for it in frames]
-    loop = asyncio._get_running_loop()
-    # uvloop exposes its set of async generators only to the garbage collector.
-    held = [getattr(loop, "_asyncgens", None), *gc.get_referents(loop)]
-    begun = next((it for it in held if isinstance(it, weakref.WeakSet)), ())
-    return [it for it in begun if getattr(it, "ag_frame", None) in frames]
+    return [it.f_generator for it in frames]

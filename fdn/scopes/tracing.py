@@ -127,7 +127,7 @@ def carry_into_executor(run_in_executor: Callable[..., T], executor: Any, func: 
     Replacing the default executor would not cover the pools that a program passes explicitly.
     """
     if scope_var.get() is not None and _is_local(executor):
-        return run_in_executor(executor, _run_for_future, carry(func), *args)
+        return run_in_executor(executor, carry(func), *args)
     return run_in_executor(executor, func, *args)
 
 
@@ -166,13 +166,6 @@ def _run_in(scope: _CarriedScope, function: Callable[..., T], /, *arguments: Any
         return function(*arguments, **keywords)
     finally:
         scope_var.reset(token)
-
-
-def _run_for_future(function: Callable[..., T], *arguments: Any) -> T:
-    try:
-        return function(*arguments)
-    except StopIteration as error:  # on Python 3.11 the future would never complete
-        raise RuntimeError("function raised StopIteration") from error
 
 
 def _span_of(scope: Scope) -> Span:

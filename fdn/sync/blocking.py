@@ -261,7 +261,7 @@ def _run_locked(lock: Any, run: Run, make: Callable[[], Any]) -> Any:
         return run(make)
 
 
-def _items(run: Run, items: AsyncIterator[Any]) -> Generator[Any, None, None]:
+def _items(run: Run, items: AsyncIterator[Any]) -> Generator[Any]:
     async def read() -> Any:
         return await anext(items, _END)
 

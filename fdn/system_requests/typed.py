@@ -26,7 +26,7 @@ A handle has no retry loop of its own. It uses `Port.send_request`, `Port.watch`
 import functools
 import typing
 from collections.abc import Callable, Collection
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, Self
+from typing import Any, ClassVar, Generic, Self, TypeVar
 
 import msgspec
 
@@ -37,15 +37,7 @@ from fdn.values.type_notes import may_have_notes, without_notes
 
 __all__ = ("A", "Port", "Request", "RetrySafety", "packed_without_notes", "plain", "request", "request_without_notes")
 
-if TYPE_CHECKING:
-    from typing_extensions import TypeVar
-
-    A = TypeVar("A", covariant=True, default=Any)
-else:
-    from typing import TypeVar
-
-    A = TypeVar("A", covariant=True)
-
+A = TypeVar("A", covariant=True, default=Any)
 _Kind = TypeVar("_Kind", bound="type[Request[Any]]")
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode

@@ -8,7 +8,7 @@ __all__ = ("WatchIterator",)
 _T = TypeVar("_T")
 
 
-class WatchIterator(AsyncGenerator[_T, None]):
+class WatchIterator(AsyncGenerator[_T]):
     """An async generator that goes on after a timeout of `asyncio.wait_for`, which ends a native generator.
 
     Args:
@@ -16,7 +16,7 @@ class WatchIterator(AsyncGenerator[_T, None]):
         is_closed: Whether the client is closed. A new generator would reopen it, so the watch ends instead.
     """
 
-    def __init__(self, make: Callable[[], AsyncGenerator[_T, None]], is_closed: Callable[[], bool] = bool) -> None:
+    def __init__(self, make: Callable[[], AsyncGenerator[_T]], is_closed: Callable[[], bool] = bool) -> None:
         self._make = make
         self._is_closed = is_closed
         self._items = make()

@@ -497,6 +497,6 @@ def _name_in_hello(frames: list[bytes]) -> str:
         if envelope.kind != Kind.HELLO or envelope.body is None:
             return ""
         hello = msgspec.msgpack.decode(envelope.body, type=Hello)
-    except (RemoteProtocolError, msgspec.MsgspecError, ValueError, TypeError, RecursionError, IndexError):
+    except RemoteProtocolError, msgspec.MsgspecError, ValueError, TypeError, RecursionError, IndexError:
         return ""  # not one of the nodes, so no fault applies
     return hello.identity.name if hello.role == Role.NODE else ""

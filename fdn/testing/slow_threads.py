@@ -51,14 +51,9 @@ class ThreadWait:
         task: Any = self._task
         if self._scope is not None:
             yield self._scope.deadline_at
-        # In Python 3.11, `wait_for` uses no `Timeout`. Its timer and its inner task complete the same future.
-        waiters = [task._fut_waiter, *(it for call, _ in task._callbacks or () for it in getattr(call, "args", ()))]
         for timer in timers:
             owner = getattr(timer._callback, "__self__", None)
-            if isinstance(owner, asyncio.Timeout):
-                if owner._task is task:  # type: ignore[attr-defined]
-                    yield timer.when()
-            elif timer._callback is asyncio.tasks._release_waiter and timer._args[0] in waiters:  # type: ignore[attr-defined]
+            if isinstance(owner, asyncio.Timeout) and owner._task is task:  # type: ignore[attr-defined]
                 yield timer.when()
 
 

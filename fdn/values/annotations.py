@@ -1,13 +1,13 @@
-"""Reads the annotations of user code in the same way on every supported Python version.
+"""Reads the annotations of user code.
 
 `type` aliases are resolved. A name that is not defined yet can be left for a later check.
 """
 
+import annotationlib
 import contextlib
 import functools
 import inspect
 import operator
-import sys
 import types
 import typing
 from collections.abc import Callable, Iterator, Mapping
@@ -42,12 +42,8 @@ def hints_of(target: Any, *, include_extras: bool = True, needs_return: bool = F
 
 
 def own_annotations(cls: type) -> dict[str, Any]:
-    """Return the annotations in a class's body. From Python 3.14, they may use names that are not defined yet."""
-    if sys.version_info >= (3, 14):
-        import annotationlib
-
-        return annotationlib.get_annotations(cls, format=annotationlib.Format.FORWARDREF)
-    return inspect.get_annotations(cls)
+    """Return the annotations in a class's body. They may use names that are not defined yet."""
+    return annotationlib.get_annotations(cls, format=annotationlib.Format.FORWARDREF)
 
 
 def _hints_of(target: Any, names: dict[str, Any] | None, include_extras: bool, needs_return: bool) -> dict[str, Any]:
@@ -69,15 +65,14 @@ def _hints_of(target: Any, names: dict[str, Any] | None, include_extras: bool, n
 
 
 def is_function(target: object) -> bool:
-    """Return whether a callable has annotations of its own. From Python 3.14 on, a partial counts as a routine."""
+    """Return whether a callable has annotations of its own. A partial counts as a routine, and has none."""
     return inspect.isroutine(target) and not isinstance(target, functools.partial)
 
 
 def annotate(target: Any, hints: dict[str, Any]) -> None:
-    """Give a callable annotations that `functools.wraps` passes on. From Python 3.14 on, it copies `__annotate__`."""
+    """Give a callable annotations that `functools.wraps` passes on, by copying `__annotate__`."""
     target.__annotations__ = hints
-    if sys.version_info >= (3, 14):
-        target.__annotate__ = functools.partial(_fixed_annotations, hints)
+    target.__annotate__ = functools.partial(_fixed_annotations, hints)
 
 
 def _fixed_annotations(hints: dict[str, Any], format: int) -> dict[str, Any]:
@@ -85,12 +80,8 @@ def _fixed_annotations(hints: dict[str, Any], format: int) -> dict[str, Any]:
 
 
 def signature(function: Callable[..., Any]) -> inspect.Signature:
-    """Return `inspect.signature`, which from Python 3.14 on would raise for an annotation with an undefined name."""
-    if sys.version_info >= (3, 14):
-        import annotationlib
-
-        return inspect.signature(function, annotation_format=annotationlib.Format.FORWARDREF)
-    return inspect.signature(function)
+    """Return `inspect.signature`, also if an annotation has an undefined name."""
+    return inspect.signature(function, annotation_format=annotationlib.Format.FORWARDREF)
 
 
 @contextlib.contextmanager
@@ -98,7 +89,7 @@ def unless_undefined() -> Iterator[None]:
     """Skip the rest of a decorator's check if an annotation has an undefined name. The node's start checks again."""
     try:
         yield
-    except (NameError, AttributeError):  # AttributeError: a name in a module that is still being imported
+    except NameError, AttributeError:  # AttributeError: a name in a module that is still being imported
         pass
     except ConfigError as error:
         if not isinstance(error.__cause__, NameError):

@@ -26,6 +26,6 @@ def import_deferred(target: Any, name: str) -> Any:
                 names = {"__name__": module.__name__, "__package__": module.__package__}
                 exec(ast.unparse(statement), names)  # noqa: S102
                 return names[name]
-    except (OSError, TypeError, SyntaxError, ImportError):  # the source is gone, or only type checkers have the package
+    except OSError, TypeError, SyntaxError, ImportError:  # the source is gone, or only type checkers have the package
         pass
     return None

@@ -32,7 +32,7 @@ def read_seconds(value: Any) -> float:
         if hasattr(value, "dtype") and getattr(value.dtype, "kind", "") == "m":  # `float` ignores a timedelta64's unit
             value = value / value.dtype.type(1, "s")
         seconds = float(value.total_seconds() if hasattr(value, "total_seconds") else value)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         seconds = math.nan
     if math.isnan(seconds):
         raise ValueError('expected seconds as a number, or a duration such as "250ms", "5s" or "1m30s"')

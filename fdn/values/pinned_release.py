@@ -57,7 +57,7 @@ class _Copy:
         try:
             if self.is_open():
                 os.close(self.descriptor)
-        except (AttributeError, TypeError):  # the exiting interpreter has cleared the module `os`
+        except AttributeError, TypeError:  # the exiting interpreter has cleared the module `os`
             return
 
 

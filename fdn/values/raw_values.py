@@ -46,7 +46,7 @@ def bytes_of(value: Any, hint: str = "expected bytes, or a string") -> bytes:
             return bytes(value)
     except UnicodeEncodeError as error:
         raise BadRequest(f"{value!r:.80} cannot be encoded", hint="use UTF-8 text, or pass bytes") from error
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         pass  # the value is not a buffer
     raise BadRequest(f"a value of type {type(value).__name__}", hint=hint)
 

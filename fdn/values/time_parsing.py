@@ -73,7 +73,7 @@ def read_moment(name: str, value: Any, now: float) -> float | str:
         moment = _read(value, now, is_end)
     except AmbiguousValue as error:
         raise BadRequest(f"{name}={value!r}: {error}") from None
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         raise BadRequest(f"{name}={value!r}", hint=_HINT) from None
     if isinstance(moment, str):
         return moment
@@ -100,7 +100,7 @@ def read_start(name: str, value: Any, now: float) -> float:
             start = moment
     except AmbiguousValue as error:
         raise BadRequest(f"{name}={value!r}: {error}", hint=_START_HINT) from None
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         raise BadRequest(f"{name}={value!r} is not a point in time", hint=_START_HINT) from None
     if not 0 < start < min(_START_MAX, now + 100 * _YEAR_S):
         raise BadRequest(f"{name}={value!r} lies before 1970, or more than a century ahead", hint=_START_HINT)

@@ -132,7 +132,7 @@ def without_notes(packed: Any) -> bytes:
     try:
         view = memoryview(data)
         return b"".join([view[start:end] for start, end in plain_spans(view)])
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return data
 
 

@@ -114,7 +114,7 @@ def copy_marks(packed: Any, value: Any) -> None:
 
     try:
         mark_keys(value)
-    except (ValueError, RecursionError, msgpack.UnpackException):
+    except ValueError, RecursionError, msgpack.UnpackException:
         return  # the data is not an encoded model
     # reuse the reader only if it has consumed all its input, and that input was small
     if reader.tell() - start == len(data) <= _BUFFER_BYTES:

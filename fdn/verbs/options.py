@@ -1,7 +1,7 @@
 """The options that `call`, `cast` and `publish` share: timeout, result type, key, priority and `when_full`."""
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal, TypeVar
 
 from fdn.errors import BadRequest
 from fdn.runtime.data.send_options import Key, SendOptions
@@ -9,14 +9,7 @@ from fdn.scopes.context import headers
 from fdn.values.durations import NO_LIMIT_S, Duration, to_seconds
 
 # The type that `returns=` or `payload=` names. It defaults to `Any`, so one signature needs no overloads.
-if TYPE_CHECKING:
-    from typing_extensions import TypeVar  # type checkers always know this package; it is not needed at run time
-
-    T = TypeVar("T", default=Any)
-else:
-    from typing import TypeVar
-
-    T = TypeVar("T")
+T = TypeVar("T", default=Any)
 
 __all__ = ("T", "WhenFull", "check_timeout", "send_options", "with_headers")
 

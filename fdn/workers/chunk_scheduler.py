@@ -378,7 +378,7 @@ def _return_type(function: Callable[..., Any] | None) -> Any:
     try:
         kind = annotations.hints_of(function).get("return", Any)
         decoder_for(kind)
-    except (TypeError, NameError, BadRequest):
+    except TypeError, NameError, BadRequest:
         return Any
     return kind
 
@@ -421,7 +421,7 @@ def _passed_parameters(function: Callable[..., Any] | None) -> inspect.Signature
         return None
     try:
         hints, signature = annotations.hints_of(function), annotations.signature(function)
-    except (TypeError, NameError):
+    except TypeError, NameError:
         return None
     injected = (Context, TaskContext, *node_classes())
     passed = [it.replace(annotation=hints.get(key, Any)) for key, it in signature.parameters.items()]

@@ -88,7 +88,7 @@ class MapRun:
         # `_changed` wakes `_step`, and `_has_capacity` wakes `_pump`
         self._changed, self._has_capacity = asyncio.Event(), asyncio.Event()
 
-    async def results(self) -> AsyncGenerator[Any, None]:
+    async def results(self) -> AsyncGenerator[Any]:
         """Yield the results on the node's loop."""
         try:
             items: list[Any] = []
@@ -99,9 +99,7 @@ class MapRun:
         finally:
             await self._close()
 
-    def blocking_results(
-        self, run: Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]
-    ) -> Generator[Any, None, None]:
+    def blocking_results(self, run: Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]) -> Generator[Any]:
         """Yield the results on the caller's thread, which also reads the items.
 
         Args:

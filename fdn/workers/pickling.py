@@ -211,7 +211,7 @@ def _error_state(error: BaseException) -> tuple[tuple[Any, ...], dict[str, Any]]
     native = next(base for base in kind.__mro__ if base.__module__ == "builtins" and "__reduce__" in vars(base))
     _, arguments, *state = vars(native)["__reduce__"](error)
     attributes = dict(state[0] or {}) if state else {}
-    attributes.pop("args", None)  # `AttributeError` repeats them since Python 3.12
+    attributes.pop("args", None)  # `AttributeError` repeats them
     for name in ("errno", "strerror", "filename") if isinstance(error, OSError) else ():
         if (value := vars(OSError)[name].__get__(error)) is not None:
             attributes[name] = value

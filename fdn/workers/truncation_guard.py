@@ -72,7 +72,7 @@ class TruncationGuard:
         is_plain = not isinstance(file, int) and not keywords.get("opener") and len(arguments) < 6
         if not (self._is_active and "w" in mode and is_plain):
             return self._original(file, mode, *arguments, **keywords)
-        opened = self._original(file, mode, *arguments, **keywords | {"opener": _open_without_truncating})
+        opened = self._original(file, mode, *arguments, **{**keywords, "opener": _open_without_truncating})
         if stat.S_ISREG(os.fstat(opened.fileno()).st_mode):
             path = os.path.abspath(os.fsdecode(file))
             self._opened.append(_OpenedFile(weakref.ref(opened), path, os.dup(opened.fileno()), self._head(path)))

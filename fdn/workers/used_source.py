@@ -58,7 +58,7 @@ def _statements_of(namespace: dict[str, object]) -> tuple[_Statement, ...]:
 def _parsed(source: ModuleSource, package: str) -> tuple[_Statement, ...]:
     try:
         return tuple(_statement(it, package) for top in ast.parse(source.text).body for it in _parts(top))
-    except (SyntaxError, ValueError, RecursionError):  # the file has changed since its import, or is too deep
+    except SyntaxError, ValueError, RecursionError:  # the file has changed since its import, or is too deep
         return ()
 
 

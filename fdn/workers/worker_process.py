@@ -258,7 +258,7 @@ class WorkerProcess:
                     self._note_change((owner, target), method, *arguments)
                 elif method not in ("inc", "observe"):  # `remove` or a callback may have removed a series
                     targets.clear()
-            except (Exception, SystemExit):
+            except Exception, SystemExit:
                 _log.exception("a worker of %s called %s%.80r, which failed", self._name, method, arguments)
 
     def _note_change(self, gauge: tuple[int, GaugeMetric], method: str, amount: float = 1.0) -> None:

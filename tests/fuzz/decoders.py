@@ -65,7 +65,7 @@ def _intake(frame: bytes) -> None:
 def _error(octets: bytes) -> None:
     try:
         body = msgspec.msgpack.decode(octets)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return
     str(from_wire(body))
 

@@ -264,7 +264,7 @@ def test_the_peer_programs_do_not_depend_on_fdn() -> None:
 def installed(name: str) -> bool:
     try:
         held = json.loads((ROOT / ".venv" / "peers" / "requirements").read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     programs = environment.DEBIAN.get(name, ((), ""))[0]
     return {*environment.REQUIREMENTS[name]} <= {*held} and all(map(shutil.which, programs))

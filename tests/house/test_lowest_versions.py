@@ -27,12 +27,12 @@ def lowest_versions() -> list[str]:
 
 
 def test_each_dependency_has_a_lower_bound():
-    assert "cronsim==2.7" in lowest_versions()
+    assert "cronsim==2.9" in lowest_versions()
 
 
 @pytest.mark.long
 @pytest.mark.timeout(3600)
-@pytest.mark.skipif(sys.version_info >= (3, 12), reason="the lowest versions have wheels for the lowest Python")
+@pytest.mark.skipif(sys.version_info >= (3, 15), reason="the lowest versions have wheels for the lowest Python")
 def test_the_quick_tests_pass_with_the_lowest_versions():
     pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-compile", "--upgrade", "--only-binary=:all:"]
     subprocess.run([*pip, "--target", FOLDER, *lowest_versions()], check=True)

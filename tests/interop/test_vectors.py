@@ -1,7 +1,6 @@
 """The golden bytes, read and written by our codec and by the independent `msgpack` package."""
 
 import json
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -95,8 +94,7 @@ def test_msgpack_writes_it(vector: dict[str, Any]):
 def test_our_codec_refuses_it(vector: dict[str, Any]):
     expected = {"malformed": MalformedBatch, "version": UnknownWireVersion}[vector["error"]]
     frame = bytes.fromhex(vector["hex"])
-    if sys.version_info >= (3, 12):  # the interpreter bounds the nesting by the room on its stack
-        frame = frame.replace(b"\x91" * 1000, b"\x91" * 500_000)
+    frame = frame.replace(b"\x91" * 1000, b"\x91" * 500_000)
     with pytest.raises(expected):
         decode_batch(frame)
 

@@ -82,7 +82,7 @@ def bound_variables(kind: type) -> dict[str, str]:
 
 
 def _formatted(text: str) -> str:
-    for command in (("check", "--select", "F401,I,UP,RUF022", "--fix"), ("format",)):
+    for command in (("check", "--select", "F401,I,UP,RUF022", "--ignore", "UP040,UP046,UP047", "--fix"), ("format",)):
         ruff = [sys.executable, "-m", "ruff", *command, "--quiet", "--stdin-filename", PATH, "-"]
         text = subprocess.run(ruff, input=text, stdout=subprocess.PIPE, text=True, check=True, timeout=60).stdout
     return text

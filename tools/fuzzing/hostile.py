@@ -334,7 +334,7 @@ class Inputs:
         envelopes = []
         for _ in range(count):
             kind = rng.choice((*_SPOKEN, *_SPOKEN, *_SPOKEN, *Kind, rng.randrange(300)))
-            bodies = {Kind.HELLO: Hello, Kind.WELCOME: Welcome, Kind.REFUSED: Refused, Kind.BYE: Bye}
+            bodies: dict[int, type] = {Kind.HELLO: Hello, Kind.WELCOME: Welcome, Kind.REFUSED: Refused, Kind.BYE: Bye}
             body = grammar.of(bodies[kind]) if kind in bodies else grammar.any()
             if kind in (Kind.CREDIT, Kind.ACK, Kind.CHUNK) and rng.random() < 0.8:
                 body = [grammar._integer() for _ in range(rng.randrange(2, 5))]

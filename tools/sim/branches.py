@@ -54,7 +54,7 @@ def _begin(play: Callable[[], Any]) -> _Branch:
     receiver, sender = _FORK.Pipe(duplex=False)
     process = _FORK.Process(target=lambda: sender.send(play()))
     with warnings.catch_warnings():
-        # Python 3.12 warns that a fork inherits the locks of other threads. A branch takes none of them.
+        # Python warns that a fork inherits the locks of other threads. A branch takes none of them.
         warnings.simplefilter("ignore", DeprecationWarning)
         process.start()
     sender.close()

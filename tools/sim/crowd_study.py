@@ -338,7 +338,7 @@ def _measure(request: StudyRequest) -> Mapping[str, Any]:
 
 def _table(result: Mapping[str, Any]) -> list[str]:
     guarded, unguarded = result["guarded"], result["unguarded"]
-    rows = [(f"on {result['cores']} simulated cores", "guarded", "unguarded")]
+    rows: list[tuple[str, ...]] = [(f"on {result['cores']} simulated cores", "guarded", "unguarded")]
     rows += [(key, *("never" if it[key] is None else str(it[key]) for it in (guarded, unguarded))) for key in guarded]
     return [f"{name:<24}{one:>12}{other:>12}" for name, one, other in rows]
 

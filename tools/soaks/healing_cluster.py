@@ -178,7 +178,7 @@ class SupervisedCluster:
         """Send a system request through the observer. After a failure, the next request connects anew."""
         try:
             return await (await self.observer()).call(request, payload, channel="coordination")
-        except (fdn.Unreachable, fdn.DeadlineExceeded):
+        except fdn.Unreachable, fdn.DeadlineExceeded:
             await self.drop_observers()
             raise
 

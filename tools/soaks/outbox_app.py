@@ -125,7 +125,7 @@ def _serve(place_order: Callable[[str, bool], None]) -> None:
             if is_rolled_back:
                 with _engine.begin() as session:
                     session.execute(sql.text("INSERT INTO rollbacks VALUES (:order)"), {"order": order})
-        except (django.db.Error, sql.exc.DBAPIError):
+        except django.db.Error, sql.exc.DBAPIError:
             with contextlib.suppress(django.db.Error):
                 connection.close()
             time.sleep(0.1)

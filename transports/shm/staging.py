@@ -308,7 +308,7 @@ class StagingReader:
     def _free_pages(self, first: int, end: int) -> None:
         try:
             self._memory.madvise(mmap.MADV_REMOVE, first * _BLOCK_BYTES, (end - first) * _BLOCK_BYTES)
-        except (OSError, AttributeError, TypeError):  # the pages are locked, or the interpreter has cleared its globals
+        except OSError, AttributeError, TypeError:  # the pages are locked, or the interpreter has cleared its globals
             return
 
 

@@ -121,7 +121,7 @@ def _send_part(socket: "zmq.Socket[bytes]", part: Buffer, flags: int) -> None:
         return
     try:
         socket.send(give_to_socket(part), flags, copy=False)
-    except RuntimeError:  # pyzmq's collector needs a thread, and Python 3.12 starts none during the exit
+    except RuntimeError:  # pyzmq's collector needs a thread, and Python starts none during the exit
         socket.send(part, flags)
 
 

@@ -50,7 +50,7 @@ def backoff_s(descriptor: int) -> float:
     try:
         with borrowed_socket(descriptor) as connection:
             retransmits, probes, doublings, rto_us, _ = _info(connection)
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return 0.0
     if retransmits:
         return rto_us / 1e6

@@ -39,7 +39,7 @@ def tcp_path(descriptor: int) -> TcpPath | None:
         with borrowed_socket(descriptor) as connection:
             info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _FIELDS.size)
         smoothed_us, acknowledged, least_us = _FIELDS.unpack(info)
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return None
     if least_us == _UNMEASURED_US or not acknowledged:
         return None

@@ -211,7 +211,7 @@ class ZmqTransport:
         thread = threading.Thread(target=self._terminate, args=(terminated,), name="zmq-term", daemon=True)
         try:
             thread.start()
-        except RuntimeError:  # Python 3.12 starts no thread during the exit, when the loop has no other work
+        except RuntimeError:  # Python starts no thread during the exit, when the loop has no other work
             self._context.term()
             return
         timeout_s = max(0.0, self._linger_until - self._loop.time()) + _TERM_SLACK_S

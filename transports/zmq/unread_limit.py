@@ -283,7 +283,7 @@ def _read_tcp_info(connection: socket.socket, field: struct.Struct) -> int | Non
         return None
     try:
         number: int = field.unpack(connection.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, field.size))[0]
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return None
     return number
 

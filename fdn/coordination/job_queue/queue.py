@@ -95,7 +95,7 @@ class Queue(Claimable):
         take = functools.partial(self._wait_for_batch, size, valid_batch(size, within))
         return WatchIterator(lambda: self._iterate(take), self._claim_service.port.is_closed)
 
-    async def _iterate(self, take: Callable[[int], Awaitable[_Taken | None]]) -> AsyncGenerator[_Taken, None]:
+    async def _iterate(self, take: Callable[[int], Awaitable[_Taken | None]]) -> AsyncGenerator[_Taken]:
         service = self._claim_service
         closes = service.closes()
         while service.closes() == closes and (taken := await take(closes)) is not None:

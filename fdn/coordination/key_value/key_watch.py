@@ -127,7 +127,7 @@ class _Position:
         else:
             await self._join_start()
 
-    async def changes(self) -> AsyncGenerator[Any, None]:
+    async def changes(self) -> AsyncGenerator[Any]:
         """Yield the changes from this position on."""
         valid_text("the key", self._key)
         if self._is_implicit:

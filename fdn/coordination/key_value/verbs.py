@@ -415,7 +415,7 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
             result._report_truth_test(functools.partial(_warn_of_truth_test, weakref.ref(self._port)))
         return cast("Result", result)
 
-    def watch(self, key: str = "", *, prefix: bool = True, since: int = 0) -> AsyncGenerator[Change, None]:
+    def watch(self, key: str = "", *, prefix: bool = True, since: int = 0) -> AsyncGenerator[Change]:
         """Iterate over the changes of a key or prefix.
 
         All watchers see the changes in one order, without gaps or duplicates. The watch survives node failures,

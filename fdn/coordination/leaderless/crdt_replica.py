@@ -187,7 +187,7 @@ class CrdtReplica:
             if kind is CrdtKind.COUNTER:
                 # Only a check: it raises `ValueError` unless the value is a number.
                 int(stored.value)
-        except (msgspec.MsgspecError, ValueError):
+        except msgspec.MsgspecError, ValueError:
             return  # an entry of a later release: it is replicated, but not interpreted
         self._clock.observe(entry.version[0])
         writers = self._objects.setdefault((kind, name), {}).setdefault(key, {})

@@ -53,7 +53,7 @@ class Barrier(Claimable):
         arrival = _Arrival(self._claim_service, self._spec)
         try:
             hold = await arrival.acquire(self._ttl, limit_s)
-        except (Conflict, DeadlineExceeded):
+        except Conflict, DeadlineExceeded:
             if token := await arrival.settle():
                 return token
             raise

@@ -171,7 +171,7 @@ class ClaimRequests:
         """
         if not request.session:
             raise BadRequest("a claim without session", hint="open one with fdn.session.open, and renew it")
-        fields = _fields(request, ClaimSpec._fields) | {"value": bytes_of(request.value)}
+        fields = {**_fields(request, ClaimSpec._fields), "value": bytes_of(request.value)}
         operation = AddClaim(**fields, asked_ms=wall_ms(), session=request.session)
         if request.kind not in (ClaimKind.QUEUE, ClaimKind.BARRIER):
             return _claim_map(await self._execute(operation, request))

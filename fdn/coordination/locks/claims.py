@@ -110,7 +110,7 @@ class Hold(Handle):
         """
         reported: LeaseState | None = None
 
-        async def changes() -> AsyncGenerator[LeaseState, None]:
+        async def changes() -> AsyncGenerator[LeaseState]:
             nonlocal reported
             with self._ticket.watched() as sleep:
                 while reported is not LeaseState.EXPIRED:

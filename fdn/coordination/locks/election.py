@@ -58,7 +58,7 @@ class Election(Claimable):
         """Yield the current leader or None, and each change. A short leadership may be skipped."""
         reported: Leader | object | None = self
 
-        async def leaders() -> AsyncGenerator[Leader | None, None]:
+        async def leaders() -> AsyncGenerator[Leader | None]:
             nonlocal reported
             async for queue in self._claim_service.watch(self._spec):
                 leader = _leader_of(queue)

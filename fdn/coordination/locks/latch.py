@@ -82,7 +82,7 @@ class Latch(Handle):
         otherwise = [Get(receipt), Get(self._key), Get(self._count_key)]
         try:
             result = await self._kv.txn(when, then, otherwise, timeout=timeout)
-        except (Denied, BadRequest):  # a rule may allow only the latch's own key, and a key's length is limited
+        except Denied, BadRequest:  # a rule may allow only the latch's own key, and a key's length is limited
             return await self._count_without_receipt(timeout), 0
         receipts, entries, counts = result.rows
         if result.succeeded or (entries and (receipts or is_retry)):
@@ -143,7 +143,7 @@ class Latch(Handle):
         """Restore the initial count."""
         try:
             await self._kv.txn(then=[Delete(self._key), Delete(self._count_key), Delete(self._receipts, prefix=True)])
-        except (Denied, BadRequest):  # such a latch has no receipts
+        except Denied, BadRequest:  # such a latch has no receipts
             await self._kv.delete(self._key)
 
 

@@ -173,7 +173,7 @@ class _NodeTicket(ClaimTicket):
         await self.wait_withdrawn(ends_at)
         # A retry (`AddClaim.again`) recognises its claim by this time, so each claim needs a different one.
         self._service.requested_ms = max(self._service.requested_ms + 1, wall_ms())
-        fields = self.spec._asdict() | {"kind": self._queue_key[0]}
+        fields = {**self.spec._asdict(), "kind": self._queue_key[0]}
         operation = AddClaim(**fields, asked_ms=self._service.requested_ms, session=self.lease.session)
         while True:
             added = self._execute(operation)

@@ -87,7 +87,7 @@ async def give_up_vote(
                 except NotFound:  # an earlier attempt, or the leader, has removed the node
                     if change.get("remove") == me:
                         return True
-                except (BadRequest, Denied):
+                except BadRequest, Denied:
                     raise
                 except Error as error:  # an election or another change is in progress
                     problem = error.message

@@ -78,5 +78,5 @@ def _read(file: Path) -> LogIncident:
     try:
         with file.open("rb") as lines:
             return msgspec.json.decode(lines.readline(), type=LogIncident)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return LogIncident("diverged", "the record of the incident is damaged")

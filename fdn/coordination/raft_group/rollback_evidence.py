@@ -52,7 +52,7 @@ def read_facts(file: Path) -> LogReplicaFacts:
     """Return the stored facts. A missing or damaged file yields none: the other replicas know the same facts."""
     try:
         return msgspec.json.decode(verified(file.read_bytes()), type=LogReplicaFacts)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return LogReplicaFacts(None, {})
 
 

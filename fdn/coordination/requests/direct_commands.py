@@ -107,7 +107,7 @@ class DirectCommands:
         for sequence, (future, operation, timeout_s) in enumerate(commands, first):
             try:
                 body = encode_command(SessionCommand(session.handle, sequence, acknowledged, operation))
-            except (TypeError, ValueError, OverflowError):
+            except TypeError, ValueError, OverflowError:
                 break  # the control plane reports the error
             size += len(body)
             if size > _BYTES_MAX or timeout_s < _TIMEOUT_S_MIN:
@@ -148,7 +148,7 @@ class DirectCommands:
         for envelope in batch.envelopes:
             try:
                 message = decode(envelope.body)
-            except (ValueError, RecursionError):
+            except ValueError, RecursionError:
                 self._fall_back()
                 return
             if isinstance(message, ConsensusReplyBatch):

@@ -31,7 +31,7 @@ def denial_of(request: ConsensusRequest, check_permission: Callable[[str, str], 
     """
     try:
         actions = list(_actions(request))
-    except (msgspec.MsgspecError, ValueError, RemoteProtocolError):
+    except msgspec.MsgspecError, ValueError, RemoteProtocolError:
         return None
     return next((denied for action, subject in actions if (denied := check_permission(action, subject))), None)
 

@@ -693,7 +693,7 @@ class AckedDelivery:
                 nodes: Sequence[str] = self._directory.route(group).nodes
             else:
                 nodes = next((each.nodes for each in self._events.publisher.route(to).groups if each.name == group), ())
-        except (BadRequest, NotFound, Unreachable):
+        except BadRequest, NotFound, Unreachable:
             return ()
         # This node counts until it stops, and another node while it is alive or suspect.
         return [node for node in nodes if (not self._stopping if node == self._node else node in self._living)]

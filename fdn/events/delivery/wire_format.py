@@ -169,7 +169,7 @@ def read_ack(stream: int, body: Any) -> DeliveryAck | None:
     """Decode the body of an ACK, or return None if it is malformed."""
     try:
         upto, ranges, refused = _ack_decoder.decode(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     if len(ranges) > ACK_RANGES_MAX or len(refused) > ACK_RANGES_MAX or any(last < first for first, last in ranges):
         return None
@@ -193,7 +193,7 @@ def read_handled(body: Any) -> tuple[list[int], list[int]] | None:
     """Return the handled and the returned numbers of a report, or None if the body is malformed."""
     try:
         return _handled_decoder.decode(body)
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         return None
 
 
@@ -201,7 +201,7 @@ def read_query(body: Any) -> list[int] | None:
     """Return the numbers of a query, or None if the body is malformed."""
     try:
         return _query_decoder.decode(body)
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         return None
 
 

@@ -73,7 +73,7 @@ class FieldTest(NamedTuple):
             found = wire_form(found)
             is_text = isinstance(found, str) and compare in (operator.eq, operator.ne)
             return bool(compare(found, self.written if is_text else self.value))
-        except (TypeError, ValueError, ArithmeticError):
+        except TypeError, ValueError, ArithmeticError:
             return False
 
     def _number_of(self, found: object) -> float | decimal.Decimal | None:

@@ -125,7 +125,7 @@ class TypeDescriber:
             return self.adopt(
                 writer.schema(describe(annotation)), writer.describer.definitions, writer.describer.classes
             )
-        except (TypeError, NameError):
+        except TypeError, NameError:
             return {}
 
     def _by_parts(self, annotation: Any) -> Schema:
@@ -276,7 +276,7 @@ def _is_decodable(annotation: Any) -> bool:
     """Return whether msgspec describes a whole type. A result may be more: an `Iterable`, or a union of dataclasses."""
     try:
         classes = [it.cls for it in types_in(describe(annotation)) if isinstance(it, kinds.CustomType)]
-    except (TypeError, NameError):
+    except TypeError, NameError:
         return False
     # pydantic would describe a dataclass by its aliases, but outside a model it is written with its own names.
     return not any(_is_container(it) or _names_pydantic_dataclass(getattr(it, "original", None)) for it in classes)

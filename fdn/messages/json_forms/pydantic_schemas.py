@@ -37,7 +37,7 @@ def schema_of(annotation: Any, *, is_result: bool) -> tuple[Schema, dict[str, Sc
             schema_generator=_Generator,
             mode=mode,
         )
-    except (TypeError, pydantic.PydanticUserError):
+    except TypeError, pydantic.PydanticUserError:
         return {}, {}
     except Exception as error:  # a model's own hook may raise; the other signatures must survive
         _log.warning("pydantic cannot describe %r, so its schema allows any value: %r", annotation, error)
@@ -56,7 +56,7 @@ def constraints_of(kind: Constrained, schema: Schema) -> Schema:
     annotation: Any = Annotated[(python_type, *kind.constraints, None)]
     try:
         own = adapter_of(annotation).json_schema()
-    except (TypeError, RuntimeError):
+    except TypeError, RuntimeError:
         return schema
     return schema | {key: own[key] for key in _CONSTRAINTS if key in own}
 

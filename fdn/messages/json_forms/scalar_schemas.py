@@ -55,7 +55,7 @@ def enum_of(cls: type[enum.Enum]) -> Schema:
     if not issubclass(cls, enum.Flag):
         return choice(it.value for it in cls)
     mask = functools.reduce(operator.or_, (it.value for it in cls.__members__.values()), 0)
-    is_strict = getattr(cls, "_boundary_", None) is enum.STRICT  # not the default of the first releases of Python 3.11
+    is_strict = getattr(cls, "_boundary_", None) is enum.STRICT
     if issubclass(cls, enum.IntFlag) or not is_strict or mask.bit_length() > _FLAG_BITS_MAX:
         return dict(INTEGER)
     return choice(it for it in range(mask + 1) if it & mask == it)

@@ -15,7 +15,7 @@ from typing import Any
 
 from fdn.metrics.histogram import HistogramMetric
 from fdn.metrics.interpreter_pauses import GC
-from fdn.metrics.thread_frames import current_frames, frame_attribute
+from fdn.metrics.thread_frames import current_frames
 from fdn.runtime.diagnostics.facts import Fact
 from fdn.runtime.membership.view import View
 from fdn.values.monotonic_clock import monotonic
@@ -117,7 +117,7 @@ class LoopSide:
         while frame is not None and len(places) < _FRAMES_SHOWN_MAX:
             code = frame.f_code
             places.append(f"{code.co_name} ({os.path.basename(code.co_filename)}:{frame.f_lineno})")
-            frame = frame_attribute(frame, "f_back")
+            frame = frame.f_back
         return ", called from ".join(places)
 
     def blocking_work(self) -> tuple[str, bool]:
@@ -130,7 +130,7 @@ class LoopSide:
         while frame is not None and not (file := frame.f_code.co_filename).startswith(_ASYNCIO):
             if not file.startswith(_FDN):
                 function = f"{frame.f_code.co_qualname} ({os.path.basename(file)})"
-            frame = frame_attribute(frame, "f_back")
+            frame = frame.f_back
         task = asyncio.current_task(self._loop)
         kind, _, name = (task.get_name() if task else "").removeprefix("fdn-").partition("-")
         if not function or kind not in _WORK_KINDS:
@@ -151,9 +151,7 @@ class LoopSide:
         # A thread that has used no processor time has not moved, so the previous verdict stands.
         if self._cpu_ns != before_ns:
             frame = current_frames().get(self._thread_id) if self._cpu_ns - before_ns < quiet_ns else None
-            caller = (
-                frame_attribute(frame, "f_back") if frame is not None and frame.f_code.co_name == "select" else None
-            )
+            caller = frame.f_back if frame is not None and frame.f_code.co_name == "select" else None
             # `_run_once` is asyncio's own loop step. A `select` that user code has called means a blocked loop.
             self._was_asleep = caller is not None and caller.f_code.co_name == "_run_once"
         return self._was_asleep

@@ -175,7 +175,7 @@ def read_bulk_credit(envelope: Envelope) -> tuple[int, int | str] | None:
     """
     try:
         return _grants.decode(envelope.body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

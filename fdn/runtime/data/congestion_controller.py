@@ -211,7 +211,7 @@ class CongestionController:
         """Reply to a peer's probe of one of its connections to us. Return False if the envelope is not a probe."""
         try:
             epoch, number, steps = _probe_decoder.decode(envelope.body)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return False
         if epoch == session.hello.epoch:
             grant = session.grant
@@ -228,7 +228,7 @@ class CongestionController:
         """
         try:
             epoch, number, steps, _, consumed = _reply_decoder.decode(envelope.body)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return False
         for link in links:
             flow = self._flows.get(link)

@@ -492,7 +492,7 @@ class DataPlane:
             return
         try:
             epoch, messages, size = _credit_decoder.decode(envelope.body)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             self._malformed += 1
             return
         if origin.is_client:

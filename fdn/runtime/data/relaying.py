@@ -274,7 +274,7 @@ class Relaying:
         self._inbound.move_to_end(source)
         try:
             frame = frame_of(envelope)
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             self._n_malformed += 1
             return
         inbound.intake.take(source, frame)
@@ -321,7 +321,7 @@ class Relaying:
                 connection.on_back(sequence, frame_of(envelope))
             else:
                 self._n_malformed += 1
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             self._n_malformed += 1
 
     # -- outgoing envelopes
@@ -359,6 +359,6 @@ def _is_from(envelope: Envelope, origin: str) -> bool:
     """Whether a HELLO comes from the node `origin`, and not from a client."""
     try:
         hello = _hello_decoder.decode(envelope.body)
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         return False
     return hello.identity.node == origin and hello.role is Role.NODE

@@ -140,7 +140,7 @@ class NodeSharedMemory:
             return
         try:
             tokens = _tokens.decode(envelope.body)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             self.malformed += 1
             return
         for token in tokens:

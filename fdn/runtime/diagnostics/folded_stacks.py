@@ -12,7 +12,7 @@ from typing import Final, TypeAlias
 import msgspec
 
 import fdn
-from fdn.metrics.thread_frames import coroutine_of, current_frames
+from fdn.metrics.thread_frames import current_frames
 from fdn.runtime.diagnostics.inspection import FRAMES_MAX, await_chain, walk_callers
 from fdn.runtime.diagnostics.log_ring import clipped
 
@@ -77,7 +77,7 @@ def folded_stacks(
     own = {threading.get_ident(), *skipped_threads}
     counts.update(("thread", locations_of(frame)) for ident, frame in current_frames().items() if ident not in own)
     for task in itertools.islice(asyncio.all_tasks(loop), tasks_max):
-        counts["task", _places(frame for frame, _ in await_chain(coroutine_of(task)) if frame)[-FRAMES_MAX:]] += 1
+        counts["task", _places(frame for frame, _ in await_chain(task.get_coro()) if frame)[-FRAMES_MAX:]] += 1
     stacks = [
         FoldedStack(
             kind,

@@ -12,7 +12,7 @@ import types
 from collections.abc import Iterator
 from typing import Any, Final
 
-from fdn.metrics.thread_frames import awaited_by, coroutine_of, current_frames, frame_attribute, suspended_local
+from fdn.metrics.thread_frames import awaited_by, current_frames, suspended_local
 
 __all__ = ("FRAMES_MAX", "THREADS_MAX", "await_chain", "loop_state", "source_lines", "thread_stacks", "walk_callers")
 
@@ -66,7 +66,7 @@ def loop_state(loop: asyncio.AbstractEventLoop) -> dict[str, Any]:
 
 
 def _task(task: "asyncio.Task[Any]") -> dict[str, Any]:
-    awaited: Any = coroutine_of(task)
+    awaited: Any = task.get_coro()
     name = getattr(awaited, "__qualname__", "") or type(awaited).__qualname__
     frames = []
     for frame, inner in await_chain(awaited):
@@ -86,15 +86,15 @@ def await_chain(awaited: Any) -> Iterator[tuple[types.FrameType | None, Any]]:
     for _ in range(10 * FRAMES_MAX):
         if hasattr(awaited, "cr_code"):
             coroutine = getattr(awaited, "__wrapped__", awaited)
-            frame, awaited = frame_attribute(coroutine, "cr_frame"), awaited_by(coroutine)
+            frame, awaited = coroutine.cr_frame, awaited_by(coroutine)
         elif hasattr(awaited, "gi_code"):
-            frame, awaited = frame_attribute(awaited, "gi_frame"), awaited_by(awaited)
+            frame, awaited = awaited.gi_frame, awaited_by(awaited)
             if awaited is None and frame is not None and frame.f_code.co_name == "__await__":
                 awaited = suspended_local(frame, "coroutine")  # a worker task steps its handler's coroutine manually
         elif type(awaited).__name__ in ("async_generator_asend", "coroutine_wrapper"):
             frame, awaited = None, gc.get_referents(awaited)[0]  # these wrappers do not expose the object that they run
         elif hasattr(awaited, "ag_code"):
-            frame, awaited = frame_attribute(awaited, "ag_frame"), awaited_by(awaited)
+            frame, awaited = awaited.ag_frame, awaited_by(awaited)
         else:
             return
         yield frame, awaited
@@ -106,7 +106,7 @@ def walk_callers(frame: types.FrameType | None) -> Iterator[tuple[types.FrameTyp
         if frame is None:
             return
         yield frame, frame.f_lineno
-        frame = frame_attribute(frame, "f_back")
+        frame = frame.f_back
 
 
 def _described(place: tuple[types.FrameType, int | None]) -> dict[str, Any]:

@@ -59,7 +59,7 @@ class ModuleSource(msgspec.Struct, frozen=True, eq=False):
 
         try:
             return importlib.util.decode_source(self.content)
-        except (SyntaxError, ValueError, LookupError):
+        except SyntaxError, ValueError, LookupError:
             return self.content.decode(errors="replace")
 
 

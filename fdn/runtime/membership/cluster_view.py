@@ -155,6 +155,6 @@ def _copied(mapping: Mapping[str, _T]) -> dict[str, _T]:
 def _decoded(payload: bytes) -> tuple[NodeRecord, bytes]:
     try:
         record = _record_decoder.decode(payload)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return _EMPTY_RECORD  # a peer of another version; its services are unknown
     return record, bytes(record.offers)

@@ -31,5 +31,5 @@ def _runnable() -> int:
             return int(os.read(descriptor, 128).split()[3].partition(b"/")[0])
         finally:
             os.close(descriptor)
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return 0

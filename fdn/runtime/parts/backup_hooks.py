@@ -213,7 +213,7 @@ class PartBackup:
     async def prune(self) -> None:
         """Remove the present data that `prepare` has left in service, and that no record has replaced."""
 
-    async def verify(self) -> AsyncGenerator[None, None]:
+    async def verify(self) -> AsyncGenerator[None]:
         """Read the restored data back, and yield after each chunk. Raise `lost_in_restore` if some is missing."""
         # The empty loop makes this default an async generator, as in `copy` and `export`.
         for _ in ():

@@ -38,7 +38,6 @@ from fdn.scopes.process_exits import contain_exits
 from fdn.services.actors.actor_instance import ActorInstance, IsolatedInstance, TurnInput
 from fdn.services.actors.call_deduplication import KeptReplies
 from fdn.services.actors.context import TurnEffects, repeated_var
-from fdn.services.actors.eager_tasks import start_eagerly
 from fdn.services.actors.messages import (
     ActorAlarm,
     ActorCall,
@@ -411,8 +410,11 @@ class Activation:
         """Run a turn in its caller's context, until it ends or suspends. Only a method that may wait gets a task."""
         declared, work = self._host.declared, self._admit_and_run(turn) if needs_admission else self._run_turn(turn)
         if turn.alarm or declared.isolated or declared.methods[turn.method].waits:
-            self._turn_task = start_eagerly(work, self._loop, turn.variables)
-            if self._turn_task is not None:
+            task = asyncio.Task(work, loop=self._loop, name="fdn-actor-turn", context=turn.variables, eager_start=True)
+            self._turn_task = None if task.done() else task
+            if task.done():
+                task.result()
+            else:
                 self._has_work.set()
             return
         try:

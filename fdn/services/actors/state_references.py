@@ -196,7 +196,7 @@ def _find(value: Any, path: _Path) -> Any:
     try:
         for key in path:
             value = _child(value, key)
-    except (AttributeError, LookupError, TypeError):
+    except AttributeError, LookupError, TypeError:
         return _GONE
     return value
 

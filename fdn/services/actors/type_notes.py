@@ -299,7 +299,7 @@ def restore(copy: Any, note: TypeNote, declared: Any, path: str, losses: list[st
         ):
             return value
         return _rebuilt(value, _KINDS[note.kind], note.detail)
-    except (AttributeError, LookupError, TypeError, ValueError, NotImplementedError):
+    except AttributeError, LookupError, TypeError, ValueError, NotImplementedError:
         losses.append(f"{path} has lost its type {note.kind}".rstrip())
         return copy
 

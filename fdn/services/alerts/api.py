@@ -41,7 +41,7 @@ class ProblemReader(Handle):
         """
         known: object = None
 
-        async def lists() -> AsyncGenerator[ProblemList, None]:
+        async def lists() -> AsyncGenerator[ProblemList]:
             nonlocal known
             interval_s = to_seconds("interval", interval, required=True)
             found = await self._port.unless_closed(self.ls())

@@ -140,7 +140,7 @@ class AlertEvaluator:
             self._store_result(
                 pattern.entry.name, await run_on(self._kernel.loop, pattern.evaluate, _TIMEOUT_S), pattern.problem
             )
-        except (TimeoutError, RuntimeError):
+        except TimeoutError, RuntimeError:
             self._store_result(pattern.entry.name, ([], lambda alert: True), "the notifier's event loop is blocked")
 
     def _on_ambiguous(self, name: str, error: AmbiguousSentence) -> None:

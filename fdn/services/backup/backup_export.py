@@ -98,7 +98,7 @@ class BackupExport:
         """Abandon the backup, unless it is complete."""
         await self._records.aclose()
 
-    async def _all_records(self) -> AsyncGenerator[BackupRecord, None]:
+    async def _all_records(self) -> AsyncGenerator[BackupRecord]:
         hooks = self.run.hooks()
         keepers = [start_task(_keep_alive(hook), name="fdn-backup") for hook in hooks]
         try:

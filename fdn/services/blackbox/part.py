@@ -113,7 +113,7 @@ class BlackBoxPart(Part):
             return
         try:
             box = msgspec.msgpack.decode(body, type=_Box)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return
         box.node, box.name = sender, members[sender].name
         self._boxes.pop((sender, box.generation), None)

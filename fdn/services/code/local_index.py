@@ -141,7 +141,7 @@ class LocalCodeIndex:
         text = _PRIVATE_KEY.sub(lambda found: "\n" * found[0].count("\n"), source.text)
         try:
             lines = (stub_of(text) if query.as_stub else text).removesuffix("\n").split("\n")
-        except (SyntaxError, RecursionError):
+        except SyntaxError, RecursionError:
             lines = []
         shown = "\n".join(map(redacted_source, lines[max(query.line, 1) - 1 : query.end_line]))
         return SourceText(query.module, query.digest, (self._node,), query.line, shown, source.is_exact)

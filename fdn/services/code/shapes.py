@@ -101,7 +101,7 @@ def shape_of_type(kind: Any, within: tuple[type, ...] = ()) -> WireShape:
         return WireShape("union", items=tuple(shape_of_type(each, within) for each in typing.get_args(kind)))
     try:
         return _shape(kinds.type_info(kind), within)
-    except (TypeError, NameError):
+    except TypeError, NameError:
         return ANY
 
 

@@ -73,7 +73,7 @@ class ClusterConfig(Handle, Generic[_C]):
         """Yield the current snapshot, then the newest snapshot after each change. The watch survives node failures."""
         last: list[Any] | None = None
 
-        async def snapshots() -> AsyncGenerator[_C, None]:
+        async def snapshots() -> AsyncGenerator[_C]:
             nonlocal last
             reply = await self._port.unless_closed(
                 self._send_request(GetConfig(self._schema.name), self._watch_port if last else None)
@@ -241,7 +241,7 @@ class LiveConfig(ClusterConfig[_C]):
         """Yield the current snapshot, then the newest snapshot after each change, until the node stops."""
         last: _C | None = None
 
-        async def snapshots() -> AsyncGenerator[_C, None]:
+        async def snapshots() -> AsyncGenerator[_C]:
             nonlocal last
             changed = asyncio.Event()
             self._watchers[changed] = asyncio.get_running_loop()

@@ -97,7 +97,7 @@ class SecretCipher:
             try:
                 raw = base64.b64decode(found[3])
                 return base64.b64encode(_aes(key).decrypt(raw[:_NONCE_BYTES], raw[_NONCE_BYTES:], None))
-            except (InvalidTag, ValueError):
+            except InvalidTag, ValueError:
                 return found[0]
 
         return _ENCRYPTED.sub(decrypt, data)

@@ -67,5 +67,5 @@ def next_value(field: Mapping[str, Any], load: int, experiments: Sequence[Experi
         # a direction is exhausted if a value within 1.5 steps of it has lost against the current value
         has_lost = candidate != value and any(0 < (it - value) / (candidate - value) < 1.5 for it in losers)
         if not has_lost and candidate not in (value, field.get("gt"), field.get("lt")):
-            return candidate  # type: ignore[no-any-return]
+            return candidate
     return None

@@ -74,7 +74,7 @@ class ClientSource:
             try:
                 client = await self._client_of(node)
                 return await client.call(request, payload, channel="coordination")
-            except (Unreachable, DeadlineExceeded):
+            except Unreachable, DeadlineExceeded:
                 if client is not None and self._members.get(node) is client:
                     await self._members.pop(node).close()
                 raise

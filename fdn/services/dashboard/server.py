@@ -227,7 +227,7 @@ class DashboardServer:
         try:
             async with asyncio.timeout(_TRANSFER_TIMEOUT_S):
                 fields = msgspec.json.decode(await request.read(), type=dict[str, Any])
-        except (web.HTTPRequestEntityTooLarge, web.RequestPayloadError, TimeoutError, ConnectionError):
+        except web.HTTPRequestEntityTooLarge, web.RequestPayloadError, TimeoutError, ConnectionError:
             raise BadRequest("the body is incomplete, or exceeds 1 MiB") from None
         detail = " ".join(f"{key}={str(fields[key])[:200]!r}" for key in _AUDITED_FIELDS if fields.get(key))
         await audit("requested", detail)  # first, so that no change goes unrecorded
@@ -276,7 +276,7 @@ class DashboardServer:
                             sent[name] = state
                     async with asyncio.timeout(_TRANSFER_TIMEOUT_S):
                         await response.write(b"".join(b"data: %b\n\n" % _encode(update) for update in updates))
-            except (ConnectionError, TimeoutError):
+            except ConnectionError, TimeoutError:
                 if request.transport is not None:
                     request.transport.abort()
             finally:

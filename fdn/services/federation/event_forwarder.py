@@ -270,7 +270,7 @@ class EventForwarder:
         try:
             if (wait_stored := self._unconfirmed[0].wait_stored) is not None:
                 await wait_stored()
-        except (DeadlineExceeded, Unreachable):
+        except DeadlineExceeded, Unreachable:
             raise
         except Error as refusal:
             self._drop(self._unconfirmed.popleft().delivery, refusal)

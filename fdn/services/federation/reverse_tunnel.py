@@ -229,13 +229,13 @@ class ReverseTunnel:
         """Send a request that the remote gateway serves itself, such as `EXPORTS`."""
         method = "poll" if self._is_offered("poll") else "ask"  # the gate's key may not allow serving "poll"
         async with self._detecting_loss():
-            request = [target, payload, {}, timeout]
+            request: list[Any] = [target, payload, {}, timeout]
             return await self._host.caller.call(f"{self._gate}.{method}", request, timeout, PLAIN, _POLL_RETRY)
 
     def _is_offered(self, method: str) -> bool:
         try:
             self._host.caller.route(f"{self._gate}.{method}", None)
-        except (NotFound, Unreachable):
+        except NotFound, Unreachable:
             return False
         return True
 

@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.metrics.query import MetricSeries
-from fdn.metrics.thread_frames import current_frames, frame_attribute
+from fdn.metrics.thread_frames import current_frames
 from fdn.runtime.diagnostics.folded_stacks import is_user_file
 from fdn.runtime.loops.loop_call import run_on
 from fdn.scopes.background import start_task
@@ -146,7 +146,7 @@ class NodeProfiler:
                 if "-packages" not in file:
                     return _place_of(frame.f_code, frame.f_lineno)
                 of_library = _place_of(frame.f_code, frame.f_lineno)
-            frame = frame_attribute(frame, "f_back")
+            frame = frame.f_back
         return of_library
 
     def _add_history(self, history: list[MetricSeries]) -> None:

@@ -57,7 +57,7 @@ if TYPE_CHECKING:
 
 __all__ = ("Events", "GatewayOperations", "GatewayRequest")
 
-Events = AsyncGenerator[tuple[str, Any], None]  # the type and the data of each server-sent event
+Events = AsyncGenerator[tuple[str, Any]]  # the type and the data of each server-sent event
 _log = logging.getLogger(__name__)
 _R = TypeVar("_R", bound=Request[Any])
 _B = TypeVar("_B")

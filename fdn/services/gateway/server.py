@@ -255,7 +255,7 @@ class GatewayServer:
                         raise too_large
         except TimeoutError:
             raise _Refused(408, "bad_request", "the body has not come in time (gateway.io_timeout_s)") from None
-        except (web.RequestPayloadError, HttpProcessingError):
+        except web.RequestPayloadError, HttpProcessingError:
             raise BadRequest("the body's framing is broken") from None
         return bytes(body)
 

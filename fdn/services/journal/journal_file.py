@@ -39,7 +39,7 @@ class JournalFile:
         for line in lines:
             try:
                 entry = msgspec.json.decode(line, type=JournalEntry)
-            except (ValueError, RecursionError):
+            except ValueError, RecursionError:
                 continue
             # `hlc` is a hybrid logical clock, which grows with each entry. A value out of order, or huge, is damage.
             if self._saved_hlc < entry.hlc < 1 << 62:

@@ -78,7 +78,7 @@ class BatchTable:
         count = bisect.bisect_left(indexes, True, key=lambda index: not predicate(self.header(log, index)))
         return self.header(log, log.base.index + count)
 
-    def walk(self, log: LogRecord, after: int, last: int, *, events: bool = True) -> Generator[LogBatch, None, None]:
+    def walk(self, log: LogRecord, after: int, last: int, *, events: bool = True) -> Generator[LogBatch]:
         """Yield the rows after the index `after`, up to the index `last`. The log must hold both indexes."""
         previous = self.header(log, after) if after < log.compacted else LogBatch(after)
         with contextlib.closing(self.rows(log, after, last, events=events)) as rows:
@@ -124,7 +124,7 @@ class BatchTable:
 
     def rows(
         self, log: LogRecord, after: int, last: int, *, events: bool = False, order: str = ""
-    ) -> Generator[LogBatch, None, None]:
+    ) -> Generator[LogBatch]:
         """Yield the verified rows after the index `after`, up to `last`. Their events are read only with `events`."""
         columns = f"id & {INDEX_MAX}, epoch, last, time, total_bytes, changes, crc, {'events' if events else 'NULL'}"
         query = f"SELECT {columns} FROM batches WHERE id > ? AND id <= ? ORDER BY id {order}"

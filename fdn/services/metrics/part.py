@@ -165,7 +165,7 @@ class MetricsPart(Part):
                     if stale_s := max((it.stale_s for it in found), default=0.0):
                         stale[name] = stale_s
                     merger.add(found)
-                except (msgspec.DecodeError, TypeError):
+                except msgspec.DecodeError, TypeError:
                     missing[name] = "failed"
             answered = tuple(name for name in result.answered if name not in missing)
             return MetricsResult(merger.sorted(), answered, missing, stale)

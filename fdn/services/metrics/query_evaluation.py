@@ -159,7 +159,7 @@ def select(
         for key, series in merged.series.items():
             if (one := found.get(key)) is not None:
                 figures = {name: getattr(one, name) for name in MetricPoint.__struct_fields__}
-                series.points.append(MetricPoint(**figures | {"at": at}))
+                series.points.append(MetricPoint(**{**figures, "at": at}))
             elif series.kind != "gauge":
                 empty = Distribution() if series.kind == "histogram" else None
                 series.points.append(MetricPoint(at=at, rate=0.0, distribution=empty))

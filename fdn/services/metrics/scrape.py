@@ -84,7 +84,7 @@ def _timeout_s(headers: Mapping[str, str]) -> float:
     """Return half of the scraper's timeout, capped, so that one unresponsive member does not fail the scrape."""
     try:
         return max(0.05, min(_TIMEOUT_S, float(headers["X-Prometheus-Scrape-Timeout-Seconds"]) / 2))
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return _TIMEOUT_S
 
 

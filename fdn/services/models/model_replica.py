@@ -206,7 +206,7 @@ class ModelReplica:
                 task.cancel()
             await asyncio.wait([task])
 
-    async def infer(self, inference: Inference, sender: str) -> AsyncGenerator[InferenceReply, None]:
+    async def infer(self, inference: Inference, sender: str) -> AsyncGenerator[InferenceReply]:
         """Queue one input, and yield its result, or each generated item.
 
         If the replica has more work than `Inference.cost_max`, it yields one reply with `is_declined` instead. It also

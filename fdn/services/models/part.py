@@ -361,7 +361,7 @@ class _ReplicaService:
         async with contextlib.aclosing(self.generate(body, context)) as replies:
             return await anext(replies)
 
-    async def generate(self, body: msgspec.Raw, context: Context) -> AsyncGenerator[Any, None]:
+    async def generate(self, body: msgspec.Raw, context: Context) -> AsyncGenerator[Any]:
         inference = read_message(body, Inference)
         replica = self._find(inference.model, inference.version, context.caller).replica
         async with contextlib.aclosing(replica.infer(inference, context.caller)) as replies:

@@ -24,7 +24,7 @@ _METRICS: Final = {
 
 def model_readings(stats: "ModelStats") -> Readings:
     """Return the metrics of each version of each model that this node declares."""
-    replicas = [it | {"loaded": int(it["state"] in ("loaded", "leaving"))} for it in stats.replicas]
+    replicas = [{**it, "loaded": int(it["state"] in ("loaded", "leaving"))} for it in stats.replicas]
     readings = {}
     for name, (field, text) in _METRICS.items():
         series: dict[Labels, Value] = {

@@ -146,7 +146,7 @@ class Router:
             async for item in results:
                 yield item
 
-    async def _results(self, value: msgspec.Raw, context: Context, streams: bool) -> AsyncGenerator[Any, None]:
+    async def _results(self, value: msgspec.Raw, context: Context, streams: bool) -> AsyncGenerator[Any]:
         """Yield the result or the items of one call: from the chosen version, another version, or the fallback.
 
         Nothing else is tried after the first item, a `BadRequest` or a passed deadline. A header lists the models that
@@ -232,7 +232,7 @@ class Router:
 
     async def _call_version(
         self, version: str, value: msgspec.Raw, context: Context, streams: bool, load_wait_s: float
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         """Yield the results from a replica of one version. Try another if it declines, or has not run the input."""
         own = self.replicas.get(version)
         size = (own and own.size_of(value)) or round(self._mean_size)  # an integer, so that `mine` returns to exactly 0
@@ -299,14 +299,12 @@ class Router:
             return me, 0.0, 0.0  # no replica is idle, and the local one is about the best: save the network hop
         return nodes[first[2]], second[0] * _SLACK, best_unit_s
 
-    def _send(self, node: str, inference: Inference, context: Context) -> AsyncGenerator[InferenceReply, None]:
+    def _send(self, node: str, inference: Inference, context: Context) -> AsyncGenerator[InferenceReply]:
         if node == self._kernel.identity.node:
             return self.replicas[inference.version].infer(inference, node)
         return self._send_remote(node, inference, time_left_s(context))
 
-    async def _send_remote(
-        self, node: str, inference: Inference, timeout_s: float
-    ) -> AsyncGenerator[InferenceReply, None]:
+    async def _send_remote(self, node: str, inference: Inference, timeout_s: float) -> AsyncGenerator[InferenceReply]:
         kernel, body = self._kernel, body_of(inference, inference.value)
         if not inference.streams:
             with kernel.caller.attempts.begin(node, self.name, None):  # ends the wait if the node becomes suspect

@@ -292,7 +292,7 @@ class PartitionsBackup(LogsBackup):
         if self._waiting_bytes >= _WAITING_BYTES_MAX:
             await self._flush()
 
-    async def verify(self) -> AsyncGenerator[None, None]:
+    async def verify(self) -> AsyncGenerator[None]:
         await self._flush()
         for metadata in await self.read_metadata():
             start = ""

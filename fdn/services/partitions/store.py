@@ -226,7 +226,7 @@ class PartitionStore(StreamStore):
             self._set_log(log)
         return tip, due_at if due_at > wall else math.inf
 
-    def _unfolded(self, log: LogRecord, last: int) -> Generator[tuple[LogBatch, _Changes], None, None]:
+    def _unfolded(self, log: LogRecord, last: int) -> Generator[tuple[LogBatch, _Changes]]:
         """Yield the changes to fold in groups of about `_FOLD_BYTES`, each with the header of its last batch.
 
         One pass reads each batch once. A search for a header would read and verify whole batches again.

@@ -82,7 +82,7 @@ def _retire(client: "Client", member: dict[str, Any], limit_s: float) -> dict[st
                 )
             time.sleep(_POLL_S)
             status = _send_action(client, member, "status")
-    except (KeyboardInterrupt, DeadlineExceeded):
+    except KeyboardInterrupt, DeadlineExceeded:
         with contextlib.suppress(Error):
             is_serving = _send_action(client, member, "cancel")["state"] == "serving"
             note(f"the retirement is called off: {name} keeps serving" if is_serving else f"{name} has drained already")
@@ -111,7 +111,7 @@ def _send_action(client: "Client", member: dict[str, Any], action: str, attempts
     try:
         with member_client(client, member) as own:
             status: dict[str, Any] = send_request(own, "fdn.node.retire", {"action": action})
-    except (Unreachable, DeadlineExceeded):
+    except Unreachable, DeadlineExceeded:
         if attempts == 1:
             raise
         time.sleep(_POLL_S)

@@ -299,7 +299,7 @@ class StreamsBackup(LogsBackup):
             await self.request_log(row, "fill", (gap, {}))
             self._written[name].add(gap)
 
-    async def verify(self) -> AsyncGenerator[None, None]:
+    async def verify(self) -> AsyncGenerator[None]:
         for name in self._ends:
             row = self.logs.catalog.metadata(name)
             written = self._written[name]

@@ -29,7 +29,7 @@ _APPS_MAX: Final = 32  # declarations stored for one stream; the oldest is dropp
 
 def policy_of(settings: StreamSettings) -> StreamPolicy:
     """Return the stored form of a stream's settings."""
-    return StreamPolicy(**dataclasses.asdict(settings) | {"subjects": tuple(sorted(set(settings.subjects)))})
+    return StreamPolicy(**{**dataclasses.asdict(settings), "subjects": tuple(sorted(set(settings.subjects)))})
 
 
 def with_declaration(row: LogMetadata, new: AppDeclaration) -> LogMetadata:

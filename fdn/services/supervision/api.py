@@ -84,6 +84,7 @@ class Child:
             raise BadRequest(f"{function!r} is not a registered child", hint="declare it with @app.child")
         function = str(function if declared is None else declared.name)
         named = dict(kwargs or {})
+        named_kinds: Mapping[str, Any]
         kinds, named_kinds = ([Any] * len(args), {}) if declared is None else declared.types_of(len(args), named)
         try:
             packed = {name: _packed(it, named_kinds.get(name, Any)) for name, it in named.items()}
@@ -199,7 +200,7 @@ class ChildTree(Handle):
             except DeadlineExceeded:  # the trees have no leader now; deaths are stored, so none is missed
                 return DeathPage()
 
-        async def deaths() -> AsyncGenerator[ChildDeath, None]:
+        async def deaths() -> AsyncGenerator[ChildDeath]:
             nonlocal after
             while True:
                 page = await self._port.poll(

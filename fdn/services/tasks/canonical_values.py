@@ -47,7 +47,7 @@ def read_shape(packed: bytes) -> ValueShape:
     """Decode a shape. An unreadable shape becomes the empty shape, which has no rules."""
     try:
         return msgspec.msgpack.decode(packed, type=ValueShape)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return _ANY
 
 
@@ -60,7 +60,7 @@ def plain_value(packed: msgspec.Raw | bytes) -> Any:
         return "sha256", hashlib.sha256(packed).digest()
     try:
         return msgspec.msgpack.decode(packed, ext_hook=lambda code, data: (code, bytes(data)))
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         return bytes(packed)
 
 

@@ -125,7 +125,7 @@ class TaskContext:
         """
         try:
             done, total = float(done), None if total is None else float(total)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             hint = 'such as progress(3, 10, "pages")'
             raise BadRequest(f"progress({done!r}, {total!r}): expected numbers", hint=hint) from None
         if self._on_progress is not None:

@@ -95,7 +95,7 @@ async def task_search(send_request: SystemRequester, parameters: Parameters) -> 
     """The task or workflow whose id is `text`, if there is one."""
     try:
         info = await request_typed(send_request, GetTask(parameters["text"]))
-    except (BadRequest, NotFound):  # not every text is a valid id
+    except BadRequest, NotFound:  # not every text is a valid id
         return {"found": []}
     return {"found": [{"task": info.name, "id": info.id, "state": info.state}]}
 
@@ -156,7 +156,7 @@ async def schedule(send_request: SystemRequester, fields: Mapping[str, Any]) -> 
     """Store a schedule. `when` is a cron expression or a period, and `arguments` is a JSON list."""
     try:
         args = json.loads(fields["arguments"].strip() or "[]")
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         args = None
     if not isinstance(args, list):
         raise BadRequest("the arguments are not a JSON list", hint='such as ["acme", 7]')
@@ -263,7 +263,7 @@ def _text(value: Any) -> str:
         return f"{value[:_BYTES_SHOWN_MAX]!r}... ({len(value):,} bytes)"
     try:
         return json.dumps(value, ensure_ascii=False)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return repr(value)
 
 

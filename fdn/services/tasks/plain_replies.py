@@ -112,7 +112,7 @@ def _layout_of(content: bytes) -> _Layout:
     view, digest = memoryview(content), hashlib.sha256()
     try:
         spans = [(start, end) for start, end in plain_spans(view) if start < end]
-    except (ValueError, RecursionError):  # `without_notes` leaves such content unchanged too
+    except ValueError, RecursionError:  # `without_notes` leaves such content unchanged too
         spans = [(0, len(content))]
     for start, end in spans:
         digest.update(view[start:end])

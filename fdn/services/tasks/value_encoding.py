@@ -8,7 +8,6 @@ Keys, digests and comparisons always use it, so they are equal before and after 
 """
 
 import hashlib
-import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
@@ -42,8 +41,8 @@ __all__ = (
 )
 
 _OUTLINED_BYTES_MAX: Final = 1024
-# From Python 3.12 on, the recursion limit does not stop the encoder, so it writes values that no reader can follow.
-_UNCHECKED_BYTES_MAX: Final = 1024 if sys.version_info >= (3, 12) else sys.maxsize  # each level takes a byte
+# The recursion limit does not stop the encoder, so it writes values that no reader can follow.
+_UNCHECKED_BYTES_MAX: Final = 1024  # each level takes a byte
 _SETS: Final = frozenset((set, frozenset))
 
 

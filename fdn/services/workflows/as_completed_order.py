@@ -13,8 +13,7 @@ import msgspec
 
 __all__ = ("rank_in_as_completed",)
 
-_ITERATOR: Final[Any] = getattr(asyncio.tasks, "_AsCompletedIterator", None)  # from Python 3.13
-_CODE: Final = (asyncio.as_completed if _ITERATOR is None else _ITERATOR.__init__).__code__
+_CODE: Final = asyncio.tasks._AsCompletedIterator.__init__.__code__  # type: ignore[attr-defined]
 _SUSPENDS: Final = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 
 
@@ -29,7 +28,7 @@ def rank_in_as_completed(coroutine: Any) -> list[bytes] | None:
         if frame.f_globals is not vars(asyncio.tasks):
             return None
         frame = frame.f_back
-    given = frame.f_locals[_CODE.co_varnames[_ITERATOR is not None]]
+    given = frame.f_locals[_CODE.co_varnames[1]]
     if isinstance(given, list | tuple):
         return [given.index(coroutine).to_bytes(8)]
     if not inspect.iscoroutine(coroutine):
@@ -41,7 +40,7 @@ def rank_in_as_completed(coroutine: Any) -> list[bytes] | None:
 def _content(value: Any) -> bytes:
     try:
         return msgspec.msgpack.encode(value, order="deterministic", enc_hook=_public_state)
-    except (TypeError, ValueError, OverflowError, RecursionError):
+    except TypeError, ValueError, OverflowError, RecursionError:
         return b""
 
 

@@ -203,7 +203,7 @@ def _canonical(name: str, value: Any) -> bytes:
 
     try:
         return msgspec.msgpack.encode(value, order="deterministic", enc_hook=pack)
-    except (TypeError, OverflowError):
+    except TypeError, OverflowError:
         return pack(value)
 
 

@@ -83,9 +83,9 @@ def _is_name(client: "Client", argument: str) -> bool:
             return bool(rows)
         client.tasks.get(argument)
     # The argument is not a valid name, or tasks of several names have it as their id.
-    except (BadRequest, Conflict):
+    except BadRequest, Conflict:
         return False
-    except (Denied, NotFound):  # credentials that may not search all task names can only mean a name
+    except Denied, NotFound:  # credentials that may not search all task names can only mean a name
         return True
     return False
 

@@ -41,7 +41,7 @@ _PRIMITIVES: Final = (
     *("anyio._core._synchronization", "anyio._core._tasks", "anyio._core._eventloop"),
 )
 _ANYIO_PRIMITIVES: Final = ("Event.", "Lock.", "Semaphore.", "TaskGroup.", "CapacityLimiter.")
-_SUSPENDABLE: Final = {
+_SUSPENDABLE: Final[dict[type, str]] = {
     types.CoroutineType: "cr_frame",
     types.AsyncGeneratorType: "ag_frame",
     types.GeneratorType: "gi_frame",
@@ -200,7 +200,7 @@ def _is_module_level(primitive: object, caller: types.FrameType, tasks: Iterator
 
 def _entered_by(coroutine: object) -> Iterator[object]:
     """Yield the context managers whose `async with` a suspended coroutine is inside."""
-    # Its stack keeps the bound `__aexit__`. From Python 3.14 on, it keeps the function, followed by the object.
+    # Its stack keeps the bound `__aexit__`, or that function followed by the object.
     for before, kept in itertools.pairwise([None, *gc.get_referents(coroutine)]):
         if type(kept) is types.MethodType:
             yield kept.__self__

@@ -154,5 +154,5 @@ def _is_assigned_later(function: Callable[..., Any], name: str) -> bool:
     """Return whether the function's module has a `global` statement for the name, and so may define it at run time."""
     try:
         return bool(re.search(rf"\bglobal\b.*\b{name}\b", inspect.getsource(sys.modules[function.__module__])))
-    except (KeyError, OSError, TypeError):
+    except KeyError, OSError, TypeError:
         return False

@@ -91,7 +91,7 @@ def _checked_step(function: Callable[..., Any], name: str, options: dict[str, An
     # `define_task` accepts only plain functions, and marks them as tasks. So it gets a dummy, which the next line
     # replaces.
     checked = define_task(lambda: None, name=name, **options) if options or type(name) is not str else _defaults(name)
-    return TaskDefinition(**vars(checked) | {"function": function})
+    return TaskDefinition(**{**vars(checked), "function": function})
 
 
 @functools.lru_cache(maxsize=1024)

@@ -1,7 +1,6 @@
 """All four classes work on a loop whose factory starts tasks eagerly."""
 
 import asyncio
-import contextvars
 import inspect
 
 import pytest
@@ -9,40 +8,12 @@ import pytest
 import fdn
 import fdn.sync
 from fdn.scopes.background import start_task
-from fdn.services.actors.eager_tasks import _StartedCoroutine
 from fdn.settings import CallSettings
 
 pytestmark = pytest.mark.timeout(180)
 
 
-def eager_on_3_11(loop, work, context=None):
-    """Run the first step inside `create_task`, as `asyncio.eager_task_factory` does from Python 3.12."""
-    context = contextvars.copy_context() if context is None else context
-    begun, caller = _StartedCoroutine(), asyncio.current_task(loop)
-    task = asyncio.Task(begun, loop=loop, context=context)
-
-    async def outlast_first_step():
-        try:
-            return await work
-        finally:
-            if is_first_step:
-                await asyncio.sleep(0)
-
-    is_first_step, begun.work = True, outlast_first_step()
-    if caller:
-        asyncio._leave_task(loop, caller)
-    asyncio._enter_task(loop, task)
-    begun.waits_for = context.run(begun.work.send, None)
-    if begun.waits_for is not None:
-        begun.waits_for._asyncio_future_blocking = False
-    is_first_step = False
-    asyncio._leave_task(loop, task)
-    if caller:
-        asyncio._enter_task(loop, caller)
-    return task
-
-
-EAGER = getattr(asyncio, "eager_task_factory", eager_on_3_11)
+EAGER = asyncio.eager_task_factory
 app = fdn.App("eager")
 
 

@@ -1,6 +1,5 @@
-"""Aliases and late annotations in every declaration. Before Python 3.14, the module defers its annotations itself."""
+"""Aliases and late annotations in every declaration."""
 
-import re
 import sys
 import types
 
@@ -92,12 +91,7 @@ type Token = fdn.Secret
 
 @pytest.fixture
 def late(monkeypatch):
-    source = SOURCE if sys.version_info >= (3, 14) else f"from __future__ import annotations{SOURCE}"
-    if sys.version_info < (3, 12):
-        source = source.replace("type Many[T] = list[T]", 'Many = Alias("Many", list[T], type_params=(T,))')
-        source = re.sub(r"(?m)^type (\w+) = (.*)", r'\1 = Alias("\1", \2)', source)
-        source = source.replace("seen = []", "from typing_extensions import TypeAliasType as Alias\nseen = []")
-        source = source.replace("seen = []", 'T = typing.TypeVar("T")\nseen = []')
+    source = SOURCE
     module = types.ModuleType("late")
     monkeypatch.setitem(sys.modules, "late", module)
     exec(source, vars(module))  # noqa: S102

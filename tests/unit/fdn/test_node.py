@@ -622,7 +622,7 @@ FORK = """
 @pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("how", ["return", "sys.exit(0)", "os._exit(0)"])
 def test_a_forked_child_may_not_use_the_node_and_harms_nobody(how: str, tmp_path: Path):
-    if sys.version_info >= (3, 14) and how != "os._exit(0)":
+    if how != "os._exit(0)":
         pytest.skip("asyncio itself fails in a child that returns into the inherited loop")
     program = textwrap.dedent(FORK).replace("HOW", how)
     done = subprocess.run(

@@ -1,7 +1,6 @@
 """`nest_asyncio.apply()` replaces the classes `asyncio.Future` and `asyncio.Task`, also after fdn's import."""
 
 import asyncio
-import sys
 
 import pytest
 
@@ -26,9 +25,8 @@ def test_calls_and_workflows_work_after_the_classes_of_asyncio_are_replaced(monk
             monkeypatch.setattr(module, "Future", asyncio.futures._PyFuture)
         for module in (asyncio, asyncio.tasks):
             monkeypatch.setattr(module, "Task", asyncio.tasks._PyTask)
-        if sys.version_info >= (3, 14):  # otherwise `asyncio.timeout` itself finds no task, with or without fdn
-            for name in ("enter_task", "leave_task", "register_task"):
-                monkeypatch.setattr(asyncio.tasks, f"_py_{name}", getattr(asyncio.tasks, f"_c_{name}"))
+        for name in ("enter_task", "leave_task", "register_task"):
+            monkeypatch.setattr(asyncio.tasks, f"_py_{name}", getattr(asyncio.tasks, f"_c_{name}"))
         with fdn.sync.Node(join=[first.endpoint]) as second:
             assert second.call("echo", 1, timeout=60) == 1
         assert first.submit(both).result(60) == [1, 2]

@@ -96,7 +96,7 @@ def isolated(command: Sequence[str]) -> list[str]:
     with_loopback = [*namespaces, "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
     try:
         subprocess.run([*with_loopback, "true"], capture_output=True, check=True, timeout=10)
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         raise StepFailedError("a network namespace needs root, unshare and ip") from None
     return [*with_loopback, *command]
 
@@ -127,7 +127,7 @@ def _held(stamp: Path) -> set[str] | None:
     """Return the installed requirements; None if they are unknown, or another Python has installed them."""
     try:
         python, *held = json.loads(stamp.read_text(encoding="utf-8"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return {*held} if python == platform.python_version() else None
 

@@ -159,7 +159,7 @@ def is_shown(value: Any, shown: Any) -> bool:
         return False
     try:
         return is_same(value, _READERS[type(value)](shown) if type(value) in _READERS else shown)
-    except (ValueError, TypeError, ArithmeticError):
+    except ValueError, TypeError, ArithmeticError:
         return False
 
 

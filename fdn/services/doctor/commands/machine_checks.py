@@ -28,7 +28,7 @@ from fdn.values.units import format_size
 
 __all__ = ("FDS_FAIL", "FDS_WARN", "SHM_WARN", "CheckResult", "Verdict", "examine_machine")
 
-_PYTHON: Final = (3, 11)
+_PYTHON: Final = (3, 14)
 _LIBZMQ: Final = (4, 3, 4)
 # Four channels in both directions take eight descriptors per peer, so a limit of 1024 allows only about 100 peers.
 FDS_WARN: Final = 4096
@@ -82,7 +82,7 @@ def examine_machine(invocation: Invocation) -> list[CheckResult]:
 def _python() -> CheckResult:
     found = ".".join(map(str, sys.version_info[:3]))
     if sys.version_info[:2] < _PYTHON:
-        return CheckResult("python", Verdict.FAIL, f"{found}, and fdn needs 3.11", "run fdn with a newer Python")
+        return CheckResult("python", Verdict.FAIL, f"{found}, and fdn needs 3.14", "run fdn with a newer Python")
     return CheckResult("python", Verdict.OK, f"{found} at {sys.executable}")
 
 

@@ -250,7 +250,7 @@ def replay(
             cursor.end = None
         is_last = None
 
-    async def events() -> AsyncGenerator[DurableEvent[Decoded], None]:
+    async def events() -> AsyncGenerator[DurableEvent[Decoded]]:
         nonlocal cursors, origin, is_last
         valid_pattern(pattern)
         if from_sequence is not None and (type(from_sequence) is not int or from_sequence < 1):

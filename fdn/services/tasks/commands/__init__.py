@@ -582,7 +582,7 @@ def _sample(client: "Client", name: str, filters: dict[str, Any]) -> tuple[list[
     # One more than `_SAMPLE_MAX` shows that there are more. Counting the skipped tasks needs the whole list.
     limit = None if may_skip else _SAMPLE_MAX + 1
     queues = [name, *_other_queues(client, name)]
-    listed = [it for each in queues for it in client.tasks.list(limit=limit, **filters | {"name": each})]
+    listed = [it for each in queues for it in client.tasks.list(limit=limit, **{**filters, "name": each})]
     sample = [it for it in listed if not time_filter.skips(it)]
     return sample, len(listed) - len(sample)
 

@@ -146,7 +146,7 @@ def submit_many(invocation: Invocation, /, name: str, group_name: str, file: Bin
         )
         try:
             ids = client.tasks.submit_many(name, calls, group=group_name)
-        except (Error, KeyboardInterrupt):
+        except Error, KeyboardInterrupt:
             # The page with the last consumed call may not be stored, so it does not count.
             if stored := max(next(taken) - 1, 0) // PAGE_MAX * PAGE_MAX:
                 note(f"note: at least the first {stored:,} of {count:,} tasks are stored; a rerun adds no duplicates")

@@ -29,7 +29,7 @@ def name_arguments(
     for each in nameless:
         try:
             args, kwargs = split_arguments(each.packed)
-        except (ValueError, RecursionError):  # the run reports unreadable arguments
+        except ValueError, RecursionError:  # the run reports unreadable arguments
             continue
         # Arguments that do not fit are meant for another release of the function.
         if args and (policy.takes is None or fits_parameters(policy.takes, len(args), kwargs)):

@@ -280,7 +280,7 @@ def _plain(packed: bytes, depth: int = 0) -> Any:
             if packed
             else None
         )
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         return None
 
 

@@ -38,13 +38,9 @@ from fdn.values.imported_modules import imported
 from fdn.warnings.work import DELAY_UNCONFIRMED
 
 if TYPE_CHECKING:
-    import typing_extensions
-
     from fdn.node import Node
 
-    _R = typing_extensions.TypeVar("_R", default=Any)
-else:
-    _R = TypeVar("_R")  # a default needs Python 3.13
+_R = TypeVar("_R", default=Any)
 
 __all__ = ("AsyncResult", "apply_async", "handle_of")
 

@@ -38,7 +38,7 @@ def shape_of(fields: Mapping[str, tuple[Any, Any]]) -> ValueShape:
 def _info(kind: Any) -> types.Type:
     try:
         return types.type_info(kind)
-    except (TypeError, NameError):
+    except TypeError, NameError:
         return types.AnyType()
 
 

@@ -1,7 +1,7 @@
 """A child process of `test_frames.py`: each reader of frames inspects a loop while the loop runs coroutines.
 
-Python 3.11 and 3.12 crash if the inline cache after a running call looks like an `await`. That cache is a counter. So
-the loop stops inside each of a call's first executions, until every reader has looked. Then both threads run freely.
+The loop stops inside each of a call's first executions, while the interpreter specialises it, until every reader has
+looked. Then both threads run freely.
 """
 
 import asyncio
@@ -17,7 +17,6 @@ from fdn.runner.thread_run import ThreadRun
 from fdn.runtime.control.data_side import LoopSide
 from fdn.runtime.diagnostics.folded_stacks import folded_stacks
 from fdn.runtime.diagnostics.inspection import loop_state, thread_stacks
-from fdn.services.actors.eager_tasks import _StartedCoroutine
 from fdn.services.debug.profile import sample
 
 EXECUTIONS = 260
@@ -39,13 +38,13 @@ async def in_coroutine() -> None:
     await asyncio.sleep(0)
 
 
-async def in_wrapped_coroutine() -> None:
+async def in_second_coroutine() -> None:
     Report(1)
     await asyncio.sleep(0)
 
 
 @types.coroutine
-def in_generator() -> Generator[Any, None, None]:
+def in_generator() -> Generator[Any]:
     Report(1)
     yield from asyncio.sleep(0).__await__()
 
@@ -60,26 +59,18 @@ async def iterate() -> None:
         await in_generator()
 
 
-def wrapped() -> _StartedCoroutine:
-    begun = _StartedCoroutine()
-    begun.work = in_wrapped_coroutine()
-    begun.is_handed_over = True
-    return begun
-
-
 async def returns_at_once() -> None:
     Report(1)
 
 
 async def work() -> None:
     for _ in range(EXECUTIONS):
-        await asyncio.gather(in_coroutine(), wrapped(), iterate())
+        await asyncio.gather(in_coroutine(), in_second_coroutine(), iterate())
     in_step.clear()
     stopped.release()
-    if sys.version_info >= (3, 12):
-        asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
+    asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
     while not is_over.is_set():
-        await asyncio.gather(in_coroutine(), wrapped(), iterate(), returns_at_once())
+        await asyncio.gather(in_coroutine(), in_second_coroutine(), iterate(), returns_at_once())
 
 
 def main() -> None:
@@ -108,7 +99,7 @@ def main() -> None:
         for name, read in of_tasks.items():
             shown = read()
             assert stops % 4 != 1 or "'in_coroutine'" in str(shown), name
-            assert stops % 4 != 2 or "'in_wrapped_coroutine'" in str(shown), name
+            assert stops % 4 != 2 or "'in_second_coroutine'" in str(shown), name
         if stops % 13 == 0:
             for name, read in of_threads.items():
                 assert "__init__" in str(read()), name

@@ -1,12 +1,7 @@
-import functools
-import os
 import re
-import shutil
 import subprocess
 import sys
 from pathlib import Path
-
-import pytest
 
 import fdn
 
@@ -42,24 +37,9 @@ def test_reading_the_stacks_of_ending_threads_survives_garbage_collections():
     subprocess.run([sys.executable, "-c", SCRIPT], check=True, timeout=120)
 
 
-@functools.cache
-def interpreter(version: str) -> str | None:
-    """Return a Python of this version that has msgspec. `.ci/run` installs one in the cache."""
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
-    probe = f"import msgspec, sys; sys.exit(not sys.version.startswith('{version}.'))"
-    for python in (sys.executable, f"{cache}/fdn/python-{version}/bin/python3", f"python{version}"):
-        if shutil.which(python) and not subprocess.run([python, "-c", probe], capture_output=True).returncode:
-            return python
-    return None
-
-
-@pytest.mark.parametrize("version", ["3.11", "3.12"])
-def test_every_reader_survives_running_coroutines_and_names_their_code(version):
-    if (python := interpreter(version)) is None:
-        pytest.skip(f"needs python{version} with msgspec on PATH; .ci/run installs one")
+def test_every_reader_survives_running_coroutines_and_names_their_code():
     script = Path(__file__).with_name("frames_stress.py")
-    environment = os.environ | {"PYTHONPATH": str(Path(fdn.__file__).parents[1])}
-    done = subprocess.run([python, "-X", "faulthandler", script], env=environment, capture_output=True, timeout=120)
+    done = subprocess.run([sys.executable, "-X", "faulthandler", script], capture_output=True, timeout=120)
     assert done.returncode == 0, done.stderr.decode()[-2000:]
 
 

@@ -10,7 +10,7 @@ from fdn.consensus.machine.history import CLASS_BYTES_MAX, History
 from fdn.services.streams.consumers import tail
 from tools.sim.cost.command import compare, mark_regressions
 
-# The executed lines on Python 3.11. Raise a figure only for work that is meant.
+# The executed lines on Python 3.14. Raise a figure only for work that is meant.
 RECORDED = [
     {"dimension": "task-names", "phase": "idle", "n": 10, "at_n": 2_691_567},
     {"dimension": "task-names", "phase": "operation", "n": 10, "at_n": 37_563},
@@ -30,7 +30,7 @@ def check_work(dimension, phases, size):
     # A new process, because other tests import libraries, such as OpenTelemetry, that give a node more work.
     with concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as fresh:
         rows = fresh.submit(compare, dimension, phases, size).result()
-    mark_regressions(rows, RECORDED if sys.version_info < (3, 12) else [])
+    mark_regressions(rows, RECORDED if sys.version_info < (3, 15) else [])
     assert [row for row in rows if row["verdict"] or row["at_n"] < 1000] == []
 
 

@@ -1,6 +1,5 @@
 """The codec against honest, odd and hostile input; the golden bytes are in `tests/interop`."""
 
-import sys
 import tracemalloc
 from typing import Any
 
@@ -183,7 +182,7 @@ def test_deep_nesting_is_refused_and_harms_nothing(head: bytes, depth: int):
     except MalformedBatch:
         assert depth > 500
     else:
-        assert depth <= (600 if sys.version_info < (3, 12) else 5_000)  # below the interpreter's own limit
+        assert depth <= 5_000  # below the interpreter's own limit
         assert len(decoded) == 1
     assert decode_batch(frame(GOOD))[1] == 0
 

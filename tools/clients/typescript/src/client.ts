@@ -451,7 +451,7 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
   async #untilAccepted(link: Link, envelope: Queued, deadline: number, { timeout, signal }: Limits): Promise<void> {
     const isAccepted = () => envelope.isSent || link.isClosed || (!envelope.isHeld && link.hasRoom);
     const accepted = link.changes.until(() => isAccepted() || envelope.isDropped);
-    for (let endsAt = deadline; !isAccepted(); ) {
+    for (let endsAt = deadline; !isAccepted();) {
       try {
         await within(`waiting for room for ${envelope.to}`, accepted, endsAt, signal);
         return;

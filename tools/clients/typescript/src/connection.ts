@@ -328,7 +328,7 @@ export class Connection {
     const hurriesUntil = isRestart ? deadlineOf(OUTAGE_MS) : 0;
     let previous = "";
     let hasWaited = false;
-    for (let pauseMs = isRestart ? 0 : PAUSE_MS; !this.isClosed && !this.session; ) {
+    for (let pauseMs = isRestart ? 0 : PAUSE_MS; !this.isClosed && !this.session;) {
       try {
         await sleep(pauseMs * (0.5 + Math.random() / 2), this.#closing.signal);
         await this.#inTurn(async () => {

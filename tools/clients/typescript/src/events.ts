@@ -158,7 +158,7 @@ export class Inbox<T> extends Offer implements Subscription<T> {
   /** Resolves when the loops have ended, or have taken no event for `patienceMs`. */
   async #untilRead(patienceMs: number): Promise<void> {
     const read = this.changes.until(() => !this.#readers);
-    for (let before = Number.POSITIVE_INFINITY; this.#events.length < before; ) {
+    for (let before = Number.POSITIVE_INFINITY; this.#events.length < before;) {
       before = this.#events.length;
       if (await endsWithin(read, patienceMs)) return;
     }

@@ -80,7 +80,7 @@ export class Kv {
 
   /** Yields the rows whose keys begin with `prefix`, in order. */
   async *list(prefix: string, limits?: Limits): AsyncGenerator<Row> {
-    for (let start = "", isCut = true; isCut; ) {
+    for (let start = "", isCut = true; isCut;) {
       const fields = { key: prefix, prefix: true, start };
       const { rows, count } = await this.#read(fields, limits);
       yield* rows.map(rowOf);
@@ -128,7 +128,7 @@ export class Kv {
     const wasOpen = !this.#connection.isClosed;
     let mayStartLate = !since;
     let page: { skip?: number } = {}; // of a revision that exceeds one message
-    for (let position: Position | undefined; ; ) {
+    for (let position: Position | undefined; ;) {
       let answer: Poll;
       try {
         position ??= await start;

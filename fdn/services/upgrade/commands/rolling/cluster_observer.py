@@ -68,7 +68,7 @@ class ClusterObserver:
             if self._client is None:
                 self._client = self._connect()
             return work(self._client)
-        except (Unreachable, DeadlineExceeded):
+        except Unreachable, DeadlineExceeded:
             self._disconnect()
             raise
 
@@ -158,7 +158,7 @@ def _member(row: dict[str, Any]) -> MemberHealth:
         Endpoint.parse(endpoint).host if endpoint else "",
         is_running=row["status"] in _LIVING,
         has_disk=raft_status.get("storage") != "memory",
-        fault=next(filter(None, faults), ""),
+        fault=next((it for it in faults if it), ""),
     )
 
 

@@ -67,7 +67,7 @@ class RestartRecord(msgspec.Struct):
             with contextlib.suppress(PermissionError):
                 try:
                     os.kill(self.pid, 0)
-                except (ProcessLookupError, OverflowError):
+                except ProcessLookupError, OverflowError:
                     return False
         return True
 

@@ -261,7 +261,7 @@ class RollingRestart:
         """Write the record once. Return the text of a transient error, or an empty string."""
         try:
             self._store.write(self._record)
-        except (Conflict, Denied):
+        except Conflict, Denied:
             raise
         except (Error, OSError) as error:
             return str(error)

@@ -1,5 +1,4 @@
 import pickle
-import sys
 
 import msgspec
 import pytest
@@ -36,6 +35,6 @@ def test_a_growing_share_keeps_its_users():
 
 
 def test_a_field_may_name_a_type_that_is_defined_later():
-    scope, later = {"fdn": fdn, "__name__": __name__}, "Later" if sys.version_info >= (3, 14) else "'Later'"
+    scope, later = {"fdn": fdn, "__name__": __name__}, "Later"
     exec(f"class Early(fdn.Config):\n    tags: list[{later}] = []", scope)  # noqa: S102
     assert scope["Early"]().tags == []

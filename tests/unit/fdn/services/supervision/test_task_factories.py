@@ -1,7 +1,6 @@
 """A node follows its children's tasks with a task factory, which calls the program's own."""
 
 import asyncio
-import sys
 
 import pytest
 
@@ -67,7 +66,6 @@ def test_runs_own_their_tasks_and_the_programs_factory_stays(inner, later):
     assert faults == []
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs asyncio's eager factory")
 def test_anyio_still_recognises_an_eager_factory():
     anyio = pytest.importorskip("anyio")
     steps = []
