@@ -640,8 +640,9 @@ def _codec() -> Any:
 def _wire_values(kind: type[Error], values: Mapping[str, Any], absent: Mapping[str, str]) -> dict[str, Any]:
     """Return the keys `values` and `absent` of a body. `absent` has the reasons that are known already."""
     kept = {_head(path, _FACT_CHARACTERS_MAX): it for path, it in itertools.islice(values.items(), _VALUES_MAX - 1)}
-    reasons: dict[str, str]
-    packed, reasons = _codec().pack_values(kept, _VALUES_BYTES_MAX, kind, _ATTRIBUTE) if kept else ({}, {})
+    packed, reasons = (
+        _codec().pack_values(kept, _VALUES_BYTES_MAX, kind, _ATTRIBUTE) if kept else ({}, dict[str, str]())
+    )
     if surplus := list(values)[len(kept) :]:
         reasons[surplus[0]] = f"the error has {len(surplus)} values too many, from this one on; put them into a dict"
     return {key: it for key, it in (("values", packed), ("absent", _texts({**reasons, **absent}))) if it}

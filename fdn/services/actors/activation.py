@@ -412,10 +412,10 @@ class Activation:
         if turn.alarm or declared.isolated or declared.methods[turn.method].waits:
             task = asyncio.Task(work, loop=self._loop, name="fdn-actor-turn", context=turn.variables, eager_start=True)
             self._turn_task = None if task.done() else task
-            if task.done():
-                task.result()
-            else:
+            if not task.done():
                 self._has_work.set()
+            elif not task.cancelled():  # a method may cancel its own task, and return
+                task.result()
             return
         try:
             # Drive the coroutine by hand. With a plain method it never suspends, so one `send` runs it to its end.

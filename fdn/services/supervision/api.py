@@ -84,8 +84,9 @@ class Child:
             raise BadRequest(f"{function!r} is not a registered child", hint="declare it with @app.child")
         function = str(function if declared is None else declared.name)
         named = dict(kwargs or {})
-        named_kinds: Mapping[str, Any]
-        kinds, named_kinds = ([Any] * len(args), {}) if declared is None else declared.types_of(len(args), named)
+        kinds, named_kinds = (
+            ([Any] * len(args), dict[str, Any]()) if declared is None else declared.types_of(len(args), named)
+        )
         try:
             packed = {name: _packed(it, named_kinds.get(name, Any)) for name, it in named.items()}
             noted = msgspec.msgpack.encode([[*map(_packed, args, kinds)], packed])

@@ -13,7 +13,7 @@ def test_a_requested_pause_lasts_at_most_an_hour():
     assert [retry_pause_s(fdn.RetryAfter(it), 3) for it in (0, "10s", "9d")] == [0, 10, 3600]
 
 
-@pytest.mark.parametrize(("retries", "handler"), [(-1, print), ("2", print), (True, print), (1, None)])
-def test_impossible_retries_are_refused(retries, handler):
+@pytest.mark.parametrize("retries", [-1, "2", True])
+def test_impossible_retries_are_refused(retries):
     with pytest.raises(ConfigError, match="retries="):
-        valid_retries(retries, handler)
+        valid_retries(retries)

@@ -13,7 +13,7 @@ import fdn.sync
 from fdn.sync.loop_calls import LoopCall
 from tests.unit.fdn.cli.stream_shop import stream_shop
 
-FINISH_S = "fdn.services.streams.consumers.subscription._FINISH_S"
+FINISH_S = "fdn.receiving.cursor._FINISH_S"
 
 
 def test_blocking_nodes_and_clients_consume_and_replay(capsys, tmp_path):
@@ -215,7 +215,6 @@ def test_a_client_that_closes_beside_a_stuck_handler_gives_its_event_back(shop):
 @pytest.mark.timeout(120)
 def test_a_client_does_not_wait_for_the_reader_that_closes_it(shop, monkeypatch):
     monkeypatch.setattr(FINISH_S, 1000)
-    monkeypatch.setattr("fdn.services.streams.consumers.blocking._ABORT_S", 1000)
     with fdn.sync.Client(shop.endpoint, timeout=1000) as client:
         event = next(events := client.subscribe("orders", durable="closer"))
     assert (event.payload, events.handled, events.closed) == (0, 0, True)

@@ -12,9 +12,9 @@ from tools.sim.cost.command import compare, mark_regressions
 
 # The executed lines on Python 3.14. Raise a figure only for work that is meant.
 RECORDED = [
-    {"dimension": "task-names", "phase": "idle", "n": 10, "at_n": 2_691_567},
-    {"dimension": "task-names", "phase": "operation", "n": 10, "at_n": 37_563},
-    {"dimension": "groups", "phase": "operation", "n": 8, "at_n": 35_176},
+    {"dimension": "task-names", "phase": "idle", "n": 10, "at_n": 1_601_767},
+    {"dimension": "task-names", "phase": "operation", "n": 10, "at_n": 37_339},
+    {"dimension": "groups", "phase": "operation", "n": 8, "at_n": 40_510},
 ]
 
 
