@@ -238,14 +238,19 @@ class Cursor(Generic[T]):
     def __del__(self) -> None:
         self._leave(self._request)
 
-    def __aiter__(self) -> Self:
-        return self._restart()
+    def __aiter__(self) -> "Cursor[T]":
+        is_own = self._request is not None and self._request.reader() is current_runner()
+        return self._restart() if is_own else self._another()
 
     def __anext__(self) -> Coroutine[Any, Any, T]:
         request: Any = self._request
         if request.deliveries:
             request = self._request = _begin(self._front, True, request.deliveries)
         return self._step(request)
+
+    def _another(self) -> "Cursor[T]":
+        """Return the cursor of another task's or thread's loop over this iterator."""
+        return Cursor(self._front)
 
     def _restart(self) -> Self:
         """Begin a loop, which ends the caller's earlier loop."""
@@ -306,6 +311,9 @@ class BatchCursor(Cursor[EventBatch[T]]):
         self._batch = EventBatch[T]()  # it outlives a cancelled read
         self._due_at = 0.0
         super().__init__(front)
+
+    def _another(self) -> "BatchCursor[T]":
+        return BatchCursor(self._front, self._size, self._within_s)
 
     async def _step(self, request: _Request) -> EventBatch[T]:
         front, batch = self._front, self._batch

@@ -123,9 +123,8 @@ class _BlockingCursor(Generic[T]):
     def __init__(self, cursor: Cursor[T]) -> None:
         self._cursor = cursor
 
-    def __iter__(self) -> Self:
-        self._cursor.__aiter__()
-        return self
+    def __iter__(self) -> Iterator[T]:
+        return self if (cursor := aiter(self._cursor)) is self._cursor else _BlockingCursor(cursor)
 
     def __next__(self) -> T:
         try:

@@ -274,6 +274,25 @@ async def test_a_copy_for_another_process_refuses_to_settle():
             pass
 
 
+@pytest.mark.parametrize("is_batched", [False, True])
+@SIDES
+@virtual
+async def test_two_loops_over_one_iterator_acknowledge_only_their_own_events(side, is_batched):
+    async def work(seconds):
+        async for taken in shared:
+            await asyncio.sleep(seconds)
+            if is_batched:
+                taken.mark_handled()
+
+    async with orders(side, "queue") as (events, rest):
+        shared = events.batches(1) if is_batched else aiter(events)
+        slow, quick = asyncio.create_task(work(1000)), asyncio.create_task(work(1))
+        await asyncio.sleep(10)
+        assert not quick.done()
+        assert (await rest())[0] == 0
+        slow.cancel()
+
+
 @SIDES
 @virtual
 async def test_at_most_once_events_accept_the_explicit_form_and_need_none(side):
