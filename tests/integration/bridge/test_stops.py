@@ -232,5 +232,5 @@ def test_an_at_least_once_event_without_frames_fails(link, logged, client, caplo
     client.publish("formless", {None: 1}, delivery="at_least_once")
     client.publish("formless", 2, delivery="at_least_once")
     assert puller.recv() == b"2"
-    logged("of formless failed")
+    logged("of formless has failed")
     caplog.clear()
