@@ -4,6 +4,8 @@
 reads, transactions and long polls.
 """
 
+from __future__ import annotations  # puts the declared fields into `vars(cls)`, where the release's guard finds them
+
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 

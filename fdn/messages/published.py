@@ -1,5 +1,7 @@
 """The result of `publish` with `id=` or `durable=True`."""
 
+from __future__ import annotations  # puts the declared fields into `vars(cls)`, where the release's guard finds them
+
 from typing import Final, Self
 
 __all__ = ("ID_REUSED", "Published")

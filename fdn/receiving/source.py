@@ -156,7 +156,8 @@ class EventSource(Generic[E_co]):
             return
         if outcome is Outcome.FAILED and error is not None:
             self._resume_at = max(self._resume_at, self._clock() + retry_pause_s(error, failures))
-        heapq.heappush(self._again, (delivery.number, delivery.repeats + 1, failures, token))
+        repeats = delivery.repeats + (outcome is not Outcome.UNREAD)
+        heapq.heappush(self._again, (delivery.number, repeats, failures, token))
         if self._has_ended():
             self._return_waiting()
         else:

@@ -3,6 +3,8 @@
 Each result compares, prints and encodes as its plain value, and a pickle holds only that value.
 """
 
+from __future__ import annotations  # puts the declared fields into `vars(cls)`, where the release's guard finds them
+
 import enum
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 

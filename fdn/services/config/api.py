@@ -5,6 +5,8 @@ the cluster's values. A *trial* runs a release on some nodes first. The *healer*
 take a harmful release back. The *mirror* is the shared memory through which worker processes follow their node.
 """
 
+from __future__ import annotations  # puts the declared fields into `vars(cls)`, where the release's guard finds them
+
 import asyncio
 import contextlib
 import logging

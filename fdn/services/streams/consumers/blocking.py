@@ -1,5 +1,7 @@
 """Durable subscriptions for programs with threads. The consumer runs on an event loop, and its handler on a thread."""
 
+from __future__ import annotations  # puts the declared fields into `vars(cls)`, where the release's guard finds them
+
 import asyncio
 import concurrent.futures
 import contextlib

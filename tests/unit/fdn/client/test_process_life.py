@@ -122,7 +122,8 @@ def test_the_events_of_a_forked_child_leave_before_its_os_exit(node):
 
 
 COUNTS_CONNECTIONS = """
-import fdn.sync
+import warnings, fdn.sync
+warnings.simplefilter("ignore", DeprecationWarning)  # of a fork beside threads
 def connections():
     with open("/proc/net/tcp") as table:
         sockets = {f"socket:[{line.split()[9]}]" for line in table}

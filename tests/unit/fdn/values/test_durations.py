@@ -73,7 +73,8 @@ async def invoke(owner, name, /, **given):
 
 async def use(root, owner, name, **given):
     """Call a method after arranging that it need not wait, and use what it returns."""
-    if name == "next":
+    is_read = name in ("next", "acquire") and hasattr(owner, "mark_handled")
+    if is_read:
         await result_of(root.publish("news"))
     if name == "set":
         given["name"] = "hyparview" if (await owner.show())["topology"] == "full-mesh" else "full-mesh"
@@ -92,7 +93,7 @@ async def use(root, owner, name, **given):
     result = await invoke(owner, name, **given)
     if name == "stream":
         assert ([item async for item in result] if hasattr(result, "__aiter__") else list(result)) == [1]
-    elif name == "acquire":
+    elif name == "acquire" and not is_read:
         await result_of((owner if result is True else result).release())
     elif name in ("lock", "claim"):
         await use(root, result, "acquire")
