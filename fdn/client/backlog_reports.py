@@ -48,11 +48,10 @@ class BacklogReports(collections.deque[tuple[int, int]]):
 
     def on_taken(self) -> None:
         """Note that the oldest message has left the queue, and send back the newest mark that is due."""
-        self.taken += 1
-        mark = None
-        while self and self[0][0] <= self.taken:
-            mark = self.popleft()[1]
-        if mark is not None:
+        self.taken = taken = self.taken + 1
+        if self and self[0][0] <= taken:
+            while self and self[0][0] <= taken:
+                mark = self.popleft()[1]
             self.return_mark(mark)
             self.on_returned()
 

@@ -554,8 +554,12 @@ class Inbox:
         """Take the oldest event, or return None."""
         if not self._waiting:
             return None
-        # Without placeholders and marks, `_pop` has nothing to add to `popleft`.
-        event = self._pop() if self._newest or self.backlog else self._waiting.popleft()
+        if self._newest:
+            event = self._pop()
+        else:  # without placeholders, `_pop` is inlined
+            event = self._waiting.popleft()
+            if self.backlog:
+                self.backlog.on_taken()
         if event._number:
             self._running[event._number] = None
         return event

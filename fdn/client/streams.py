@@ -286,9 +286,9 @@ class BaseSubscription(EventSource[ClientEvent[Decoded]]):
         return self._is_shut or self._inbox.closed
 
     def _take(self) -> ClientEvent | None:
-        client, inbox = self._client, self._inbox
-        while type(taken := client._run_now(inbox.take) if self._BLOCKS else inbox.take()) is EncodedEvent:
-            is_duplicate = taken._dedup_id and client._run_now(inbox.skip_duplicate, taken)
+        inbox = self._inbox
+        while type(taken := self._client._run_now(inbox.take) if self._BLOCKS else inbox.take()) is EncodedEvent:
+            is_duplicate = taken._dedup_id and self._client._run_now(inbox.skip_duplicate, taken)
             if is_duplicate or (event := self._decode_again(taken, 0)) is None:
                 self._report(taken, Outcome.HANDLED, None)
                 continue

@@ -468,8 +468,8 @@ class ClientSubscriptions:
                 # On the wire, ATTEMPT is the number of earlier attempts.
                 meta[int(MetaKey.ATTEMPT)] = event.attempt - 1
             receipt = queued.receipt
-            if is_reported := reports_handled and receipt is not None:
-                assert receipt is not None
+            is_reported = reports_handled and receipt is not None
+            if reports_handled and receipt is not None:
                 meta[int(MetaKey.SEQUENCE)] = self._receipts_of(session, number).add(receipt)
                 # A lost HANDLED brings the event back, and only the client knows that it has run.
                 if (identity := read_message_id(receipt.envelope.meta or {})) is not None:
@@ -482,7 +482,8 @@ class ClientSubscriptions:
                 # An event published with `latest=` belongs to a series, in which it supersedes older events.
                 if LATEST in given and (series := queued.series) is not None:
                     meta[LATEST] = series[-1]
-                if MetaKey.SEQUENCE in meta and (key := key_of(given)):  # a timed-out thread keeps this key
+                # A timed-out thread keeps this key.
+                if queued.is_acknowledged and HANDLED in session.hello.features and (key := key_of(given)):
                     meta[int(MetaKey.PARTITION_KEY)] = key
                 if _STAMP in given:
                     meta[_STAMP] = given[_STAMP]
@@ -528,8 +529,8 @@ class ClientSubscriptions:
                     unconfirmed.append(SentEvents(envelope, count, window.sent_messages))
                 if not queue.count:
                     queue.has_acknowledged = False
-            if not is_reported:
-                queued.handled()
+            if receipt is not None and not is_reported:
+                receipt.handled()
             if window.is_closed or grace.is_lagging:
                 await grace.wait_open()
             is_waiting = False

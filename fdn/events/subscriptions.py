@@ -287,8 +287,14 @@ class Subscription(OnLoop[I_co]):
         queue = self._queue
         while self._reads < _EVENTS_PER_PASS_MAX:
             self._reads += 1
-            if type(queued := queue.take()) is not QueuedEvent:
-                return queued  # type: ignore[return-value]
+            if queue.count and not (queue.full or queue.by_series) and type(queued := queue.items[0]) is QueuedEvent:
+                queue.items.popleft()  # `EventQueue.take`, inlined for the case in which it does no more
+                queue.count -= 1
+                queue.size -= len(queued.envelope.body)
+            elif type(taken := queue.take()) is QueuedEvent:
+                queued = taken
+            else:
+                return taken  # type: ignore[return-value]
             envelope = queued.envelope
             (self._meters.known.get(envelope.to) or self._meters[envelope.to]).untimed += 1
             if envelope.meta is None and not queued.deadline_at and not queued.is_acknowledged:

@@ -204,18 +204,18 @@ class Consumer:
                     vars(run)["_deliveries"] = UNHELD
                 try:
                     if (result := handler(run)) is not None:
-                        await self._finish(result)
+                        await (result if type(result) is CoroutineType and not thread else self._finish(result))
                 except BaseException as error:  # `sys.exit()` would end the reader, and the subscription with it
                     failures += 1
                     run = await self._retry(event, deliveries, error, failures)
                 else:
-                    for delivery in deliveries:
-                        delivery.settle(Outcome.HANDLED)
+                    if deliveries:
+                        deliveries[0].settle(Outcome.HANDLED)
                     break
             if thread:
                 del self.at_risk[thread]
             try:
-                if has_scope or deliveries or before != context:
+                if has_scope or source._is_stopping or before != context:
                     return
             except Exception:  # an incomparable value, so a variable has changed
                 return
