@@ -85,8 +85,7 @@ def await_chain(awaited: Any) -> Iterator[tuple[types.FrameType | None, Any]]:
     """Yield each frame of a chain of awaits, with the object that it awaits. The chain ends at a running frame."""
     for _ in range(10 * FRAMES_MAX):
         if hasattr(awaited, "cr_code"):
-            coroutine = getattr(awaited, "__wrapped__", awaited)
-            frame, awaited = coroutine.cr_frame, awaited_by(coroutine)
+            frame, awaited = awaited.cr_frame, awaited_by(awaited)
         elif hasattr(awaited, "gi_code"):
             frame, awaited = awaited.gi_frame, awaited_by(awaited)
             if awaited is None and frame is not None and frame.f_code.co_name == "__await__":
