@@ -389,6 +389,22 @@ def test_the_event_of_a_thread_that_has_died_reaches_the_waiting_thread(threads,
 
 @SIDES
 @KINDS
+def test_another_threads_loop_over_an_iterator_leaves_the_first_loops_event_open(threads):
+    def take_two():
+        for number, event in enumerate(shared):
+            event.mark_handled()
+            if number:
+                return
+
+    shared = iter(threads)
+    first = next(shared)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(take_two).result()
+    assert first._deliveries[0].is_untouched
+
+
+@SIDES
+@KINDS
 def test_only_the_reader_or_the_event_itself_acknowledges(threads):
     event = threads.next(60)
     with ThreadPoolExecutor(1) as pool:
