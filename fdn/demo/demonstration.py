@@ -429,7 +429,7 @@ async def _run_reference() -> ReferenceResult:
     finally:
         if process.returncode is None:
             process.kill()
-            await process.wait()
+            await process.communicate()  # `wait` returns before the pipes are closed
     if status:
         raise Error(f"the single process for the comparison ended with status {status}", hint="its reason is above")
     return msgspec.msgpack.decode(written, type=ReferenceResult)

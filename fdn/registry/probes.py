@@ -9,7 +9,7 @@ import os
 import shlex
 import signal
 import ssl
-from typing import Final
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 from fdn.registry.instance import Health
@@ -88,10 +88,39 @@ async def probe_http(url: str) -> Result:
     return health, brief(f"GET {url}: {status_text}")
 
 
+class _Script(asyncio.SubprocessProtocol):
+    """A running script. It has ended when its process has exited and its pipe is closed."""
+
+    transport: asyncio.SubprocessTransport
+
+    def __init__(self) -> None:
+        self.output = b""
+        self.ended = asyncio.Event()
+
+    def connection_made(self, transport: Any) -> None:
+        self.transport = transport
+
+    def pipe_data_received(self, fd: int, data: bytes) -> None:
+        self.output += data[: _OUTPUT_BYTES_MAX - len(self.output)]
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.transport.close()
+        self.ended.set()
+
+    async def kill(self) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self.transport.get_pid(), signal.SIGKILL)
+        if (pipe := self.transport.get_pipe_transport(1)) is not None:
+            pipe.close()  # a child in a session of its own may still hold the other end
+        await self.ended.wait()
+
+
 async def run_script(command: str) -> Result:
     """Run a program: exit status 0 passes, 1 warns, and all else is critical. Its first line becomes the note."""
+    script = _Script()
     starting = as_future(
-        asyncio.create_subprocess_exec(
+        asyncio.get_running_loop().subprocess_exec(
+            lambda: script,
             *shlex.split(command),
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,
@@ -100,27 +129,15 @@ async def run_script(command: str) -> Result:
         )
     )
     try:
-        process = await asyncio.shield(starting)
+        await asyncio.shield(starting)
+        await script.ended.wait()
     except OSError as error:
         return Health.CRITICAL, brief(f"{command}: {error.strerror or error}")
     except asyncio.CancelledError:
         with contextlib.suppress(OSError):
-            await _kill_group(await starting)  # it may be running before asyncio has connected its pipes
+            await starting  # the script may be running before asyncio has connected its pipe
+            await script.kill()
         raise
-    try:
-        assert process.stdout is not None
-        output = b""
-        while some := await process.stdout.read(_OUTPUT_BYTES_MAX):  # drain the pipe, or the script would block
-            output += some[: _OUTPUT_BYTES_MAX - len(output)]
-        status = await process.wait()
-    finally:
-        if process.returncode is None:
-            await _kill_group(process)
-    health = {0: Health.PASSING, 1: Health.WARNING}.get(status, Health.CRITICAL)
-    return health, brief(output.decode(errors="replace")) or f"exit status {status}"
-
-
-async def _kill_group(process: asyncio.subprocess.Process) -> None:
-    with contextlib.suppress(ProcessLookupError):
-        os.killpg(process.pid, signal.SIGKILL)
-    await asyncio.shield(process.wait())
+    status = script.transport.get_returncode()
+    health = Health.PASSING if status == 0 else Health.WARNING if status == 1 else Health.CRITICAL
+    return health, brief(script.output.decode(errors="replace")) or f"exit status {status}"

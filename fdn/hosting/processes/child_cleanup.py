@@ -1,7 +1,7 @@
 """Spawns a node's process in its own session, and cleans up after its exit.
 
 If the process crashes, its forked children are killed. Its pipes are closed shortly after any exit, because a surviving
-child could hold them open and so hide the exit from `Process.wait`.
+child could hold them open, and their readers would then never end.
 """
 
 import asyncio
@@ -38,7 +38,7 @@ def end_group(pid: int, status: int, close_pipes: Callable[[], None]) -> None:
     if status:
         with contextlib.suppress(ProcessLookupError, PermissionError):  # the process group is empty
             os.killpg(pid, signal.SIGKILL)
-    asyncio.get_running_loop().call_later(_PIPE_DRAIN_S, close_pipes)  # `Process.wait` waits for them
+    asyncio.get_running_loop().call_later(_PIPE_DRAIN_S, close_pipes)
 
 
 async def spawn(command: list[str], *, limit: int = 2**16, **options: Any) -> asyncio.subprocess.Process:

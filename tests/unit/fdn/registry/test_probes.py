@@ -84,26 +84,30 @@ def test_a_script_that_is_not_there() -> None:
     assert asyncio.run(run_script("/nowhere/at-all"))[0] is Health.CRITICAL
 
 
-def test_a_script_that_takes_too_long_is_ended_with_its_children(tmp_path: Path) -> None:
-    pid_file = tmp_path / "pid"
+@pytest.mark.parametrize("last_command", ["wait", "exit"])
+def test_a_script_that_takes_too_long_leaves_no_child_and_no_pipe(tmp_path: Path, last_command: str) -> None:
+    pid_file = tmp_path / "pids"
+
+    def has_reached_last_command() -> bool:
+        pids = pid_file.read_text().split() if pid_file.exists() else []
+        return len(pids) == 2 and (last_command == "wait" or not psutil.pid_exists(int(pids[0])))
 
     async def main() -> None:
-        looking = asyncio.create_task(run_script(f"sh -c 'sleep 1000 & echo $! > {pid_file}; wait'"))
-        for _ in range(1000):
-            if pid_file.exists() and pid_file.read_text().strip():
-                break
-            await asyncio.sleep(0.01)
+        descriptors = psutil.Process().num_fds()
+        looking = asyncio.create_task(run_script(f"sh -c 'sleep 1000 & echo $$ $! > {pid_file}; {last_command}'"))
+        async with asyncio.timeout(30):
+            while not has_reached_last_command():  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
         looking.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await looking
+        assert psutil.Process().num_fds() <= descriptors
 
     asyncio.run(main())
-    try:
-        child = psutil.Process(int(pid_file.read_text()))
+    with contextlib.suppress(psutil.NoSuchProcess):
+        child = psutil.Process(int(pid_file.read_text().split()[1]))
         _, alive = psutil.wait_procs([child], timeout=10)
         assert not alive or child.status() == psutil.STATUS_ZOMBIE  # nobody here may look after orphans
-    except psutil.NoSuchProcess:
-        pass
 
 
 def test_notes_are_short_and_printable() -> None:
