@@ -68,7 +68,7 @@ class ClientEvent(_EventFields[Decoded], Marks):
     _number = 0  # the sequence number for HANDLED; 0 if the node expects no report
     _is_acknowledged = False  # whether the event is at-least-once
     _dedup_id = b""  # identifies an effectively-once event of a queue group
-    _key: str | bytes | None = None  # the publisher's key of an at-least-once event
+    _key: str | bytes | None = None  # the publisher's key
     _series: Series | None = None
     _trace_meta: Mapping[int, Any] = types.MappingProxyType({})  # the envelope's meta, if it holds a trace or headers
 
@@ -138,9 +138,10 @@ def event_of(received: ReceivedEnvelope, decodes: bool = False) -> ClientEvent:
     if Meta.SEQUENCE in meta and isinstance(number := meta[Meta.SEQUENCE], int):
         event._number = number
         event._is_acknowledged = True
-        event._key = meta.get(Meta.PARTITION_KEY)
         if isinstance(dedup_id := meta.get(Meta.DEDUP_ID), bytes):
             event._dedup_id = dedup_id
+    if Meta.PARTITION_KEY in meta:
+        event._key = meta[Meta.PARTITION_KEY]
     if headers or Meta.TRACE in meta:
         event._trace_meta = meta
     # An at-least-once event is never replaced.

@@ -483,7 +483,7 @@ class ClientSubscriptions:
                 if LATEST in given and (series := queued.series) is not None:
                     meta[LATEST] = series[-1]
                 # A timed-out thread keeps this key.
-                if queued.is_acknowledged and HANDLED in session.hello.features and (key := key_of(given)):
+                if HANDLED in session.hello.features and (key := key_of(given)):
                     meta[int(MetaKey.PARTITION_KEY)] = key
                 if _STAMP in given:
                     meta[_STAMP] = given[_STAMP]

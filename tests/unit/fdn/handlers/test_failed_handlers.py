@@ -288,6 +288,8 @@ def embedded():
     [
         ({}, {"ordered_by": "key"}),
         ({}, {"ordered_by": "key", "concurrency": 2}),
+        ({}, {}),
+        ({}, {"queue": "group"}),
         (ACKED, {}),
         (ACKED, {"queue": "group"}),
         ({}, {"durable": "group", "backoff": 0}),
