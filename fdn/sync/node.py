@@ -15,7 +15,7 @@ import threading
 import time
 import weakref
 from collections.abc import AsyncIterable, Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, Never, TypedDict, TypeVar, Unpack, overload
 
 from fdn import node as async_node
 from fdn.app import App
@@ -264,7 +264,19 @@ class Node(BlockingNodeVerbs):
         handler: Callable[..., Any] | None = None,
         *,
         payload: "TypeForm[T] | None" = None,
-        policy: str = "wait",
+        policy: Literal["wait"] = "wait",
+        queue_max: int | None = None,
+        **options: Unpack[SubscribeOptions],
+    ) -> "NodeSubscription[T, Never]": ...
+
+    @overload
+    def subscribe(
+        self,
+        pattern: str,
+        handler: Callable[..., Any] | None = None,
+        *,
+        payload: "TypeForm[T] | None" = None,
+        policy: str,
         queue_max: int | None = None,
         **options: Unpack[SubscribeOptions],
     ) -> "NodeSubscription[T]": ...

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 __all__ = ("NodeStream", "NodeSubscription", "iterate_on_thread")
 
 T = TypeVar("T")
+G_co = TypeVar("G_co", covariant=True, default=Gap)  # `Never` if the subscription's policy drops nothing
 _EVENTS_AT_ONCE_MAX: Final = 256  # events fetched in one round trip to the loop
 _END: Final = object()
 _STOPPED: Final = "the node has stopped"
@@ -43,7 +44,7 @@ class NodeStream(BlockingStream[T]):
         return f"<blocking {self._stream!r}>"
 
 
-class NodeSubscription(OnThreads[Event[T] | Gap]):
+class NodeSubscription(OnThreads[Event[T] | G_co]):
     """Blocking form of `fdn.Subscription`. It yields events and gaps until it is closed or the node stops.
 
     Attributes:

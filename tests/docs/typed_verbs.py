@@ -17,6 +17,12 @@ async def types_of_subscriptions(node: fdn.Node) -> None:
     assert_type(dropping, fdn.Subscription[fdn.Event[int] | fdn.Gap])
 
 
+def types_of_blocking_subscriptions(node: fdn.sync.Node) -> None:
+    for event in node.subscribe("a", payload=int):
+        assert_type(event, fdn.Event[int])
+    assert_type(next(node.subscribe("a", payload=int, policy="drop_oldest")), fdn.Event[int] | fdn.Gap)
+
+
 async def types_of_what_a_node_gives(node: fdn.Node) -> None:
     assert_type(await node.call("a.b", returns=int), int)
     assert_type(await node.call("a.b"), Any)
