@@ -156,17 +156,16 @@ async def test_a_publisher_demands_storage_and_learns_of_duplicates(is_client, d
         assert await stored(cluster[0]) == [0, 1, 2]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("removal", ["purge", "keep"])
 @virtual
-async def test_removed_events_do_not_wait_for_a_retry_and_a_purge_frees_their_ids(removal):
+async def test_a_purge_ends_an_events_retries_and_frees_its_id_and_retention_does_not(removal):
     async with Cluster(3) as cluster:
         node, runs = cluster[0], []
         await node.streams.create("orders", ["orders.>"], keep="5s" if removal == "keep" else 0)
 
         async def handle(price: str) -> None:
             runs.append(price)
-            assert price != "wrong"
+            assert len(runs) > 1
 
         await node.subscribe("orders.>", handle, durable="shop", backoff=60)
         await node.publish("orders.new", "wrong", id="a", key="k")
@@ -175,9 +174,10 @@ async def test_removed_events_do_not_wait_for_a_retry_and_a_purge_frees_their_id
             await node.streams.purge("orders")
         await node.publish("orders.new", "right", id="a" if removal == "purge" else "b", key="k")
         await cluster.advance(1)
-        assert runs == ["wrong", "right"]
+        assert runs == (["wrong", "right"] if removal == "purge" else ["wrong"])
         await cluster.advance(120)
-        assert runs == ["wrong", "right"]
+        assert runs[:2] == (["wrong", "right"] if removal == "purge" else ["wrong", "wrong"])
+        assert runs.count("wrong") == (1 if removal == "purge" else 2)
 
 
 @virtual
