@@ -3,11 +3,10 @@
 The client imports this module on first use, because the binder needs msgspec.
 """
 
-import collections.abc
 import inspect
 import typing
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from typing import Any, Final, NamedTuple
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from typing import Any, NamedTuple
 
 from fdn.client.codec import Meta
 from fdn.client.serving import ClientJob
@@ -22,8 +21,6 @@ from fdn.values.imported_modules import after_autoreload
 from fdn.values.type_notes import always_note
 
 __all__ = ("ClientContext", "Handler", "RequestReader")
-
-_BLOCKING_STREAMS: Final = (collections.abc.Iterator, collections.abc.Iterable)
 
 
 class ClientContext(NamedTuple):
@@ -135,7 +132,7 @@ class Handler:
 
 def _node_hint(hint: Any) -> Any:
     """Return the annotation that a node's handler has in place of a blocking stream's."""
-    if hint in _BLOCKING_STREAMS or typing.get_origin(hint) in _BLOCKING_STREAMS:
+    if (typing.get_origin(hint) or hint) is Iterator:
         return AsyncIterator[next(iter(typing.get_args(hint)), Any)]  # type: ignore[misc]
     return hint
 

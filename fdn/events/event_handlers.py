@@ -21,6 +21,7 @@ from fdn.scopes.context import context_of, get_scope
 from fdn.transports.parcel import Body
 from fdn.values import annotations
 from fdn.values.imported_modules import after_autoreload
+from fdn.values.type_notes import never_note
 
 __all__ = ("AnnotatedHandler", "annotated_handler")
 
@@ -121,8 +122,8 @@ def annotated_handler(
             bound.__signature__ = inspect.Signature([it for it in parameters if it not in others])  # type: ignore[attr-defined]
         if payload is not None and (event is not None or hint in _OPEN):
             hints = {**hints, first.name: payload if event is None else types.GenericAlias(event[0], payload)}
-    # A stored event may be older than a constraint.
-    signature = signature_of(name, bound, checks=not is_durable, may_note=may_note, hints=hints, selects=True)
+    # A stored event may be older than type notes.
+    signature = signature_of(name, bound, may_note=never_note if is_durable else may_note, hints=hints, selects=True)
     made = AnnotatedHandler(function, signature, receiver, takes_gaps)
 
     def reload(handler: AnnotatedHandler, _: object) -> None:

@@ -60,7 +60,7 @@ class Signature:
     an array by position. A parameter annotated `fdn.Context` does not count. Nor does one annotated `AsyncIterator[T]`,
     which gets the request stream. A proxy's body has a note that names its arguments, and that outranks this rule.
 
-    `checks` and `may_note` are those of `decoder_of`. An unknown argument is refused, unless the handler `selects` its
+    `may_note` is that of `decoder_of`. An unknown argument is refused, unless the handler `selects` its
     fields, as a subscriber does. Only such a handler may take an event.
 
     Attributes:
@@ -79,12 +79,11 @@ class Signature:
         name: str,
         parameters: Mapping[str, inspect.Parameter],
         hints: Mapping[str, Any],
-        checks: bool = True,
         may_note: Callable[[], bool] = always_note,
         selects: bool = False,
     ) -> None:
         def decoder(kind: Any) -> "msgspec.msgpack.Decoder[Any]":
-            return decoder_of(kind, checks=checks, selects=selects, may_note=may_note)
+            return decoder_of(kind, checks=True, selects=selects, may_note=may_note)
 
         self.decoder_of = decoder
         contexts = ((p, cls) for p in parameters if (cls := context_class_of(hints.get(p))) is not None)
@@ -273,7 +272,6 @@ def signature_of(
     function: Callable[..., Any],
     *,
     strict: bool = True,
-    checks: bool = True,
     may_note: Callable[[], bool] = always_note,
     hints: Mapping[str, Any] | None = None,
     selects: bool = False,
@@ -288,15 +286,13 @@ def signature_of(
     """
     with _refusing(name):
         kinds = handler_hints(name, function) if hints is None else hints
-        signature = Signature(name, annotations.signature(function).parameters, kinds, checks, may_note, selects)
+        signature = Signature(name, annotations.signature(function).parameters, kinds, may_note, selects)
     if strict and signature.config_error is not None:
         raise signature.config_error
     if hints is None:
         after_autoreload(
             signature,
-            lambda it, _: it.adopt(
-                signature_of(name, function, strict=strict, checks=checks, may_note=may_note, selects=selects)
-            ),
+            lambda it, _: it.adopt(signature_of(name, function, strict=strict, may_note=may_note, selects=selects)),
         )
     return signature
 

@@ -43,6 +43,11 @@ class Unfit(ValueError):
         super().__init__(reason, remedy)
         self.remedy = remedy
 
+    @classmethod
+    def of_subclass(cls, name: str, base: str) -> "Unfit":
+        """Return the refusal of a record under the annotation of its base."""
+        return cls(f"a {name} would arrive as its base {base}", f"name {name} in the annotation, or send a {base}")
+
     def __str__(self) -> str:
         return f"{self.finding}; {self.remedy}"
 

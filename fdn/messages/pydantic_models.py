@@ -19,7 +19,7 @@ import pathlib
 import sys
 import types
 import typing
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, ClassVar, Final
 
 import msgspec
@@ -233,6 +233,10 @@ def load_model(kind: Any, value: Any) -> Any:
         return _model_validator(kind)(value)
     if type(kind) is _AcceptsAll:
         return kind.load(value)  # type: ignore[attr-defined]
+    if type(value) is list and typing.get_origin(kind) is Iterable:  # msgspec would leave the items untyped
+        return msgspec.convert(
+            value, types.GenericAlias(list, kind.__args__), builtin_types=BUILTINS, dec_hook=load_marked
+        )
     return kind(value) if type(value) is str and is_path(kind) else value
 
 

@@ -134,7 +134,7 @@ def _restorer(note: Note, expected: Expectation, context: _Context) -> Restorer 
         case NoteKind.ENTRIES:
             return _entries_restorer(*details, expected, context)  # type: ignore[call-arg]
         case NoteKind.SUBCLASS if not context.selects:
-            _refuse_base(details[0], expected)
+            _refuse_base(details[0], details[1:], expected)
         case NoteKind.CONSTRUCTED:
             dataclasses = [it for it in expected.members if is_pydantic_dataclass(class_of(it))]
             if named := [it for name in details for it in dataclasses if class_of(it).__name__ == name]:
@@ -269,9 +269,17 @@ def _hashable(value: Any) -> Any:
     return tuple(map(_hashable, value)) if type(value) in (list, tuple) else value
 
 
-def _refuse_base(added: tuple[Any, ...], expected: Expectation) -> None:
-    """Refuse a record of a subclass if the receiver's class has none of the fields that the subclass adds."""
-    if expected.records and not any(expected.at(it).members for it in added):
+def _refuse_base(added: tuple[Any, ...], names: list[str], expected: Expectation) -> None:
+    """Refuse a record of a subclass if the receiver's class is its base.
+
+    Args:
+        added: The places of the fields that the subclass adds.
+        names: The name of the subclass, and of each base with the same fields; empty without such a base.
+    """
+    own = {it.__name__ for it in expected.records}
+    if (bases := [it for it in names if it in own]) and names[0] not in own:
+        raise Unfit.of_subclass(names[0], bases[0])
+    if added and own and not any(expected.at(it).members for it in added):
         base = expected.records[0].__name__
         raise Unfit(
             f"a subclass would arrive as {base}, without its fields {', '.join(map(str, added)):.200}",

@@ -175,12 +175,12 @@ def _describe_map(value: dict[Any, Any], expected: Expectation) -> Note:
 def _record_describer(cls: Any, is_open: bool) -> _Describer | None:
     fields = {it.name: (it.place, expectation_of(it.annotation)) for it in fields_of(cls)}
     inspected = [(name, place, inner) for name, (place, inner) in fields.items() if not inner.is_plain]
-    own_class, added = class_of(cls), _added_places(cls)
+    own_class, lineage = class_of(cls), _lineage(cls)
     is_finished = has_post_init(cls)
     # The receiver must not run the validators of a pydantic dataclass on their own results.
     validated = [it.__name__ for it in cls.__mro__ if is_pydantic_dataclass(it)] if is_pydantic_dataclass(cls) else []
     describe_model = _model_describer(cls, bool(inspected)) if is_model(cls) else None
-    if is_open and not (inspected or added or is_finished or validated or describe_model):
+    if is_open and not (inspected or lineage or is_finished or validated or describe_model):
         return None
 
     def describe(record: Any, expected: Expectation) -> Note:
@@ -196,8 +196,8 @@ def _record_describer(cls: Any, is_open: bool) -> _Describer | None:
             unfit.add_step(name)
             raise
         note = describe_model(record, expected) if describe_model else _PLACES + notes if notes else None
-        if added:
-            note = NoteKind.SUBCLASS, note, added
+        if lineage:
+            note = NoteKind.SUBCLASS, note, *lineage
         note = (NoteKind.FINISHED, note) if is_finished else note
         return (NoteKind.CONSTRUCTED, note, *validated) if validated else note
 
@@ -206,20 +206,24 @@ def _record_describer(cls: Any, is_open: bool) -> _Describer | None:
 
 def _refuse_subclass(cls: type, expected: Expectation) -> None:
     if base := next((it for it in expected.records if issubclass(cls, it)), None):
-        raise Unfit(
-            f"a {cls.__name__} would arrive as its base {base.__name__}",
-            f"name {cls.__name__} in the annotation, or send a {base.__name__}",
-        )
+        raise Unfit.of_subclass(cls.__name__, base.__name__)
 
 
-def _added_places(cls: Any) -> tuple[Any, ...]:
-    """Return the places of the fields that a class adds to its nearest base with other fields, if any."""
-    fields = fields_of(cls)
+def _lineage(cls: Any) -> tuple[Any, ...]:
+    """Return what tells a record from its bases that have fields, or () if it has no such base.
+
+    The first item has the places of the fields that the class adds to its nearest base with other fields. No field
+    tells it from a nearer base, so its own name and the names of those bases follow.
+    """
+    fields, own_class = fields_of(cls), class_of(cls)
+    added: tuple[Any, ...] = ()
+    names: list[str] = []
     for base in filter(is_record, cls.__mro__[1:]):
-        inherited = {it.name for it in fields_of(base)}
-        if inherited and (added := tuple(it.place for it in fields if it.name not in inherited)):
-            return added
-    return ()
+        if class_of(base) is not own_class and (inherited := {it.name for it in fields_of(base)}):
+            if added := tuple(it.place for it in fields if it.name not in inherited):
+                break
+            names.append(class_of(base).__name__)
+    return (added, own_class.__name__, *names) if names else (added,) if added else ()
 
 
 def _model_describer(cls: Any, has_typed_fields: bool) -> _Describer | None:

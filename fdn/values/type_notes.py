@@ -72,7 +72,7 @@ class NoteKind:
     FROZENSET: Final = 20
     ZONE: Final = 21  # (kind, None, the offset in seconds or None, the zone's name or "")
     FINISHED: Final = 22  # (kind, the record's note): its `__post_init__` has run
-    SUBCLASS: Final = 23  # (kind, the record's note, the places of the fields that its class adds to its base)
+    SUBCLASS: Final = 23  # (kind, the record's note, the fields that its class adds, the names of its equal classes)
     UNFIT: Final = 24  # (kind, None, the reason): no Python reader gets this result equal
     ARGUMENTS: Final = 25  # (kind, the payload's note, its form, the names of parameters): see `argument_notes`
     VALIDATED: Final = 26  # (kind, the value's note, the outcome); see `fdn.messages.validated_input`

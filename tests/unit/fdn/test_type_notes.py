@@ -2,12 +2,14 @@
 
 import asyncio
 import collections
+import collections.abc
 import dataclasses
 import datetime as dt
 import enum
 import itertools
 import pathlib
 import random
+import types
 import uuid
 import zoneinfo
 from decimal import Decimal
@@ -251,6 +253,31 @@ def test_a_subclass_never_arrives_as_its_base(payment, card, basket):
     assert arrived(value, card) == value
     assert arrived(value) == {"cents": 1, "token": "t"}
     assert arrived(value, payment, selects=True) == payment(cents=1)
+
+
+@pytest.mark.parametrize(("payment", "card", "basket"), [*_families()], ids=["struct", "dataclass", "model"])
+def test_a_subclass_without_a_field_of_its_own_never_arrives_as_its_base(payment, card, basket):
+    refund, prepaid = types.new_class("Refund", (payment,)), types.new_class("Prepaid", (card,))
+    with pytest.raises(fdn.BadRequest, match=r"a Refund would arrive as its base Payment - at `\$.a`"):
+        arrived({"a": refund(cents=1)}, dict[str, payment])
+    for base in (card, payment):
+        with pytest.raises(fdn.BadRequest, match=f"would arrive as (its base )?{base.__name__}"):
+            arrived(prepaid(cents=1, token="t"), base)
+    assert arrived(refund(cents=1), refund) == refund(cents=1)
+    assert arrived(refund(cents=1)) == {"cents": 1}
+    assert arrived(refund(cents=1), payment, selects=True) == payment(cents=1)
+    other = msgspec.defstruct("Amount", [("cents", int)])
+    assert arrived(refund(cents=1), other) == other(1)
+
+
+def test_an_iterable_has_the_type_of_its_items():
+    line = msgspec.defstruct("Line", [("price", Decimal)])
+    order = msgspec.defstruct("Order", [("lines", collections.abc.Iterable[line])])
+    value = order([line(Decimal("19.90"))])
+    assert arrived(value, order) == value
+    assert arrived(value.lines, collections.abc.Iterable[line]) == value.lines
+    with pytest.raises(fdn.BadRequest, match="Expected `int`, got `str`"):
+        arrived(["50"], collections.abc.Iterable[int])
 
 
 def test_a_union_of_models_with_equal_fields_is_refused():

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import itertools
+from collections.abc import Iterable
 from typing import Annotated
 
 import pydantic
@@ -120,6 +121,37 @@ async def test_each_carrier_validates_once_and_refuses_invalid_input(kind, sent,
         await node.publish("said", sent)
         assert [await events.get() for _ in range(3)] == [repr(expected)] * 3
         assert [(await anext(it)).payload for it in readers] == [expected] * 2
+
+
+@pytest.mark.parametrize(
+    ("kind", "sent", "expected", "wrong"),
+    [(Loud, "a", "a!", ""), (Iterable[int], [1], [1], ["1"]), (Pay, Pay(2), Pay(2), {})],
+)
+@virtual
+async def test_a_durable_event_is_read_as_a_live_one_is(kind, sent, expected, wrong):
+    seen = asyncio.Queue()
+
+    async def on_event(value: kind) -> None:
+        seen.put_nowait(value)
+
+    async def on_whole_event(event) -> None:
+        seen.put_nowait(event.payload)
+
+    async with Cluster(1) as cluster:
+        node, client = cluster[0], cluster.client()
+        await node.streams.create("said", ["said"])
+        await client.serve("echo", on_event)
+        await node.call("echo", sent)
+        await node.subscribe("said", on_event, durable="a", retries=0)
+        await client.subscribe("said", on_event, durable="b", retries=0)
+        await client.subscribe("said", on_whole_event, payload=kind, durable="c", retries=0)
+        reader = await node.subscribe("said", payload=kind, durable="d", retries=0)
+        for value in (sent, wrong):
+            await node.publish("said", value)
+        await cluster.advance(5)
+        assert [seen.get_nowait() for _ in range(seen.qsize())] == [expected] * 4
+        assert (await anext(reader)).payload == expected
+        assert (await anext(aiter(client.replay("said", payload=kind)))).payload == expected
 
 
 @pytest.mark.parametrize("size", [1, 300_000])

@@ -33,6 +33,7 @@ from fdn.services.streams.consumers.requests import FindStreams, ListGroups
 from fdn.services.supervision.requests import ListChildren
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, CountTasks, ListTasks, TaskInfo
 from fdn.values.exception_reports import summary_of
+from fdn.values.type_notes import never_note
 from fdn.warnings.kinds import WarningKind
 from fdn.warnings.work import NAME_CHANGED
 
@@ -225,7 +226,7 @@ class StoredValueCheck:
                     self._report.breaks.append(BuildBreak("stored events", gone[group], [reason], count=lag))
 
     def _event_verdicts(self, contract: Contract, handler: Callable[..., Any]) -> Iterator[_Verdict]:
-        read = signature_of(contract.name, handler, strict=False, selects=True).arguments
+        read = signature_of(contract.name, handler, strict=False, may_note=never_note, selects=True).arguments
         former = [it for it in self._running if it.kind == "subscription" and it.owner == contract.owner]
         loss = renamed_field(former, contract)
         if send_request(self._client, FindStreams(contract.name)):

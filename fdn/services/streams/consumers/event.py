@@ -9,12 +9,12 @@ import msgspec
 
 from fdn.errors import BadRequest
 from fdn.events.subscriptions import Event
-from fdn.messages.payloads import PLAIN, decode
+from fdn.messages.payloads import PLAIN, decode, decoder_for
 from fdn.receiving.delivery import UNHELD, Delivery
 from fdn.scopes.context import unpack_headers, unpack_trace, unpack_tracestate
 from fdn.services.log.records import StoredEvent
 from fdn.transports.wire.envelope import MetaKey
-from fdn.values.type_notes import may_have_notes, without_notes
+from fdn.values.type_notes import may_have_notes, never_note, without_notes
 
 __all__ = (
     "DurableEvent",
@@ -22,6 +22,7 @@ __all__ = (
     "has_field",
     "mentions",
     "order_key",
+    "payload_decoder",
     "traced_meta",
     "unpack_events",
 )
@@ -48,6 +49,11 @@ class DurableEvent(Event[T], frozen=True):
     at: float = 0.0
     id: str = ""
     key: str | bytes | None = None
+
+
+def payload_decoder(payload: Any) -> "msgspec.msgpack.Decoder[Any]":
+    """Return the decoder for the `payload=` of a reader of stored events, which may be older than type notes."""
+    return PLAIN if payload is None else decoder_for(payload, checks=True, selects=True, may_note=never_note)
 
 
 def decode_event(

@@ -9,12 +9,13 @@ import msgspec
 from fdn.messages.binding import signature_of
 from fdn.messages.interceptors import Incoming
 from fdn.messages.observers import begin, end
-from fdn.messages.payloads import PLAIN, decoder_for
+from fdn.messages.payloads import decoder_for
 from fdn.scopes.context import Scope, context_of, received_scope, scope_var
 from fdn.services.log.records import StoredEvent
-from fdn.services.streams.consumers.event import decode_event, traced_meta
+from fdn.services.streams.consumers.event import decode_event, payload_decoder, traced_meta
 from fdn.services.streams.consumers.subscription import StoredHandler
 from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.values.type_notes import never_note
 
 if TYPE_CHECKING:
     from fdn.assembly.kernel import Kernel
@@ -24,8 +25,7 @@ __all__ = ("event_handler", "payload_handler", "stored_handler")
 
 def payload_handler(handler: Callable[..., Any], pattern: str, kernel: "Kernel") -> StoredHandler:
     """Adapt a node's handler, whose annotations declare the payload's type and any `Context` parameter."""
-    # An event may be older than a constraint, so it gets no checks.
-    signature = signature_of(f"of {pattern}", handler, checks=False, selects=True)
+    signature = signature_of(f"of {pattern}", handler, may_note=never_note, selects=True)  # see `payload_decoder`
     function, intercept = signature.adapt(handler), kernel.events.intercept
     node = kernel.identity.name, kernel.identity.node
 
@@ -53,7 +53,7 @@ def event_handler(
     handler: Callable[..., Any], payload: Any, kernel: "Kernel | None" = None, source: object = None
 ) -> StoredHandler:
     """Adapt a handler that takes a `DurableEvent`, as on clients and blocking nodes. `source` is that of `Scope`."""
-    decoder = PLAIN if payload is None else decoder_for(payload, selects=True)
+    decoder = payload_decoder(payload)
 
     def call(stream: str, event: StoredEvent, attempt: int, scope: Scope) -> Any:
         if scope.headers and source is not None:

@@ -17,11 +17,10 @@ from msgspec.structs import replace
 
 from fdn.client.decoded import Decoded
 from fdn.errors import BadRequest, DeadlineExceeded, Error, NotFound
-from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.messages.subject_matching import valid_pattern
 from fdn.scopes.context import loop_time
 from fdn.services.log.records import StoredEvent
-from fdn.services.streams.consumers.event import DurableEvent, decode_event, unpack_events
+from fdn.services.streams.consumers.event import DurableEvent, decode_event, payload_decoder, unpack_events
 from fdn.services.streams.consumers.moments import Moment, resolve_moment
 from fdn.services.streams.consumers.requests import (
     POLL_S,
@@ -259,7 +258,7 @@ def replay(
             raise BadRequest(
                 f"speed={speed!r}", hint="expected a number above 0; 1 is real time, and None is full speed"
             )
-        decoder = PLAIN if payload is None else decoder_for(payload, selects=True)  # type: ignore[arg-type]
+        decoder = payload_decoder(payload)
         if cursors is None:
             cursors = await open_cursors()
         elif is_last is False:  # a timeout that is shorter than the long poll would let no round end

@@ -35,7 +35,6 @@ from typing import Any, Final, TypeVar
 
 from fdn.errors import BadRequest, Error, NotFound, is_outage
 from fdn.messages.failure_log import FailureLog
-from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.receiving.cursor import finish_readers, return_own
 from fdn.receiving.delivery import DeliveryInterrupted, Outcome
 from fdn.receiving.on_loop import OnLoop
@@ -43,7 +42,7 @@ from fdn.scopes.background import cancel, cancel_all, done_within, start_task
 from fdn.scopes.context import scope_var
 from fdn.scopes.process_exits import ends_task
 from fdn.services.log.records import StoredEvent
-from fdn.services.streams.consumers.event import DurableEvent, decode_event
+from fdn.services.streams.consumers.event import DurableEvent, decode_event, payload_decoder
 from fdn.services.streams.consumers.feed import UNSTARTED_S, ConsumerIdentity, EventRun, GroupFeed
 from fdn.services.streams.consumers.holdups import ConsumerHoldups
 from fdn.services.streams.consumers.moments import resolve_moment
@@ -118,7 +117,7 @@ class DurableSubscription(OnLoop[DurableEvent[T]]):
         self.error: Exception | None = None
         self._port, self._options, self._consumer_id = access, options, consumer
         self._handler, self._on_closed = handler, on_closed
-        self._decoder = PLAIN if payload is None else decoder_for(payload, selects=True)
+        self._decoder = payload_decoder(payload)
         self._context = contextvars.copy_context()
         self._context.run(scope_var.set, None)
         self._failures = FailureLog(self._loop, f"%d event(s) failed in group {self.durable}, the last of %s: %s")
