@@ -34,6 +34,7 @@ from fdn.runner.django_imports import import_web_modules
 from fdn.runtime.clocks.schedule import Interval, Schedule
 from fdn.settings.streams import checked_stream
 from fdn.system_requests.api_variants import add_decorators
+from fdn.values import annotations
 from fdn.values.durations import Duration, to_seconds
 
 # `AppDecorators` only types the methods that `add_decorators` attaches at the end of this module.
@@ -367,8 +368,8 @@ class App(AppContents, AppDecorators):
             )
         if inspect.isgeneratorfunction(function):
             raise ConfigError(f"lifespan {function.__qualname__} is a plain `def`", hint="write `async def`")
-        with contextlib.suppress(ValueError, NameError):  # a C function, or a deferred annotation that is undefined
-            signature = inspect.signature(function)
+        with contextlib.suppress(ValueError):  # a C function has no signature
+            signature = annotations.signature(function)
             try:
                 signature.bind(None)
             except TypeError:

@@ -104,10 +104,11 @@ def make_proxy(
     """
     service, at, node = name.partition("@")
     valid_name(service)
+    owner, protocol = protocol, typing.get_origin(protocol) or protocol
     if not inspect.isclass(protocol):
         raise ConfigError(f"{protocol!r} is not a class", hint="expected a Protocol: node.proxy(Math, 'math')")
     methods = {
-        method: _ProtocolMethod(f"{protocol.__name__}.{method}", function, blocking)
+        method: _ProtocolMethod(f"{protocol.__name__}.{method}", function, owner, blocking)
         for method, function in _functions_of(protocol).items()
     }
     attributes = {
@@ -183,12 +184,12 @@ class _ProtocolMethod:
         returns: The type of the result, or of an item; None for any.
     """
 
-    def __init__(self, name: str, function: Callable[..., Any], blocking: bool = False) -> None:
+    def __init__(self, name: str, function: Callable[..., Any], owner: Any, blocking: bool) -> None:
         # The further types that count as streams for a blocking caller.
         self._iterators = (Iterator, Iterable, Generator) if blocking else ()
         self._name = name
         try:
-            hints = annotations.hints_of(function, needs_return=True)
+            hints = annotations.hints_of(function, needs_return=True, owner=owner)
         except (TypeError, NameError) as error:
             raise _not_callable_error(
                 name, f"its annotations cannot be read: {error}", "import the types that the annotations name"

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from fdn.client.awaitables import resolved
 from fdn.errors import ConfigError
+from fdn.values import annotations
 from fdn.values.exception_reports import log_failure
 
 if TYPE_CHECKING:
@@ -62,7 +63,7 @@ def _takes_no_argument(function: object) -> bool:
     if not callable(function):
         return False
     try:
-        inspect.signature(function).bind()
+        annotations.signature(function).bind()
     except TypeError:
         return False
     except ValueError:

@@ -30,6 +30,7 @@ from fdn.services.tasks.face.celery_options import CELERY_HINTS
 from fdn.services.tasks.face.definition import TaskDefinition, define_task, parse_duration_option
 from fdn.services.tasks.face.signature import TaskSignature
 from fdn.services.tasks.worker.soft_timeout import with_soft_timeout
+from fdn.values import annotations
 from fdn.values.exception_reports import traceback_text
 from fdn.values.type_notes import without_notes
 
@@ -85,7 +86,7 @@ class _PlainSignature(TaskSignature):
 
     def __init__(self, name: str, function: Callable[..., Any], task: Any) -> None:
         super().__init__(name, function)
-        self._outer = inspect.signature(task.func, follow_wrapped=False)  # a decorator may supply arguments itself
+        self._outer = annotations.signature(task.func, follow_wrapped=False)  # a decorator may supply arguments itself
         # a placeholder for Django's context argument, if the task takes one
         self._context = [None] * task.takes_context
 
@@ -114,7 +115,7 @@ def _named_parameters(task: Any) -> inspect.Signature:
     own = [
         it.replace(annotation=it.empty, default=it.default if _is_plain(it.default) else None)
         # skip Django's context parameter, if the task takes one
-        for it in list(inspect.signature(task.func).parameters.values())[task.takes_context :]
+        for it in list(annotations.signature(task.func).parameters.values())[task.takes_context :]
     ]
     supplied = [inspect.Parameter(key, inspect.Parameter.KEYWORD_ONLY) for key in _SUPPLIED]
     return inspect.Signature(sorted(own + supplied, key=lambda it: it.kind))

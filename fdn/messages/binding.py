@@ -301,7 +301,7 @@ def handler_hints(name: str, function: Callable[..., Any]) -> dict[str, Any]:
     """Return a handler's annotations, with their `msgspec.Meta`. Raise `ConfigError` if one cannot be evaluated."""
     with _refusing(name):
         hints = annotations.hints_of(_annotated(function))
-        if hints or annotations.is_function(function) or hasattr(function, "__annotations__"):
+        if hints or annotations.is_function(function) or _has_annotations(function):
             return hints
         parameters = inspect.signature(function, eval_str=True).parameters.values()
         return {each.name: each.annotation for each in parameters if each.annotation is not each.empty}
@@ -319,11 +319,16 @@ def _refusing(name: str) -> Iterator[None]:
 
 def _annotated(handler: Any) -> Any:
     """Return the callable that has a handler's annotations: itself, a partial's function, or an object's `__call__`."""
-    if hasattr(handler, "__annotations__") or annotations.is_function(handler) or not callable(handler):
+    if annotations.is_function(handler) or _has_annotations(handler) or not callable(handler):
         return handler
     if isinstance(handler, functools.partial):
         return _annotated(handler.func)
     return handler if inspect.isclass(handler) else handler.__call__
+
+
+def _has_annotations(handler: Any) -> bool:
+    """Return whether an object has the attribute `__annotations__`, without evaluating it."""
+    return getattr(handler, "__annotate__", None) is not None or hasattr(handler, "__annotations__")
 
 
 def _undecodable_error(name: str, required: Mapping[str, Any]) -> ConfigError | None:

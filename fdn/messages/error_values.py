@@ -23,13 +23,13 @@ def pack_values(
 
     A value under `prefix` and an attribute's name must fit that attribute's annotation in the class `owner`.
     """
-    kinds = {}
-    with contextlib.suppress(Exception):  # the receiver then decodes without annotations too
-        kinds = {prefix + name: it for name, it in annotations.hints_of(owner).items()}
     packed, absent = {}, {}
     for name, value in values.items():
+        kind: Any = Any
+        with contextlib.suppress(Exception):  # the receiver then decodes without the annotation too
+            kind = annotations.hint_of(owner, name.removeprefix(prefix)) if name.startswith(prefix) else Any
         try:
-            packed[name] = packed_value(value, always_note, kinds.get(name, Any))
+            packed[name] = packed_value(value, always_note, kind)
         except Exception as error:  # a model's hook may raise anything
             absent[name] = message_of(error)
     # The smallest values come first, so that one large value displaces no other.
@@ -46,5 +46,5 @@ def unpack_value(packed: bytes, owner: type, attribute: str) -> Any:
         ValueError, RecursionError: The value is invalid.
     """
     with contextlib.suppress(Exception):
-        return decoder_for(annotations.hints_of(owner)[attribute]).decode(packed)
+        return decoder_for(annotations.hint_of(owner, attribute)).decode(packed)
     return PLAIN.decode(packed)

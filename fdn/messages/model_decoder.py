@@ -126,7 +126,7 @@ def _parts(kind: Any, value: Any) -> Iterable[tuple[kinds.Type, Any]]:
             return [(kind.item_type, it) for it in value]
         case kinds.TupleType(), list():
             return zip(kind.item_types, value, strict=False)
-        case kinds.DictType(), dict():
+        case kinds.DictType() | kinds.FrozenDictType(), dict():
             return [(kind.value_type, it) for it in value.values()]
     fields = getattr(kind, "fields", ())
     tag = getattr(kind, "tag", None)

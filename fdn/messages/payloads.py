@@ -21,6 +21,7 @@ from fdn.messages.value_notes import describer_of, note_of
 from fdn.transports.buffer_ownership import owned_parcel
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, Body, Parcel
 from fdn.transports.wire.envelope import NIL, Envelope
+from fdn.values import annotations
 from fdn.values.argument_notes import Arguments
 from fdn.values.imported_modules import clear_after_autoreload
 from fdn.values.type_notes import always_note, with_note
@@ -238,9 +239,9 @@ def decoder_for(
     """
     clear_after_autoreload(decoder_for)
     try:
-        if (foreign := undecodable_class(returns)) is not None:
+        if (foreign := undecodable_class(kind := annotations.resolved(returns, {}))) is not None:
             raise TypeError(f"fdn cannot decode the class {foreign.__qualname__}")
-        return decoder_of(returns, checks=checks, selects=selects, may_note=may_note)
+        return decoder_of(kind, checks=checks, selects=selects, may_note=may_note)
     except TypeError as error:
         raise BadRequest(f"returns={returns!r}: {error}", hint=HINT) from error
 

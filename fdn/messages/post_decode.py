@@ -70,7 +70,7 @@ def completing(
 
 def _has_json_form(kind: kinds.Type) -> bool:
     """Return whether JSON writes a type in a form that msgspec refuses in MessagePack."""
-    if isinstance(kind, kinds.DictType):
+    if isinstance(kind, kinds.DictType | kinds.FrozenDictType):
         return not isinstance(kind.key_type, kinds.StrType | kinds.AnyType)
     return isinstance(kind, kinds.BytesType | kinds.ByteArrayType | kinds.MemoryViewType | kinds.CustomType)
 
@@ -127,9 +127,9 @@ class _CompletionBuilder:
             case kinds.TupleType():
                 places = [self.build(it) or _identity for it in kind.item_types]
                 return lambda value: tuple(places[at](it) for at, it in enumerate(value))
-            case kinds.DictType():
+            case kinds.DictType() | kinds.FrozenDictType():
                 key, entry = (self.build(it) or _identity for it in (kind.key_type, kind.value_type))
-                return lambda value: {key(name): entry(it) for name, it in value.items()}
+                return lambda value: type(value)({key(name): entry(it) for name, it in value.items()})
         return self._record(kind)
 
     def _record(self, kind: RecordType) -> _Completion:
@@ -184,7 +184,7 @@ def _markers_of(kind: Any) -> dict[str, Any]:
 
 def _defaults_of(kind: Any) -> list[tuple[str, Any, Callable[[], Any]]]:
     """Return the name, the value that shows its absence, and the maker of each default that msgspec does not store."""
-    if not isinstance(kind, kinds.DataclassType):
+    if not (isinstance(kind, kinds.DataclassType) and dataclasses.is_dataclass(classes_of(kind)[0])):  # not for attrs
         return []
     [cls], markers = classes_of(kind), _markers_of(kind)
     defaults: list[tuple[str, Any, Callable[[], Any]]] = []

@@ -35,7 +35,7 @@ from fdn.messages.unset_fields import (
     without_defaults,
 )
 from fdn.values.redaction import redacted
-from fdn.values.unset_marks import SCALARS, UnsetKey
+from fdn.values.unset_marks import MAPS, SCALARS, UnsetKey
 
 __all__ = (
     "BUILTINS",
@@ -427,7 +427,7 @@ def reveal_secrets(value: Any, source: Any = None, marks: bool = False) -> Any:
             return reveal_secrets(value, source.root, marks)
         if isinstance(value, dict):
             return _marked(value, source)
-    if isinstance(value, dict):
+    if isinstance(value, MAPS):
         inner = source if isinstance(source, Mapping) else getattr(source, "__dict__", {})
         return {reveal_secrets(key): reveal_secrets(item, inner.get(key), marks) for key, item in value.items()}
     if isinstance(value, (*SEQUENCES, set, frozenset)):

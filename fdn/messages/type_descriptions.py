@@ -4,6 +4,7 @@ A description is the tree of `msgspec.inspect`. That tree omits pydantic's const
 A pydantic model is a leaf, because pydantic validates and describes it.
 """
 
+import contextlib
 import datetime
 import decimal
 import sys
@@ -19,6 +20,7 @@ import msgspec.inspect as kinds
 from fdn.messages.pydantic_models import decodable, is_pydantic_dataclass, is_pydantic_metadata
 from fdn.values import annotations
 from fdn.values.imported_modules import imported
+from fdn.values.unset_marks import MAPS
 
 __all__ = (
     "Constrained",
@@ -29,6 +31,7 @@ __all__ = (
     "describe",
     "is_union",
     "pydantic_fields",
+    "refusing_recursion",
     "type_at",
     "types_in",
     "unwrapped",
@@ -58,6 +61,7 @@ _CLASSES: Final[dict[type, type]] = {
     kinds.VarTupleType: tuple,
     kinds.TupleType: tuple,
     kinds.DictType: dict,
+    kinds.FrozenDictType: MAPS[-1],
     kinds.TypedDictType: dict,
 }
 
@@ -85,9 +89,19 @@ def describe(annotation: Any) -> kinds.Type:
     Raises:
         TypeError: msgspec and pydantic both refuse the annotation.
     """
-    annotation = decodable(annotation)
-    plain = kinds.type_info(annotation)
+    with refusing_recursion():
+        annotation = decodable(annotation)
+        plain = kinds.type_info(annotation)
     return _constrained(plain, annotation, {}, {}) if imported("pydantic") else plain
+
+
+@contextlib.contextmanager
+def refusing_recursion() -> Iterator[None]:
+    """Raise `TypeError` where msgspec overflows on a record whose field has a recursive alias."""
+    try:
+        yield
+    except RecursionError:
+        raise TypeError("a field has a recursive `type` alias; annotate it `Any`, or use a pydantic model") from None
 
 
 def types_in(description: kinds.Type, *, only_required: bool = False) -> Iterator[kinds.Type]:
@@ -171,7 +185,7 @@ def _constrained(kind: Any, annotation: Any, bound: Mapping[Any, Any], seen: dic
         inner.item_type = _constrained(inner.item_type, arguments[0], {}, seen)
     elif isinstance(inner, kinds.TupleType) and len(arguments) == len(inner.item_types):
         inner.item_types = tuple(_constrained(it, arguments[at], {}, seen) for at, it in enumerate(inner.item_types))
-    elif isinstance(inner, kinds.DictType) and len(arguments) == 2:
+    elif isinstance(inner, kinds.DictType | kinds.FrozenDictType) and len(arguments) == 2:
         inner.key_type = _constrained(inner.key_type, arguments[0], {}, seen)
         inner.value_type = _constrained(inner.value_type, arguments[1], {}, seen)
     kind = msgspec.structs.replace(kind, type=inner) if isinstance(kind, kinds.Metadata) else inner

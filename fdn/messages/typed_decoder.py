@@ -14,7 +14,7 @@ from fdn.messages.encoding import encode_inline
 from fdn.messages.expectations import Expectation, expectation_of
 from fdn.messages.post_decode import completing
 from fdn.messages.pydantic_models import BUILTINS, decodable, load_marked, load_model, refuse_twins
-from fdn.messages.type_descriptions import types_in
+from fdn.messages.type_descriptions import refusing_recursion, types_in
 from fdn.values.imported_modules import clear_after_autoreload
 from fdn.values.type_notes import (
     EXT_NOTED,
@@ -58,7 +58,8 @@ def decoder_of(
     if kind is Any:
         return PLAIN
     refuse_twins(kind)
-    decoder = msgspec.msgpack.Decoder(decodable(kind), ext_hook=on_ext, dec_hook=load_model)
+    with refusing_recursion():
+        decoder = msgspec.msgpack.Decoder(decodable(kind), ext_hook=on_ext, dec_hook=load_model)
     if kind is msgspec.Raw:
         return decoder
     inner = completing(decoder, checks=checks, may_note=may_note, reads_json_forms=True)

@@ -29,7 +29,7 @@ from fdn.messages.pydantic_models import is_model, is_pydantic_dataclass, model_
 from fdn.values.arrays import plain_scalar
 from fdn.values.imported_modules import clear_after_autoreload
 from fdn.values.type_notes import Note, NoteKind, TextKind
-from fdn.values.unset_marks import SCALARS
+from fdn.values.unset_marks import MAPS, SCALARS
 
 __all__ = ("describer_of", "note_of")
 
@@ -83,7 +83,7 @@ def describer_of(cls: Any, is_open: bool) -> _Describer | None:
         return lambda value, expected: _note_of(value.value, ANYTHING)
     if cls in _LEAVES:
         return _LEAVES[cls]
-    if issubclass(cls, dict):
+    if issubclass(cls, MAPS):
         return _refuse_sparse if hasattr(cls, "todense") else _describe_map
     if issubclass(cls, list | tuple):
         return _describe_array
@@ -150,7 +150,8 @@ def _describe_set(items: Collection[Any], expected: Expectation) -> Note:
     return NoteKind.SET if isinstance(items, set) else NoteKind.FROZENSET, _describe_array(items, expected)
 
 
-def _describe_map(value: dict[Any, Any], expected: Expectation) -> Note:
+def _describe_map(value: Any, expected: Expectation) -> Note:
+    value = value if isinstance(value, dict) else dict(value)
     key_classes = {*map(type, value)}
     has_text_keys = key_classes <= _TEXT or all(issubclass(it, str) for it in key_classes)
     notes: list[Any] = []

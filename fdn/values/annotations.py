@@ -4,10 +4,12 @@
 """
 
 import annotationlib
+import collections
 import contextlib
 import functools
 import inspect
 import operator
+import sys
 import types
 import typing
 from collections.abc import Callable, Iterator, Mapping
@@ -15,24 +17,61 @@ from typing import Annotated, Any
 
 from fdn.errors import ConfigError
 
-__all__ = ("annotate", "hints_of", "is_function", "own_annotations", "resolved", "signature", "unless_undefined")
+__all__ = (
+    "annotate",
+    "hint_of",
+    "hints_of",
+    "is_function",
+    "own_annotations",
+    "resolved",
+    "signature",
+    "unless_undefined",
+)
 
 
-def hints_of(target: Any, *, include_extras: bool = True, needs_return: bool = False) -> dict[str, Any]:
+def hints_of(
+    target: Any, *, include_extras: bool = True, needs_return: bool = False, owner: Any = None
+) -> dict[str, Any]:
     """Return `typing.get_type_hints` of `target`, with each `type` alias replaced by its value.
 
-    A name that the target's module imports under `if TYPE_CHECKING:` is imported here.
+    A name that the target's module imports under `if TYPE_CHECKING:` is imported here. The type variables of a generic
+    base are replaced by the types that the subclass gives them.
 
     Args:
         needs_return: Whether an undefined name in a function's return annotation raises. Otherwise it is left out.
+        owner: The class of an unbound method, with or without type arguments.
 
     Raises:
         NameError: An annotation names something that is not defined yet.
     """
-    names: dict[str, Any] = {}
+    if isinstance(target, type):
+        bases = reversed(target.__mro__)
+        written = {name: (base, it) for base in bases for name, it in own_annotations(base).items()}
+        return {name: _class_hint(target, base, it, include_extras) for name, (base, it) in written.items()}
+    base, bound = _definer_of(target, owner)
+    evaluate = functools.partial(_function_hints, target, include_extras, needs_return)
+    hints = _with_deferred_imports(evaluate, target, {it.__name__: it for it in getattr(base, "__type_params__", ())})
+    return {name: _unaliased(kind, bound, (), include_extras) for name, kind in hints.items()}
+
+
+def hint_of(cls: type, name: str) -> Any:
+    """Do `hints_of` for one attribute of a class, whatever its other annotations name. The default is `Any`."""
+    for base in cls.__mro__:
+        if name in (written := own_annotations(base)):
+            return _class_hint(cls, base, written[name], True)
+    return Any
+
+
+def own_annotations(cls: type) -> dict[str, Any]:
+    """Return the annotations in a class's body. They may use names that are not defined yet."""
+    return annotationlib.get_annotations(cls, format=annotationlib.Format.FORWARDREF)
+
+
+def _with_deferred_imports(evaluate: Callable[[dict[str, Any] | None], Any], target: Any, names: dict[str, Any]) -> Any:
+    """Call `evaluate` with `names`, and add each name that it lacks from the target's `if TYPE_CHECKING:` block."""
     while True:
         try:
-            return _resolved(_hints_of(target, names or None, include_extras, needs_return), include_extras)
+            return evaluate(names or None)
         except NameError as error:
             from fdn.values.deferred_imports import import_deferred
 
@@ -41,19 +80,33 @@ def hints_of(target: Any, *, include_extras: bool = True, needs_return: bool = F
             names[error.name] = found
 
 
-def own_annotations(cls: type) -> dict[str, Any]:
-    """Return the annotations in a class's body. They may use names that are not defined yet."""
-    return annotationlib.get_annotations(cls, format=annotationlib.Format.FORWARDREF)
+def _class_hint(cls: type, base: type, annotation: Any, include_extras: bool) -> Any:
+    """Evaluate an annotation in the body of `base`, for its subclass `cls`."""
+    if isinstance(annotation, type):
+        return annotation
+    # As in `typing.get_type_hints`, a name of the module outranks one of the class.
+    module = getattr(sys.modules.get(base.__module__), "__dict__", {})
+    variables = {it.__name__: it for it in vars(base).get("__type_params__", ())} if base is not type else {}
+    if isinstance(annotation, str):
+        annotation = annotationlib.ForwardRef(annotation, is_class=True)
+
+    def evaluate(names: dict[str, Any] | None) -> Any:
+        scope = collections.ChainMap(names or {}, module, dict(vars(base)))
+        holder = types.SimpleNamespace(__annotations__={"it": annotation})
+        return typing.get_type_hints(holder, {}, scope, include_extras)["it"]
+
+    hint = _with_deferred_imports(evaluate, base, variables)
+    return _unaliased(hint, _type_arguments(cls).get(base, {}), (), include_extras)
 
 
-def _hints_of(target: Any, names: dict[str, Any] | None, include_extras: bool, needs_return: bool) -> dict[str, Any]:
-    """Evaluate the annotations.
+def _function_hints(target: Any, include_extras: bool, needs_return: bool, names: dict[str, Any] | None) -> Any:
+    """Evaluate the annotations of a callable.
 
-    If a function's fail, try again without its return annotation, unless `needs_return`.
+    If a function's fail, try again in its module's scope, and without its return annotation unless `needs_return`.
     """
     try:
         return typing.get_type_hints(target, localns=names, include_extras=include_extras)
-    except NameError:
+    except NameError, TypeError:  # in a class with a method named `list`, `list[str]` raises `TypeError`
         if not is_function(target):
             raise
     whole = signature(target)
@@ -62,6 +115,30 @@ def _hints_of(target: Any, names: dict[str, Any] | None, include_extras: bool, n
         written["return"] = whole.return_annotation
     module = getattr(inspect.unwrap(target), "__globals__", {})
     return typing.get_type_hints(types.SimpleNamespace(__annotations__=written), module, names, include_extras)
+
+
+def _definer_of(function: Any, owner: Any) -> tuple[type | None, Mapping[Any, Any]]:
+    """Return the class that defines a method, and the types that `owner` gives that class's type variables."""
+    if owner is None:
+        if not inspect.ismethod(method := inspect.unwrap(function, stop=inspect.ismethod)):
+            return None, {}
+        owner = method.__self__
+        if not isinstance(owner, type):  # an instance of `Store[Order]` has that type in `__orig_class__`
+            owner = inspect.getattr_static(owner, "__orig_class__", type(owner))
+    bases = (typing.get_origin(owner) or owner).__mro__
+    base = next((it for it in bases if getattr(function, "__name__", "") in vars(it)), None)
+    return base, _type_arguments(owner).get(base, {})
+
+
+def _type_arguments(owner: Any) -> dict[Any, dict[Any, Any]]:
+    """Return the types that a class gives the type variables of each of its generic bases."""
+    bound: dict[Any, dict[Any, Any]] = {}
+    bases = (typing.get_origin(owner) or owner).__mro__
+    for heir, base in [(None, owner), *((it, base) for it in bases for base in vars(it).get("__orig_bases__", ()))]:
+        if (origin := typing.get_origin(base)) is not None:
+            given = (resolved(it, bound.get(heir, {})) for it in typing.get_args(base))
+            bound.setdefault(origin, dict(zip(getattr(origin, "__parameters__", ()), given, strict=False)))
+    return bound
 
 
 def is_function(target: object) -> bool:
@@ -79,9 +156,9 @@ def _fixed_annotations(hints: dict[str, Any], format: int) -> dict[str, Any]:
     return dict(hints)
 
 
-def signature(function: Callable[..., Any]) -> inspect.Signature:
+def signature(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
     """Return `inspect.signature`, also if an annotation has an undefined name."""
-    return inspect.signature(function, annotation_format=annotationlib.Format.FORWARDREF)
+    return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=annotationlib.Format.FORWARDREF)
 
 
 @contextlib.contextmanager
@@ -101,24 +178,24 @@ def resolved(kind: Any, bound: Mapping[Any, Any]) -> Any:
     return _unaliased(kind, bound, (), True)
 
 
-def _resolved(hints: Mapping[str, Any], include_extras: bool) -> dict[str, Any]:
-    return {name: _unaliased(kind, {}, (), include_extras) for name, kind in hints.items()}
-
-
 def _unaliased(kind: Any, bound: Mapping[Any, Any], enclosing: tuple[Any, ...], include_extras: bool) -> Any:
     """Replace the aliases and type variables in one type.
 
     `bound` maps the parameters of a generic alias to their arguments. `enclosing` holds the aliases that are being
-    expanded, so that a recursive reference becomes `Any`.
+    expanded. msgspec cannot follow a recursive reference, so it becomes `Any`, or else a class that nothing decodes.
     """
     if isinstance(kind, typing.TypeVar):
         return bound.get(kind, kind)
+    if bound and (variables := getattr(kind, "__pydantic_generic_metadata__", {}).get("parameters")):
+        with contextlib.suppress(TypeError, RuntimeError):  # pydantic refuses a type that it cannot validate
+            return kind[tuple(bound.get(it, it) for it in variables)]
     origin = typing.get_origin(kind)
     written = kind.__args__ if origin is not None and hasattr(kind, "__args__") else ()
     arguments = tuple(_unaliased(it, bound, enclosing, include_extras) for it in written)
-    if type(alias := origin or kind).__name__ == "TypeAliasType":  # `typing_extensions` has a class of its own
+    if _is_alias(alias := origin or kind):
         if alias in enclosing:
-            return Any
+            needs_annotation = any(_needs_annotation(it, ()) for it in (alias, *arguments))
+            return _undecodable(alias.__name__) if needs_annotation else Any
         value = type(None) if alias.__value__ is None else alias.__value__
         given = dict(zip(alias.__type_params__, arguments, strict=False))
         return _unaliased(value, given, (*enclosing, alias), include_extras)
@@ -129,3 +206,23 @@ def _unaliased(kind: Any, bound: Mapping[Any, Any], enclosing: tuple[Any, ...], 
     if origin in (typing.Union, types.UnionType):
         return functools.reduce(operator.or_, arguments)
     return kind.copy_with(arguments) if hasattr(kind, "copy_with") else types.GenericAlias(origin, arguments)
+
+
+def _is_alias(kind: Any) -> bool:
+    return type(kind).__name__ == "TypeAliasType"  # `typing_extensions` has a class of its own
+
+
+def _needs_annotation(kind: Any, enclosing: tuple[Any, ...]) -> bool:
+    """Return whether a type has a part that arrives equal only under its annotation, as a record or a tuple does."""
+    head = typing.get_origin(kind) or kind
+    parts = [*getattr(kind, "__args__", ())] if head is not kind else []
+    if _is_alias(head) and head not in enclosing:
+        parts.append(head.__value__)
+    elif isinstance(head, type) and (head is tuple or head.__module__.partition(".")[0] not in sys.stdlib_module_names):
+        return True
+    return any(_needs_annotation(it, (*enclosing, head)) for it in parts)
+
+
+@functools.cache
+def _undecodable(alias: str) -> type:
+    return type(f"{alias} (a recursive alias)", (), {})

@@ -16,6 +16,7 @@ A third mark names a secret; see `fdn.values.secret_marks`.
 Apply `without_marks` before computing a digest of the bytes, so that it equals the digest of an older release.
 """
 
+import builtins
 import re
 import sys
 from collections.abc import Iterator
@@ -25,6 +26,7 @@ from fdn.values.tokens import sized_tokens
 from fdn.values.type_notes import without_notes
 
 __all__ = (
+    "MAPS",
     "SCALARS",
     "TEXT_MARK",
     "UnsetKey",
@@ -39,6 +41,7 @@ __all__ = (
     "without_marks",
 )
 
+MAPS: Final[tuple[type[dict[Any, Any]], ...]] = (dict, getattr(builtins, "frozendict", dict))  # Python 3.15 has both
 SCALARS: Final = frozenset((type(None), bool, int, float, str, bytes))  # the plain types that contain no other values
 _MARK: Final = b"\xdb\x00\x00\x00"  # the type byte of str 32, and the three high bytes of a length below 256
 _MARK_BYTES: Final = 5  # with the low byte of the length

@@ -14,6 +14,7 @@ from fdn.scopes.scope_blocks import warn_in_process
 from fdn.values.imported_modules import imported
 from fdn.warnings.work import GENERATOR_COPIED
 from fdn.workers.code_digest import code_blocks, global_names, is_interactive, value_text
+from fdn.workers.pickling import LAZY_IMPORT
 
 __all__ = ("CopiedGlobals",)
 
@@ -73,7 +74,8 @@ class CopiedGlobals:
         self.own_state |= assigned | changed
         # a later cell may define a name
         for name in read if self.is_interactive else read & values.keys():
-            value = values.get(name, _UNDEFINED)
+            if type(value := values.get(name, _UNDEFINED)) is LAZY_IMPORT:  # its first use replaces it
+                continue
             content = _content_of(value) if self.is_interactive else ""
             self._variables[name] = _Variable(namespace, _reference(value), content)
         if not any(_SEEDING.intersection(it.co_names) for it in code_blocks(function.__code__)):

@@ -19,6 +19,7 @@ import functools
 import inspect
 import io
 import marshal
+import operator
 import os
 import pickle
 import re
@@ -34,8 +35,9 @@ import msgspec
 from fdn.values.exception_reports import raw_message_of
 from fdn.workers.pipe import INLINE_BYTES_MAX
 
-__all__ = ("PortableError", "adopt_script", "dumps", "loads")
+__all__ = ("LAZY_IMPORT", "PortableError", "adopt_script", "dumps", "loads")
 
+LAZY_IMPORT: Final = getattr(types, "LazyImportType", None)  # Python 3.15 has it
 _STRUCT_OPTIONS: Final = (
     *("frozen", "eq", "order", "array_like", "gc", "repr_omit_defaults", "omit_defaults", "forbid_unknown_fields"),
     *("weakref", "dict", "cache_hash", "tag", "tag_field"),
@@ -148,6 +150,8 @@ class _WorkerPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle 
             return reduced
         elif isinstance(value, types.CodeType):  # cloudpickle drops the file's name, which tracebacks need
             return marshal.loads, (marshal.dumps(value),)
+        elif type(value) is LAZY_IMPORT:
+            return operator.getitem, ((value.resolve(),), 0)
         # `dataclasses` compares this sentinel by identity, so it must not be copied
         elif value is dataclasses.MISSING:
             return getattr, (dataclasses, "MISSING")

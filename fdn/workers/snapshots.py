@@ -12,6 +12,7 @@ from fdn.messages.unset_fields import is_model_instance
 from fdn.transports.buffer_ownership import can_change
 from fdn.transports.parcel import ATTACHED_BYTES_MIN
 from fdn.values.arrays import is_array
+from fdn.values.unset_marks import MAPS
 
 __all__ = ("snapshot",)
 
@@ -38,6 +39,8 @@ def _copy(value: Any) -> Any:
     if isinstance(value, dict) and not hasattr(kind, "todense"):  # the encoder refuses a sparse matrix
         # The encoder ignores a subclass's methods, such as those of Django's `QueryDict`.
         return dict(zip(dict.keys(value), _copies(dict.values(value)), strict=True))
+    if kind in MAPS:  # a `frozendict`
+        return kind(zip(value, _copies(value.values()), strict=True))
     if isinstance(value, list):
         return list(_copies(value))
     if isinstance(value, tuple):

@@ -215,7 +215,7 @@ class _SchemaWriter:
                 return {"type": "array", "items": self.schema(kind.item_type), **_lengths(kind, "Items")}
             case kinds.TupleType():
                 return _tuple([self.schema(it) for it in kind.item_types], len(kind.item_types))
-            case kinds.DictType():
+            case kinds.DictType() | kinds.FrozenDictType():
                 keys = scalar_schemas.keys_of(
                     self.schema(kind.key_type), lambda it: self.describer.definitions[_reference(it)]
                 )

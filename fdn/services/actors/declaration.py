@@ -44,10 +44,10 @@ class ActorMethod:
         returns: The type of the result.
     """
 
-    def __init__(self, target: str, function: Callable[..., Any]) -> None:
+    def __init__(self, target: str, function: Callable[..., Any], owner: type | None = None) -> None:
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise ConfigError(f"{target} is a generator", hint="return a list, or begin the method's name with _")
-        self.target, hints = target, _hints_of(function)
+        self.target, hints = target, _hints_of(function, owner)
         # Without `self`.
         parameters = [*annotations.signature(function).parameters.values()][1:]
         for each in parameters:
@@ -210,11 +210,13 @@ class ActorClass:
         with _decoding(f"the state of {name}"):
             self.codec = StateCodec(self.state_type or Any, self.version, self.migrations)
         self.injected = {key: hint for key, hint in hints.items() if _is_injected(hint)}
-        self.methods = {key: ActorMethod(f"{name}.{key}", member) for key, member in _methods_of(target).items()}
+        self.methods = {
+            key: ActorMethod(f"{name}.{key}", member, target) for key, member in _methods_of(target).items()
+        }
         self._require(bool(self.methods), f"{target.__name__} has no public method", "at least one")
         self.constructor: dict[str, type] = {}
         if inspect.isfunction(init := target.__init__):
-            constructor = ActorMethod(f"{target.__name__}.__init__", init)
+            constructor = ActorMethod(f"{target.__name__}.__init__", init, target)
             self.constructor = constructor.injected
             expected = "only parameters of the types fdn.ActorContext and fdn.Node, or with a default"
             self._require(
@@ -261,14 +263,14 @@ def _methods_of(target: type) -> dict[str, Any]:
     return {key: member for key, member in members.items() if inspect.isfunction(member)}
 
 
-def _hints_of(target: Any) -> dict[str, Any]:
+def _hints_of(target: Any, owner: type | None = None) -> dict[str, Any]:
     """Return the annotations of a class or function.
 
     Raises:
         ConfigError: An annotation names an unknown type.
     """
     try:
-        return annotations.hints_of(target, needs_return=True)
+        return annotations.hints_of(target, needs_return=True, owner=owner)
     except (TypeError, NameError) as error:
         hint = "define or import the types that its annotations name"
         raise ConfigError(f"{target.__qualname__} cannot be read: {error}", hint=hint) from error

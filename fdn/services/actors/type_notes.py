@@ -35,7 +35,7 @@ from fdn.messages.type_descriptions import bare_type, type_at
 from fdn.messages.unset_fields import is_model_instance
 from fdn.services.actors.messages import pack
 from fdn.values.arrays import is_array
-from fdn.values.unset_marks import SCALARS, copy_marks
+from fdn.values.unset_marks import MAPS, SCALARS, copy_marks
 
 __all__ = ("SCALARS", "TypeNote", "decode_writable", "describe", "drop_outdated", "restore")
 
@@ -50,7 +50,7 @@ _TEXT_ENCODED_TYPES: Final = (
 )
 _PATHS: Final = (pathlib.PosixPath, pathlib.WindowsPath, pathlib.PurePosixPath, pathlib.PureWindowsPath)
 _SEQUENCES: Final = (list, tuple, set, frozenset, collections.deque)
-_MAPPINGS: Final = (dict, collections.Counter, collections.OrderedDict, collections.defaultdict)
+_MAPPINGS: Final[tuple[type, ...]] = (*MAPS, collections.Counter, collections.OrderedDict, collections.defaultdict)
 # The classes that a note can restore, by the name in `TypeNote.kind`. `_NAMES` is the reverse map.
 _KINDS: Final[dict[str, Any]] = {
     it.__name__: it for it in (*_TEXT_ENCODED_TYPES, *_PATHS, *_SEQUENCES, *_MAPPINGS, bytearray, int, float, str)
@@ -125,7 +125,7 @@ def describe(value: Any, copy: Any, path: str, losses: list[str]) -> TypeNote | 
         return TypeNote(_NAMES[kind])
     if kind is bytearray and type(copy) is bytes:
         return TypeNote(_NAMES[kind])
-    if isinstance(value, dict) and isinstance(copy, dict):
+    if isinstance(value, MAPS) and isinstance(copy, MAPS):
         note = _describe_mapping(value, copy, path, losses)
     elif isinstance(value, _SEQUENCES) and isinstance(copy, _SEQUENCES):
         note = _describe_sequence(value, copy, path, losses)
@@ -313,11 +313,13 @@ def _restore_parts(copy: Any, note: TypeNote, declared: Any, path: str, losses: 
         return restore(item, found, inner, f"{path}.{place}" if type(place) is str else f"{path}[]", losses)
 
     parts, keys = dict(note.parts), dict(note.keys)
-    if isinstance(copy, dict):
-        items = [(part(key, pack(key), keys), part(item, _part_key(key), parts)) for key, item in copy.items()]
-        copy.clear()
-        for key, item in items:
-            copy[key] = item
+    if isinstance(copy, MAPS):
+        items = {part(key, pack(key), keys): part(item, _part_key(key), parts) for key, item in copy.items()}
+        if hasattr(copy, "clear"):
+            copy.clear()
+            copy.update(items)
+        else:  # a `frozendict`
+            copy = type(copy)(items)
     elif isinstance(copy, set | frozenset):
         copy = type(copy)(part(item, pack(item), keys) for item in copy)
     elif isinstance(copy, _SEQUENCES):

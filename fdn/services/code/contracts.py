@@ -75,7 +75,7 @@ def contracts_of(app: AppContents, injectables: Mapping[type, object]) -> Iterat
         for key, method in actor.methods.items():
             function = getattr(actor.target, key)
             names = [it for it in [*annotations.signature(function).parameters][1:] if it not in method.injected]
-            yield _stored_call("actor", method.target, actor.name, app.name, function, names), actor
+            yield _stored_call("actor", method.target, actor.name, app.name, function, names, actor.target), actor
     for model in app.models:
         first, *others = (_input_shape(it.target) for it in app.models if it.name == model.name)
         # True is `is_required`; versions of a model with different inputs give `ANY`
@@ -122,10 +122,10 @@ def _contract(kind: str, name: str, owner: str, app: str, handler: Callable[...,
 
 
 def _stored_call(
-    kind: str, name: str, owner: str, app: str, function: Callable[..., Any], names: Iterable[str]
+    kind: str, name: str, owner: str, app: str, function: Callable[..., Any], names: Iterable[str], cls: Any = None
 ) -> Contract:
     """Return the contract of a task or an actor's method. `names` names the parameters that the caller supplies."""
-    hints = annotations.hints_of(function)
+    hints = annotations.hints_of(function, owner=cls)
     reply = shape_of_type(hints.get("return", Any))
     return Contract(kind, name, definition_of(function), app, owner, _fields(function, names, hints), reply)
 

@@ -123,7 +123,7 @@ def _shape(info: Any, within: tuple[type, ...]) -> WireShape:
             return WireShape("union", items=tuple(_shape(each, within) for each in info.types))
         case kinds.CollectionType():
             return WireShape("list", items=(_shape(info.item_type, within),), limits=limits)
-        case kinds.DictType():
+        case kinds.DictType() | kinds.FrozenDictType():
             return WireShape(
                 "dict", items=(_shape(info.key_type, within), _shape(info.value_type, within)), limits=limits
             )

@@ -5,8 +5,6 @@ Each of `SECTIONS` maps a name to a signature. A signature has `input`, the sche
 with one parameter takes that value itself. Every other input is an object of the arguments by name.
 """
 
-import contextlib
-import inspect
 import itertools
 import typing
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -138,46 +136,23 @@ def _new_names(definitions: Mapping[str, Schema], taken: Mapping[str, Schema]) -
     return names
 
 
-def _type_arguments(cls: type, method: str) -> dict[Any, Any]:
-    """Return the types that a class gives the type variables of the generic base from which it inherits a method."""
-    bound: dict[type, dict[Any, Any]] = {}
-    for each in cls.__mro__:
-        if method in vars(each):
-            return bound.get(each, {})
-        for base in vars(each).get("__orig_bases__", ()):
-            if (origin := typing.get_origin(base)) is not None:
-                given = (annotations.resolved(it, bound.get(each, {})) for it in typing.get_args(base))
-                bound.setdefault(origin, dict(zip(getattr(origin, "__parameters__", ()), given, strict=False)))
-    return {}
-
-
-def _specialised(kind: Any, bound: Mapping[Any, Any]) -> Any:
-    """Replace the type variables of an annotation. A generic pydantic model is a class, which holds its own."""
-    if bound and (variables := getattr(kind, "__pydantic_generic_metadata__", {}).get("parameters")):
-        with contextlib.suppress(TypeError, RuntimeError):  # pydantic refuses a type that it cannot validate
-            return kind[tuple(bound.get(it, it) for it in variables)]
-    return annotations.resolved(kind, bound)
-
-
 def _signature(contract: Contract, declared: Any, describer: TypeDescriber) -> Schema:
     """Return the signature of one contract. `declared` is its handler or declaration, from `contracts_of`."""
     if declared is None:  # an `@app.model`, whose types are not described
         return {"input": {}, "result": {}, "parameters": ["input"]}
     function: Callable[..., Any] = declared
-    owner = getattr(declared, "__self__", None)  # `contracts_of` binds the method of a service to its class
+    owner = None
     if contract.kind == "task":
         function = declared.function
     elif contract.kind == "actor":
         owner = declared.target
         function = getattr(owner, contract.name.removeprefix(f"{contract.owner}."))
     try:
-        hints = annotations.hints_of(function, needs_return=True)
+        hints = annotations.hints_of(function, needs_return=True, owner=owner)
     except NameError:  # a service runs without its return annotation, and the other signatures must survive
-        hints = annotations.hints_of(function)
-    parameters = [inspect.signature(function).parameters[it.name] for it in contract.parameters]
+        hints = annotations.hints_of(function, owner=owner)
+    parameters = [annotations.signature(function).parameters[it.name] for it in contract.parameters]
     result = hints.get("return", Any)
-    if isinstance(owner, type):
-        result = _specialised(result, _type_arguments(owner, contract.name.rpartition(".")[2]))
     if contract.streams:
         # The result of a stream is the type of its items.
         result = next(iter(typing.get_args(result)), Any)

@@ -19,6 +19,8 @@ from typing import Any, Final
 
 import msgspec
 
+from fdn.messages.encoding import encode_fields, encode_inline
+from fdn.messages.unset_fields import is_model_instance
 from fdn.migrations.workflows import legacy_arguments
 from fdn.runtime.diagnostics.loaded_code import LOADED
 from fdn.services.tasks.records import StepRow
@@ -231,6 +233,8 @@ def _normalized(name: str, value: Any, omits: Callable[[_Field], bool]) -> Any:
     is_array = isinstance(value, tuple) or (config is not None and config.array_like)
     for attribute, key, default in fields:
         field_value = getattr(value, attribute, msgspec.UNSET)
+        if type(field_value) not in _SCALARS and field_value is not msgspec.UNSET and is_model_instance(value):
+            field_value = _encodable(field_value)
         if field_value is not msgspec.UNSET and not (
             _is_default(name, field_value, default) and omits((kind, attribute))
         ):
@@ -246,6 +250,15 @@ def _normalized(name: str, value: Any, omits: Callable[[_Field], bool]) -> Any:
         return [msgspec.msgpack.Ext(0, b"") if it is _NO_DEFAULT else it for it in items]
     # Encode here: `_canonical` would sort a dict, but the fields of a class must keep their order.
     return msgspec.Raw(msgspec.msgpack.encode({key: msgspec.Raw(_canonical(name, it)) for key, it in kept.items()}))
+
+
+def _encodable(field_value: Any) -> Any:
+    """Return a model's field, or its encoding if it has a part that only pydantic knows, such as an IP address."""
+    try:
+        encode_inline(field_value)
+    except TypeError:
+        return msgspec.Raw(msgspec.msgpack.encode(field_value, order="deterministic", enc_hook=encode_fields))
+    return field_value
 
 
 def _is_default(name: str, value: Any, default: Any) -> bool:

@@ -161,7 +161,7 @@ class Flow:
         if undo_before is not None and chosen.get("undo") is not None:
             raise BadRequest(f"the step {step.name} has undo= and undo_before=", hint="pass one of the two")
         call = self._new_call("step", step.name, values, function, is_named=bool(chosen.get("name")))
-        call.returns_nothing = getattr(function, "__annotations__", {}).get("return", Any) in (None, "None")
+        call.returns_nothing = signature.returns_nothing
         if chosen.get("undo") is not None:
             self._register_undo(call, chosen["undo"], self._result_reader(signature), policy)
         known = self._replay.find(call)

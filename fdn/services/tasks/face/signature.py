@@ -52,6 +52,7 @@ class TaskSignature:
         texts: The parameters that take only a `str`.
         inputs: The validator and decoder of each stored parameter.
         has_validators: Whether pydantic validates a parameter of new input.
+        returns_nothing: Whether the function is annotated `-> None`.
 
     Raises:
         ConfigError: An annotation cannot be read, or names a type that cannot be stored.
@@ -71,6 +72,7 @@ class TaskSignature:
             parameters=[it for it in parameters.values() if it.name not in self.supplied]
         )
         self.parameter_list = parameter_list(outline_parameters(self.stored))
+        self.returns_nothing = hints.get("return") is type(None)
         self._hints = hints
         self._is_wrapper = hasattr(function, "__wrapped__")
         kinds = {key: _with_default(hints.get(key, Any), it.default) for key, it in self.stored.parameters.items()}

@@ -38,7 +38,7 @@ def shape_of(fields: Mapping[str, tuple[Any, Any]]) -> ValueShape:
 def _info(kind: Any) -> types.Type:
     try:
         return types.type_info(kind)
-    except TypeError, NameError:
+    except TypeError, NameError, RecursionError:  # msgspec cannot follow a recursive alias
         return types.AnyType()
 
 
@@ -69,7 +69,7 @@ def _shape(kind: types.Type, depth: int) -> ValueShape | None:
         case types.CollectionType():
             shape.is_set = isinstance(kind, types.SetType | types.FrozenSetType)
             shape.items = _shape(kind.item_type, depth + 1)
-        case types.DictType():
+        case types.DictType() | types.FrozenDictType():
             shape.items = _shape(kind.value_type, depth + 1)
         case types.TupleType():
             shape = _record({str(at): (it, msgspec.NODEFAULT) for at, it in enumerate(kind.item_types)}, depth)
