@@ -150,6 +150,7 @@ class RecordAcks:
                 # Without a record of that node, (-1, -1) sorts before every version.
                 while (self._control.record_version(node) or (-1, -1)) < wanted:
                     await self._control.next_view()
+                await self._control.wait_current_view()  # a cooldown may hold back the view with that record
                 await finish()
         except TimeoutError:
             return False

@@ -213,6 +213,7 @@ class ControlPlane:
         self.join, self.set_discovered = self.joiner.join, self.joiner.set_discovered
         self.seeds = self.joiner.seeds
         self.next_view = self._views.next_view
+        self.wait_current_view = self._views.wait_current
         self._view = EMPTY_VIEW
         self._cut_off = CutOffNotices(lambda: self.links.send_clients(Envelope(Kind.CORE, "fdn.cut_off")))
         self.requests.guard = lambda *request: self._store_guard().guard(*request)

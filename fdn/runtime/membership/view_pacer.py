@@ -73,6 +73,11 @@ class ViewPacer:
         waiter.add_done_callback(self._waiters.discard)
         return waiter
 
+    async def wait_current(self) -> None:
+        """Wait until a view with all changes so far has been passed to the data plane."""
+        if self.is_stale:
+            await self.next_view()
+
     def publish_fact(self, fact: Fact) -> None:
         """Pass a fact to the user's loop, after any requested view and at the end of the cooldown."""
         self._held.append(fact)
