@@ -65,12 +65,18 @@ def limited_handler(pattern: str, handler: Any, handler_timeout: Duration | None
         threads: The `concurrency` of a subscription of a blocking node or client; 0 on an event loop.
 
     Raises:
-        ConfigError: The limit is invalid, or cannot stop the handler.
+        ConfigError: The handler is a generator. Or the limit is invalid, or cannot stop the handler.
     """
-    if handler_timeout is None:
-        return handler
+    if handler is None and handler_timeout is None:
+        return None
     import inspect
 
+    if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
+        raise ConfigError(
+            f"the handler of {pattern} is a generator, so its body would never run", hint="remove the yield"
+        )
+    if handler_timeout is None:
+        return handler
     from fdn.runner.time_limit import handler_timeout_s, with_thread_time_limit, with_time_limit
 
     seconds = handler_timeout_s(what := f"the subscription to {pattern}", handler, handler_timeout)

@@ -52,7 +52,7 @@ from fdn.runtime.data.data_plane import Ticket
 from fdn.runtime.data.send_options import Key, key_of
 from fdn.scopes.background import start_task, wait_woken, wake
 from fdn.scopes.context import Context, Scope, context_of, scope_var
-from fdn.scopes.process_exits import from_signal
+from fdn.scopes.process_exits import ends_task, from_signal
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.values.imported_modules import after_autoreload
 
@@ -568,8 +568,8 @@ class HandledSubscription(Subscription[Any]):
         if self._stopping_jobs and job in self._stopping_jobs:
             self._stopping_jobs.remove(job)
             error = None if isinstance(error, asyncio.CancelledError) else error
-        if delivery.receipt is not None:
-            delivery.receipt.end(error)
+        if (receipt := delivery.receipt) is not None:
+            receipt.end(error)
         meter = self._meters.known.get(delivery.envelope.to) or self._meters[delivery.envelope.to]
         if error is None:
             meter.done(job.began, job.scope, delivery.origin)
@@ -577,7 +577,7 @@ class HandledSubscription(Subscription[Any]):
             meter.failed(job.began, job.scope, delivery.origin, error)
         if expired:
             self._report_expired()
-        elif error is not None and not isinstance(error, asyncio.CancelledError):
+        elif error is not None and not _is_interruption(error, delivery):
             self._fail(delivery.envelope.to, error)
         elif error is not None and delivery.receipt is None:
             self._drops.report("event", self.pattern, "the handler was cancelled")
@@ -622,6 +622,13 @@ class HandledSubscription(Subscription[Any]):
     def _fail(self, subject: str, error: BaseException) -> None:
         self.failed += 1
         self._log.report(subject, error)
+
+
+def _is_interruption(error: BaseException, event: QueuedEvent) -> bool:
+    """Return whether a run was cancelled. An at-least-once event fails if only a future that it awaits was."""
+    if not isinstance(error, asyncio.CancelledError):
+        return False
+    return not event.is_acknowledged or ends_task(error) or (event.receipt is not None and event.receipt.revoked)
 
 
 def _group_key(event: QueuedEvent) -> Key | None:

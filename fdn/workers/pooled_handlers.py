@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from fdn.errors import ConfigError, to_wire
+from fdn.messages.binding import handler_hints
 from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import is_async_handler
 from fdn.runner.function_executor import FunctionExecutor
@@ -153,8 +154,7 @@ class PooledTarget:
         functools.update_wrapper(front, function)
         # a callable such as a partial has no annotations of its own for `update_wrapper` to copy
         if not annotations.is_function(function):
-            parameters = inspect.signature(function, eval_str=True).parameters.values()
-            annotations.annotate(front, {it.name: it.annotation for it in parameters if it.annotation is not it.empty})
+            annotations.annotate(front, handler_hints(self.name, function))
         return front
 
 

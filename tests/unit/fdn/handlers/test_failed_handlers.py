@@ -276,6 +276,30 @@ def test_an_overdue_thread_keeps_its_key(kind):
         released.set()
 
 
+@virtual
+async def test_a_last_run_that_awaits_a_cancelled_future_counts_as_failed():
+    async def work(number: int) -> None:
+        (lookup := asyncio.Future()).cancel()
+        await lookup
+
+    async with Cluster(1) as cluster, cluster.client() as client:
+        subscriptions = [await it.subscribe("work", work, retries=1) for it in (cluster[0], client)]
+        await cluster[0].publish("work", 1, **ACKED)
+        await cluster.advance(5)
+        assert [it.failed for it in subscriptions] == [1, 1]
+
+
+@virtual
+async def test_a_generator_is_refused_as_a_handler():
+    def work(number: int):
+        yield number
+
+    async with Cluster(1) as cluster, cluster.client() as client:
+        for receiver in (cluster[0], client):
+            with pytest.raises(fdn.ConfigError, match="is a generator"):
+                await receiver.subscribe("work", work)
+
+
 @contextlib.contextmanager
 def embedded():
     with fdn.sync.Node(bind="tcp://127.0.0.1:0", data_dir=":temp:") as node, fdn.sync.Client(node.endpoint) as client:
