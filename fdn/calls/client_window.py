@@ -53,6 +53,7 @@ _CASTS_WITH_PROGRESS_MAX: Final = 32_768  # for a client with the feature `progr
 _PACED_FROM: Final = 8192  # counted messages, from which a run holds its credit for a moment
 _PACE_S: Final = 0.8 * TICK_S  # so short that the run never moves to a flow
 _MARKS_PER_WINDOW: Final = 16
+_MARKS_AT_EASE: Final = 2
 _PROGRESS_S: Final = LASTING_S + 10  # without a sign of progress for this long, `handler_stuck` names a silent client
 _RETRY_S: Final = 0.05  # for a notice that has found the connection full
 _LINE_CHARACTERS_MAX: Final = 1000
@@ -245,7 +246,10 @@ class ClientWindow:
         is_reliable = self._counts_until > self._marked and self._is_for_events
         if self._send(MARK, self._sent, {int(MetaKey.DELIVERY): [0]} if is_reliable else None):
             self._marked = self._sent
-            self._mark_at_count = self._counted + self._counted_max // _MARKS_PER_WINDOW
+            # A client that keeps up with at-most-once events needs fewer marks, each of which costs a round trip.
+            is_at_ease = self.is_paced and not (self._marks or is_reliable)
+            marks = _MARKS_AT_EASE if is_at_ease else _MARKS_PER_WINDOW
+            self._mark_at_count = self._counted + self._counted_max // marks
             self._marks.append((self._sent, self._counted, self.sent_messages))
         else:
             self._retry = self._loop.call_later(_RETRY_S, self._mark)
