@@ -87,6 +87,7 @@ class Queue(Claimable):
         """Yield lists of items, which `async with batch` settles as one. The rules of `async for item` apply.
 
         A cancelled read, a drain or a close returns the items of an incomplete batch, and costs them no try.
+        An item that comes again for its last try is a batch of its own.
 
         Args:
             size: The largest number of items in a batch.
@@ -127,9 +128,14 @@ class Queue(Claimable):
             try:
                 with contextlib.suppress(Error):  # a timeout completes the batch; a lasting error meets the next read
                     while hold is not None:
+                        # A last try is a batch of its own, so that one bad item takes no other with it.
+                        is_alone = self._is_last_retry(hold)
+                        if is_alone and holds:
+                            hold._ticket.release_in_background(is_unseen=True)
+                            break
                         holds.append(hold)
                         hold._ticket.keep_back()
-                        hold = await self._next_item(take_further) if len(holds) < size else None
+                        hold = None if is_alone or len(holds) == size else await self._next_item(take_further)
                 is_usable = not self._is_ending(closes) and all(it.state is not LeaseState.EXPIRED for it in holds)
                 if is_usable and all(it._ticket.hand_over(it) for it in holds):
                     batch = ItemBatch(holds, self._end)
@@ -139,6 +145,10 @@ class Queue(Claimable):
                 for hold in holds:
                     hold._ticket.release_in_background(is_unseen=True)
         return None
+
+    def _is_last_retry(self, hold: Hold) -> bool:
+        """Return whether an item has come again, and a further failure sets it aside."""
+        return hold.attempt > 1 and 0 < self._tries <= hold.attempt
 
     def _is_ending(self, closes: int) -> bool:
         """Return whether the node drains, or the client was closed since it counted `closes`."""

@@ -82,10 +82,10 @@ async def case_a_batch_of_a_job_queue_is_settled_as_one(api, scene):
                     assert len(entered) == len(batch)
                     if batch.pop(0).value == b"a":
                         raise KeyError
-            if len(seen) == 3:
+            if len(seen) == 4:
                 break
-    assert seen == [[(b"a", 1), (b"b", 1)], [(b"a", 2), (b"b", 2)], [(b"c", 1)]]
-    assert (await queue.look(), await queue.failed().size()) == (None, 2)
+    assert seen == [[(b"a", 1), (b"b", 1)], [(b"a", 2)], [(b"b", 2)], [(b"c", 1)]]
+    assert (await queue.look(), await queue.failed().size()) == (None, 1)
 
 
 async def case_call_all_returns_each_instances_reply_or_error(api, scene):

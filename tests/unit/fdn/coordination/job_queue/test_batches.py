@@ -94,6 +94,38 @@ async def test_an_item_keeps_its_own_outcome(is_client):
         assert await remaining(queue) == [(b"b", 3), (b"d", 2), (b"e", 1)]
 
 
+@pytest.mark.parametrize("options", [{}, {"tries": 2}], ids=["default", "two"])
+@faces
+@virtual
+async def test_a_bad_item_takes_no_other_item_to_the_failed_ones(is_client, options):
+    async with Cluster(1) as cluster:
+        queue = await filled(cluster.client() if is_client else cluster[0], "1x23", **options)
+        done = []
+        async with contextlib.aclosing(queue.batches(10)) as batches:
+            while await queue.size():
+                with contextlib.suppress(ValueError):
+                    async with await anext(batches) as batch:
+                        done += [int(item.value) for item in batch]
+        assert (done, await remaining(queue.failed())) == ([1, 2, 3], [(b"x", 1)])
+
+
+@faces
+@virtual
+async def test_a_last_try_joins_no_batch_that_has_begun(is_client):
+    async with Cluster(1) as cluster:
+        queue = await filled(cluster.client() if is_client else cluster[0], "abcd", tries=3)
+        first = await queue.acquire()
+        for _ in range(2):
+            await (await queue.acquire()).release(done=False)
+        await first.release(done=False)
+        seen = []
+        async with contextlib.aclosing(queue.batches(10)) as batches:
+            for _ in range(3):
+                async with await anext(batches) as batch:
+                    seen.append([(item.value, item.attempt) for item in batch])
+        assert seen == [[(b"a", 2)], [(b"b", 3)], [(b"c", 1), (b"d", 1)]]
+
+
 @faces
 @virtual
 async def test_an_outage_delays_the_end_of_a_batch_by_one_timeout(is_client):
