@@ -76,6 +76,7 @@ class Acquisition(ClientClaimService):
     """
 
     ticket: ClientTicket | None = None
+    _hold: Hold | None = None
     in_use = False  # true from `BaseClaim._reserve` until the release, or until the acquisition fails
     replacement: "Acquisition | None" = None  # the hold that a caller has acquired after it saw the loss of this one
 
@@ -112,6 +113,7 @@ class Acquisition(ClientClaimService):
         if hold is not None:
             # a queue may return to an item that it has skipped, so this need not be the latest ticket
             self.ticket = hold._ticket
+            self._hold = hold  # a queue takes back an item whose hold is dropped
         return self.in_use
 
     async def release(self, done: bool, timeout: float | None) -> bool:

@@ -20,6 +20,7 @@ The client ends a claim in one of three ways:
 """
 
 import contextlib
+import contextvars
 import functools
 from typing import TYPE_CHECKING, Any, Final
 
@@ -157,6 +158,18 @@ class ClientTicket(ClaimTicket):
             self.is_released = self.is_over = True
             self._done = None if is_unseen else done
             self._clean_up_later()
+
+    def release_from_finalizer(self) -> None:
+        port = self._service.port
+
+        async def release() -> None:
+            self.release_in_background()
+
+        def start(_: None) -> None:
+            if not port.is_closed():  # a request would reopen the client, whose leases expire by themselves
+                contextvars.Context().run(port.spawn, release)  # a blocking client holds its lock here
+
+        self._client._from_finalizer(start, None)
 
     def watched(self) -> contextlib.AbstractContextManager[InterruptibleSleep]:
         # `_wait_between_renewals` already watches for the claim's end all the time

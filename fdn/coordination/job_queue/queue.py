@@ -26,7 +26,9 @@ from fdn.coordination.job_queue.dead_letter_queue import (
     describe_possible_duplicate,
     valid_tries,
 )
+from fdn.coordination.job_queue.drop_guard import DropGuard
 from fdn.coordination.job_queue.item_batch import ItemBatch
+from fdn.coordination.locks.claim_ticket import ClaimSpec
 from fdn.coordination.locks.claimable import Claimable
 from fdn.coordination.locks.claims import ClaimService, Hold
 from fdn.coordination.locks.lease import LeaseState
@@ -196,6 +198,11 @@ class Queue(Claimable):
             NoQuorum: No majority can be reached.
         """
         return await self._next_item(super().try_acquire)
+
+    async def _acquire(self, spec: ClaimSpec, timeout: float | None) -> Hold | None:
+        if (hold := await super()._acquire(spec, timeout)) is not None:
+            hold._drop_guard = DropGuard(hold._ticket)
+        return hold
 
     async def _end(self, holds: Sequence[Hold], error: BaseException | None) -> None:
         with holds[0]._ticket.ending():

@@ -22,7 +22,8 @@ class QueueConsumers:
     def __init__(self) -> None:
         self.waiting: dict[int, Callable[[], object]] = {}
         self.is_used = self._is_draining = False
-        self._held: weakref.WeakKeyDictionary[ClaimTicket, asyncio.Task[Any] | None] = weakref.WeakKeyDictionary()
+        # The tasks are weak too, because the result of a finished task would keep a dropped item alive.
+        self._held = weakref.WeakKeyDictionary[ClaimTicket, weakref.ref[asyncio.Task[Any]] | None]()
         self._exempt: weakref.WeakSet[asyncio.Task[Any]] = weakref.WeakSet()
         self._released = asyncio.Event()
 
@@ -38,7 +39,8 @@ class QueueConsumers:
 
     def on_held(self, hold: ClaimTicket) -> None:
         """Note that this task works on an item."""
-        self._held[hold] = asyncio.current_task()
+        task = asyncio.current_task()
+        self._held[hold] = None if task is None else weakref.ref(task)
 
     def on_released(self, hold: ClaimTicket) -> None:
         """Note that an item is released or lost."""
@@ -58,7 +60,7 @@ class QueueConsumers:
 
     def unfinished(self) -> int:
         """Return the number of items that the drain waits for."""
-        return sum(task not in self._exempt for task in self._held.values())
+        return sum(task is None or task() not in self._exempt for task in self._held.values())
 
     async def drain(self) -> None:
         """Return when the held items are released."""

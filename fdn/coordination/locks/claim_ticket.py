@@ -7,7 +7,7 @@ Invariants:
   `release_in_background`.
 - A claim that its owner has abandoned is a leftover until the cluster confirms its end. `enqueue` waits for the owner's
   leftovers in the same wait queue, so that a retry never counts twice, and never waits behind itself.
-- A ticket never refers to its `Hold`, so that a node notices a hold that was dropped without a release.
+- A ticket never refers to its `Hold`, so that its owner notices a hold that was dropped without a release.
 """
 
 import abc
@@ -119,6 +119,10 @@ class ClaimTicket(abc.ABC):
     @abc.abstractmethod
     def release_in_background(self, *, done: bool = False, is_unseen: bool = False) -> object:
         """Release in the background. Unless `done`, an item returns to its queue. An unseen item loses no try."""
+
+    @abc.abstractmethod
+    def release_from_finalizer(self) -> None:
+        """Call `release_in_background` soon. The caller may have interrupted any code, on any thread."""
 
     @abc.abstractmethod
     def watched(self) -> AbstractContextManager[InterruptibleSleep]:

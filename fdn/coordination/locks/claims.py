@@ -50,6 +50,7 @@ class Hold(Handle):
     """
 
     _on_exit: "Callable[[Hold, BaseException | None], Awaitable[None]]"  # set by the `Claimable` that acquired it
+    _drop_guard: object = None  # a queue sets it: its finalizer returns an unreleased item
     _ender = ""  # "worker" after a `with` or a release; "loop" if a queue's loop has returned the item first
 
     def __init__(self, ticket: ClaimTicket) -> None:

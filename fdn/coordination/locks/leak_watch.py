@@ -1,6 +1,7 @@
 """Warnings about locks, permits and queue items that their holder does not release.
 
-The watch never releases anything: the work that a lock protects may still be running.
+The watch never releases anything: the work that a lock protects may still be running. A job queue returns a dropped
+item itself.
 """
 
 import asyncio
@@ -9,6 +10,7 @@ import logging
 import weakref
 from collections.abc import Callable
 
+from fdn.coordination.locks.claim_ticket import ClaimSpec
 from fdn.coordination.locks.lease import HeldLease, LeaseState
 
 __all__ = ("watch_for_leak",)
@@ -16,7 +18,7 @@ __all__ = ("watch_for_leak",)
 _log = logging.getLogger(__name__)
 
 
-def watch_for_leak(hold: object, what: object, lease: HeldLease, warn_s: float) -> Callable[[], None]:
+def watch_for_leak(hold: object, what: ClaimSpec, lease: HeldLease, warn_s: float) -> Callable[[], None]:
     """Warn when `hold` is garbage-collected, and when `warn_s` seconds have passed.
 
     Args:
@@ -34,9 +36,8 @@ def watch_for_leak(hold: object, what: object, lease: HeldLease, warn_s: float) 
         if lease.state is not LeaseState.EXPIRED:
             _log.warning("%s%s %s", what, site, problem)
 
-    dropped = weakref.finalize(
-        hold, warn, "was dropped without release(), and stays taken until this node stops; use `async with`"
-    )
+    outcome = "its item returns to the queue" if what.kind == "queue" else "stays taken until this node stops"
+    dropped = weakref.finalize(hold, warn, f"was dropped without release(), and {outcome}; use `async with`")
     dropped.atexit = False
     overdue = f"has not been released for {warn_s:g} s (consensus.hold_warn_s)"
     timer = asyncio.get_running_loop().call_later(warn_s, warn, overdue) if warn_s else None

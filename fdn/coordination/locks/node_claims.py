@@ -20,6 +20,7 @@ it, so that they never queue behind it. Each leftover ends in `_on_removed`:
 
 import asyncio
 import contextlib
+import contextvars
 import functools
 from collections.abc import Callable, Iterator
 from typing import Any, Final
@@ -160,6 +161,7 @@ class _NodeTicket(ClaimTicket):
     def __init__(self, service: NodeClaimService, spec: ClaimSpec, lease: HeldLease) -> None:
         super().__init__(spec, lease)
         self._service = service
+        self._loop = asyncio.get_running_loop()
         self._queue_key = (_KINDS[spec.kind], spec.name)
         lease.users += 1
 
@@ -222,6 +224,10 @@ class _NodeTicket(ClaimTicket):
     def release_in_background(self, *, done: bool = False, is_unseen: bool = False) -> None:
         self._release(done, is_unseen)
         self._note_leftover()
+
+    def release_from_finalizer(self) -> None:
+        with contextlib.suppress(RuntimeError):  # the loop is closed, and the lease has ended with its node
+            self._loop.call_soon_threadsafe(self.release_in_background, context=contextvars.Context())
 
     def _release(self, done: bool, is_unseen: bool = False) -> "asyncio.Future[ConsensusReply]":
         if not self.is_released:

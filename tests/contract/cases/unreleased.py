@@ -1,5 +1,6 @@
 """The cases that do not run against the last release: it lacks their option, or they need the cluster in memory."""
 
+import gc
 from contextlib import aclosing, suppress
 
 import pytest
@@ -66,6 +67,15 @@ async def case_end_settles_an_item_of_a_job_queue(api, scene):
         await queue.put("job")
         await queue.end(await queue.acquire(), error)
     assert (await queue.look(), await queue.failed().size()) == (None, 1)
+
+
+async def case_a_dropped_item_returns_to_its_job_queue(api, scene):
+    queue = api.queue(scene.name, ttl=600)
+    await queue.put("job")
+    await queue.acquire()
+    gc.collect()
+    async with await queue.acquire(timeout=PATIENCE_S) as item:
+        assert (item.value, item.attempt) == (b"job", 2)
 
 
 async def case_a_batch_of_a_job_queue_is_settled_as_one(api, scene):
