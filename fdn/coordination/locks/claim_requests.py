@@ -5,9 +5,10 @@ Its token is 0 while it waits, positive while it holds, and negative during a lo
 session of its own (`fdn.session.open`), which it renews through any node.
 
 A client may give up on `fdn.line.enter` for a job queue before the reply has named its claim. That claim could hold an
-item that no worker sees. So the node finishes the request anyway, and keeps the number in `_newest_claims`. The
+item that no worker sees. So the node finishes the request anyway, and keeps its outcome in `_newest_claims`. The
 client's `fdn.line.withdraw` with claim 0 then removes that claim. The same holds for a barrier, whose participant needs
-the number to ask whether a round has counted it.
+the number to ask whether a round has counted it. If the node's own request has timed out, the session's cache of
+results supplies the number.
 """
 
 import asyncio
@@ -41,7 +42,7 @@ from fdn.coordination.requests.messages import (
     WaitQueueRequest,
 )
 from fdn.coordination.requests.requester import Requester
-from fdn.errors import BadRequest
+from fdn.errors import BadRequest, is_outage
 from fdn.runtime.control.request_fields import TIMEOUT_S, bounded, bytes_of, read
 from fdn.scopes.background import start_task
 from fdn.values.entropy import wall_ms
@@ -109,7 +110,8 @@ class ClaimRequests:
         self._requester = requester
         self._loop = loop
         self._retries = retries
-        self._newest_claims: dict[int, asyncio.Future[int]] = {}  # by session, the number of its newest claim
+        # By session: the sequence number and the outcome of its newest entry.
+        self._newest_claims: dict[int, tuple[int, asyncio.Future[int | None]]] = {}
         self._waiters = ClientWaiters(self._poll, loop)
 
     async def close(self) -> None:
@@ -181,7 +183,8 @@ class ClaimRequests:
         if len(self._newest_claims) >= _NEWEST_CLAIMS_MAX:
             # Forget the session that was added first.
             del self._newest_claims[next(iter(self._newest_claims))]
-        number = self._newest_claims[request.session] = self._loop.create_future()
+        number: asyncio.Future[int | None] = self._loop.create_future()
+        self._newest_claims[request.session] = (request.sequence, number)
         taking = start_task(self._take(operation, request), self._loop)
         taking.add_done_callback(lambda _: number.set_result(_number_of(taking)))
         return _claim_map(await asyncio.shield(taking))
@@ -196,12 +199,24 @@ class ClaimRequests:
 
     async def _withdraw(self, request: _RemoveClaimPayload) -> int | None:
         """End a claim that its client has never held, and whose number it may not know. Return a barrier's number."""
-        newest = self._newest_claims.pop(request.session, None)
-        # Without a number in the request, wait for that of the session's newest claim. 0 means that no claim was made.
-        if number := request.claim or (newest is not None and await asyncio.shield(newest)):
+        if number := request.claim or await self._newest_number(request):
             # The item returns to its queue, and loses no try.
             await self._execute(RemoveClaim(request.kind, request.name, number, done=False, unseen=True), request)
-        return int(number) if request.kind is ClaimKind.BARRIER else None
+        self._newest_claims.pop(request.session, None)  # only now, because the client repeats a failed withdrawal
+        return number if request.kind is ClaimKind.BARRIER else None
+
+    async def _newest_number(self, request: _RemoveClaimPayload) -> int:
+        """Return the number of the session's newest claim at this node, or 0 if no claim was made."""
+        if (newest := self._newest_claims.get(request.session)) is None:
+            return 0
+        sequence, outcome = newest
+        if (number := await asyncio.shield(outcome)) is not None or not sequence:
+            return number or 0
+        # A command with the entry's sequence number gets the entry's result. If the entry has not been applied, this
+        # command, which removes nothing, takes its place for good.
+        nothing = RemoveClaim(request.kind, request.name, 0, done=False)
+        claim = await self._execute(nothing, msgspec.structs.replace(request, sequence=sequence, acknowledged=0))
+        return claim.number if isinstance(claim, Claim) else 0
 
     async def _wait(self, request: _WaitClaimPayload) -> dict[str, Any] | None:
         until = _UNTIL.get(request.until)
@@ -232,8 +247,13 @@ class ClaimRequests:
         return result
 
 
-def _number_of(taking: "asyncio.Task[Claim | None]") -> int:
-    claim = None if taking.cancelled() or taking.exception() else taking.result()
+def _number_of(taking: "asyncio.Task[Claim | None]") -> int | None:
+    """Return the claim's number, 0 if no claim was made, or None if an outage has left that unknown."""
+    if taking.cancelled():
+        return None
+    if (error := taking.exception()) is not None:
+        return None if is_outage(error) else 0
+    claim = taking.result()
     return 0 if claim is None else claim.number
 
 
