@@ -39,7 +39,8 @@ async def test_an_unfinished_job_is_handed_out_again() -> None:
         lost = await cluster[1].queue("jobs", ttl=2.0).acquire()
         assert (lost.value, lost.attempt) == (b"one", 2)
         cluster.kill(1)
-        assert (await queue.acquire()).value == b"two"
+        held = await queue.acquire()
+        assert held.value == b"two"
         again = await queue.acquire(timeout=10.0)
         assert (again.value, again.attempt) == (b"one", 3)
         with pytest.raises(DeadlineExceeded):
