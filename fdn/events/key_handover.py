@@ -1,13 +1,16 @@
-"""Keeps the order of a key's at-least-once events when a client leaves its queue group.
+"""Keeps the order of a key's at-least-once events when a member leaves its queue group.
 
-The node tracks the unhandled events of each key at each client. After the client's subscription has ended, the key's
-new events wait until the client has handled or returned all older ones. The returned and the waiting events then move
-together, in order: to another member on this node, or else back to their senders.
+After a subscription has ended, a key's new events wait until that member has handled or returned all older ones. The
+returned and the waiting events then move together, in order: to another member on this node, or else back to their
+senders.
+
+The node tracks a client's unhandled events as they arrive. It collects those of its own subscription only when that
+subscription ends, so that its events pay nothing before.
 """
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 import msgspec
@@ -19,7 +22,7 @@ from fdn.messages.delivery_receipt import Receipt, attempt_of
 from fdn.runtime.data.send_options import Key, key_of
 from fdn.scopes.background import cancel
 from fdn.settings import DeliverySettings
-from fdn.transports.wire.envelope import Envelope, MetaKey
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.values.wildcards import includes
 
 __all__ = ("KeyBacklog", "KeyHandover")
@@ -28,26 +31,28 @@ _log: Final = logging.getLogger(__name__)
 
 
 class KeyBacklog:
-    """The unhandled events of one key at one client's subscription.
+    """The unhandled events of one key at one subscription.
 
     Attributes:
         events: All these events, oldest first.
-        waiting: The events that wait for the move, because they are new or the client has returned them.
+        waiting: The events that wait for the move, because they are new or the member has returned them.
+        is_revoked: Whether an event has gone back to its sender, so that the waiting events must follow it there.
         timer: Ends the wait after `delivery.member_wait_s` without a handled event.
     """
 
-    __slots__ = ("events", "key", "member", "timer", "waiting")
+    __slots__ = ("events", "is_revoked", "key", "member", "timer", "waiting")
 
     def __init__(self, member: Subscription[Any], key: Key) -> None:
         self.member = member
         self.key = key
         self.events: dict[Receipt, QueuedEvent] = {}
         self.waiting: set[Receipt] = set()
+        self.is_revoked = False
         self.timer: asyncio.TimerHandle | None = None
 
 
 class KeyHandover:
-    """The key backlogs of all clients of one node. All methods belong to the data plane's loop.
+    """The key backlogs of one node's clients and ended subscriptions. All methods belong to the data plane's loop.
 
     Attributes:
         on_given_back: Called after events have been given back, so that no newer event precedes their redelivery.
@@ -71,8 +76,17 @@ class KeyHandover:
                     return backlog
         return None
 
+    def is_here(self, group: str, key: Key | None, subject: str) -> bool:
+        """Return whether a member on this node has unhandled events that a new event must follow."""
+        if not key:
+            return False
+        member = self._here.pins.member_of(group, key)
+        if member is not None and not member.closed and includes(member.pattern, subject):
+            return True
+        return self.backlog_of(group, key, subject) is not None
+
     def must_wait_for(self, group: str, event: Envelope) -> KeyBacklog | None:
-        """Return the backlog of a leaving client that a new event must wait for, or None."""
+        """Return the backlog of a leaving member that a new event must wait for, or None."""
         backlog = self.backlog_of(group, key_of(event.meta), event.to) if self._by_key else None
         if backlog is None or not backlog.member.closed:
             return None
@@ -100,14 +114,26 @@ class KeyHandover:
             return
         if delivery.is_refused or receipt.open <= 0 or not (key := key_of(receipt.envelope.meta)):
             return
-        backlogs = self._by_key.setdefault((member.queue, key), [])
-        backlog = next((it for it in backlogs if it.member is member), None)
-        if backlog is None:
-            backlogs.append(backlog := KeyBacklog(member, key))
-        self._add(backlog, delivery, receipt)
+        self._add(self._backlog_at(member, key), delivery, receipt)
+
+    def on_left(self, member: Subscription[Any], unhandled: Iterable[tuple[Receipt, str]]) -> None:
+        """Track the events of this node's own subscription, which has ended.
+
+        Args:
+            unhandled: The open receipts of the member's group, oldest first, each with its sender's node id.
+        """
+        for receipt, origin in unhandled:
+            envelope = receipt.envelope
+            if envelope.kind != Kind.EVENT or receipt.keeper is not None or not (key := key_of(envelope.meta)):
+                continue
+            holder = self._here.pins.member_of(member.queue, key) or member
+            is_elsewhere = holder is not member and includes(holder.pattern, envelope.to)
+            if includes(member.pattern, envelope.to) and not is_elsewhere:
+                delivery = QueuedEvent(envelope, origin, receipt.deadline_at, receipt, is_acknowledged=True)
+                self._add(self._backlog_at(member, key), delivery, receipt)
 
     def takes_back(self, receipt: Receipt) -> bool:
-        """Keep an event that a leaving client returns. Return False if its sender must get it instead."""
+        """Keep an event that a leaving member returns. Return False if its sender must get it instead."""
         backlog = self._by_receipt[receipt]
         if not backlog.member.closed:
             return False
@@ -119,9 +145,17 @@ class KeyHandover:
         """Forget an event that is handled, or that its sender has got back."""
         backlog = self._by_receipt[receipt]
         self._remove(backlog, receipt)
+        backlog.is_revoked |= receipt.revoked
         if backlog.timer is not None:
             self._restart_timer(backlog)
         self._move_if_finished(backlog)
+
+    def _backlog_at(self, member: Subscription[Any], key: Key) -> KeyBacklog:
+        backlogs = self._by_key.setdefault((member.queue, key), [])
+        backlog = next((it for it in backlogs if it.member is member), None)
+        if backlog is None:
+            backlogs.append(backlog := KeyBacklog(member, key))
+        return backlog
 
     def _add(self, backlog: KeyBacklog, delivery: QueuedEvent, receipt: Receipt) -> None:
         backlog.events[receipt] = delivery
@@ -150,7 +184,7 @@ class KeyHandover:
 
     def _stop_waiting(self, backlog: KeyBacklog, setting: str) -> None:
         _log.warning(
-            "new events of the key %r overtake the %d event(s) that a draining client of the group %s has not handled: "
+            "new events of the key %r overtake the %d event(s) that a draining member of the group %s has not handled: "
             "finish its backlog sooner, or raise delivery.%s",
             backlog.key,
             len(backlog.events) - len(backlog.waiting),
@@ -173,7 +207,9 @@ class KeyHandover:
         moving = [(receipt, it) for receipt, it in backlog.events.items() if receipt in backlog.waiting]
         for receipt in tuple(backlog.events):
             self._remove(backlog, receipt)
-        declined = [receipt for receipt, delivery in moving if not self._deliver_here(delivery, receipt)]
+        declined = [
+            receipt for receipt, delivery in moving if backlog.is_revoked or not self._deliver_here(delivery, receipt)
+        ]
         for receipt in declined:
             receipt.give_back()
         return bool(declined)

@@ -127,7 +127,7 @@ class LocalReceivers:
     Attributes:
         waits: Makes publishers wait for the full subscriptions.
         subscriptions: The subscriptions of this node.
-        handover: Keeps the order of keys whose client leaves. Acknowledged delivery sets it.
+        handover: Keeps the order of keys whose member leaves. Acknowledged delivery sets it.
         on_refused: Called for each at-least-once event of this node that a client of this node had no space for.
     """
 

@@ -93,6 +93,7 @@ class Events:
         silent: The members that may only be cut off or paused.
         for_clients: Publishes the events that clients send.
         flush_members: Waits until the members' earlier events for a pattern have arrived, within a timeout.
+        on_member_left: Called when this node's own subscription in a queue group has ended.
     """
 
     def __init__(
@@ -149,6 +150,7 @@ class Events:
         self._closed = False
         self.for_clients: ClientEvents | None = None
         self.flush_members: Callable[[str, float], Awaitable[None]]
+        self.on_member_left: Callable[[Subscription[Any]], None] = lambda member: None
         self.on_acked_event: Handler | None = None  # handles the EVENTs that need an ACK
         # Returns the error that denies a node an action on a subject, or None. It checks this node's subscriptions, and
         # events from trees, whose publisher no other check sees.
@@ -502,6 +504,8 @@ class Events:
 
     def _detach(self, subscription: Subscription[Any]) -> None:
         """Remove a subscription that has ended, and announce a lost interest without waiting."""
+        if subscription.queue and not subscription._is_for_client:
+            self.on_member_left(subscription)
         self.predecessor.on_unsubscribed(subscription.pattern)
         self.vacancies.on_left(subscription.pattern, subscription.queue)
         if self._local.discard(subscription) and not self._closed:

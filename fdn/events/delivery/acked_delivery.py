@@ -200,6 +200,7 @@ class AckedDelivery:
         events.publisher.local.on_refused = self._count_refused
         self._keys = events.publisher.local.handover = KeyHandover(events.publisher.local.subscriptions, bounds, loop)
         self._keys.on_given_back = self.intake.send_acks
+        events.on_member_left = lambda member: self._keys.on_left(member, self._receipts.open_in(member.queue, node))
         self._local: LocalDelivery = LocalDelivery(here, self._receiver, self._receipts, dispatcher, events, loop)
         self._space_waiters: list[asyncio.Future[None]] = []
         self._drain_waiters: list[asyncio.Future[None]] = []
@@ -264,7 +265,7 @@ class AckedDelivery:
                 if guarantees.key
                 else self._events.publisher.general.pick(group, subject)
             )
-            if node == self._node or self._keys.backlog_of(group.name, guarantees.key, subject):
+            if node == self._node or self._keys.is_here(group.name, guarantees.key, subject):
                 groups_here.append(group)
             else:
                 copies.append(((node, _EVENTS), group.name))
@@ -725,7 +726,7 @@ class AckedDelivery:
             if left is None:
                 return None  # the queue group has no members any more
             node = node_of_key(guarantees.key, left.nodes) if guarantees.key else left.next()
-            if node != self._node and not self._keys.backlog_of(group.name, guarantees.key, message.to):
+            if node != self._node and not self._keys.is_here(group.name, guarantees.key, message.to):
                 copy = message.copy()
                 self._submit(copy, [((node, _EVENTS), group.name)], "")
                 return copy

@@ -23,6 +23,7 @@ class _StreamReceipts:
     """The handling state of the messages in one sender's stream.
 
     Attributes:
+        peer: The sender's node id.
         session: The session to the sender; None while the sender is dead or has left.
         pending: The numbers of the messages that are queued or running.
         handled: The handled numbers, kept for the sender's queries.
@@ -30,9 +31,10 @@ class _StreamReceipts:
         returned_unsent: Returned numbers for the next report.
     """
 
-    __slots__ = ("handled", "handled_unsent", "pending", "returned_unsent", "session", "stream")
+    __slots__ = ("handled", "handled_unsent", "peer", "pending", "returned_unsent", "session", "stream")
 
-    def __init__(self, stream: int, ranges_max: int) -> None:
+    def __init__(self, peer: str, stream: int, ranges_max: int) -> None:
+        self.peer = peer
         self.stream = stream
         self.session: Session | None = None
         self.pending: set[int] = set()
@@ -98,6 +100,10 @@ class ReceiptTracker:
         """Return the open receipts, oldest first."""
         return list(self._open)
 
+    def open_in(self, group: str, node: str) -> list[tuple[Receipt, str]]:
+        """Return a group's open receipts, oldest first, each with its sender's node id. `node` is this node's id."""
+        return [(it, node if state is None else state.peer) for it, state in self._open.items() if it.group == group]
+
     def hand_over(self, failed: Receipt, is_closed: bool) -> bool:
         """Give back a group's message that awaits its retry, and the waiting messages of its key. Return success.
 
@@ -149,7 +155,7 @@ class ReceiptTracker:
         key = (session.peer, stream)
         state = self._streams.get(key)
         if state is None:
-            state = self._streams[key] = _StreamReceipts(stream, self._ranges_max)
+            state = self._streams[key] = _StreamReceipts(session.peer, stream, self._ranges_max)
             if len(self._streams) > self._streams_max:
                 self._streams.popitem(last=False)
         self._streams.move_to_end(key)

@@ -229,7 +229,7 @@ async def test_a_member_here_that_ends_while_its_publisher_waits_passes_it_on():
         assert not waiting.done()
         await here.close()
         assert await waiting == 1
-        assert await payloads(there, 1) == [1]
+        assert await payloads(there, 2) == [0, 1]
 
 
 @virtual
