@@ -93,6 +93,7 @@ class Events:
         silent: The members that may only be cut off or paused.
         for_clients: Publishes the events that clients send.
         flush_members: Waits until the members' earlier events for a pattern have arrived, within a timeout.
+        on_member_joined: Called when a subscription in a queue group has been added on this node.
         on_member_left: Called when this node's own subscription in a queue group has ended.
     """
 
@@ -150,6 +151,7 @@ class Events:
         self._closed = False
         self.for_clients: ClientEvents | None = None
         self.flush_members: Callable[[str, float], Awaitable[None]]
+        self.on_member_joined: Callable[[], object] = bool
         self.on_member_left: Callable[[Subscription[Any]], None] = lambda member: None
         self.on_acked_event: Handler | None = None  # handles the EVENTs that need an ACK
         # Returns the error that denies a node an action on a subject, or None. It checks this node's subscriptions, and
@@ -214,6 +216,8 @@ class Events:
         if self._local.add(subscription):
             self._interests.own_changed()
         self.predecessor.on_handler()
+        if queue:
+            self.on_member_joined()
         return subscription
 
     def check_may_subscribe(self, pattern: str, count: int) -> None:

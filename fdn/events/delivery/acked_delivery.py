@@ -51,6 +51,7 @@ from fdn.events.delivery.wire_format import (
 from fdn.events.interests import QueueGroup, SubjectRoute
 from fdn.events.key_handover import KeyHandover
 from fdn.events.pubsub import Events
+from fdn.events.subscriptions import Subscription
 from fdn.handlers.dispatch import Dispatcher
 from fdn.handlers.worker_tasks import yield_to_loop
 from fdn.messages.node_allowances import NodeAllowances
@@ -65,7 +66,7 @@ from fdn.runtime.data.unsent import Unsent
 from fdn.runtime.diagnostics.facts import Fact
 from fdn.runtime.links.sessions import Session
 from fdn.runtime.loops.loop_sleep import sleep_on
-from fdn.runtime.membership.view import EMPTY_VIEW, View
+from fdn.runtime.membership.view import EMPTY_VIEW, NodeState, View
 from fdn.scopes.background import cancel, done_within, wait_woken, wake
 from fdn.scopes.context import inherited_meta, scope_var
 from fdn.settings import Settings
@@ -176,8 +177,9 @@ class AckedDelivery:
             members=self._members,
             absent_members=self._absent_members,
             silent=self._silent,
-            # A lambda, because `_local` is created below.
+            # Lambdas, because `_local` and `_keys` are created below.
             take_here=lambda copy: self._local.take(copy),
+            is_key_here=lambda group, key, subject: self._keys.is_here(group, key, subject),
             publish_fact=publish_fact,
             on_change=self._on_change,
         )
@@ -199,8 +201,11 @@ class AckedDelivery:
         self._receipts.has_other_member = lambda *message: any(it != node for it in self._members(*message))
         events.publisher.local.on_refused = self._count_refused
         self._keys = events.publisher.local.handover = KeyHandover(events.publisher.local.subscriptions, bounds, loop)
+        self._keys.has_other_member = self._receipts.has_other_member
         self._keys.on_given_back = self.intake.send_acks
-        events.on_member_left = lambda member: self._keys.on_left(member, self._receipts.open_in(member.queue, node))
+        events.on_member_left = self._on_member_leaving
+        # Deferred, because the subscription's owner has yet to set it up.
+        events.on_member_joined = lambda: loop.call_soon(self._on_member_joined)
         self._local: LocalDelivery = LocalDelivery(here, self._receiver, self._receipts, dispatcher, events, loop)
         self._space_waiters: list[asyncio.Future[None]] = []
         self._drain_waiters: list[asyncio.Future[None]] = []
@@ -253,7 +258,11 @@ class AckedDelivery:
         plain_here = self._node in route.nodes
         copies += (((node, _EVENTS), "") for node in route.nodes if node != self._node)
         groups_here = []
+        followers: list[Message] = []
         for group in route.groups:
+            if guarantees.key and self._redelivery.must_follow(group.name, message):
+                followers.append(self._redelivery.follow(group.name, message))
+                continue
             # A key stays with the member that has its unhandled messages, so that they keep their order. Any other key
             # is hashed to a member. Without a key, the publisher picks one.
             pinned = self._redelivery.pinned_destination(group.name, guarantees.key) if guarantees.key else None
@@ -283,7 +292,7 @@ class AckedDelivery:
         if self._sends >= self._sends_per_pass_max:
             self._sends = 0
             await yield_to_loop()
-        members = len(copies) + plain_here + len(groups_here)
+        members = len(copies) + plain_here + len(groups_here) + len(followers)
         # `is_new` also adds the message to the dedup window. A duplicate still counts in `members`.
         plain_here = plain_here and self._local.is_new(message, "")
         groups_here = [group for group in groups_here if self._local.is_new(message, group.name)]
@@ -292,7 +301,7 @@ class AckedDelivery:
             await self._events.publisher.local.send_acknowledged(_event(message), True, (), message.deadline_at)
         passed_on = [await self._deliver_to_local_group(message, group, guarantees) for group in groups_here]
         if guarantees.confirm:
-            for each in (message, *filter(None, passed_on)):
+            for each in (message, *followers, *filter(None, passed_on)):
                 await self._wait_confirmed(each, ends_at)
         return members if guarantees.id is None else Published(members, duplicate=not is_new)
 
@@ -414,6 +423,10 @@ class AckedDelivery:
             elif node not in self._silent:
                 self._on_gone(node, verdict_on(node, view))
         self._absences.on_view(view)
+        if self._drains_in(view) and not self._drains_in(former):
+            for subscription in self._events.subscriptions():
+                if subscription.queue and not subscription._is_for_client:
+                    self._on_member_leaving(subscription)
         # Parked copies wait for their group to get a member, and this view may bring one.
         self._redelivery.unpark()
 
@@ -678,6 +691,18 @@ class AckedDelivery:
 
     def _count_refused(self) -> None:
         self._redelivery.unflushed += 1
+
+    def _on_member_joined(self) -> None:
+        """Offer the events that wait for a member to a new subscription on this node."""
+        self._redelivery.unpark()
+        self._keys.on_joined()
+
+    def _on_member_leaving(self, member: Subscription[Any]) -> None:
+        self._keys.on_leaving(member, self._receipts.open_in(member.queue, self._node))
+
+    def _drains_in(self, view: View) -> bool:
+        me = view.members.get(self._node)
+        return me is not None and me.state is NodeState.DRAINING
 
     def _on_change(self) -> None:
         """Reset the timer, and wake the callers that wait for buffer space or for an empty buffer."""

@@ -9,12 +9,14 @@ group or a cast target can be rerouted. A copy that only an absent member can ta
 for up to `delivery.member_wait_s`. Any other copy without a receiver is given up, logged, and reported as a
 `DeliveryGivenUp` fact.
 
-Between two inputs, a copy is in one of three places:
+Between two inputs, a copy is in one of four places:
 
 - In a stream of `Sender`, until its ACK.
 - In `_copies`, from its ACK to its HANDLED, or while it is parked. It takes no space in the sender's buffer.
   `Sender.readmit` brings it back, and returns the `Reroute` effect that reaches `_reroute`.
 - In `_local_retries`, if it was rerouted to this node and found the queue full. It still counts in the sender's buffer.
+- In `_followers`, while older copies of its key are parked and their group has a member. It still counts in the
+  sender's buffer, and `unpark` sends it after those copies.
 """
 
 import asyncio
@@ -71,6 +73,7 @@ class Redelivery:
         absent_members: Returns the silent and wedged nodes of a copy's group.
         silent: The ids of the silent members. The owner keeps it current.
         take_here: Hands a copy to a subscription or service of this node.
+        is_key_here: Returns whether a member on this node has unhandled events, by group, key and subject.
         on_change: Called after the sender's buffer or deadlines may have changed.
 
     Attributes:
@@ -90,6 +93,7 @@ class Redelivery:
         absent_members: Callable[[MessageCopy], Sequence[str]],
         silent: Collection[str],
         take_here: Callable[[MessageCopy], DispatchOutcome],
+        is_key_here: Callable[[str, str | bytes, str], bool],
         publish_fact: Callable[[Fact], None],
         on_change: Callable[[], None],
     ) -> None:
@@ -103,11 +107,13 @@ class Redelivery:
         self._absent_members = absent_members
         self._silent = silent
         self._take_here = take_here
+        self._is_key_here = is_key_here
         self._publish_fact = publish_fact
         self._on_change = on_change
         self._copies = UnhandledCopies(settings.unhandled_max, settings.unhandled_bytes_max)
         # the retry timers of rerouted copies that found their local queue full
         self._local_retries: dict[MessageCopy, asyncio.TimerHandle] = {}
+        self._followers: dict[tuple[str, str | bytes], list[MessageCopy]] = {}  # by group and key, oldest first
         self._query_timer: asyncio.TimerHandle | None = None
         self._park_timer: asyncio.TimerHandle | None = None
         # The last target and the number of the expired copies that await their report, by node, reason and `was_queued`
@@ -125,6 +131,20 @@ class Redelivery:
         Later messages of the key must use that destination, or they could overtake the earlier ones.
         """
         return self._sender.pinned_destination(group, key) or self._copies.pinned_destination(group, key)
+
+    def must_follow(self, group: str, message: Message) -> bool:
+        """Return whether a message would overtake older copies of its key that await the next `unpark`."""
+        if not (self._copies.parked_keys or self._followers):
+            return False
+        selector = group, message.key
+        subjects = self._copies.parked_keys.get(selector, ())
+        return selector in self._followers or any(self._members(message.kind, to, group) for to in subjects)
+
+    def follow(self, group: str, message: Message) -> Message:
+        """Queue a new message for which `must_follow` holds. Return the message that awaits the ACK."""
+        copy = self._sender.admit(message.copy(), destination_of(self._node, message.kind), group)
+        self._followers.setdefault((group, message.key), []).append(copy)
+        return copy.message
 
     def on_ack(self, destination: Destination, ack: DeliveryAck, generation: int) -> None:
         """Process an ACK. `generation` is the receiver's boot generation."""
@@ -164,14 +184,17 @@ class Redelivery:
 
     def unpark(self) -> None:
         """Send the parked copies whose group has a member, and give up the copies that have waited too long."""
-        if not self._copies.parked:
+        if not (self._copies.parked or self._followers):
             return
         now, members = self._loop.time(), functools.cache(self._members)
         due = self._copies.unpark(
             lambda copy: now >= copy.parked_until or bool(members(copy.message.kind, copy.message.to, copy.group))
         )
         reason = f"no member took it within delivery.member_wait_s={self._settings.member_wait_s:g}"
-        self.carry_out(self._sender.readmit(due, reason))
+        followers = self._take_followers()
+        for copy in followers:
+            copy.tried.clear()  # it goes wherever its predecessors go, and their attempts are limited
+        self.carry_out([*self._sender.readmit(due, reason), Reroute(followers, "its group has no member any more")])
 
     def carry_out(self, effects: Iterable[Effect]) -> None:
         """Carry out the sender's effects, and log the copies that are given up."""
@@ -202,7 +225,7 @@ class Redelivery:
         """Give up every copy that no receiver has queued."""
         self._closed = True
         effects = self._sender.abandon(_STOPS) + self._sender.readmit(self._copies.unpark(lambda _: True), _STOPS)
-        for copy in self._local_retries:
+        for copy in (*self._local_retries, *self._take_followers()):
             effects += self._sender.give_up(copy, _STOPS)
         cancel(*self._local_retries.values(), self._query_timer, self._park_timer, self._report_timer)
         self.report_expired()
@@ -302,7 +325,12 @@ class Redelivery:
             return self._sender.give_up(copy, f"{reason}, and delivery.receivers_max={len(copy.tried)} is reached")
         if message.deadline_at and now >= message.deadline_at:
             return self._sender.give_up(copy, _EXPIRED)
-        for node in self._candidates(copy):
+        is_behind = not copy.parked_until and self.must_follow(copy.group, message)
+        if is_behind and not copy.was_queued:
+            self._followers.setdefault((copy.group, message.key), []).append(copy)
+            return []
+        last = copy.tried[-1] if copy.tried else ""
+        for node in () if is_behind else self._candidates(copy, "" if copy.parked_until else last):
             if node != self._node:
                 self._redirect(copy, node)
                 return self._keep(copy, reason) if node in self._silent else []  # its key may be pinned there
@@ -313,8 +341,8 @@ class Redelivery:
                 backoff_s = self._backoff.delay_s(len(copy.tried))
                 self._local_retries[copy] = self._loop.call_later(backoff_s, self._retry_locally, copy, reason)
                 return []
-            copy.tried.append(node)
-        if absent := [node for node in self._absent_members(copy) if node != copy.tried[-1]]:
+            copy.tried.append(last := node)
+        if not is_behind and (absent := [node for node in self._absent_members(copy) if node != last]):
             self._redirect(copy, node_of_key(message.key, absent))
             return self._keep(copy, reason)
         if not copy.parked_until:
@@ -326,6 +354,10 @@ class Redelivery:
         # A parked copy counts against the limits of `_copies`, not against the sender's buffer.
         return self._sender.release(copy)
 
+    def _take_followers(self) -> tuple[MessageCopy, ...]:
+        followers, self._followers = self._followers, {}
+        return tuple(copy for copies in followers.values() for copy in copies)
+
     def _redirect(self, copy: MessageCopy, node: str) -> None:
         copy.parked_until = 0.0
         self._sender.redirect(copy, destination_of(node, copy.message.kind))
@@ -335,13 +367,15 @@ class Redelivery:
         del self._local_retries[copy]
         self.carry_out([Reroute((copy,), reason)])
 
-    def _candidates(self, copy: MessageCopy) -> list[str]:
-        """Return the nodes to try, in order. The last receiver gets another try only after the copy was parked."""
-        message, last = copy.message, "" if copy.parked_until else copy.tried[-1]
+    def _candidates(self, copy: MessageCopy, last: str) -> list[str]:
+        """Return the nodes to try, in order, without `last`. The last receiver gets another try only after a wait."""
+        message = copy.message
         pinned = self.pinned_destination(copy.group, message.key) if message.key else None
         if pinned is not None and pinned[0] != last:
             return [pinned[0]]
         nodes = self._members(message.kind, message.to, copy.group)
+        if last != self._node and self._node in nodes and self._is_key_here(copy.group, message.key, message.to):
+            return [self._node, *(node for node in nodes if node not in (self._node, last))]
         untried = [node for node in nodes if node not in copy.tried]
         already_tried = [node for node in nodes if node in copy.tried and node != last]
         if not untried:

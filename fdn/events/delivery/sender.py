@@ -7,8 +7,8 @@ deadline passes.
 Invariant: a stream never reuses a number, so a receiver can drop duplicates by number. Each transmission carries the
 stream's `floor`, the lowest open number, so that the receiver skips copies that were given up or rerouted.
 
-Invariant: a copy counts in `_unacked` and `_bytes` from `submit` or `readmit` until its one `release`. A copy in a
-`Reroute` effect is in no stream, but still counts. The driver must pass it to exactly one of `redirect`,
+Invariant: a copy counts in `_unacked` and `_bytes` from `submit`, `admit` or `readmit` until its one `release`. A copy
+in a `Reroute` effect is in no stream, but still counts. The driver must pass it to exactly one of `redirect`,
 `accepted_locally`, `give_up` and `release`.
 
 The driver's duties:
@@ -156,6 +156,15 @@ class Sender:
             numbered.append(copy)
         self._update_full()
         return numbered
+
+    def admit(self, message: Message, destination: Destination, group: str) -> MessageCopy:
+        """Buffer the only copy of `message` outside any stream. The driver treats it like a copy in a `Reroute`."""
+        self._messages += 1
+        message.copies = message.open = 1
+        self._unacked += 1
+        self._bytes += message.size
+        self._update_full()
+        return MessageCopy(message, destination, group)
 
     def count_full(self) -> None:
         """Count a submitter that had to wait or was refused."""

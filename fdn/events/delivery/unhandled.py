@@ -10,7 +10,7 @@ A *boot generation* grows with each restart of a node, which loses the node's qu
 import collections
 import itertools
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import Any, Final
 
 from fdn.events.delivery.message_copies import Destination, MessageCopy
 
@@ -36,6 +36,7 @@ class UnhandledCopies:
     Attributes:
         count: Number of copies, parked copies included.
         size: Bytes of all copies.
+        parked_keys: By group and key, the number of parked copies for each subject or target.
     """
 
     def __init__(self, copies_max: int, bytes_max: int) -> None:
@@ -44,6 +45,7 @@ class UnhandledCopies:
         self._backlogs: dict[Destination, _Backlog] = {}
         # by group and key: the number of copies at each destination
         self._pinned: dict[tuple[str, str | bytes], dict[Destination, int]] = {}
+        self.parked_keys: dict[tuple[str, str | bytes], dict[str, int]] = {}
         self._serial = itertools.count()
         self.count = self.size = 0
 
@@ -121,11 +123,15 @@ class UnhandledCopies:
         self.count += change
         self.size += change * message.size
         backlog.size += change * message.size
-        if message.key and copy.group and destination != _PARKED:
+        if message.key and copy.group:
+            index: dict[tuple[str, str | bytes], dict[Any, int]] = self._pinned
+            place: Destination | str = destination
+            if destination == _PARKED:
+                index, place = self.parked_keys, message.to
             selector = (copy.group, message.key)
-            destinations = self._pinned.setdefault(selector, {})
-            destinations[destination] = destinations.get(destination, 0) + change
-            if not destinations[destination]:
-                del destinations[destination]
-            if not destinations:
-                del self._pinned[selector]
+            counts = index.setdefault(selector, {})
+            counts[place] = counts.get(place, 0) + change
+            if not counts[place]:
+                del counts[place]
+            if not counts:
+                del index[selector]
