@@ -96,6 +96,8 @@ class KeyHandover:
     def must_wait_for(self, group: str, event: Envelope) -> KeyBacklog | None:
         """Return the backlog of a leaving member that a new event must wait for, or None."""
         backlog = self.backlog_of(group, key_of(event.meta), event.to) if self._by_key else None
+        if backlog is None and self._draining:
+            backlog = self._backlog_to_return(group, event)
         if backlog is None or not (backlog.member.closed or backlog.waiting or self._leaves_node(backlog, event.to)):
             return None
         # Half of the limits, because the sender must still have its copy when the event is given back.
@@ -112,7 +114,10 @@ class KeyHandover:
         delivery.envelope.body = delivery.envelope.body.copy()  # frees the received frame
         self._add(backlog, delivery, receipt)
         self._set_waiting(backlog, receipt)
-        if backlog.timer is None:
+        if len(backlog.events) == 1:
+            # Deferred, because the event's ACK must precede its return.
+            backlog.timer = self._loop.call_later(0, self._move_if_finished, backlog)
+        elif backlog.timer is None:
             self._restart_timer(backlog)
 
     def track(self, member: Subscription[Any], delivery: QueuedEvent) -> None:
@@ -170,6 +175,14 @@ class KeyHandover:
     def _leaves_node(self, backlog: KeyBacklog, subject: str) -> bool:
         """Return whether a key moves to another node, because this node drains."""
         return backlog.member in self._draining and self.has_other_member(Kind.EVENT, subject, backlog.member.queue)
+
+    def _backlog_to_return(self, group: str, event: Envelope) -> KeyBacklog | None:
+        """Return an empty backlog for an event that a draining node must return, because its key may have moved."""
+        key = key_of(event.meta)
+        member = next((it for it in self._here.matching(event.to) if it.queue == group and it in self._draining), None)
+        if key and member is not None and self.has_other_member(Kind.EVENT, event.to, group):
+            return self._backlog_at(member, key)
+        return None
 
     def _backlog_at(self, member: Subscription[Any], key: Key) -> KeyBacklog:
         backlogs = self._by_key.setdefault((member.queue, key), [])

@@ -76,6 +76,25 @@ async def test_a_node_drains_in_order_while_its_keys_stay_busy(publisher, settin
     assert by_key(finished) == by_key(range(events))
 
 
+@virtual
+async def test_a_draining_node_runs_no_event_that_was_under_way_when_its_key_moved():
+    finished = []
+
+    async def slow(order: int):
+        await asyncio.sleep(0.01)
+        finished.append(order)
+
+    async with Cluster(3) as cluster:
+        cluster.network.latency_s = lambda *_: 0.02
+        await cluster[0].subscribe("orders", slow, queue="billing")
+        publishing = asyncio.create_task(publish(cluster[1], range(600), 0.005))
+        await asyncio.sleep(0.3)
+        await cluster[2].subscribe("orders", recorder(finished), queue="billing")
+        await asyncio.gather(cluster[0].drain(), publishing)
+        await asyncio.sleep(10)
+    assert by_key(finished) == by_key(range(600))
+
+
 @pytest.mark.parametrize("limit", [{"member_wait_s": 2}, {"unhandled_max": 8}])
 @virtual
 async def test_a_drained_iterator_holds_a_key_only_up_to_a_limit(limit, caplog):
