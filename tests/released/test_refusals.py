@@ -12,6 +12,7 @@ import pytest
 import fdn
 from fdn import sync
 from fdn.hosting.processes.launcher import launch
+from fdn.hosting.processes.ports import free_port
 from fdn.services.doctor.commands.security_checks import _data_folder
 from fdn.settings import DiscoverySettings
 from fdn.testing import eventually
@@ -101,7 +102,7 @@ def test_a_node_finds_an_older_member_behind_a_seed_of_the_last_release(run, tmp
 
 
 def test_a_seed_waits_for_older_members_and_starts_when_all_have_stopped(run, tmp_path):
-    seed, endpoint = run("0.5.0", "n1")
+    seed, endpoint = run("0.5.0", "n1", bind=f"tcp://127.0.0.1:{free_port(4)}")
     member, _ = run("0.5.0", "n2", join=[endpoint], stateless=True, data_dir="")
     seed.close()
     assert_refused(tmp_path / "n1", f"'n2' {REMEDY}", bind=endpoint)
@@ -112,7 +113,7 @@ def test_a_seed_waits_for_older_members_and_starts_when_all_have_stopped(run, tm
 
 
 def test_a_seed_without_its_data_founds_nothing_beside_older_members(run):
-    seed, endpoint = run("0.5.0", "n1")
+    seed, endpoint = run("0.5.0", "n1", bind=f"tcp://127.0.0.1:{free_port(4)}")
     member, _ = run("0.5.0", "n2", join=[endpoint])
     seed.close()
     with sync.Node(name="n1", data_dir=":temp:", bind=endpoint) as node:
