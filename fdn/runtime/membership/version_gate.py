@@ -29,11 +29,12 @@ __all__ = (
 
 OLDEST_VERSION: Final = "0.6.0"  # the last release
 
-Format: TypeAlias = Literal["data_on_disks", "ids_of_tokens", "redacted_errors", "type_notes"]
+Format: TypeAlias = Literal["data_on_disks", "ids_of_tokens", "redacted_errors", "task_rules", "type_notes"]
 _SINCE: Final[dict[Format, str]] = {
     "data_on_disks": "0.7.0",  # no member holds stored data in memory
     "ids_of_tokens": "0.7.0",  # a gateway derives a request's id from its token and its key
     "redacted_errors": "0.7.0",  # a leader of tasks redacts the errors that it describes
+    "task_rules": "0.7.0",  # histories hold cancellations and timers, and a submission takes effect whole
     "type_notes": "0.7.0",  # a value carries a note on its types
 }
 _LIVING: Final = ("alive", "suspect")
