@@ -1,20 +1,40 @@
-"""Detection of a renamed field: a stored record has a field that its class lacks, and lacks one that it declares."""
+"""Refusal of a stored record that has a field which its class lacks, and lacks one which the class declares.
 
+The new field would start from its default. That is right after an unrelated change, and loses a value after a renaming.
+A class that reads only some fields on purpose says so with `__fdn_partial__ = True`.
+"""
+
+import collections
 import contextlib
 import dataclasses
 import functools
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
+from fdn.errors import VersionMismatch
 from fdn.messages.encoding import encode_inline
 from fdn.messages.payloads import PLAIN
 from fdn.messages.type_descriptions import describe, types_in
+from fdn.values.type_notes import without_notes
 from fdn.warnings.kinds import Warn
 from fdn.warnings.work import NAME_CHANGED
 
-__all__ = ("defaulted_fields", "has_defaults", "renamed_fields", "report_renamed_field")
+__all__ = (
+    "HINT",
+    "check_fields",
+    "defaulted_fields",
+    "has_defaults",
+    "refuse_renamed_field",
+    "renamed_fields",
+    "report_renamed_field",
+)
+
+HINT: Final = (
+    "keep the stored name, as the new field's alias or as a field beside it; "
+    "a class that omits fields on purpose sets `__fdn_partial__ = True`"
+)
 
 
 def has_defaults(kind: Any) -> bool:
@@ -41,16 +61,33 @@ def report_renamed_field(warn: Warn, place: str, packed: bytes, value: Any) -> N
             warn(NAME_CHANGED, place, found[1])
 
 
+def check_fields(packed: bytes, value: Any) -> None:
+    """Raise `VersionMismatch` if `value`, which was just decoded from the MessagePack `packed`, has lost a field."""
+    with contextlib.suppress(Exception):  # a model's serializer may raise anything
+        if encode_inline(value) == packed:
+            return
+    refuse_renamed_field(PLAIN.decode(without_notes(packed)), value)
+
+
+def refuse_renamed_field(stored: Any, value: Any) -> None:
+    """Raise `VersionMismatch` if `value`, which was just decoded from the plain value `stored`, has lost a field."""
+    for _, sentence in renamed_fields(stored, value):
+        raise VersionMismatch(sentence, hint=HINT)
+
+
 def defaulted_fields(stored: Mapping[str, Any], value: Any) -> list[str]:
     """Return the fields of a decoded record that have their default because the plain value `stored` lacks them."""
     given = getattr(value, "model_fields_set", ())  # a model's alias or validator may have read a former name
+    given = {*given, *(attribute for key, attribute in _aliases_of(value).items() if key in stored)}
     return [key for key, attribute in _fields_of(value).items() if key not in stored and attribute not in given]
 
 
 def renamed_fields(stored: Any, value: Any) -> Iterator[tuple[type, str]]:
     """Yield the class of each such record in `value`, at any depth, and a sentence that names the two fields."""
     pairs: Any = ()
-    if isinstance(stored, list) and isinstance(value, list | tuple):
+    if hasattr(type(value), "__pydantic_root_model__") and value.__pydantic_root_model__:
+        pairs = [(stored, value.root)]
+    elif isinstance(stored, list) and isinstance(value, list | tuple | collections.deque):
         pairs = zip(stored, value, strict=False)
     elif isinstance(stored, dict) and isinstance(value, dict):
         pairs = ((stored.get(key, stored.get(str(key))), it) for key, it in value.items())
@@ -58,10 +95,11 @@ def renamed_fields(stored: Any, value: Any) -> Iterator[tuple[type, str]]:
         tag = value.__struct_config__.tag_field if isinstance(value, msgspec.Struct) else None
         # A computed field, or an extra field of a model, is an attribute without a declaration.
         unknown = [key for key in stored if key not in fields and key != tag and not _is_kept(value, key)]
-        if unknown and (defaulted := defaulted_fields(stored, value)):
-            text = f"the stored field {unknown[0]} is not declared, and {defaulted[0]} starts from its default"
-            yield type(value), text
-        pairs = ((stored.get(key), getattr(value, attribute, None)) for key, attribute in fields.items())
+        if unknown and not getattr(value, "__fdn_partial__", False) and (defaulted := defaulted_fields(stored, value)):
+            name = type(value).__name__
+            yield type(value), f"{name} lacks the stored field {unknown[0]}, and {defaulted[0]} would get its default"
+        keys = _aliases_of(value) | fields
+        pairs = ((stored.get(key), getattr(value, attribute, None)) for key, attribute in keys.items())
     for plain, typed in pairs:
         if isinstance(plain, dict | list):
             yield from renamed_fields(plain, typed)
@@ -69,7 +107,16 @@ def renamed_fields(stored: Any, value: Any) -> Iterator[tuple[type, str]]:
 
 def _is_kept(value: Any, key: str) -> bool:
     kept = (*getattr(value, "model_fields_set", ()), *getattr(type(value), "model_computed_fields", ()))
-    return key in kept
+    return key in kept or key in _aliases_of(value)
+
+
+def _aliases_of(value: Any) -> dict[str, str]:
+    """Return the attributes of a pydantic record by the further keys that it reads them from."""
+    aliases = {}
+    for name, field in getattr(type(value), "__pydantic_fields__", {}).items():
+        for choice in filter(None, getattr(field.validation_alias, "choices", [field.validation_alias])):
+            aliases[getattr(choice, "path", [choice])[0]] = name
+    return aliases
 
 
 def _fields_of(value: Any) -> dict[str, str]:
