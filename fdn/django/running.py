@@ -90,8 +90,8 @@ class _PlainSignature(TaskSignature):
         # a placeholder for Django's context argument, if the task takes one
         self._context = [None] * task.takes_context
 
-    def report_renamings(self, warn: Any, packed: bytes, parameters: str, values: Mapping[str, Any]) -> None:
-        super().report_renamings(warn, packed, parameters, {})  # plain values lose no field
+    def read_stored(self, packed: bytes, parameters: str = "") -> dict[str, Any]:
+        return self.read(self.rebind(packed, parameters))  # plain values lose no field
 
     def read(self, packed: bytes) -> dict[str, Any]:
         args, kwargs = PLAIN.decode(without_notes(packed))  # Django takes only JSON's types

@@ -13,19 +13,18 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.errors import BadRequest
+from fdn.errors import BadRequest, VersionMismatch
 from fdn.messages.decodability import HINT, undecodable_class
 from fdn.messages.encoding import is_lazy_text
 from fdn.messages.post_decode import completing
 from fdn.messages.pydantic_models import decodable, dump_model, is_model, is_path, load_stored
 from fdn.messages.read_back import ChangedValue, change_of, check_read_back, parts_of
-from fdn.messages.renamed_fields import renamed_fields
+from fdn.messages.renamed_fields import HINT as FIELD_HINT
+from fdn.messages.renamed_fields import has_defaults, renamed_fields
 from fdn.messages.unset_fields import fields_by_key, is_model_instance
 from fdn.values.arrays import plain_scalar
 from fdn.values.imported_modules import clear_after_autoreload
 from fdn.values.raw_values import bytes_of
-from fdn.warnings.kinds import Warn
-from fdn.warnings.state import KEY_FIELD_RENAMED
 
 __all__ = ("encode_kv_value", "json_of", "kv_value_decoder", "type_of")
 
@@ -137,13 +136,15 @@ def _spellings(value: Any, may_omit: bool) -> Iterator[bytes]:
         yield plain
 
 
-def kv_value_decoder(kind: Any, warn: Warn | None = None) -> Callable[[str, bytes], Any]:
-    """Return the function that decodes a key's value as `kind`. `warn` gets a field that seems renamed.
+def kv_value_decoder(kind: Any) -> Callable[[str, bytes], Any]:
+    """Return the function that decodes a key's value as `kind`.
 
     Raises:
         BadRequest: `kind` cannot be decoded. The returned function raises it for a value that does not match `kind`.
+        VersionMismatch: The returned function raises it if a default would replace a stored field.
     """
     decode = _decoder(kind)
+    may_lose = has_defaults(kind)
 
     def decode_row(key: str, data: bytes) -> Any:
         try:
@@ -153,18 +154,18 @@ def kv_value_decoder(kind: Any, warn: Warn | None = None) -> Callable[[str, byte
                 f"the value of {key!r} is not a {_name(kind)}: {error}",
                 hint="read it without a type, or give new fields a default",
             ) from error
-        if warn is not None and kind not in (bytes, str, dict, Any) and b"{" in data:
-            _report_renaming(data, value, warn)
+        if may_lose and not _encodes_as(value, data):
+            for _, sentence in renamed_fields(msgspec.json.decode(data), value, omits_none=True):
+                raise VersionMismatch(f"the value of {key!r} does not fit: {sentence}", hint=FIELD_HINT)
         return value
 
     return decode_row
 
 
-def _report_renaming(data: bytes, value: Any, warn: Warn) -> None:
-    with contextlib.suppress(Exception):  # a model's serializer may raise anything, and the read has succeeded
-        if _encode(value) != data and (found := next(renamed_fields(msgspec.json.decode(data), value), None)):
-            kind, detail = found
-            warn(KEY_FIELD_RENAMED, f"a key of the type {_name(kind)}", detail)
+def _encodes_as(value: Any, data: bytes) -> bool:
+    with contextlib.suppress(Exception):  # a model's serializer may raise anything
+        return _encode(value) == data
+    return False
 
 
 def _decoder(kind: Any) -> Callable[[bytes], Any]:

@@ -17,6 +17,7 @@ from fdn.errors import VersionMismatch
 from fdn.messages.encoding import encode_inline
 from fdn.messages.payloads import PLAIN
 from fdn.messages.type_descriptions import describe, types_in
+from fdn.messages.unset_fields import is_model_instance
 from fdn.values.type_notes import without_notes
 from fdn.warnings.kinds import Warn
 from fdn.warnings.work import NAME_CHANGED
@@ -69,9 +70,9 @@ def check_fields(packed: bytes, value: Any) -> None:
     refuse_renamed_field(PLAIN.decode(without_notes(packed)), value)
 
 
-def refuse_renamed_field(stored: Any, value: Any) -> None:
+def refuse_renamed_field(stored: Any, value: Any, *, omits_none: bool = False) -> None:
     """Raise `VersionMismatch` if `value`, which was just decoded from the plain value `stored`, has lost a field."""
-    for _, sentence in renamed_fields(stored, value):
+    for _, sentence in renamed_fields(stored, value, omits_none=omits_none):
         raise VersionMismatch(sentence, hint=HINT)
 
 
@@ -82,8 +83,11 @@ def defaulted_fields(stored: Mapping[str, Any], value: Any) -> list[str]:
     return [key for key, attribute in _fields_of(value).items() if key not in stored and attribute not in given]
 
 
-def renamed_fields(stored: Any, value: Any) -> Iterator[tuple[type, str]]:
-    """Yield the class of each such record in `value`, at any depth, and a sentence that names the two fields."""
+def renamed_fields(stored: Any, value: Any, *, omits_none: bool = False) -> Iterator[tuple[type, str]]:
+    """Yield the class of each such record in `value`, at any depth, and a sentence that names the two fields.
+
+    `omits_none` says that the writer leaves out a model's None, so that such a default is the stored value.
+    """
     pairs: Any = ()
     if hasattr(type(value), "__pydantic_root_model__") and value.__pydantic_root_model__:
         pairs = [(stored, value.root)]
@@ -95,14 +99,17 @@ def renamed_fields(stored: Any, value: Any) -> Iterator[tuple[type, str]]:
         tag = value.__struct_config__.tag_field if isinstance(value, msgspec.Struct) else None
         # A computed field, or an extra field of a model, is an attribute without a declaration.
         unknown = [key for key in stored if key not in fields and key != tag and not _is_kept(value, key)]
-        if unknown and not getattr(value, "__fdn_partial__", False) and (defaulted := defaulted_fields(stored, value)):
+        defaulted = defaulted_fields(stored, value) if unknown and not getattr(value, "__fdn_partial__", False) else []
+        if omits_none and is_model_instance(value):
+            defaulted = [it for it in defaulted if getattr(value, fields[it]) is not None]
+        if defaulted:
             name = type(value).__name__
             yield type(value), f"{name} lacks the stored field {unknown[0]}, and {defaulted[0]} would get its default"
         keys = _aliases_of(value) | fields
         pairs = ((stored.get(key), getattr(value, attribute, None)) for key, attribute in keys.items())
     for plain, typed in pairs:
         if isinstance(plain, dict | list):
-            yield from renamed_fields(plain, typed)
+            yield from renamed_fields(plain, typed, omits_none=omits_none)
 
 
 def _is_kept(value: Any, key: str) -> bool:

@@ -14,13 +14,12 @@ from fdn.errors import BadRequest
 
 __all__ = (
     "NAMELESS",
-    "assumed_renaming",
-    "current_name",
     "fits_parameters",
     "parameter_at",
     "parameter_list",
     "rebind",
-    "renaming_text",
+    "refuse_lost",
+    "renamed_in_place",
 )
 
 _V = TypeVar("_V")
@@ -65,20 +64,21 @@ def fits_parameters(outline: Sequence[str], positional: int, keywords: Collectio
     return all(it.startswith("*") or it.endswith("=") or it in keywords for it in outline[filled:])
 
 
-def current_name(name: str, stored: str, current: str) -> str:
-    """Return the parameter of `current` that takes the value of a parameter of `stored`.
+def refuse_lost(names: Iterable[str], stored: str, current: str) -> None:
+    """Raise `BadRequest` if one of these parameters of the function `stored` is none of the function `current`."""
+    for name in names:
+        if name not in _parse(current).names:
+            raise _changed(name, stored, current)
 
-    That is the parameter of the same name, or else one with a new name at the same position.
 
-    Raises:
-        BadRequest: No parameter takes the value.
-    """
+def renamed_in_place(stored: str, current: str) -> str:
+    """Return `stored` with the new names of `current` in place of the lost ones at their positions."""
+    if stored in NAMELESS:
+        return stored
     old, new = _parse(stored), _parse(current)
-    if name in new.names:
-        return name
-    if name in old.positional:
-        return _new_name_at(old.positional.index(name), name, stored, current)
-    raise _changed(name, stored, current)
+    pairs = zip(old.positional, new.positional, strict=False)
+    renamed = {was: name for was, name in pairs if was not in new.names and name not in old.names}
+    return ",".join(renamed.get(it, it) for it in stored.split(","))
 
 
 def rebind(args: Sequence[_V], kwargs: Mapping[str, _V], stored: str, current: str) -> tuple[list[_V], dict[str, _V]]:
@@ -93,7 +93,7 @@ def rebind(args: Sequence[_V], kwargs: Mapping[str, _V], stored: str, current: s
     named, surplus = dict[str, _V](), list[_V]()
     for position, value in enumerate(args):
         name = old.positional[position] if position < len(old.positional) else old.variadic or f"#{position + 1}"
-        target = name if name in new.names else _new_name_at(position, name, stored, current)
+        target = name if name in new.names else _unnamed_target(position, name, stored, current)
         if target == new.variadic:
             surplus.append(value)
         elif target in kwargs:
@@ -106,26 +106,11 @@ def rebind(args: Sequence[_V], kwargs: Mapping[str, _V], stored: str, current: s
     return leading + surplus, {**named, **kwargs}
 
 
-def assumed_renaming(count: int, stored: str, current: str) -> str:
-    """Return a sentence if `rebind` gives one of `count` positional arguments to a parameter of another name."""
-    if stored == current:
-        return ""
+def _unnamed_target(position: int, name: str, stored: str, current: str) -> str:
+    """Return the parameter at a position, if the value leaves or enters `*args`. A lost name has no other successor."""
     old, new = _parse(stored), _parse(current)
-    for former, name in zip(old.positional[:count], new.positional, strict=False):
-        if former not in new.names and name not in old.names:
-            return renaming_text(former, name)
-    return ""
-
-
-def renaming_text(former: str, name: str) -> str:
-    """Return the sentence that reports an assumed renaming of a parameter."""
-    return f"the parameter {former} is gone, and {name} takes its value by position"
-
-
-def _new_name_at(position: int, name: str, stored: str, current: str) -> str:
-    new = _parse(current)
     found = new.positional[position] if position < len(new.positional) else new.variadic
-    if not found or found in _parse(stored).names:
+    if not found or found in old.names or (name in old.positional and found != new.variadic):
         raise _changed(name, stored, current)
     return found
 
@@ -134,7 +119,7 @@ def _changed(name: str, stored: str, current: str) -> BadRequest:
     before, after = (it.replace(",", ", ")[:300] for it in (stored, current))
     return BadRequest(
         f"the stored argument {name} does not fit: the parameters have changed from ({before}) to ({after})",
-        hint="keep the parameter until the stored work has ended",
+        hint=f"keep the parameter {name} until the stored work has ended",
     )
 
 

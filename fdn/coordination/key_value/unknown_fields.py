@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.errors import BadRequest
+from fdn.errors import BadRequest, VersionMismatch
 from fdn.messages.kv_codec import json_of, kv_value_decoder, type_of
 from fdn.messages.read_back import ChangedValue, check_read_back
 
@@ -39,7 +39,7 @@ def with_unknown_fields(stored: bytes, new: bytes, kind: Any, on_loss: Callable[
             return new
         merged = _encode(_merged(_parse(stored), _parse(known), _parse(new), unplaced))
         is_equivalent = json_of(decode("", merged)) == json_of(decode("", new))
-    except BadRequest, RecursionError:
+    except BadRequest, VersionMismatch, RecursionError:
         is_equivalent = False
     if unplaced or not is_equivalent:
         on_loss()
@@ -53,7 +53,7 @@ def is_stored_form(stored: bytes, value: Any) -> bool:
         check_read_back(value, decoded)
         known = _parse(json_of(decoded))
         return bool(_merged(_parse(stored), known, known, []) == known)
-    except BadRequest, ChangedValue, RecursionError:
+    except BadRequest, VersionMismatch, ChangedValue, RecursionError:
         return False
 
 

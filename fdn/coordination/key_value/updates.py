@@ -98,7 +98,7 @@ class KvUpdater:
             raise BadRequest(f"update({key!r}): {function!r:.80} is not a function", hint="such as lambda n: n + 1")
         if timeout_s <= 0:
             raise BadRequest(f"timeout={timeout_s:g}", hint="expected seconds above 0; math.inf sets no limit")
-        decode = kv_value_decoder(kind, self._warnings.warn)
+        decode = kv_value_decoder(kind)
         initial = None if default is None else encode_kv_value(default, kind, may_omit=True)
         began_at, conflicts = self._clock(), 0
         turn = self._enter(key)

@@ -45,7 +45,6 @@ if TYPE_CHECKING:
     from fdn.consensus.machine import Add, Compare, Delete, Get, Guard, Put
     from fdn.coordination.key_value.updates import KvUpdater
     from fdn.system_requests.typed import Port
-    from fdn.warnings.kinds import Warn
 
 __all__ = ("Consistency", "Guarding", "KvMethods")
 
@@ -122,7 +121,7 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
             max_age: The maximum staleness of a `local` read.
             timeout: The time limit. None uses `calls.timeout_s`, or the client's timeout.
         """
-        decode = None if returns is None else _decoder(returns, self._port.warnings.warn)
+        decode = None if returns is None else _decoder(returns)
         entries = (await self._ordered_read({"key": valid_text("the key", key)}, timeout, consistency, max_age))["rows"]
         if not entries:
             return None
@@ -186,7 +185,7 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
             max_age: The maximum staleness of a `local` read.
             timeout: The time limit for each page.
         """
-        decode = None if returns is None else _decoder(returns, self._port.warnings.warn)
+        decode = None if returns is None else _decoder(returns)
         read = functools.partial(self._ordered_read, timeout=timeout, consistency=consistency, max_age=max_age)
         found = [page async for page in pages(read, prefix, start, limit)]
         entries = [entry for page in found for entry in page["rows"]]
@@ -615,7 +614,7 @@ def _stored_form(rows: Any, value: Any) -> bytes | None:
     return rows[0].value if is_stored_form(rows[0].value, value) else None
 
 
-def _decoder(returns: Any, warn: "Warn") -> Callable[[str, bytes], Any]:
+def _decoder(returns: Any) -> Callable[[str, bytes], Any]:
     from fdn.messages.kv_codec import kv_value_decoder  # here, because it loads msgspec
 
-    return kv_value_decoder(returns, warn)
+    return kv_value_decoder(returns)

@@ -22,10 +22,9 @@ from fdn.services.actors.messages import pack_value
 from fdn.services.actors.state_codec import StateCodec
 from fdn.values import annotations
 from fdn.values.durations import Duration, to_seconds
-from fdn.values.stored_arguments import assumed_renaming, parameter_list, rebind
+from fdn.values.stored_arguments import parameter_list, rebind
 from fdn.values.type_notes import always_note, never_note
 from fdn.warnings.kinds import Warn
-from fdn.warnings.work import NAME_CHANGED
 
 __all__ = ("ActorClass", "ActorMethod", "declare")
 
@@ -101,10 +100,7 @@ class ActorMethod:
         if not (args or kwargs or self.required):
             return {}
         if parameters and parameters != self.parameter_list and not isinstance(args, dict):
-            renaming = assumed_renaming(len(args), parameters, self.parameter_list)
             args, kwargs = rebind(args, kwargs, parameters, self.parameter_list)
-            if renaming:
-                warn(NAME_CHANGED, f"actor {self.target}", renaming)
         named: dict[str, _Encoded]
         named = dict(args) if isinstance(args, dict) else dict(zip(self._positions, args, strict=False))
         named.update(kwargs)

@@ -140,7 +140,7 @@ def _positional_call(packed: bytes, stored: str, declared: str) -> tuple[list[ms
         if len(moved := rebind(args, kwargs, stored, f"{declared},*-")[0]) == len(args):
             return moved, kwargs
     text = f"the task was stored for the parameters ({stored[:300]}), and its worker takes ({declared[:300]})"
-    raise BadRequest(text, hint="add parameters only at the end, and retry the task", no_retry=True)
+    raise BadRequest(text, hint="keep the names, add parameters only at the end, and retry the task", no_retry=True)
 
 
 class ClientTaskRunner(TaskRunner):

@@ -111,14 +111,12 @@ class TaskWorker(ServedName):
         await self._confirm(job)
         await self._confirm(job)  # the loop may have been blocked during the first request
         try:
-            stored, parameters = body["packed"], body["parameters"]
-            body["packed"] = definition.signature.rebind(stored, parameters)
+            body["packed"] = definition.signature.rebind(body["packed"], body["parameters"])
             if body.get("input"):
                 body["packed"] = definition.signature.validated(body["packed"])
             elif body.get("unvalidated") or (body["constrained"] and body["attempt"] == 1):
                 definition.signature.check(body["packed"], is_first=bool(body.get("unvalidated")))
-            values = definition.signature.read(body["packed"])
-            definition.signature.report_renamings(client._warnings.warn, stored, parameters, values)
+            values = definition.signature.read_stored(body["packed"])
         except Error as error:
             raise _not_retryable(error) from None
         about = FunctionRun("task", definition.name, body["id"], body["attempt"])

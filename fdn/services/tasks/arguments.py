@@ -24,7 +24,7 @@ from fdn.migrations.dataclass_defaults import legacy_variants
 from fdn.services.tasks.canonical_values import COMPARED_BYTES_MAX, canonical, plain_value, read_shape
 from fdn.services.tasks.records import HEADER, QueuePolicy, TaskRecord
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, NewSchedule, NewTask, StoredFile
-from fdn.values.stored_arguments import NAMELESS, rebind
+from fdn.values.stored_arguments import NAMELESS, rebind, renamed_in_place
 from fdn.values.type_notes import may_have_notes, without_notes
 from fdn.values.unset_marks import without_marks
 
@@ -69,6 +69,7 @@ def rebind_packed(packed: bytes, stored: str, current: str) -> bytes:
 def as_declared(task: TaskRecord | NewTask | NewSchedule, policy: QueuePolicy, content: bytes = b"") -> bytes:
     """Return the plain form of a task's arguments, as the declared function takes them if it does.
 
+    A new parameter stands for a lost one at its position, so that a parked task keeps its keys.
     `content` is that of the task's file. Without it, a task with a file gives its outline.
     """
     plain = without_notes(content or task.packed)
@@ -76,7 +77,7 @@ def as_declared(task: TaskRecord | NewTask | NewSchedule, policy: QueuePolicy, c
     if content and not isinstance(task, NewSchedule) and len(plain) > _size_of(task):
         plain = without_marks(plain)
     try:
-        return rebind_packed(plain, task.parameters, policy.parameter_list)
+        return rebind_packed(plain, renamed_in_place(task.parameters, policy.parameter_list), policy.parameter_list)
     except BadRequest:
         return plain
 

@@ -38,7 +38,7 @@ _PARKED: Final = "Error: parked: "
 @target_options
 @name_option
 @click.option("--all", "every", is_flag=True, help="Resume every parked workflow, or those of --name.")
-@click.option("--force", is_flag=True, help="Run a call with changed arguments as a new step.")
+@click.option("--force", is_flag=True, help="Run a changed call as a new step; bind a renamed parameter.")
 @click.option("--keep", is_flag=True, help="Give a call with changed arguments the stored result.")
 @click.option("--undo", is_flag=True, help="Run the undos, and end the workflow as cancelled.")
 @click.argument("ids", nargs=-1, metavar="NAME | [ID]...")

@@ -484,8 +484,7 @@ class Flow:
         signature, is_accepted, result = step_signature(name, handler, "update"), False, None
         try:
             given = msgspec.msgpack.encode(([value], {}))
-            values = signature.read(given)
-            signature.report_renamings(self._replay.warn, given, "", values)
+            values = signature.read_stored(given)
             args, kwargs = signature.call_with(values)
             result = await made if inspect.isawaitable(made := handler(*args, **kwargs)) else made
             is_accepted = True
@@ -686,7 +685,7 @@ class Flow:
         return await self._result(row, read)
 
     def _result_reader(self, signature: TaskSignature) -> Callable[[bytes], Any]:
-        return functools.partial(signature.read_result, warn=self._replay.warn)
+        return signature.read_result
 
     async def _result(self, row: StepRow, read: Callable[[bytes], Any]) -> Any:
         """Decode an entry's result, or park the workflow if the result does not fit its annotation."""

@@ -88,7 +88,7 @@ async def check_history(
     head = stored.head
     only_undoes = head.is_cancelling or head.undoing_from or any(it.kind == "undo" for it in stored.steps)
     try:
-        signature.read(signature.rebind(stored.packed, stored.parameters))
+        signature.read_stored(stored.packed, stored.parameters)
     except BadRequest as error:
         if not only_undoes:
             return HistoryVerdict(error.message)
@@ -98,7 +98,7 @@ async def check_history(
         # None stands for the step workers, which a rehearsal does not need.
         flow = replay.flow = Flow(replay, workflow, None, lambda kind: node, stored.head.is_constrained)
         supplied = {Flow: flow, TaskContext: TaskContext(stored.id, stored.name), Context: context}
-        values = signature.read(signature.rebind(stored.packed, stored.parameters))
+        values = signature.read_stored(stored.packed, stored.parameters)
         values |= {key: supplied.get(it, node) for key, it in signature.supplied.items()}
         args, kwargs = signature.call_with(values)
         return await workflow.function(*args, **kwargs)

@@ -77,17 +77,12 @@ class WorkflowRunner(TaskRunner):
             replay.flow = Flow(
                 replay, self._definition, self._steps, supply, run.grant.is_constrained, self._host.may_note
             )
-            rebound = None
             try:
-                rebound = self._signature.rebind(packed, run.grant.parameters)
-                arguments = self._signature.read(rebound)
+                arguments = self._signature.read_stored(packed, run.grant.parameters)
             except BadRequest as error:
-                if replay.history.steps and rebound is None:
-                    await replay.park(error.message, "start a node whose function takes them", is_mismatch=True)
                 if replay.history.steps:
-                    raise
+                    await replay.park(error.message, error.hint, is_mismatch=True)
                 raise RunInterrupted(self._mismatch_report(run.grant, error)) from None
-            self._signature.report_renamings(self._host.warnings.warn, packed, run.grant.parameters, arguments)
             result = await self._call(run, arguments, supply)
             # Encode now, before another branch mutates the result, and while a failure can still run the undos.
             stored = self._signature.pack_result(result, self._host.may_note)

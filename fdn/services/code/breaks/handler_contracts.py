@@ -23,7 +23,6 @@ from fdn.services.code.contracts import Contract
 from fdn.services.code.name_resolution import CodeLookup, reaches, seen_callers
 from fdn.services.code.requests import CodeCaller, NodeApps
 from fdn.services.code.shapes import ANY, NONE, RenamedField, WireShape, shape_mismatches
-from fdn.values.stored_arguments import renaming_text
 
 __all__ = ("handler_breaks", "moved_argument", "payload_mismatches", "renamed_field")
 
@@ -68,7 +67,7 @@ def moved_argument(running: Collection[Contract], new: Contract, count: int) -> 
             if was != name and (was in after or name in before):
                 return f"its submitter passes {was} by position, so its later calls would reach {name}"
             if was != name:
-                return renaming_text(was, name)
+                return f"the parameter {was} is gone, so its value would not reach {name}"
     return ""
 
 

@@ -19,6 +19,7 @@ from fdn.services.tasks.decisions.task_store import TaskStore
 from fdn.services.tasks.messages import RunReport
 from fdn.services.tasks.records import NEVER, TaskRecord, WorkflowRow
 from fdn.services.tasks.requests import ENDED, TaskState
+from fdn.values.stored_arguments import renamed_in_place
 from fdn.warnings.work import STEP_NOT_REPEATED, STEP_SKIPPED
 
 __all__ = ("WorkflowLifecycle",)
@@ -206,9 +207,9 @@ class WorkflowLifecycle:
         """
         if not self._record_mismatch(record) and not record.is_checked:
             return False
-        workflows, cause = self._store.workflows, from_wire(msgspec.msgpack.decode(report.packed)).message
-        hint = "start a node whose function takes them, or cancel the task"
-        record.error = parked_error(f"on {record.node}, {cause}", hint, is_mismatch=True, arguments=True)
+        workflows, cause = self._store.workflows, from_wire(msgspec.msgpack.decode(report.packed))
+        hint = f"{cause.hint}; or cancel the task"
+        record.error = parked_error(f"on {record.node}, {cause.message}", hint, is_mismatch=True, arguments=True)
         workflows.save(record.id, workflows.head(record.id))
         workflows.mark("p", record.id, True)
         self._keys.retain_key(record)
@@ -254,6 +255,8 @@ class WorkflowLifecycle:
             NotFound: The history has no step with the requested name.
         """
         workflows, step = self._store.workflows, request.step
+        if request.force:
+            record.parameters = renamed_in_place(record.parameters, self._store.row.policy.parameter_list)
         if workflows.find(record.id) is None and not step:
             return
         head = workflows.head(record.id)

@@ -185,7 +185,7 @@ class EagerPort(Port):
             context.start_at = task.at
             context._rule = rule = definition.retry_rule(task.attempts)
             task.attempts += 1
-            values = signature.read(packed)
+            values = signature.read_stored(packed)
             values |= {key: self._supply(kind, context, new) for key, kind in signature.supplied.items()}
             about = FunctionRun("task", task.name, task.id, task.attempts)
             # Store the values behind the properties that hooks read from `FunctionRun`.

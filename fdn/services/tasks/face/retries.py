@@ -11,14 +11,12 @@ import msgspec
 
 from fdn.errors import BadRequest
 from fdn.migrations.tasks import unnamed_retry_values
-from fdn.scopes.scope_blocks import warn_in_process
 from fdn.services.tasks.arguments import split_arguments
 from fdn.services.tasks.context import RetryAfter
 from fdn.services.tasks.requests import STEP_BYTES_MAX
-from fdn.values.stored_arguments import current_name, renaming_text
+from fdn.values.stored_arguments import refuse_lost
 from fdn.values.type_notes import without_notes
 from fdn.values.units import format_size
-from fdn.warnings.work import NAME_CHANGED
 
 if TYPE_CHECKING:
     from fdn.services.tasks.face.definition import TaskDefinition
@@ -97,12 +95,7 @@ def stored_values(signature: "TaskSignature", packed: bytes) -> dict[str, Any]:
     if (names := values.pop(_PARAMETERS, None)) is None:
         values = unnamed_retry_values(values, kinds)
     else:
-        lists = msgspec.msgpack.decode(names), signature.parameter_list
-        for former in [it for it in values if it not in kinds]:
-            values[name := current_name(former, *lists)] = values.pop(former)
-            warn_in_process(NAME_CHANGED, f"a retry of {signature.title}", renaming_text(former, name))
-        if moved := values.keys() - kinds.keys():
-            raise BadRequest(f"a stored argument of a retry has moved into {min(moved)}", hint="restore its parameter")
+        refuse_lost([it for it in values if it not in kinds], msgspec.msgpack.decode(names), signature.parameter_list)
     return {key: msgspec.msgpack.decode(raw, type=kinds[key]) if kinds[key] else raw for key, raw in values.items()}
 
 

@@ -3,6 +3,7 @@
 Submitters use it to check a call, and workers to decode the stored arguments. Workflow steps and updates use it too.
 """
 
+import contextlib
 import functools
 import hashlib
 import inspect
@@ -15,11 +16,11 @@ from typing import Any
 
 import msgspec
 
-from fdn.errors import BadRequest, ConfigError
+from fdn.errors import BadRequest, ConfigError, VersionMismatch
 from fdn.messages.decodability import HINT, undecodable_class
 from fdn.messages.payloads import DECODE_ERRORS, decoder_of
 from fdn.messages.pydantic_models import refuse_field_default, refuse_twins
-from fdn.messages.renamed_fields import has_defaults, report_renamed_field
+from fdn.messages.renamed_fields import check_fields, has_defaults
 from fdn.messages.validated_input import Input
 from fdn.runner.run_hooks import node_classes
 from fdn.scopes.context import Context
@@ -30,10 +31,8 @@ from fdn.services.tasks.face.value_shapes import shape_of
 from fdn.services.tasks.value_encoding import noted_arguments, pack_value
 from fdn.values import annotations
 from fdn.values.imported_modules import after_autoreload
-from fdn.values.stored_arguments import assumed_renaming, parameter_at, parameter_list
+from fdn.values.stored_arguments import parameter_at, parameter_list, renamed_in_place
 from fdn.values.type_notes import always_note
-from fdn.warnings.kinds import Warn
-from fdn.warnings.work import NAME_CHANGED
 
 __all__ = ("TaskSignature",)
 
@@ -128,22 +127,30 @@ class TaskSignature:
             rebound = rebind_packed(packed, parameters, self.parameter_list)
             return packed if rebound is packed else self._with_positional_only(rebound, packed)
         except BadRequest as error:
-            raise self._arguments_error(error.message) from None
+            hint = error.hint
+            if renamed_in_place(parameters, self.parameter_list) != parameters:
+                hint += "; after a renaming, `fdn task resume --force ID` passes its value by position"
+            raise BadRequest(f"the arguments do not fit {self.title}: {error.message}", hint=hint) from None
 
-    def report_renamings(self, warn: Warn, packed: bytes, parameters: str, values: Mapping[str, Any]) -> None:
-        """Warn if a parameter or a field seems renamed, since the arguments `packed` were stored for `parameters`.
+    def read_stored(self, packed: bytes, parameters: str = "") -> dict[str, Any]:
+        """Return what `read` does for arguments that were stored for the parameter list `parameters`.
 
-        `values` is the result of `read` for those arguments.
+        Raises:
+            BadRequest: The arguments do not fit, or a default would replace a stored field.
         """
-        if parameters != self.parameter_list and (
-            detail := assumed_renaming(len(split_arguments(packed)[0]), parameters, self.parameter_list)
-        ):
-            warn(NAME_CHANGED, self.title, detail)
-        if self._with_defaults and (keys := [it for it in values if it in self._with_defaults]):
-            encoded = self.bind(*split_arguments(self.rebind(packed, parameters)))
-            for key in keys:
-                place = f"parameter {key} of {self.title}"
-                report_renamed_field(warn, place, msgspec.msgpack.encode(encoded[key]), values[key])
+        values = self.read(packed := self.rebind(packed, parameters))
+        if self._with_defaults and not self._with_defaults.isdisjoint(values):
+            self.check_fields(self.bind(*split_arguments(packed)), values)
+        return values
+
+    def check_fields(self, encoded: Mapping[str, Any], values: Mapping[str, Any]) -> None:
+        """Raise `BadRequest` if a default replaces a stored field in `values`, which were decoded from `encoded`."""
+        for key in self._with_defaults.intersection(encoded):
+            try:
+                check_fields(msgspec.msgpack.encode(encoded[key]), values[key])
+            except VersionMismatch as error:
+                text = f"the arguments do not fit {self.title}: {key}: {error.message}"
+                raise BadRequest(text, hint=error.hint) from None
 
     def validated(self, packed: bytes) -> bytes:
         """Return new arguments with the results of pydantic's validators, or `packed` itself if it lacks none.
@@ -224,19 +231,21 @@ class TaskSignature:
         bound = inspect.BoundArguments(self._full_signature, values)
         return bound.args, bound.kwargs
 
-    def read_result(self, packed: bytes, warn: Warn | None = None) -> Any:
-        """Return a stored result with its annotated type. `warn` gets a field that seems renamed.
+    def read_result(self, packed: bytes) -> Any:
+        """Return a stored result with its annotated type.
 
         Raises:
             BadRequest: The result does not fit.
         """
         try:
             result = self._result.decode(packed)
+            if "return" in self._with_defaults:
+                check_fields(packed, result)
+        except VersionMismatch as error:
+            raise BadRequest(f"the result of {self.title} does not fit: {error.message}", hint=error.hint) from None
         except DECODE_ERRORS as error:
             hint = "correct the return annotation, or read the plain value with tasks.run(NAME, ID)"
             raise BadRequest(f"the result of {self.title} does not fit: {error}", hint=hint) from None
-        if warn is not None and "return" in self._with_defaults:
-            report_renamed_field(warn, f"the result of {self.title}", packed, result)
         return result
 
     def pack_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
@@ -257,7 +266,16 @@ class TaskSignature:
         Raises:
             BadRequest: The result cannot be stored.
         """
-        return pack_value(f"the result of {self.title}", result, may_note, self._hints.get("return", Any), not refuses)
+        what, kind = f"the result of {self.title}", self._hints.get("return", Any)
+        packed = pack_value(what, result, may_note, kind, not refuses)
+        if "return" in self._with_defaults and type(result) is not kind:
+            # A dict with further keys is stored as the annotated record. Its readers would take it for a renaming.
+            with contextlib.suppress(*DECODE_ERRORS):
+                try:
+                    check_fields(packed, declared := self._result.decode(packed))
+                except VersionMismatch:
+                    return pack_value(what, declared, may_note, kind, not refuses)
+        return packed
 
     def _kind_at(self, place: int | str) -> Any:
         """Return the annotation of the parameter that takes a position or a keyword."""

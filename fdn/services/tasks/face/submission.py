@@ -112,7 +112,7 @@ def new_task(
     else:
         noted = definition.signature.pack_arguments(args, kwargs)
         noted = definition.signature.validated(noted) if checks else noted
-        definition.signature.read(noted)  # as a worker will
+        definition.signature.read_stored(noted)  # as a worker will
         task.is_checked = True
         task.parameters = definition.signature.parameter_list if args else ""
     task.packed = without_notes(noted)

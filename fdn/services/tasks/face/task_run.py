@@ -112,11 +112,7 @@ class TaskRun(Handle, Generic[_R]):
         packed = end.packed if end.file is None else await self._sender.download(self.name, end.file)
         refuse_unfit_result(f"task {self.name}", packed)
         signature = None if self._definition is None else self._definition.signature
-        result: _R = (
-            decode(msgspec.Raw(packed))
-            if signature is None
-            else signature.read_result(packed, self._port.warnings.warn)
-        )
+        result: _R = decode(msgspec.Raw(packed)) if signature is None else signature.read_result(packed)
         return result
 
     async def status(self) -> TaskState:

@@ -594,9 +594,7 @@ class TaskRunner:
         """Store the arguments that this run has validated. A task leaves that to the report of a failed attempt."""
 
     def _read(self, packed: bytes, grant: TaskGrant) -> dict[str, Any]:
-        values = self._signature.read(self._signature.rebind(packed, grant.parameters))
-        self._signature.report_renamings(self._host.warnings.warn, packed, grant.parameters, values)
-        return values
+        return self._signature.read_stored(packed, grant.parameters)
 
     def _invoke(self, run: HeldRun, scope: Scope, values: dict[str, Any], packed: bytes) -> Awaitable[Any]:
         """Call the function. `values` are its stored arguments, read from `packed`."""
