@@ -4,15 +4,16 @@ A seed draws a function's parameters and a class's fields. Each has a *meaning*:
 that is also its stored value. A release inserts, removes, renames and swaps them while work waits, and some seeds roll
 it back. The functions report their values by meaning. The oracle has three rules:
 
-- Work that runs gets exactly its stored meanings, or warns that it has assumed a renaming. Other work does not warn.
-- Work runs if each stored name still exists, or was renamed in place. Other work that does not run says so.
-- A stored record that reads a default in place of a value raises a problem, and an unchanged class raises none.
+- Work runs if each stored name still exists, and gets exactly its stored meanings. Other work waits, and says why.
+- After a renaming in place, `resume(force=True)` runs a waiting task or workflow with its stored meanings.
+- A stored record is read unless its class has both lost a field and gained one. A read replaces no value by a default.
 
-An actor's caller with the former class counts as work too. No program can tell a replaced parameter from a renamed one.
+An actor's caller with the former class counts as work too. Waiting work goes on after a roll-back.
 The scenario uses only public names of fdn, so it also runs against a release.
 """
 
 import asyncio
+import contextlib
 import dataclasses
 import itertools
 import logging
@@ -36,21 +37,8 @@ _WAIT_S: Final = 600
 _AUDIT_S: Final = 100  # the wait of a stored record, which the next release reads
 _TASKS: Final = ("task", "by-name", "retried")
 _WORKFLOWS: Final = ("workflow", "restarted", "step")
-# The words by which a warning names the function of each kind of work. A step's arguments change in a retry.
-_PLACES: Final = {
-    "workflow": "task order",
-    "restarted": "task order",
-    "step": "a retry of step pay",
-    "alarm": "actor reminder.remind",
-    "call": "actor reminder.tell",
-}
-_RECORDS: Final = (
-    "parameter state of task keep",
-    "parameter state of task hold",
-    "the result of step quote of workflow hold",
-    "signal state of workflow hold",
-    "parameter state of actor account.audit",
-)
+_HOLDERS: Final = ("argument", "result", "signal")  # where a workflow has its record
+_RECORDS: Final = ("task", "alarm", *_HOLDERS)
 _SOURCE: Final = """
 app = fdn.App("shop")
 
@@ -71,30 +59,34 @@ async def order(work: str, {parameters}, *, is_restarted: bool = False, flow: fd
 
 @app.task
 async def keep(key: str, state: State) -> None:
-    records[key, "parameter state of task keep"] = state
+    records[key, "task"] = state
 
 async def quote() -> State:
     return State(*{meanings})
 
 @app.workflow
-async def hold(key: str, state: State, flow: fdn.Flow) -> None:
-    result = await flow.step(quote)
+async def argument(key: str, state: State, flow: fdn.Flow) -> None:
     await flow.signal("go")
-    records[key, "signal state of workflow hold"] = await flow.signal("state", type=State)
-    records[key, "parameter state of task hold"] = state
-    records[key, "the result of step quote of workflow hold"] = result
+    records[key, "argument"] = state
+
+@app.workflow
+async def result(key: str, flow: fdn.Flow) -> None:
+    state = await flow.step(quote)
+    await flow.signal("go")
+    records[key, "result"] = state
+
+@app.workflow
+async def signal(key: str, flow: fdn.Flow) -> None:
+    state = await flow.signal("state", type=State)
+    await flow.signal("go")
+    records[key, "signal"] = state
 
 @app.actor("account")
 class Account:
     state: State
-    me: fdn.ActorContext
 
     async def open(self, values: list[int]) -> None:
         self.state = State(*values)
-        self.me.alarm(self.audit, self.state, after={audit_s})
-
-    async def audit(self, state: State) -> None:
-        records[self.me.key, "parameter state of actor account.audit"] = state
 
     async def read(self) -> State:
         return self.state
@@ -106,6 +98,12 @@ class Reminder:
 
     async def plan(self, work: str) -> None:
         self.me.alarm(self.remind, work, *stored[work].values(), after={wait_s})
+
+    async def plan_audit(self, state: State) -> None:
+        self.me.alarm(self.audit, state, after={audit_s})
+
+    async def audit(self, state: State) -> None:
+        records[self.me.key, "alarm"] = state
 
     async def remind(self, work: str, {parameters}) -> None:
         seen[work] = {values}
@@ -138,7 +136,6 @@ class _Deployments:
         self._make_class: Any = rng.choice((msgspec.defstruct, dataclasses.make_dataclass))
         self._stored: dict[str, _Names] = {}  # the arguments of each work
         self._seen: dict[str, dict[int, int]] = {}  # the values that each work has run with, by meaning
-        self._lists: dict[str, _Names] = {}  # all parameters of the release that has stored each work
         self._records: dict[tuple[str, str], Any] = {}  # the decoded records of waiting work, by release and place
         self._refusals: dict[str, str] = {}  # the errors of actor calls, by work
         self._judged: set[str] = set()  # the work that has run, and was judged
@@ -155,12 +152,15 @@ class _Deployments:
             if number:
                 await self._call(f"call.{number}", former_class, releases[number - 1])
                 await self._judge_one(f"call.{number}", names)
-                await self._judge_state(str(number - 1), releases[number - 1], names)
+                for release in range(number):
+                    await self._judge_records(str(release), releases[release], names)
             if number == len(releases) - 1 or (number and rng.random() < 0.5):
                 await self._judge_work(names)
+            if number == len(releases) - 1:
+                await self._force(names)
             if number < len(releases) - 1:
                 await self._store(str(number), names)
-        return {"kept": len(self._seen), "reported": len(self._stored) - len(self._seen)}
+        return {"kept": len(self._seen), "waiting": len(self._stored) - len(self._seen)}
 
     async def _deploy(self, names: _Names) -> None:
         state = self._make_class("State", [(it, int, 0) for it in names])
@@ -182,7 +182,6 @@ class _Deployments:
         for kind in (*_TASKS, *_WORKFLOWS, "schedule", "alarm"):
             work = f"{kind}.{release}"
             self._stored[work] = dict([*names.items()][: self._rng.randint(1, len(names))])
-            self._lists[work] = names
             args = (work, *self._stored[work].values())
             if kind == "alarm":
                 await node.actor("reminder", work).plan(work)
@@ -196,14 +195,16 @@ class _Deployments:
                 await node.submit(pay if kind == "task" else "pay", *args, id=work, after=_WAIT_S)
         state = self._code["State"](*names.values())
         await node.submit(self._code["keep"], release, state, after=_AUDIT_S)
-        await (await node.submit(self._code["hold"], release, state, id=release)).signal("state", state)
+        await node.submit(self._code["argument"], release, state, id=release)
+        await node.submit(self._code["result"], release, id=release)
+        await (await node.submit(self._code["signal"], release, id=release)).signal("state", state)
+        await node.actor("reminder", release).plan_audit(state)
         await node.actor("account", release).open([*names.values()])
         await node.kv.update(release, self._code["State"], lambda _: state)
         await asyncio.sleep(0.5)
 
     async def _call(self, work: str, former_class: Any, names: _Names) -> None:
         self._stored[work] = dict([*names.items()][: self._rng.randint(1, len(names))])
-        self._lists[work] = names
         try:
             await self._cluster["n1"].actor(former_class, work).tell(work, *self._stored[work].values())
         except fdn.BadRequest as error:
@@ -218,35 +219,38 @@ class _Deployments:
         await asyncio.sleep(1)
         for work in [it for it in self._stored if it not in self._judged]:
             await self._judge_one(work, names)
-        if all(it.keys() <= names.keys() for it in self._stored.values()) and "by position" in await self._problems():
-            raise Violation(f"needless: the function takes {names}; {await self._problems()}")
 
     async def _judge_one(self, work: str, names: _Names) -> None:
-        stored, kind = self._stored[work], work.partition(".")[0]
+        stored = self._stored[work]
         story = f"{work} was stored with {stored}, and the function takes {names}"
-        # The meaning of each new name, at its position.
-        new = [None if name in self._lists[work] else meaning for name, meaning in names.items()]
-        if work in self._seen or kind == "call":
+        if work in self._seen or work.startswith("call"):
             self._judged.add(work)
         if work in self._seen:
-            values = {meaning: it for meaning, it in self._seen[work].items() if it}
-            assumed = {
-                names[it] if it in names else new[at] if at < len(new) else None: meaning
-                for at, (it, meaning) in enumerate(stored.items())
-            }
-            if values != assumed:
-                raise Violation(f"shifted: {story}; it has run with {values}")
-            warning = f"name_changed/{_PLACES.get(kind, 'task pay')};"
-            if not stored.keys() <= names.keys() and warning not in await self._problems():
-                raise Violation(f"silent: {story}; it has run with {values}")
-        elif all(it in names or any(new[at : at + 1]) for at, it in enumerate(stored)):
+            if not stored.keys() <= names.keys() or self._values_of(work) != {*stored.values()}:
+                raise Violation(f"shifted: {story}; it has run with {self._seen[work]}")
+        elif stored.keys() <= names.keys():
             raise Violation(f"stuck: {story}; {await self._report_of(work)}")
         elif "parameters have changed" not in await self._report_of(work):
             raise Violation(f"silent: {story}; it has not run")
 
-    async def _problems(self) -> str:
+    def _values_of(self, work: str) -> set[int]:
+        """Return the meanings that have reached their own parameter, and -1 for any other value."""
+        return {meaning if it == meaning else -1 for meaning, it in self._seen[work].items() if it}
+
+    async def _force(self, names: _Names) -> None:
+        """Resume each waiting task and workflow whose lost parameters were all renamed in place."""
+        forced = []
+        for work, stored in self._stored.items():
+            kind = work.partition(".")[0]
+            lost = [(at, meaning) for at, (name, meaning) in enumerate(stored.items()) if name not in names]
+            is_renamed = all([*names.values()][at : at + 1] == [meaning] for at, meaning in lost)
+            if work not in self._seen and is_renamed and kind in ("task", "retried", "workflow", "restarted"):
+                await self._cluster["n1"].tasks.run("order" if kind in _WORKFLOWS else "pay", work).resume(force=True)
+                forced.append(work)
         await asyncio.sleep(2)
-        return " ".join(f"{it.kind} {it.subject}; {it.sentence}" for it in await self._cluster["n1"].problems.ls())
+        for work in forced:
+            if work not in self._seen or self._values_of(work) != {*self._stored[work].values()}:
+                raise Violation(f"stuck: {work} was forced, and has run with {self._seen.get(work)}")
 
     async def _report_of(self, work: str) -> str:
         node, kind = self._cluster["n1"], work.partition(".")[0]
@@ -258,23 +262,26 @@ class _Deployments:
             work = next(it.last_id for it in await node.tasks.schedules("pay") if it.id == work)
         return (await node.tasks.run("order" if kind in _WORKFLOWS else "pay", work).info()).error
 
-    async def _judge_state(self, key: str, stored: _Names, names: _Names) -> None:
-        node = self._cluster["n1"]
-        reads = {
-            "actor_state_undeclared": await node.actor("account", key).read(),
-            "key_field_renamed": await node.kv.get(key, returns=self._code["State"]),
-        }
-        await node.tasks.run("hold", key).signal("go")
+    async def _judge_records(self, key: str, stored: _Names, names: _Names) -> None:
+        node, reads = self._cluster["n1"], {}
+        waiting = [it for it in _RECORDS if (key, it) not in self._records]
+        with contextlib.suppress(fdn.VersionMismatch):
+            reads["actor"] = await node.actor("account", key).read()
+        with contextlib.suppress(fdn.VersionMismatch):
+            reads["key"] = await node.kv.get(key, returns=self._code["State"])
+        for workflow in (it for it in waiting if it in _HOLDERS):
+            await node.tasks.run(workflow, key).signal("go")
         await self._cluster.skip(_AUDIT_S + 1)
-        problems = await self._problems()
-        reads |= {f"name_changed/{it}": self._records[key, it] for it in _RECORDS}
-        for problem, read in reads.items():
-            values = msgspec.to_builtins(read)
-            is_lost = any(values[it] != meaning for it, meaning in names.items() if meaning in stored.values())
-            if is_lost and problem not in problems:
-                raise Violation(f"silent: {stored} reads as {values}, without {problem}")
-            if problem in problems and (stored.keys() <= names.keys() or names.keys() <= stored.keys()):
-                raise Violation(f"needless: {stored} reads as {values}, with {problem}")
+        await asyncio.sleep(2)
+        reads |= {it: self._records[key, it] for it in waiting if (key, it) in self._records}
+        for place in ("actor", "key", *waiting):
+            story = f"the {place}'s record {stored}, under the fields {names}"
+            if place in reads:
+                values = msgspec.to_builtins(reads[place])
+                if any(values[it] != meaning for it, meaning in names.items() if meaning in stored.values()):
+                    raise Violation(f"defaulted: {story}, reads as {values}")
+            elif stored.keys() <= names.keys() or names.keys() <= stored.keys():
+                raise Violation(f"stuck: {story}, is not read")
 
 
 def _plan(simulation: Simulation, nodes: int) -> tuple[Fault, ...]:
@@ -297,10 +304,10 @@ def _play(simulation: Simulation, nodes: int, faults: Sequence[Fault]) -> Figure
 
 SIGNATURES: Final = Scenario(
     name="signatures",
-    summary="stored arguments and fields keep their meaning over releases, or the work reports the change",
+    summary="stored arguments and fields keep their meaning over releases, or the work waits",
     nodes=1,
     plan=_plan,
     play=_play,
-    counted={kind: kind for kind in ("shifted", "stuck", "silent", "needless")},
-    summed=("kept", "reported"),
+    counted={kind: kind for kind in ("shifted", "stuck", "silent", "defaulted")},
+    summed=("kept", "waiting"),
 )

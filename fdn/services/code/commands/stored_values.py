@@ -121,13 +121,12 @@ class StoredValueCheck:
     ) -> Iterator[_Verdict]:
         """Yield a verdict on each unfinished task's arguments. Append each workflow that passes to `replayable`."""
         query, known = ListTasks(name, ["scheduled", "waiting", "running"], limit=200, is_full=True), set[str]()
-        loss = renamed_field(self._running, declared[0]) if declared else _GONE
         while True:
             page = send_request(self._client, query)
             for task in page.tasks:
                 if task.id not in known:  # a task that changes its state meanwhile may be listed twice
                     known.add(task.id)
-                    reason = (declared and _task_decode_error(task, *declared)) or loss
+                    reason = _task_decode_error(task, *declared, self._running) if declared else _GONE
                     yield task.id, (reason := reason or self._moved("task", name, task.args))
                     if declared is not None and declared[1].is_workflow and not reason:
                         replayable.append(msgspec.structs.replace(task, args=[], kwargs={}))
@@ -168,14 +167,15 @@ class StoredValueCheck:
         The new build's declaration replaces a declared schedule. If the build lacks the task, the stored schedule goes
         on.
         """
-        loss = renamed_field(self._running, declared[0]) if declared else _GONE
         for counts in send_request(self._client, CountTasks(name)):
             if counts.schedule:
                 yield counts.schedule, "" if declared else f"{_GONE}; `fdn task forget` deletes the schedule"
             for it in self._client.tasks.schedules(name) if counts.schedules else ():
                 packed = encode_inline((it.args, it.kwargs))
-                reason = declared and _decode_error(functools.partial(declared[1].signature.read, packed))
-                yield it.id, reason or loss or self._moved("task", name, it.args)
+                reason = (
+                    _decode_error(functools.partial(declared[1].signature.read_stored, packed)) if declared else _GONE
+                )
+                yield it.id, reason or self._moved("task", name, it.args)
 
     def _moved(self, kind: str, name: str, args: Sequence[Any]) -> str:
         """Return why the new build breaks the positional call that has stored some work, or an empty string."""
@@ -269,19 +269,18 @@ class StoredValueCheck:
             gaps.append(f"the {kind} of {name} cannot be read: {error.message}")
 
 
-def _task_decode_error(task: TaskInfo, contract: Contract, declared: Any) -> str:
+def _task_decode_error(task: TaskInfo, contract: Contract, declared: Any, running: Collection[Contract]) -> str:
     """Return why the new build cannot decode a task's arguments, or an empty string."""
     has_arrays = re.search(r"'<\d+ bytes>'", repr((task.args, task.kwargs)))  # as `TaskInfo` shows them
     if task.arguments_bytes <= INLINE_BYTES_MAX and not has_arrays:
-        return _decode_error(functools.partial(declared.signature.read, encode_inline((task.args, task.kwargs))))
+        return _decode_error(functools.partial(declared.signature.read_stored, encode_inline((task.args, task.kwargs))))
     if reason := _decode_error(functools.partial(declared.signature.bind, task.args, task.kwargs)):
         return reason
     # None stands for each large argument, whose type stays unchecked.
     given = dict(zip((it.name for it in contract.parameters), task.args, strict=False)) | task.kwargs
     small = (it for it in contract.parameters if given.get(it.name) is not None)
-    return next(
-        (str(text) for it in small for text in shape_mismatches(shape_of_value(given[it.name]), it.shape, it.name)), ""
-    )
+    mismatches = (text for it in small for text in shape_mismatches(shape_of_value(given[it.name]), it.shape, it.name))
+    return str(next(mismatches, "")) or renamed_field(running, contract)
 
 
 def _alarm_decode_error(declared: Any, name: str, args: list[bytes], parameters: str) -> str:
