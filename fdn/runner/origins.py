@@ -1,27 +1,50 @@
-"""The origin of a declared function. Nodes compare origins to find different functions under one cluster-wide name."""
+"""The origin of a declared function: its module and its app. A default name has one origin in a cluster.
 
-import inspect
+Tasks, singleton timers and supervised children are named after their functions by default. Each node publishes the
+origins of such functions, and refuses to start if a running node has another function under the same name.
+"""
+
+import re
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from pathlib import PurePath
 from typing import Any, Final
 
-__all__ = ("origin_of",)
+from fdn.errors import ConfigError
 
-_ORIGIN_CHARACTERS_MAX: Final = 200
+__all__ = ("are_in_conflict", "name_conflict_error", "origin_of")
+
+_NAME_CHARACTERS_MAX: Final = 150
+_ORIGIN: Final = re.compile(r"the module (.+?) of the app (.+)", re.DOTALL)
+# Many programs use these two default names, so they identify no app.
+_UNNAMED_APPS: Final = (repr("app"), repr("__main__"))
 
 
-def origin_of(function: Callable[..., Any], apps: Iterable[Any]) -> str:
-    """Return the function's module, and the name of the app if that module holds one of `apps`.
-
-    Two programs may each have a module `main`. Several apps may also share the function of a library.
-    """
+def origin_of(function: Callable[..., Any], app_name: str) -> str:
+    """Return the text that a node publishes for a function with a default name. An explicit name has no origin."""
     module = getattr(function, "__module__", None) or ""
     if module in ("__main__", "__mp_main__"):
         main = sys.modules.get(module)
         spec = getattr(main, "__spec__", None)  # set by `python -m`
         module = spec.name if spec else PurePath(getattr(main, "__file__", None) or "__main__").stem
-    values = [*getattr(inspect.unwrap(function), "__globals__", {}).values()]
-    names = [app.name for app in apps if any(app is it for it in values)]
-    origin = f"the module {module!r}" + (f" of the app {names[0]!r}" if names else "")
-    return origin[:_ORIGIN_CHARACTERS_MAX]
+    return f"the module {module[-_NAME_CHARACTERS_MAX:]!r} of the app {app_name[:_NAME_CHARACTERS_MAX]!r}"
+
+
+def are_in_conflict(origin: str, other: str) -> bool:
+    """Return whether two origins differ in both their modules and their apps. Apps without a name differ.
+
+    So a shared task, a moved function and a renamed app conflict with nothing. Neither does a text that is no origin,
+    such as the empty one of an explicit name.
+    """
+    first, second = _ORIGIN.fullmatch(origin), _ORIGIN.fullmatch(other)
+    if first is None or second is None:
+        return False
+    return first[1] != second[1] and (first[2] != second[2] or first[2] in _UNNAMED_APPS)
+
+
+def name_conflict_error(what: str, origin: str, other: str, other_node: str) -> ConfigError:
+    """Return the refusal of a function whose default name is taken. `what` is a text such as "the task 'cleanup'"."""
+    return ConfigError(
+        f"{what} from {origin} has the name of another function: {other_node} runs it from {other}",
+        hint="give it a name= of its own; if it is the same function, pass its present name as name=",
+    )
