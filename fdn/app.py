@@ -3,11 +3,12 @@
 import contextlib
 import inspect
 import math
+import re
 import sys
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from pathlib import PurePath
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
@@ -31,6 +32,7 @@ from fdn.messages.subject_matching import valid_pattern, valid_queue
 from fdn.registry.check import CheckSpec, checks_of
 from fdn.registry.description import ServiceDescription
 from fdn.runner.django_imports import import_web_modules
+from fdn.runner.origins import origin_of
 from fdn.runtime.clocks.schedule import Interval, Schedule
 from fdn.settings.streams import checked_stream
 from fdn.system_requests.api_variants import add_decorators
@@ -47,6 +49,7 @@ else:
 
 __all__ = ("App", "DeclaredService", "DeclaredSubscription", "DeclaredTimer")
 
+_TIMER_NAME: Final = re.compile(r"[\w.:<>-]{0,200}")  # a qualified name may hold `<locals>`
 T = TypeVar("T")
 H = TypeVar("H", bound=Callable[..., Any])
 L = TypeVar("L", bound=Callable[["Node"], AbstractAsyncContextManager[Any] | AsyncIterator[Any]])
@@ -286,6 +289,7 @@ class App(AppContents, AppDecorators):
         self,
         period: Duration | None = None,
         *,
+        name: str = "",
         cron: str = "",
         timezone: str = "UTC",
         jitter: Duration = 0.0,
@@ -301,6 +305,8 @@ class App(AppContents, AppDecorators):
 
         Args:
             period: The duration between two starts. The first run follows one period after the node's start.
+            name: The timer's name, which identifies a singleton timer in the cluster. The default is the function's
+                qualified name. A node refuses to start if a running node has another singleton under that default.
             cron: A five-field cron expression instead of `period`, such as `*/5 * * * *`.
             timezone: The time zone of `cron`, such as `Europe/Berlin`.
             jitter: The maximum random delay of each run.
@@ -310,8 +316,10 @@ class App(AppContents, AppDecorators):
             catch_up: With `singleton`, make up a run that an outage prevented or interrupted, once.
 
         Raises:
-            ConfigError: `period`, `cron`, `timezone` or `jitter` is invalid.
+            ConfigError: `period`, `name`, `cron`, `timezone` or `jitter` is invalid.
         """
+        if type(name) is not str or not _TIMER_NAME.fullmatch(name):
+            raise ConfigError(f"name={name!r} is no name for a timer", hint="use up to 200 letters, digits and . : _ -")
         if singleton and at_once:
             raise ConfigError("at_once=True with singleton=True: no node leads at the start", hint="leave out at_once")
         # True if both are given, or neither.
@@ -333,9 +341,10 @@ class App(AppContents, AppDecorators):
             raise ConfigError(f"jitter={jitter!r}: expected 0 or more, and less than the period of {period!r}")
 
         def declare(handler: H) -> H:
-            name = str(getattr(handler, "__qualname__", handler))
-            timer = DeclaredTimer(name, handler, schedule, jitter_s, at_once, singleton, catch_up)
-            self._check_unused(f"the timer {name}")
+            chosen = name or str(getattr(handler, "__qualname__", handler))
+            origin = origin_of(handler, self.name) if singleton and not name else ""
+            timer = DeclaredTimer(chosen, handler, schedule, jitter_s, at_once, singleton, catch_up, origin)
+            self._check_unused(f"the timer {chosen}")
             check_timer(timer)
             self.timers[:] = [*(it for it in self.timers if not is_redefinition(it.handler, handler)), timer]
             return handler

@@ -87,6 +87,7 @@ class DeclaredTimer(msgspec.Struct, frozen=True):
     at_once: bool
     singleton: bool = False
     catch_up: bool = True
+    origin: str = ""  # the module and the app of a singleton timer with a default name
 
 
 class AppContents:

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from fdn.coordination.key_value.kv import Kv
     from fdn.coordination.locks.election import Election
     from fdn.declarations import AppContents, DeclaredSubscription
+    from fdn.errors import Error
     from fdn.events.queue import Gap
     from fdn.events.subscriptions import Event, Subscription
     from fdn.handlers.draining import DrainReport
@@ -104,6 +105,9 @@ class KernelNode(Protocol):
     @property
     def _import_s(self) -> float:
         """The time that the command line took to import the node and its apps."""
+
+    def _stop_for(self, error: "Error") -> None:
+        """Begin an orderly stop, which `error` explains to the program."""
 
     def _serve_map(self) -> None:
         """Let `node.map` of other nodes run this node's tasks."""

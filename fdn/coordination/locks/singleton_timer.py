@@ -18,7 +18,6 @@ __all__ = ("SingletonTimer",)
 
 _log = logging.getLogger(__name__)
 _BACKOFF_S: Final = 1.0  # after an error, such as a missing majority
-_SURVEY_DELAY_S: Final = 2.0  # nodes that start together have all entered the election by then
 
 
 class SingletonTimer:
@@ -31,18 +30,9 @@ class SingletonTimer:
         name: The timer's name, for the log.
         election: Creates the election, once the node runs.
         is_draining: Returns whether the node drains, and so gives up its lease on purpose.
-        on_candidates: Called soon after the campaign's start, with each candidate's value by its node's name.
     """
 
-    def __init__(
-        self,
-        name: str,
-        election: Callable[[], Election],
-        is_draining: Callable[[], bool],
-        on_candidates: Callable[[dict[str, bytes]], None] = lambda _: None,
-    ) -> None:
-        self._on_candidates = on_candidates
-        self._survey: asyncio.Task[None] | None = None
+    def __init__(self, name: str, election: Callable[[], Election], is_draining: Callable[[], bool]) -> None:
         self._name = name
         self._election = election
         self._is_draining = is_draining
@@ -54,18 +44,16 @@ class SingletonTimer:
     def begin(self, take_over: Callable[[Hold], Awaitable[None]] | None = None) -> None:
         """Start campaigning. After each win, no run begins until `take_over` has returned."""
         self._campaign = start_task(self._lead(take_over), name=f"fdn-singleton-timer-{self._name}")
-        self._survey = start_task(self._read_candidates(), name=f"fdn-singleton-survey-{self._name}")
 
     def resign(self) -> None:
         """Stop campaigning, and release the lease in the background. The caller has waited for the last run."""
-        cancel(self._campaign, self._survey)
+        cancel(self._campaign)
         if (hold := self._won) is not None:
             self._end_term()
             hold._ticket.release_in_background()
 
     async def close(self) -> None:
         """Stop campaigning. Idempotent."""
-        await stop_task(self._survey)
         await stop_task(self._campaign)
 
     def may_run(self) -> bool:
@@ -73,8 +61,8 @@ class SingletonTimer:
         return self._hold is not None and self._hold.state is LeaseState.SAFE
 
     def is_held(self) -> bool:
-        """Return whether this node has the lease, even while it cannot reach the majority."""
-        return self._hold is not None
+        """Return whether this node has the lease, even during the take-over, or while it cannot reach the majority."""
+        return self._won is not None
 
     def bound(self, handler: Callable[..., Any]) -> Callable[..., Any]:
         """Wrap a function so that its run is cancelled if another node may soon lead."""
@@ -109,14 +97,6 @@ class SingletonTimer:
             self._end_runs()
 
         await with_retries(serve_terms, _BACKOFF_S, when=any_error, on_retry=on_failure)
-
-    async def _read_candidates(self) -> None:
-        """Read the candidates once. Of any two nodes, the later one sees the earlier one."""
-        queue = None
-        while queue is None:
-            await asyncio.sleep(_SURVEY_DELAY_S)
-            queue = await with_retries(self._election().look, _SURVEY_DELAY_S, when=any_error)
-        self._on_candidates({queue.owners.get(it.session, ""): it.value for it in (*queue.holders, *queue.waiting)})
 
     def _end_term(self) -> None:
         self._end_runs()

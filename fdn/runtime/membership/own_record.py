@@ -11,6 +11,7 @@ import asyncio
 import logging
 import os
 from collections.abc import Callable
+from typing import Final
 
 import msgspec
 
@@ -24,8 +25,10 @@ from fdn.settings import DataSettings
 from fdn.topologies.records import RecordsSettings
 from fdn.topologies.swim import Tick
 
-__all__ = ("OwnRecord",)
+__all__ = ("DISPENSABLE", "OwnRecord")
 
+DISPENSABLE: Final = "?"  # begins the name of a part's bytes that give way when the offers fill the record
+_STATE_BYTES_MAX: Final = 1024  # generous room for the node's state, and the names and framing of the parts' bytes
 _log = logging.getLogger(__name__)
 _TIMER_DELAY_S_MIN = 0.001
 _IDLE_AFTER = 8  # consecutive beats that found the user's loop asleep, after which the loop counts as idle
@@ -143,6 +146,10 @@ class OwnRecord:
         record = NodeRecord(
             state, lag_ms, self._offers, self._raft_status, self._parts, os.getpid(), __version__, self._adapts
         )
+        free_bytes = RecordsSettings().record_bytes_max - len(self._offers) - sum(map(len, self._parts.values()))
+        if free_bytes < _STATE_BYTES_MAX:
+            needed = {name: data for name, data in self._parts.items() if not name.startswith(DISPENSABLE)}
+            record = msgspec.structs.replace(record, parts=needed)
         if self._raft_status is not None and self._raft_status.problems:
             # Offers may fill the record. To fit, drop first the texts of the problems, and then the problems
             # themselves.

@@ -7,6 +7,8 @@ import msgspec
 
 from fdn.declarations import DeclaredTimer
 from fdn.parts import PartOf
+from fdn.runner.default_names import DefaultNames
+from fdn.runtime.membership.view import View
 from fdn.runtime.parts.part import Part
 from fdn.runtime.stats import TimersStats
 from fdn.services.timers.timer_scheduler import Timers
@@ -29,13 +31,14 @@ class TimersPart(Part):
             identity.name, identity.node, kernel.loop, kernel.wall, kernel.rng, kernel.injected, kernel.recorder.work
         )
         self._singletons: dict[str, SingletonGroup] = {}
+        self._default_names = DefaultNames("singleton timer", kernel)
 
     async def declare(self, declarations: Sequence[DeclaredTimer]) -> tuple[()]:
         for timer in declarations:
             self._add(**msgspec.structs.asdict(timer))
         return ()
 
-    def _add(self, name: str, singleton: bool, catch_up: bool = True, **options: Any) -> None:
+    def _add(self, name: str, singleton: bool, catch_up: bool, origin: str, **options: Any) -> None:
         """Add a timer before the node is ready. The arguments are the fields of `fdn.app.DeclaredTimer`."""
         function = options["handler"]
         options["handler"] = self.kernel.runner.wrap_for_loop("timer", name, function, has_node=True)
@@ -47,6 +50,14 @@ class TimersPart(Part):
         if name not in self._singletons:
             self._singletons[name] = SingletonGroup(name, self.kernel, self._timers)
         self._singletons[name].add(function, catch_up, options)
+        if origin:
+            self._default_names.add(name, origin)
+
+    async def on_declared(self) -> None:
+        self._default_names.publish()
+
+    def on_view(self, view: View) -> None:
+        self._default_names.on_view(view)
 
     def idle_s(self) -> float:
         return self._timers.idle_s()

@@ -8,10 +8,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from fdn.coordination.locks.claims import Hold
 from fdn.coordination.locks.singleton_timer import SingletonTimer
-from fdn.runner.origins import origin_of
 from fdn.services.timers.singleton_progress import TimerProgress
 from fdn.services.timers.timer_scheduler import Timers, _Timer
-from fdn.warnings.work import TIMER_NAME_CONFLICT
 
 if TYPE_CHECKING:
     from fdn.assembly.kernel import Kernel
@@ -20,14 +18,13 @@ __all__ = ("SingletonGroup",)
 
 # A more frequent timer stores no progress: the writes would dominate, and it soon runs again anyway.
 _PROGRESS_PERIOD_S_MIN: Final = 2.0
-_VALUE_BYTES_MAX: Final = 400
 
 
 class SingletonGroup:
     """Runs all timers of one name while this node leads their election.
 
     The election's name holds no module or app. So nodes of all releases exclude one another, also after a module's
-    renaming. Each candidate publishes the origins of its functions, which reveals a conflict.
+    renaming.
     """
 
     def __init__(self, name: str, kernel: "Kernel", scheduler: Timers) -> None:
@@ -36,12 +33,8 @@ class SingletonGroup:
         self._scheduler = scheduler
         self._declared: list[tuple[Callable[..., Any], str]] = []  # each timer's function and schedule
         self._timers: list[_Timer] = []
-        self._origins = b""
         self.leader = SingletonTimer(
-            name,
-            lambda: kernel.node.election(f"fdn.every/{name}", value=self._origins),
-            lambda: kernel.node._draining,
-            self._warn_of_conflict,
+            name, lambda: kernel.node.election(f"fdn.every/{name}"), lambda: kernel.node._draining
         )
 
     def add(self, function: Callable[..., Any], catch_up: bool, options: dict[str, Any]) -> None:
@@ -58,15 +51,12 @@ class SingletonGroup:
                 f"{self._name}#{len(self._declared)}" if self._timers else self._name,
                 str(schedule),
                 lambda: kernel.node.kv,
-                kernel.warnings,
             )
             options |= {"progress": progress, "may_wait": self.leader.is_held}
         self._timers.append(self._scheduler.add(self._name, **options))
 
     def begin(self) -> None:
         """Start campaigning."""
-        origins = {origin_of(function, self._kernel.node._apps) for function, _ in self._declared}
-        self._origins = " and ".join(sorted(origins)).encode(errors="replace")[:_VALUE_BYTES_MAX]
         self.leader.begin(self._take_over)
 
     def resign_when_idle(self) -> None:
@@ -81,14 +71,6 @@ class SingletonGroup:
         for timer in self._timers:
             if timer.progress is not None:
                 await timer.take_over(hold)
-
-    def _warn_of_conflict(self, candidates: dict[str, bytes]) -> None:
-        for node, origins in candidates.items():
-            if origins and origins != self._origins:  # a stored claim may have no value
-                own, other = (it.decode(errors="replace") for it in (self._origins, origins))
-                detail = f"this node has it from {own}, and {node} from {other}; only one of them runs"
-                self._kernel.warnings.warn(TIMER_NAME_CONFLICT, f"timer {self._name}", detail)
-                return
 
 
 def _is_repeat(function: Any, earlier: Any) -> bool:

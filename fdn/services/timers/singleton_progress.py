@@ -13,8 +13,6 @@ import msgspec
 
 from fdn.errors import Conflict, Error
 from fdn.system_requests.retry import with_retries
-from fdn.warnings.log import WarningLog
-from fdn.warnings.work import DUE_RUN_DROPPED
 
 if TYPE_CHECKING:
     from fdn.coordination.key_value.kv import Guarding, Kv
@@ -30,7 +28,7 @@ class NextRun(msgspec.Struct, frozen=True):
     """The metadata record `fdn.every/NAME`.
 
     Attributes:
-        schedule: The schedule that `due` belongs to. A timer with another schedule ignores the record.
+        schedule: The schedule that `due` belongs to. A timer with another schedule only makes up an overdue run.
         due: Seconds since 1970.
         tries: The number of holders that have begun to catch up on this run.
     """
@@ -47,27 +45,22 @@ class TimerProgress:
         name: The timer's name.
         schedule: The text of the timer's schedule.
         kv: Returns the key-value store.
-        warnings: The node's warnings.
     """
 
-    def __init__(self, name: str, schedule: str, kv: "Callable[[], Kv]", warnings: WarningLog) -> None:
+    def __init__(self, name: str, schedule: str, kv: "Callable[[], Kv]") -> None:
         self._name = name
         self._key = f"fdn.every/{name}"
         self._schedule = schedule
         self._kv = kv
-        self._warnings = warnings
         self._hold: Guarding | None = None
         self._has_warned = False
 
     async def read(self, hold: "Guarding", now: float) -> NextRun | None:
-        """Return the stored progress, or None if there is none for this schedule. `hold` fences all later writes."""
+        """Return the stored progress if it is overdue or has this schedule. `hold` fences all later writes."""
         self._hold = hold
         next_run = await self._with_retry(lambda: self._kv().get(self._key, returns=NextRun))
-        if next_run is None or next_run.schedule == self._schedule:
+        if next_run is not None and (next_run.schedule == self._schedule or next_run.due <= now):
             return next_run
-        if next_run.due < now:
-            detail = f"the new schedule drops an overdue run of the schedule {next_run.schedule}"
-            self._warnings.warn(DUE_RUN_DROPPED, f"timer {self._name}", detail)
         return None
 
     async def write(self, due: float, tries: int = 0) -> None:

@@ -265,7 +265,7 @@ class _Timer:
             due = self._schedule.after(due, now)[0]
             await self.progress.write(self._to_wall_time(due))
         else:
-            missed = self._schedule.after(due, now)[1]
+            missed = self._schedule.after(due, now)[1] if next_run.schedule == str(self._schedule) else 0
             self.n_skipped += missed
             _log.warning("timer %s makes up the run due at %s, and skips %d later runs", self._name, when, missed)
             due, self._catch_up = now, (next_run.due, next_run.tries + 1)

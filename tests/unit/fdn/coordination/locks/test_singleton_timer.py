@@ -141,7 +141,7 @@ async def test_a_drained_holder_hands_the_timer_over_after_its_run(run_s) -> Non
 
 
 @virtual
-async def test_timers_of_one_name_in_one_node_all_run_on_the_holder(caplog) -> None:
+async def test_timers_of_one_name_in_one_node_all_run_on_the_holder() -> None:
     app, other, runs = fdn.App("a"), fdn.App("b"), []
 
     def declare(tenant: str):
@@ -159,7 +159,6 @@ async def test_timers_of_one_name_in_one_node_all_run_on_the_holder(caplog) -> N
         runs.clear()
         await cluster.advance(10)
         assert sorted(runs) == [(runs[0][0], tenant) for tenant in "xxyy"]
-        assert "name_conflict" not in caplog.text
 
 
 _TENANTS = """
@@ -193,28 +192,87 @@ def app_of_module(module: str, name: str, source: str) -> fdn.App:
     return namespace["app"]
 
 
-@pytest.mark.parametrize(
-    ("module", "name", "is_conflict"), [("main", "billing", False), ("main", "mail", True), ("mail", "billing", True)]
-)
+_DECORATORS = ["every(3, singleton=True)", "child"]
+
+
+def cleanup_app(module: str, name: str, decorator: str) -> fdn.App:
+    return app_of_module(module, name, f"@app.{decorator}\nasync def cleanup(): pass")
+
+
+@pytest.mark.parametrize("decorator", _DECORATORS)
 @virtual
-async def test_different_functions_under_one_name_get_a_warning(module, name, is_conflict, caplog) -> None:
-    source = "@app.every(3, singleton=True)\nasync def cleanup(): pass\n@app.child\nasync def consumer(): pass"
+async def test_a_node_with_another_function_under_a_default_name_refuses_to_start(decorator) -> None:
+    named = "child('tidy')" if decorator == "child" else "every(3, singleton=True, name='tidy')"
     async with Cluster() as cluster:
-        await cluster.start("n1", app_of_module("main", "billing", source))
-        await cluster.start("n2", app_of_module(module, name, source))
+        await cluster.start("n1", cleanup_app("main", "billing", decorator))
+        with pytest.raises(fdn.ConfigError, match=r"'cleanup' from the module 'mail'.* n1 runs it") as refusal:
+            await cluster.start("n2", cleanup_app("mail", "mail", decorator))
+        assert "name=" in refusal.value.hint
+        await cluster.start("n3", cleanup_app("mail", "mail", named))
+        for name, origin in {"moved": ("jobs", "billing"), "renamed": ("main", "invoices")}.items():
+            await cluster.start(name, cleanup_app(*origin, decorator))
+            await cluster.stop(name)
+        await cluster.stop("n1")
+        await cluster.start("n4", cleanup_app("mail", "mail", decorator))
+
+
+@pytest.mark.parametrize("decorator", _DECORATORS)
+@virtual
+async def test_the_later_of_two_running_nodes_with_conflicting_functions_stops(decorator) -> None:
+    async with Cluster(1) as cluster:
+        apps = {name: cleanup_app(name, name, decorator) for name in ("billing", "mail")}
+        nodes = await asyncio.gather(*(cluster.start(*it) for it in apps.items()), return_exceptions=True)
         await cluster.advance(10)
-        assert ("timer_name_conflict" in caplog.text, "child_name_conflict" in caplog.text) == (is_conflict,) * 2
+        assert len({it.name for it in cluster[0].reachable()} & apps.keys()) == 1
+        [error] = filter(None, (it if isinstance(it, Exception) else it._failure() for it in nodes))
+        assert isinstance(error, fdn.ConfigError)
+
+
+@virtual
+async def test_a_name_identifies_a_singleton_timer() -> None:
+    app, runs = fdn.App(), []
+    app.every(3, singleton=True, name="tidy")(lambda: runs.append(1))
+    for name in ("a#2", "a b", 5):
+        with pytest.raises(fdn.ConfigError, match="no name for a timer"):
+            app.every(3, name=name)
+    async with Cluster(1, app=app) as cluster:
+        await until(lambda: runs, "it runs")
+        assert await cluster[0].election("fdn.every/tidy").leader() is not None
+
+
+@pytest.mark.parametrize("periods", [("1h", "1h"), ("1h", "2h")])
+@virtual
+async def test_each_timer_of_a_name_makes_up_its_overdue_run_also_on_a_new_schedule(periods) -> None:
+    runs = []
+
+    def app_with(period: str) -> fdn.App:
+        app = fdn.App("a")
+        for tenant in "xyz":
+            app.every(period, singleton=True)((lambda it: lambda: runs.append(it))(tenant))
+        return app
+
+    cluster = Cluster()
+    cluster.use_latencies()  # so that each take-over takes time
+    async with cluster:
+        await cluster.start("n1")
+        await cluster.start("first", app_with(periods[0]), stateless=True)
+        await cluster.advance(5)
+        await cluster.stop("first")
+        await cluster.skip("90m")
+        await cluster.start("second", app_with(periods[1]), stateless=True)
+        await cluster.advance(20)
+        assert sorted(runs) == ["x", "y", "z"]
 
 
 def test_a_module_has_one_origin_when_it_is_imported_and_when_python_runs_it(monkeypatch) -> None:
     main = SimpleNamespace(__file__="shop/jobs.py", __spec__=SimpleNamespace(name="shop.jobs"))  # python -m shop.jobs
     monkeypatch.setitem(sys.modules, "__main__", main)
     apps = [app_of_module(it, "a", "@app.every(3)\nasync def clean(): pass") for it in ("__main__", "shop.jobs")]
-    assert {origin_of(it.timers[0].handler, [it]) for it in apps} == {"the module 'shop.jobs' of the app 'a'"}
+    assert {origin_of(it.timers[0].handler, it.name) for it in apps} == {"the module 'shop.jobs' of the app 'a'"}
 
 
 @virtual
-async def test_apps_that_share_a_function_get_no_warning(caplog) -> None:
+async def test_apps_that_share_a_function_start_side_by_side() -> None:
     async with Cluster() as cluster:
         for name in ("billing", "mail"):
             app = fdn.App(name)
@@ -222,7 +280,7 @@ async def test_apps_that_share_a_function_get_no_warning(caplog) -> None:
             app.child(_shared)
             await cluster.start(name, app)
         await cluster.advance(10)
-        assert "name_conflict" not in caplog.text
+        assert len(cluster[0].members()) == len(cluster[0].reachable()) == 2
 
 
 async def _shared() -> None:
