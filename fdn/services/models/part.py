@@ -179,9 +179,6 @@ class ModelsPart(Part):
                 sentence = f"Calls of the model {name} on {node} went to {router.fallback} in the last minute"
                 numbers = {"total_calls": router.fallbacks}
                 yield problem("model_fallback", name, "", sentence, router.last_fallback[1], numbers=numbers)
-            elif now - router.last_unshared < _FALLBACK_SHOWN_S:
-                sentence = f"Calls of the model {name} on {node} went to a version with share 0 in the last minute"
-                yield problem("model_fallback", name, "", sentence, "no version with a share was running")
 
     # -- requests
 
@@ -251,9 +248,13 @@ class ModelsPart(Part):
             weights = ModelWeights(model, model.weights, kernel, lambda: router.versions().get(model.version, ()))
             kernel.parts.watch_paths(weights.path_faults)
         fetch = weights.fetch if weights else None
-        replica = ModelReplica(
-            model, self._settings, kernel.identity.name, fetch, lambda: self._publish(model.name), kernel.runner
-        )
+
+        def on_change() -> None:
+            if weights is not None and replica.state == "loaded":
+                weights.on_loaded()
+            self._publish(model.name)
+
+        replica = ModelReplica(model, self._settings, kernel.identity.name, fetch, on_change, kernel.runner)
         router.replicas[model.version] = replica
         self._hosted[model.name, model.version] = hosted = _HostedModel(router, replica, weights)
         hosted.share = 0.0 if callable(model.share) else model.share

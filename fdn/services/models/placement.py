@@ -89,7 +89,7 @@ def traffic_shares(versions: Mapping[str, Sequence[ReplicaPlacement]]) -> dict[s
     nodes = sum(len(versions[name]) for name, share in declared.items() if share is None)
     shares = {name: rest * len(versions[name]) / nodes if it is None else it for name, it in declared.items()}
     total = sum(shares.values())
-    return {name: share / total if total else 1 / len(shares) for name, share in shares.items()}
+    return {name: share / total if total else 0.0 for name, share in shares.items()}
 
 
 def versions_in_order(shares: Mapping[str, float], point: float) -> list[str]:

@@ -11,7 +11,6 @@ import asyncio
 import collections
 import contextlib
 import dataclasses
-import logging
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
@@ -40,7 +39,6 @@ if TYPE_CHECKING:
 
 __all__ = ("Router", "time_left_s")
 
-_log = logging.getLogger(__name__)
 _TRIED_HEADER: Final = "fdn-fallback-of"
 # after this many, the request is sent with `cost_max` 0, which no replica declines
 _DECLINES_MAX: Final = 3
@@ -93,7 +91,6 @@ class Router:
         replicas: This node's versions of the model.
         fallbacks: The number of calls that went to the fallback.
         last_fallback: The loop time and the cause of the last such call.
-        last_unshared: The loop time of the last call that a version with a share of 0 took without being selected.
     """
 
     def __init__(self, name: str, kernel: "Kernel") -> None:
@@ -101,7 +98,6 @@ class Router:
         self.replicas: dict[str, ModelReplica] = {}
         self.fallbacks = 0
         self.last_fallback = (-math.inf, "")
-        self.last_unshared = -math.inf
         self._kernel = kernel
         self._keys_max: int = kernel.settings.section("models").keys_max
         # the registry's instances from which `_versions` was built, to be compared by identity
@@ -155,6 +151,9 @@ class Router:
         failure: Exception = Unreachable(f"no node can run the model {self.name}", hint="see `fdn model ls`")
         has_begun = False
         versions = await self._versions_for(context)
+        if not versions and self._versions:
+            hint = f"give a version a share, or select one with the header {self.name}.version"
+            failure = Unreachable(f"each running version of the model {self.name} has a share of 0", hint=hint)
         for index, version in enumerate(versions):
             load_wait_s = self._load_wait_s(versions[index + 1 :], context)
             attempt = self._call_version(version, value, context, streams, load_wait_s)
@@ -204,7 +203,7 @@ class Router:
         if self._unshared is not None:
             await self._wait_for_share(context)
             versions = self.versions()
-        if len(versions) < 2:
+        if len(versions) < 2 and self._unshared is None:
             return list(versions)
         key = context.key
         # A number from 0 to 1: random, or derived from the key's 64-bit hash.
@@ -212,14 +211,11 @@ class Router:
         return versions_in_order(self._shares, point)
 
     async def _wait_for_share(self, context: Context) -> None:
-        """Wait for a version whose share is above 0, for up to half of the call's time. Warn if none appears."""
+        """Wait for a version whose share is above 0, for up to half of the call's time."""
         loop, limit_s = self._kernel.loop, time_left_s(context) / 2
         while self.versions() and self._unshared is not None:
             since, wait_s = self._unshared
             if loop.time() >= since + min(wait_s, limit_s):
-                if self.last_unshared < since:
-                    _log.warning("each running version of model %s has a share of 0, and takes its calls", self.name)
-                self.last_unshared = loop.time()
                 return
             await asyncio.sleep(_SHARE_POLL_S)
 

@@ -101,12 +101,12 @@ class ModelWeights:
 
         Raises:
             NotFound: No path, node, hub or cache has the weights.
+            Conflict: The files differ from those that this node has loaded for the model's version.
         """
         async with self._lock:
             if is_retry:
-                self._path, self._digests, self._pinned = None, {}, None
-            else:
-                self._good_samples = self._samples
+                self._path, self._digests = None, {}
+                self._pinned = self._pinned if self._good_samples else None
             self._verify({file: await offload(_digest, file) for file in self._digests})
             if (path := self._local_path()) is None:
                 self.revision = 0
@@ -114,8 +114,18 @@ class ModelWeights:
             if not (listing := await offload(_listing, path, self._source.files)):
                 raise self._no_files(path)
             if path != self._path and listing != self._loaded_listing:
-                await self._note_change(path, listing)
+                try:
+                    self._samples = await self._checked_samples(path, listing)
+                except Conflict:
+                    self._pinned = None  # the next try follows the link again
+                    raise
+                self._loaded_listing = listing
+                self.revision += 1
             return path
+
+    def on_loaded(self) -> None:
+        """Note that the last fetched weights have loaded, so that the model's version keeps them."""
+        self._good_samples = self._samples
 
     def follow_source(self, on_replaced: Callable[[], None]) -> None:
         """Begin to compare this node's copy with a holder's files, if that is due."""
@@ -171,6 +181,8 @@ class ModelWeights:
                 self._download()
             return WeightFiles(is_pending=self._downloading is not None and not self._downloading.done())
         listing = await offload(_listing, path, self._source.files)
+        if path != self._path and listing != self._loaded_listing:
+            await self._checked_samples(path, listing)
         while self._offered[0] != listing:  # a task that was started earlier may have hashed older files
             if self._hashing is None:
                 hashing = self._hash(path, listing)
@@ -215,17 +227,18 @@ class ModelWeights:
         """Return a file's name for other nodes. A single file has its declared name, also behind a moved link."""
         return self._source.path.name if self._source.path and path == self._pinned and path.is_file() else name
 
-    async def _note_change(self, path: Path, listing: _Listing) -> None:
-        """Record that this node loads new files from the declared path. Warn if they differ within one version."""
-        self._loaded_listing = listing
-        self.revision += 1
+    async def _checked_samples(self, path: Path, listing: _Listing) -> dict[str, bytes]:
+        """Return samples of the declared path's files. Raise `Conflict` if this version has loaded other files."""
         if not self._model.version:
-            return
-        samples = await offload(_samples, path, listing)
-        self._samples = {self._offered_name(path, name): sample for name, sample in samples.items()}
-        if changed := [name for name, sample in self._good_samples.items() if self._samples.get(name) != sample]:
-            message = "model %s version %s loads other weights than before, because %s has changed in %s"
-            _log.warning(message, self._model.name, self._model.version, changed[0], self._source.text)
+            return {}
+        found = await offload(_samples, path, listing)
+        samples = {self._offered_name(path, name): sample for name, sample in found.items()}
+        if changed := [name for name, sample in self._good_samples.items() if samples.get(name) != sample]:
+            raise Conflict(
+                f"{changed[0]} has changed in {self._source.text} since version {self._model.version!r} was loaded",
+                hint="restore the file, or declare the new weights with a new version=",
+            )
+        return samples
 
     def _verify(self, digests: dict[Path, bytes]) -> bool:
         """Return whether the copy in the cache is intact. Forget a damaged copy, so that the next load fetches it."""

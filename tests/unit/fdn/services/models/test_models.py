@@ -422,7 +422,7 @@ async def test_a_copy_is_replaced_when_its_source_loads_other_weights_and_only_t
 
 
 @virtual
-async def test_a_version_keeps_its_weights_when_a_link_moves_and_warns_if_they_are_lost(tmp_path, caplog) -> None:
+async def test_a_version_keeps_its_weights_when_a_link_moves_and_refuses_others(tmp_path) -> None:
     link = tmp_path / "current"
     for name in ("r1", "r2"):
         (tmp_path / name).write_text(name)
@@ -443,11 +443,28 @@ async def test_a_version_keeps_its_weights_when_a_link_moves_and_warns_if_they_a
         await cluster.advance(2)
         assert [it.read_text() for it in (tmp_path / "far").rglob("current")] == ["r1"]
         await cluster.stop("far")
-        assert "has changed" not in caplog.text
-        (tmp_path / "r1").write_text("r3")
-        assert (await reloaded(), caplog.text.count("has changed")) == ("r3", 1)
-        (tmp_path / "r1").unlink()
-        assert (await reloaded(), caplog.text.count("has changed")) == ("r2", 2)
+        await cluster.advance(4)
+        for change in (lambda: (tmp_path / "r1").write_text("r3"), (tmp_path / "r1").unlink):
+            change()
+            await cluster.advance(10)
+            with pytest.raises(fdn.Unreachable, match="current has changed"):
+                await cluster[0].call("read")
+        link.unlink()
+        link.write_text("r1")
+        await cluster.advance(60)
+        assert (await cluster[0].call("read"))[0] == "r1"
+
+
+@virtual
+async def test_a_node_passes_on_no_other_weights_than_its_version_has_loaded(tmp_path: Path) -> None:
+    weights = tmp_path / "w.bin"
+    weights.write_text("old")
+    async with Cluster(1, app=reader_app(weights, version="1", replicas=2)) as cluster:
+        assert (await cluster[0].call("read"))[0] == "old"
+        weights.write_text("newer")
+        await start_without_path(cluster, "far", weights, version="1", replicas=2)
+        await cluster.advance(5)
+        assert sorted(await states(cluster[0], "read")) == ["failed", "loaded"]
 
 
 @virtual
@@ -655,7 +672,7 @@ async def test_a_ready_version_takes_the_calls_of_a_version_that_loads_slowly() 
 
 
 @virtual
-async def test_calls_wait_for_a_restart_and_reach_a_version_without_traffic_only_with_a_warning(caplog) -> None:
+async def test_calls_wait_for_a_restart_and_never_reach_a_version_without_a_share() -> None:
     async with Cluster(1, app=echo_app(version="2", share=0)) as cluster:
         node = cluster[0]
         await cluster.start("main", echo_app(version="1"))
@@ -667,9 +684,19 @@ async def test_calls_wait_for_a_restart_and_reach_a_version_without_traffic_only
         assert (await call)[2] == "1"
         assert await model_problems(node) == []
         await cluster.stop("again")
-        assert [(await node.call("echo", "a"))[2] for _ in range(2)] == ["2", "2"]
-        assert await model_problems(node) == ["warning model_fallback:echo@n1"]
-        assert caplog.text.count("has a share of 0") == 1
+        with pytest.raises(fdn.Unreachable, match="share of 0"):
+            await node.call("echo", "a")
+        assert (await node.call("echo", "a", headers={"echo.version": "2"}))[2] == "2"
+        assert [it.share for it in await node.models.ls()] == [0]
+
+
+@virtual
+async def test_the_fallback_answers_for_versions_without_a_share() -> None:
+    app = echo_app(version="2", share=0, fallback="rules")
+    app.service("rules")(lambda text: "rules")
+    async with Cluster(1, app=app) as cluster:
+        assert await cluster[0].call("echo", "a") == "rules"
+        assert await model_problems(cluster[0]) == ["warning model_fallback:echo@n1"]
 
 
 @virtual
