@@ -20,7 +20,7 @@ import weakref
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeGuard, TypeVar
 
-__all__ = ("as_future", "before_cancel_all", "is_guarded", "is_task", "start_task")
+__all__ = ("as_future", "before_cancel_all", "is_guarded", "is_internal", "is_task", "start_task")
 
 _T = TypeVar("_T")
 before_cancel_all: dict[asyncio.AbstractEventLoop, Callable[[], None]] = {}
@@ -41,10 +41,16 @@ def start_task(
         task = loop.create_task(work, name=name, context=context)
     else:
         task = _start_lazily(work, loop, name, context)
+    task._fdn_internal = True  # type: ignore[attr-defined]
     if loop in before_cancel_all:
         # An attribute works under any task factory. The reference is weak, so that a task forms no cycle.
         task.cancel = functools.partial(_cancel_guarded, weakref.ref(task))  # type: ignore[method-assign]
     return task
+
+
+def is_internal(task: asyncio.Task[Any]) -> bool:
+    """Return whether `start_task` has started a task."""
+    return hasattr(task, "_fdn_internal")
 
 
 def is_guarded(task: asyncio.Task[Any]) -> bool:

@@ -254,6 +254,11 @@ class HandledSubscription(Subscription[Any]):
         while self.busy:
             await wait_woken(self._idle_waiters)
 
+    async def _abort(self) -> None:
+        """Close, and cancel the running handlers."""
+        await self.close()
+        await self.cancel()
+
     async def cancel(self) -> None:
         """Cancel the running handlers and wait for them to end, because the node stops. Queued events are dropped."""
         self._drop_waiting("the node has stopped")

@@ -368,10 +368,6 @@ class Subscription(OnLoop[I_co]):
         """Whether a handler or a reader works on the events."""
         return bool(self._queue.taken_while_full or (self._reader and self._reader()))
 
-    @property
-    def _has_live_reader(self) -> bool:
-        return bool(self._readers) or super()._has_live_reader
-
     def _holdup(self) -> Holdup | None:
         """Return a holdup if the full queue makes publishers wait. A slow reader that blocks nobody is no holdup."""
         if self.policy is not OverflowPolicy.WAIT or not self.full or not self.pending:

@@ -78,12 +78,6 @@ class EventSource(Generic[E_co]):
         """The source that has this subscription's deliveries."""
         return self
 
-    @property
-    def _has_live_reader(self) -> bool:
-        """Whether the last reader is a task or thread that has not ended."""
-        runner: Any = self._reader and self._reader()
-        return runner is not None and (not runner.done() if hasattr(runner, "done") else runner.is_alive())
-
     def _has_ended(self) -> bool:
         """Return whether the subscription is closed, so that no reader gets an event again."""
         return self._is_shut

@@ -1,54 +1,123 @@
-"""Records what the run of a supervised child has started, so that a later run can replace it.
+"""Records the tasks, subscriptions and services that the run of a supervised child starts, and ends them with the run.
 
 Ownership follows the tasks that the child's code creates. A task of fdn or a called handler owns nothing for the child,
 even if it has inherited the child's context.
 """
 
-import abc
 import asyncio
+import contextlib
 import contextvars
-import weakref
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from fdn.transports.task_start import is_guarded
+from fdn.errors import Error
+from fdn.scopes.background import cancel, done_within, run_all
+from fdn.transports.task_start import is_internal
 
 if TYPE_CHECKING:
     from fdn.runner.thread_run import ThreadRun
 
-__all__ = ("Owner", "current_owner", "owner_var")
+__all__ = ("OwnedReceiver", "Owner", "current_owner", "owner_var", "track_task")
 
 
-class Owner(abc.ABC):
+class OwnedReceiver(NamedTuple):
+    """A subscription or a service of a run.
+
+    Attributes:
+        is_open: Returns whether the run must still end the receiver.
+        drain: Ends the receiver, and waits for the messages that have arrived.
+        abort: Cancels the handlers after `drain` has run out of time. None lets `drain` take as long as it needs.
+    """
+
+    is_open: Callable[[], bool]
+    drain: Callable[[], Awaitable[object]]
+    abort: Callable[[], Awaitable[object]] | None = None
+
+    async def end(self, timeout_s: float) -> None:
+        """End the receiver, and give its handlers `timeout_s`."""
+        if not self.is_open():
+            return
+        with contextlib.suppress(Error):  # a client may have lost its node
+            if await done_within(None if self.abort is None else timeout_s, self.drain()):
+                return
+        if self.abort is not None:
+            await self.abort()
+
+
+class Owner:
     """The resources of one run.
 
     Attributes:
         main: The task that runs the child's function.
-        tasks: The unfinished tasks that the run has created, directly or through such a task.
-        starting: The number of tasks that the run is creating. An eager task runs before it is in `tasks`.
         threads: The calls of `asyncio.to_thread` that still run although their await was cancelled.
-        services: By name, the workers of each service that this run or an earlier run has begun.
     """
 
-    def __init__(self, services: "weakref.WeakValueDictionary[str, Any]") -> None:
+    def __init__(self) -> None:
         self.main: asyncio.Task[Any] | None = None
-        self.tasks: dict[asyncio.Task[Any], None] = {}  # a dict as an ordered set
-        self.starting = 0
         self.threads: set[ThreadRun] = set()
-        self.services = services
-        self.served: set[str] = set()  # the names that this run has served
+        self._tasks: dict[asyncio.Task[Any], None] = {}  # an ordered set of the unfinished tasks, with those of fdn
+        self._starting = 0  # the tasks that the run is creating; an eager task runs before it is in `_tasks`
+        self._receivers: list[OwnedReceiver] = []
+        self._prune_at = 0  # the length of `_receivers` at which the closed ones are dropped
 
-    @abc.abstractmethod
-    def add_subscription(self, subscription: Any, group: str, handler: object) -> None:
-        """Record a new subscription, and end an equal one of an earlier run."""
+    def tasks(self) -> "list[asyncio.Task[Any]]":
+        """Return the unfinished tasks of the child's code, the oldest first."""
+        return [it for it in self._tasks if not it.done() and not is_internal(it)]
+
+    def add(self, receiver: OwnedReceiver) -> None:
+        """Record a new subscription or service."""
+        if len(self._receivers) >= self._prune_at:
+            self._receivers = [it for it in self._receivers if it.is_open()]
+            self._prune_at = 2 * len(self._receivers)
+        self._receivers.append(receiver)
+
+    async def end(self, timeout_s: float) -> None:
+        """Cancel the tasks, end the receivers, and wait for all. Handlers get `timeout_s` to finish.
+
+        What a task starts during its clean-up ends in a further round, so that the clean-up can use it.
+        """
+        assert self.main is not None
+        while (tasks := self.tasks() + [self.main] * (not self.main.done())) or self._receivers:
+            receivers, self._receivers = self._receivers, []
+            cancel(*(it for it in tasks if not it.cancelling()))  # a second cancellation would interrupt a clean-up
+            await run_all(it.end(timeout_s) for it in receivers)
+            if tasks:
+                await asyncio.wait(tasks)
 
 
 owner_var: Final = contextvars.ContextVar[Owner | None]("fdn_owner", default=None)
+_probe_var: Final = contextvars.ContextVar[object]("fdn_context_probe")
 
 
 def current_owner() -> Owner | None:
     """Return the owner of what the running code starts, or None if the node owns it."""
     if (owner := owner_var.get()) is None or asyncio._get_running_loop() is None:
         return None
-    task = asyncio.current_task()
-    is_own = task is owner.main or owner.starting or (task in owner.tasks and not is_guarded(task))
-    return owner if is_own else None
+    if (task := asyncio.current_task()) is None:
+        return None
+    is_own = task is owner.main or owner._starting or (task in owner._tasks and not is_internal(task))
+    return owner if is_own and _is_in_context_of(task) else None
+
+
+def _is_in_context_of(task: "asyncio.Task[Any]") -> bool:
+    """Return False in a copy of the task's context. A plain handler runs in one, inside its publisher's task."""
+    token = _probe_var.set(task)
+    try:
+        return _probe_var in task.get_context()
+    finally:
+        _probe_var.reset(token)
+
+
+def track_task(factory: "Callable[..., asyncio.Task[Any]]", *arguments: Any, **options: Any) -> "asyncio.Task[Any]":
+    """Create a task with a loop's task factory, and add it to the run whose code has requested it."""
+    if (owner := current_owner()) is None:
+        return factory(*arguments, **options)
+    owner._starting += 1
+    try:
+        task = factory(*arguments, **options)
+    finally:
+        owner._starting -= 1
+    if task not in owner._tasks:  # a chain of task factories may hold two of fdn's
+        owner._tasks[task] = None
+        task.add_done_callback(owner._tasks.pop)
+    return task

@@ -23,7 +23,7 @@ from fdn.messages.observers import observed, observed_eagerly
 from fdn.messages.payloads import PLAIN, decoder_for, event_decoder
 from fdn.messages.published import Published
 from fdn.messages.subject_matching import valid_event_id
-from fdn.runner.ownership import current_owner
+from fdn.runner.ownership import OwnedReceiver, current_owner
 from fdn.runtime.data.send_options import NO_OPTIONS, Key, SendOptions
 from fdn.runtime.diagnostics.call_site import call_site
 from fdn.transports.buffer_ownership import in_sockets
@@ -368,12 +368,22 @@ class NodeEventMethods(PoolOwner):
             )
         note_on_node(self, f"the subscription to {pattern}", given_handler, subscription, lambda it: not it.closed)
         if (owner := current_owner()) is not None:
-            owner.add_subscription(subscription, durable or queue, given_handler)
+            owner.add(self._subscription_as_receiver(subscription, has_handler=handler is not None))
         if isinstance(subscription, Subscription):
             await self._events.announced(subscription, timeout_s)
         if pool:
             self._pools.close_with(subscription, pooled)
         return subscription
+
+    def _subscription_as_receiver(self, subscription: Any, *, has_handler: bool) -> OwnedReceiver:
+        """Return the means to end a subscription of a child's run. A draining node ends its handlers by itself."""
+        if not has_handler:
+            return OwnedReceiver(lambda: not subscription.closed, subscription.close)
+        return OwnedReceiver(
+            lambda: self._state == "running" and not self._draining and not subscription.closed,
+            subscription.drain,
+            subscription._abort,
+        )
 
     def _check_payload_option(self, pattern: str, handler: Callable[..., Any], payload: Any) -> None:
         """Warn, or refuse under `strict`, if `payload=` differs from the type in the handler's annotation."""

@@ -9,7 +9,7 @@ from fdn.handlers.pool_options import mark_service, service_pool_limits, service
 from fdn.handlers.services import Service
 from fdn.registry.check import Check, CheckSpec, checks_of
 from fdn.registry.description import ServiceDescription
-from fdn.runner.ownership import current_owner
+from fdn.runner.ownership import OwnedReceiver, current_owner
 from fdn.scopes.background import TaskSet, start_task
 from fdn.values.durations import Duration
 from fdn.verbs.config import NodeConfigMethods
@@ -17,7 +17,6 @@ from fdn.verbs.notebook_handlers import note_service
 from fdn.verbs.worker_pools import NodeWorkerPoolMethods
 
 if TYPE_CHECKING:
-    from fdn.handlers.worker_tasks import WorkerTasks
     from fdn.workers.pool_limits import PoolLimits
 
 __all__ = ("NodeServiceMethods",)
@@ -32,7 +31,7 @@ class NodeServiceMethods(NodeWorkerPoolMethods, NodeConfigMethods):
     """
 
     __slots__ = ()
-    _removals: TaskSet  # tasks that remove the services that `serve` has refused or replaced
+    _removals: TaskSet  # tasks that remove the services that `serve` has refused
 
     def serve(
         self,
@@ -66,9 +65,6 @@ class NodeServiceMethods(NodeWorkerPoolMethods, NodeConfigMethods):
         capability_names = tuple(capabilities)
         pool = service_pool_limits(name, processes, threads, timeout, memory, recycle_after, handler_timeout)
         limit_s = service_timeout_s(name, handler_timeout)
-        owner = current_owner()
-        if owner is not None and name in owner.services and name not in owner.served:
-            self._retire(name, owner.services[name])
         self._add_service(
             name,
             target,
@@ -93,9 +89,8 @@ class NodeServiceMethods(NodeWorkerPoolMethods, NodeConfigMethods):
             raise
         self._compare_version(name, str(version or ""))
         note_service(self, name, target)
-        if owner is not None:
-            owner.services[name] = self._dispatcher.workers_of(name)
-            owner.served.add(name)
+        if (owner := current_owner()) is not None:
+            owner.add(self._as_receiver(name))
 
     async def withdraw(self, name: str) -> None:
         """Stop serving `name`, and cancel its running handlers.
@@ -106,34 +101,34 @@ class NodeServiceMethods(NodeWorkerPoolMethods, NodeConfigMethods):
         self._check_running()
         removal = self._dispatcher.remove(name)
         self._own_services.end(name)
-        if (owner := current_owner()) is not None:
-            owner.served.discard(name)
-            owner.services.pop(name, None)
         await removal
         self._announcer.service_changed(name)
         if "_pools" in vars(self):
             # `_pools` is created on first use; the test of `vars` avoids creating it.
             await self._pools.withdraw(name)
 
-    def _retire(self, name: str, workers: "WorkerTasks") -> None:
-        """Free the name of a service that still has these workers. Its calls get `stop_timeout_s` to finish."""
-        if self._dispatcher.workers_of(name) is not workers:
-            return
-        closings = [self._dispatcher.remove(name), *([self._pools.withdraw(name)] if "_pools" in vars(self) else ())]
-        self._own_services.end(name)
-        ends_at = self._loop.time() + self.settings.stop_timeout_s
+    def _as_receiver(self, name: str) -> OwnedReceiver:
+        """Return the means to end a service of a child's run. A draining node ends its services by itself."""
+        workers = self._dispatcher.workers_of(name)
 
-        async def close_when_idle() -> None:
+        def is_open() -> bool:
+            return self._state == "running" and not self._draining and self._dispatcher.workers_of(name) is workers
+
+        async def drain() -> None:
+            closings = [self._dispatcher.remove(name)]
+            if "_pools" in vars(self):
+                closings.append(self._pools.withdraw(name))
             try:
-                while workers.busy and self._state == "running" and self._loop.time() < ends_at:
+                self._own_services.end(name)
+                self._announcer.service_changed(name)
+                while workers is not None and workers.busy and self._state == "running":
                     await self._caller.sleep(_IDLE_POLL_S)
             finally:
                 for closing in closings:
                     await closing
-            if self._state == "running" and self._dispatcher.workers_of(name) is None:  # `serve` has failed
-                self._announcer.service_changed(name)
 
-        self._removals.spawn(close_when_idle())
+        # The cancellation of `drain` has already cancelled the handlers.
+        return OwnedReceiver(is_open, drain, abort=lambda: self._caller.sleep(0))
 
     def _add_service(
         self,

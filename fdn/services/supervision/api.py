@@ -24,7 +24,7 @@ from fdn.services.supervision.requests import (
     SpawnTree,
     StopTree,
 )
-from fdn.services.supervision.unnamed_trees import warn_of_earlier_copy
+from fdn.services.supervision.tree_names import free_names
 from fdn.system_requests.handle import Handle
 from fdn.system_requests.typed import A, Port, Request, plain
 from fdn.system_requests.watch_iterator import WatchIterator
@@ -353,7 +353,9 @@ async def spawn(  # type: ignore[misc]  # mypy does not match `*args: Any` with 
     Args:
         child: An `fdn.Supervisor`, an `fdn.Child`, a function with `@app.child`, or that function's name.
         *args: The arguments of a function.
-        name: The name of a single child's tree. The default is the function's name with a random suffix.
+        name: The name of a single child's tree. The default is the function's name with a suffix. For a permanent
+            child, the suffix follows from the arguments, the options, the headers, and the number of equal spawns by
+            this node or client. So a program that starts again adds no copy. For any other child, it is random.
         on: The name of the only node that may run a function. The default is the best node.
         match: An expression over the tags of the nodes that may run a function.
         restart: The restart type of a function; see `fdn.Child`.
@@ -365,27 +367,41 @@ async def spawn(  # type: ignore[misc]  # mypy does not match `*args: Any` with 
         Conflict: A different tree runs under that name, and `change` is false.
         Overloaded: The cluster has `supervision.children_max` children.
     """
-    # The token lets the leader recognise a retry of this request.
-    token = random_bytes(8).hex()
     if not isinstance(child, Child | Supervisor):
         child = Child(child, *args, on=on, match=match, restart=restart)
     elif args or on or match or restart != "permanent" or (name and isinstance(child, Supervisor)):
         raise BadRequest("spawn takes these options only with a function", hint="give them to Child or Supervisor")
-    may_be_copy = isinstance(child, Child) and child._spec.restart == "permanent" and not name and not cluster
-    if isinstance(child, Child):
-        child = Supervisor(name or f"{child._spec.function}-{token[:8]}", child)
-    spec = await child._spec_for(port)
-    tree = ChildTree(port, spec.name, cluster and f"{cluster}.{spec.leaves()[0].function}")
-    if may_be_copy:
-        await warn_of_earlier_copy(port, spec)
     scope = get_scope()
-    headers = await port.own_headers(dict(scope.headers)) if scope is not None and scope.headers else {}
+    headers = dict(scope.headers) if scope is not None and scope.headers else {}
+    if isinstance(child, Supervisor):
+        return await _spawn_tree(port, child, cluster, headers, change=change)
+    if not name and child._spec.restart == "permanent":
+        taken = port.cached_handle(free_names, lambda _: set[str]())
+        for derived in free_names(child._spec, [cluster, sorted(headers.items())], taken):
+            taken.add(derived)
+            try:
+                return await _spawn_tree(port, Supervisor(derived, child), cluster, headers, change=False)
+            except Conflict:  # that tree stops, or has been changed
+                continue
+            except BaseException:
+                taken.discard(derived)  # a retry must name the same tree
+                raise
+    name = name or f"{child._spec.function}-{random_bytes(4).hex()}"
+    return await _spawn_tree(port, Supervisor(name, child), cluster, headers, change=change)
+
+
+async def _spawn_tree(
+    port: Port, root: Supervisor, cluster: str, headers: dict[str, str], *, change: bool
+) -> ChildTree:
+    spec = await root._spec_for(port)
+    tree = ChildTree(port, spec.name, cluster and f"{cluster}.{spec.leaves()[0].function}")
+    token = random_bytes(8).hex()  # lets the leader recognise a retry of this request
     try:
-        await tree._send_request(SpawnTree(spec, token, headers))
+        await tree._send_request(SpawnTree(spec, token, await port.own_headers(headers) if headers else {}))
     except Conflict:
         if not change:
             raise
-        await tree.change(child)
+        await tree.change(root)
     return tree
 
 

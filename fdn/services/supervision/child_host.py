@@ -19,25 +19,20 @@ import msgspec
 
 from fdn.errors import Error
 from fdn.runner.function_runner import Runner
+from fdn.runner.ownership import track_task
 from fdn.scopes.background import TaskSet, as_future, cancel, cancel_all, done_within, run_all, start_task, stop_task
 from fdn.services.supervision.declaration import ChildFunction
-from fdn.services.supervision.leftovers import Leftovers, track_task
 from fdn.services.supervision.local_run import LocalRun
 from fdn.services.supervision.messages import ChildRun, HostReport, RunEnd
-from fdn.services.supervision.requests import ChildInfo
 from fdn.services.supervision.settings import SupervisionSettings
-from fdn.system_requests.retry import with_retries
 from fdn.values.process_hooks import ProcessHooks
 from fdn.values.request_ids import first_sequence_number
-from fdn.warnings.kinds import Warn
 from fdn.warnings.problems import Problem
-from fdn.warnings.work import CHILD_LEFT_BEHIND, TASK_OUTLIVES_CHILD
 
 __all__ = ("ChildHost",)
 
 _log = logging.getLogger(__name__)
 _RETRY_S: Final = 0.5
-_MOVE_CHECK_S: Final = 5.0
 _DRAINED: Final = "its node has drained"
 _decode_reply: Final = msgspec.msgpack.Decoder(dict[int, ChildRun] | None).decode
 
@@ -49,7 +44,6 @@ class ChildHost:
         generation: Returns the node's generation, which rises with each restart.
         started_at: The node's start time, from which the reports are numbered.
         send_request: Sends a message to the leader, with a timeout in seconds.
-        find_child: Returns the leader's entry for a child's path, or None.
 
     Attributes:
         functions: The registered functions, by name.
@@ -63,11 +57,7 @@ class ChildHost:
         injected: Mapping[type, object],
         send_request: Callable[[bytes, float], Awaitable[bytes]],
         runner: Runner,
-        warn: Warn,
-        find_child: Callable[[str], Awaitable[ChildInfo | None]],
     ) -> None:
-        self._find_child = find_child
-        self._warn = warn
         self._runner = runner
         self._generation, self._settings, self._injected, self._send_request = (
             generation,
@@ -80,7 +70,6 @@ class ChildHost:
         self._runs: dict[int, LocalRun] = {}  # by run number
         self._waiters: dict[int, asyncio.Task[None]] = {}  # by run number: the task that records the run's end
         self._stragglers: dict[asyncio.Future[Any], str] = {}  # the child's path, by each task or thread that goes on
-        self._leftovers: dict[str, Leftovers] = {}  # by the child's path: what its ended runs have left on this node
         self._closers = TaskSet("fdn-child-clean-up")
         self._hooks = ProcessHooks()
         self._ended: dict[int, RunEnd] = {}  # kept until the leader has acknowledged them
@@ -189,60 +178,20 @@ class ChildHost:
         if not self._is_draining:
             self._hooks.release()  # the program may have set another factory since the last run
             self._hooks.wrap_task_factory(asyncio.get_running_loop(), track_task)
-            earlier = self._leftovers.pop(wanted.path, None)
-            declared = self.functions.get(wanted.function)
-            leftovers = Leftovers(declared and declared.function, earlier, self._closers)
-            self._runs[number] = run = LocalRun(
-                number,
-                wanted,
-                self.functions,
-                self._injected,
-                self._settings,
-                self._runner,
-                self._changed.set,
-                leftovers,
+            self._runs[number] = LocalRun(
+                number, wanted, self.functions, self._injected, self._settings, self._runner, self._changed.set
             )
-            if earlier is not None:
-                asyncio.get_running_loop().call_later(self._settings.stop_timeout_s, self._warn_of_tasks, run)
             self._waiters[number] = start_task(self._record_end(number), context=contextvars.Context())
 
     async def _record_end(self, number: int) -> None:
         """Wait for a run, and keep its end for the next report."""
         run = self._runs[number]
-        self._ended[number] = await run.wait()
+        self._ended[number] = await run.wait(self._closers)
         del self._runs[number], self._waiters[number]
         self._changed.set()
         for straggler in run.stragglers:
             self._stragglers[straggler] = run.wanted.path
             straggler.add_done_callback(self._stragglers.pop)
-        if not run.leftovers.is_empty:
-            self._leftovers[run.wanted.path] = run.leftovers
-            self._closers.spawn(self._warn_of_move(run))
-
-    async def _warn_of_move(self, run: LocalRun) -> None:
-        """Warn if the child's next run begins on another node, while this run's services or handlers go on."""
-        path = run.wanted.path
-
-        def is_left() -> bool:
-            is_latest = self._leftovers.get(path) is run.leftovers
-            return is_latest and not self._is_draining and bool(run.leftovers.receivers())
-
-        with contextlib.suppress(Error):  # the tree has expired, or this node may not read it
-            await asyncio.sleep(_MOVE_CHECK_S)
-            while is_left():
-                child = await with_retries(lambda: self._find_child(path), _MOVE_CHECK_S)
-                if child is None or child.state in ("ended", "failed"):
-                    return
-                if child.state == "running" and is_left():
-                    detail = f"it runs on {child.node}, and this node keeps {', '.join(run.leftovers.receivers())}"
-                    self._warn(CHILD_LEFT_BEHIND, f"the child {run.wanted.function}", detail)
-                    return
-                await asyncio.sleep(_MOVE_CHECK_S)
-
-    def _warn_of_tasks(self, run: LocalRun) -> None:
-        if (name := run.leftovers.repeated_task()) and not self._is_draining:
-            detail = f"the task {name} of an ended run goes on beside that of a later run"
-            self._warn(TASK_OUTLIVES_CHILD, f"the child {run.wanted.function}", detail)
 
     async def _stop_in_order(self, numbers: list[int]) -> None:
         """Stop runs of one tree, the last child first. The copies of one child stop together."""

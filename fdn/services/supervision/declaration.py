@@ -39,8 +39,8 @@ class ChildFunction:
         ConfigError: The function cannot be a child.
     """
 
-    def __init__(self, function: Callable[..., Any], name: str, *, isolated: bool, is_named: bool = False) -> None:
-        self.is_named = is_named  # a program may give different functions one explicit name on purpose
+    def __init__(self, function: Callable[..., Any], name: str, *, isolated: bool, origin: str = "") -> None:
+        self.origin = origin  # empty for an explicit name, which a program may give to different functions on purpose
         self.function, self.name = function, valid_name(name)
         self.is_isolated = isolated or not is_async_handler(function)
         parameters = annotations.signature(function).parameters.values()
@@ -99,9 +99,9 @@ class ChildFunction:
         return {name: context if kind is ChildContext else injected[kind] for name, kind in self._injected.items()}
 
 
-def declare_child(function: Any, name: str, *, isolated: bool, is_named: bool = False) -> ChildFunction:
+def declare_child(function: Any, name: str, *, isolated: bool, origin: str = "") -> ChildFunction:
     """Check a function, and mark it so that `spawn` finds its name."""
-    declared = function._fdn_child = ChildFunction(function, name, isolated=isolated, is_named=is_named)
+    declared = function._fdn_child = ChildFunction(function, name, isolated=isolated, origin=origin)
     return declared
 
 

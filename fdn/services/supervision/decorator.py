@@ -5,6 +5,7 @@ from typing import Any, TypeVar, overload
 
 from fdn.declarations import AppContents, is_redefinition
 from fdn.errors import ConfigError
+from fdn.runner.origins import origin_of
 from fdn.services.supervision.declaration import declare_child
 
 __all__ = ("child",)
@@ -22,7 +23,8 @@ def child(self: AppContents, name: "str | H" = "", /, *, isolated: bool = False)
     A parameter of the type `fdn.ChildContext` or `fdn.Node` is supplied.
 
     Args:
-        name: The cluster-wide name, which no service may have. The default is the function's name.
+        name: The cluster-wide name, which no service may have. The default is the function's name. A node refuses
+            to start if a running node has another function under that default.
         isolated: Run each child in a worker process of its own. A plain `def` always gets one.
 
     Raises:
@@ -36,7 +38,8 @@ def child(self: AppContents, name: "str | H" = "", /, *, isolated: bool = False)
         if any(it.name == chosen for it in (*kept, *self.services)):
             hint = "give each child and service its own name"
             raise ConfigError(f"the app {self.name!r} declares {chosen!r} twice", hint=hint)
-        self.children[:] = [*kept, declare_child(function, chosen, isolated=isolated, is_named=chosen == name)]
+        origin = "" if chosen == name else origin_of(function, self.name)
+        self.children[:] = [*kept, declare_child(function, chosen, isolated=isolated, origin=origin)]
         return function
 
     return declare if isinstance(name, str) else declare(name)

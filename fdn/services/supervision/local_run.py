@@ -1,4 +1,4 @@
-"""One run of a child on this node, from its first line to its end."""
+"""One run of a child on this node, from its first line to the end of what it has started."""
 
 import asyncio
 import contextlib
@@ -12,12 +12,11 @@ from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import is_async_handler
 from fdn.runner.function_executor import FunctionExecutor
 from fdn.runner.function_runner import Runner
-from fdn.runner.ownership import owner_var
-from fdn.scopes.background import settle, start_task
+from fdn.runner.ownership import Owner, owner_var
+from fdn.scopes.background import TaskSet, cancel, settle, start_task
 from fdn.scopes.context import Scope, scope_var
 from fdn.scopes.process_exits import ends_task
 from fdn.services.supervision.declaration import ChildContext, ChildFunction
-from fdn.services.supervision.leftovers import Leftovers
 from fdn.services.supervision.messages import ChildRun, RunEnd
 from fdn.services.supervision.settings import SupervisionSettings
 from fdn.services.supervision.worker_lease import WorkerLease
@@ -28,7 +27,7 @@ __all__ = ("LocalRun",)
 _log = logging.getLogger(__name__)
 _REASON_MAX: Final = 300
 _START_S_MAX: Final = 10.0  # a child whose worker process takes longer counts as started, so that it can be stopped
-_CLOSE_S_MIN: Final = 0.5  # the time for the leftovers of a child that has used up `stop_timeout_s`
+_CLOSE_S_MIN: Final = 0.5  # the time for what a child has started, if the child has used up `stop_timeout_s`
 _RETURNED: Final = RunEnd("returned", "it has returned")
 
 
@@ -40,7 +39,6 @@ class LocalRun:
 
     Attributes:
         wanted: The leader's last description of the run.
-        leftovers: What the run has started.
         stragglers: The tasks and threads that the run has stopped waiting for.
     """
 
@@ -53,13 +51,12 @@ class LocalRun:
         settings: SupervisionSettings,
         runner: Runner,
         on_start: Callable[[], None],
-        leftovers: Leftovers,
     ) -> None:
         self.wanted = wanted
         self._is_starting = False
         self._stop_end: RunEnd | None = None
         self.stragglers: set[asyncio.Future[Any]] = set()
-        self.leftovers = leftovers
+        self._owner = Owner()
         self._settings = settings
         self._runner = runner
         self._on_start = on_start
@@ -68,9 +65,7 @@ class LocalRun:
         self._ending: asyncio.Future[None] = self._loop.create_future()
         self._interrupt_worker: Callable[[], None] | None = None
         work = self._call(functions, injected, ChildContext(wanted.path, wanted.index, number), wanted)
-        self._task = self.leftovers.main = start_task(
-            work, name=f"fdn-child-{wanted.path}", context=contextvars.Context()
-        )
+        self._task = self._owner.main = start_task(work, name=f"fdn-child-{wanted.path}", context=contextvars.Context())
         self._task.add_done_callback(self._on_task_done)
 
     @property
@@ -86,13 +81,13 @@ class LocalRun:
             (self._interrupt_worker or self._task.cancel)()
 
     def abort(self) -> None:
-        """Cancel the child again. This kills a worker process."""
-        self._task.cancel()
+        """Cancel the child and its tasks again. This kills a worker process."""
+        cancel(self._task, *self._owner.tasks())
 
-    async def wait(self) -> RunEnd:
-        """Wait for the child's end or stop, then for its leftovers, and return how the run has ended.
+    async def wait(self, closers: TaskSet) -> RunEnd:
+        """Wait for the child's end or stop, end what it has started, and return how the run has ended.
 
-        The stop and the leftovers share `supervision.stop_timeout_s`.
+        The stop and that clean-up share `supervision.stop_timeout_s`. `closers` keeps a clean-up that takes longer.
         """
         await asyncio.wait([self._ending])
         ends_at = self._loop.time() + self._settings.stop_timeout_s
@@ -102,12 +97,16 @@ class LocalRun:
             _log.error("%s goes on after its cancellation", self._task.get_name())
             self.abort()
         end = self._stop_end or self._end
+        left_s = max(ends_at - self._loop.time(), _CLOSE_S_MIN)
+        closer = closers.spawn(self._owner.end(left_s))
+        if not (await asyncio.wait([closer], timeout=left_s))[0]:
+            cancel(*self._owner.tasks())
+            await asyncio.wait([closer], timeout=_CLOSE_S_MIN)  # the cancelled tasks and handlers unwind
         # Neither a child that has returned nor a node that leaves waits for threads.
-        threads = [call.ended for call in self.leftovers.threads] if end.kind in ("raised", "stopped") else []
-        closers = self.leftovers.end_renewed(is_stopped=self._stop_end is not None)
-        if work := [it for it in (self._task, *threads, *closers) if not it.done()]:
-            await asyncio.wait(work, timeout=max(ends_at - self._loop.time(), _CLOSE_S_MIN))
-        self.stragglers = {it for it in (self._task, *threads) if not it.done()}
+        threads = [call.ended for call in self._owner.threads] if end.kind in ("raised", "stopped") else []
+        if threads:
+            await asyncio.wait(threads, timeout=max(ends_at - self._loop.time(), _CLOSE_S_MIN))
+        self.stragglers = {it for it in (closer, *threads) if not it.done()}
         return end
 
     def _on_task_done(self, task: "asyncio.Task[None]") -> None:
@@ -135,7 +134,7 @@ class LocalRun:
             if declared.is_isolated:
                 self._end = await self._call_in_process(declared, run, arguments)
             else:
-                owner_var.set(self.leftovers)
+                owner_var.set(self._owner)
                 executor = FunctionExecutor(self._runner, declared.name, function=declared.function)
                 await executor.run(run, declared.function, (), arguments)
                 self._end = _RETURNED

@@ -15,7 +15,7 @@ from fdn.parts import PartOf
 from fdn.registry.description import ServiceDescription
 from fdn.registry.instance import Instance
 from fdn.registry.match_expressions import parse_match
-from fdn.runner.origins import origin_of
+from fdn.runner.default_names import DefaultNames
 from fdn.runtime.membership.view import NodeState, View
 from fdn.runtime.parts.part import Part
 from fdn.services.partitions.part import PartitionsPart
@@ -25,7 +25,6 @@ from fdn.services.supervision.declaration import ChildFunction
 from fdn.services.supervision.messages import CAPABILITY, PARTITION, TENANT, TreeRequest
 from fdn.services.supervision.requests import (
     ChangeTree,
-    ChildInfo,
     ChildList,
     ChildSpec,
     DeathPage,
@@ -39,7 +38,6 @@ from fdn.services.supervision.settings import SupervisionSettings
 from fdn.services.supervision.tree_store import TreeStore
 from fdn.system_requests.typed import A, Request
 from fdn.warnings.problems import Problem
-from fdn.warnings.work import CHILD_NAME_CONFLICT
 
 if TYPE_CHECKING:
     from fdn.assembly.kernel import Kernel
@@ -47,7 +45,6 @@ if TYPE_CHECKING:
 __all__ = ("SupervisionPart",)
 
 _DEPTH_MAX: Final = 16
-_ORIGIN_LABEL: Final = "fdn.origin"
 _LAGGING_MS: Final = 100  # a node whose event loop lags more gets a child only if no other node fits
 
 
@@ -64,10 +61,8 @@ class SupervisionPart(Part):
             kernel.injected,
             self._request_leader,
             kernel.runner,
-            kernel.warnings.warn,
-            self._find_child,
         )
-        self._origins: dict[str, str] = {}  # by the name of each child that is named after its function
+        self._default_names = DefaultNames("child", kernel)
 
     async def declare(self, declarations: Sequence[ChildFunction]) -> Iterable[DeclaredService]:
         return map(self._serve, declarations)
@@ -76,10 +71,8 @@ class SupervisionPart(Part):
         """Add an app's child, and return the service that represents it in the registry."""
         declared.check()
         self._host.functions[declared.name] = declared
-        labels = {}
-        if not declared.is_named:
-            origin = origin_of(declared.function, self.kernel.node._apps)
-            labels[_ORIGIN_LABEL] = self._origins[declared.name] = origin
+        if declared.origin:
+            self._default_names.add(declared.name, declared.origin)
         return DeclaredService(
             name=declared.name,
             target=_ChildService(self, declared.name),
@@ -88,7 +81,7 @@ class SupervisionPart(Part):
             concurrency=None,
             mailbox_max=None,
             threads=0,
-            description=ServiceDescription(declared.name, labels),
+            description=ServiceDescription(declared.name),
             checks=(),
             retries=0,
         )
@@ -122,15 +115,17 @@ class SupervisionPart(Part):
             self._mark_wedged(result)
         return result
 
+    async def on_declared(self) -> None:
+        self._default_names.publish()
+
     def on_ready(self) -> None:
         if self._host.functions:
             self._host.start()
-            self._warn_of_conflicts()
 
     def on_view(self, view: View) -> None:
         for store in self._stores():
             store.advance_all(unplaced_only=True)
-        self._warn_of_conflicts()
+        self._default_names.on_view(view)
 
     def idle_s(self) -> float:
         return min((store.idle_s() for store in self._stores()), default=math.inf)
@@ -158,16 +153,6 @@ class SupervisionPart(Part):
         of_trees = [each for store in self._stores() for each in store.problems()]
         return [*of_trees, *self._host.problems(self.kernel.identity.name)]
 
-    def _warn_of_conflicts(self) -> None:
-        """Warn once of each child's name under which another node declares a different function."""
-        for name, own in [*self._origins.items()]:
-            for instance in self._instances(name):
-                if (other := instance.labels.get(_ORIGIN_LABEL, own)) != own:
-                    detail = f"this node has it from {own}, and {instance.node_name} from {other}"
-                    self.kernel.warnings.warn(CHILD_NAME_CONFLICT, f"the child {name}", detail)
-                    del self._origins[name]
-                    break
-
     def _mark_wedged(self, listed: ChildList) -> None:
         """Give each child of a wedged node that reason. The child stays there, because it may be what blocks."""
         wedged = {it.name for it in self.kernel.view().members.values() if it.state is NodeState.WEDGED}
@@ -175,10 +160,6 @@ class SupervisionPart(Part):
             if child.node in wedged:
                 reason = f"the event loop of {child.node} is blocked; restart that node"
                 listed.children[index] = msgspec.structs.replace(child, reason=reason)
-
-    async def _find_child(self, path: str) -> ChildInfo | None:
-        listed = await self.respond(ListChildren(path.partition("/")[0]), None)
-        return next((it for it in listed.children if it.path == path), None)
 
     def _stores(self) -> list[TreeStore]:
         partitions: PartitionsPart | None = self.kernel.started("partitions")

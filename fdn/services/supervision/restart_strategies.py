@@ -1,7 +1,8 @@
 """The restart logic of one supervision tree: which children stop and start after each death. Pure.
 
 The strategies, restart types and restart intensity are those of OTP's `supervisor`. Two rules are added for a cluster:
-restarts have exponential backoff, and the loss of a node does not count towards the intensity.
+restarts have exponential backoff, and the loss of a node does not count towards the intensity. A child may itself kill
+its nodes, so from the third loss of a series, each one counts, and delays the restart.
 
 Children stop in reverse order and start in order, and no child starts while another must still stop. The copies of one
 `count` start and stop together.
@@ -30,6 +31,8 @@ from fdn.values.units import format_duration
 __all__ = ("ChildRecord", "SupervisionTree", "TreeEntry", "scaled")
 
 _LOSS_GAP_S: Final = 900.0  # the longest time between two losses of one series
+_LOSSES_FREE: Final = 2  # the losses of a series that do not count
+_LOSS_PAUSE_S: Final = 10.0  # the pause after the first loss that counts; it doubles up to `backoff_max`
 
 
 class ChildRecord(msgspec.Struct, omit_defaults=True):
@@ -44,7 +47,8 @@ class ChildRecord(msgspec.Struct, omit_defaults=True):
         restarts: The number of restarts after the entry's own deaths.
         reason: The reason of the last death.
         recent: The times of a supervisor's last restarts.
-        failures: The number of consecutive runs that have raised within the supervisor's window of their due time.
+        failures: The number of consecutive runs that have failed within the supervisor's window of their due time. A
+            run fails if it raises, or if its loss counts.
         losses: The length of the last series of nodes that have died under the child.
         lost_at: The time of the last of these losses.
     """
@@ -147,19 +151,22 @@ class SupervisionTree:
         record = self._edit(child)
         record.losses = record.recent_losses(now) + 1
         record.lost_at = now
-        self.on_death(child, "lost", reason, now)
+        is_awaited = record.then == "waiting"
+        self.on_death(child, "lost", reason, now, is_suspect=record.losses > _LOSSES_FREE)
+        if is_awaited and _paused_until(child) > record.due_at:  # a sibling's death has set an earlier restart
+            self._restart(child, now, counts=False, losses=record.failures)
 
-    def on_death(self, child: TreeEntry, kind: DeathKind, reason: str, now: float) -> None:
-        """Note the end of a run, and apply the supervisor's strategy."""
+    def on_death(self, child: TreeEntry, kind: DeathKind, reason: str, now: float, *, is_suspect: bool = False) -> None:
+        """Note the end of a run, and apply the supervisor's strategy. A suspect run may have killed its node."""
         record = self._edit(child)
         self._record_death(child, kind, reason, now)
-        record.failures = child.recent_failures(now) + 1 if kind == "raised" else 0
+        record.failures = child.recent_failures(now) + 1 if kind == "raised" or is_suspect else 0
         then, record.then, record.node, record.node_name = record.then, "", "", ""
         is_final = child.spec.restart == "temporary" or (child.spec.restart == "transient" and kind == "returned")
         record.state = then or ("ended" if is_final else "waiting")
         # A run with `then` was told to stop, so its end restarts nothing.
         if not then and not is_final:
-            self._restart(child, now, counts=kind != "lost")
+            self._restart(child, now, counts=kind != "lost", losses=record.failures if is_suspect else 0)
 
     def stop(self) -> None:
         """End all children for good. The tree then counts as ended, even if it has failed."""
@@ -230,33 +237,35 @@ class SupervisionTree:
                 reason=record.reason,
             )
 
-    def _restart(self, dead: TreeEntry, now: float, *, counts: bool) -> None:
+    def _restart(self, dead: TreeEntry, now: float, *, counts: bool, losses: int = 0) -> None:
         """Apply the supervisor's strategy to a dead entry, or escalate if the intensity is exceeded.
 
-        `counts` says whether this death counts towards the intensity and the backoff.
+        `counts` says whether this death counts towards the intensity and the backoff. `losses` is the number of the
+        entry's consecutive losses that count. They stay outside the window, which their pauses alone could fill.
         """
         supervisor = dead.parent
         assert supervisor is not None
         spec, record = supervisor.spec, self._edit(supervisor)
         # This death is added only if it `counts`.
         record.recent = [at for at in record.recent if now - at < spec.within_s] + [now] * counts
-        if len(record.recent) > spec.restarts_max:
-            self._escalate(supervisor, dead, now)
+        if len(record.recent) + losses > spec.restarts_max:
+            self._escalate(supervisor, dead, now, losses)
             return
         dead.record.restarts += 1
         backoff_s = Backoff(spec.backoff_s, spec.backoff_max_s).delay_s(len(record.recent)) if counts else 0.0
         siblings = supervisor.children
         group = {"one_for_one": [dead], "one_for_all": siblings, "rest_for_one": siblings[siblings.index(dead) :]}
+        due_at = max(now + backoff_s, *(_paused_until(leaf) for it in group[spec.strategy] for leaf in it.leaves()))
         for sibling in group[spec.strategy]:
             for leaf in sibling.leaves():
                 # A temporary sibling is never restarted. Neither is a temporary child below it that already has a run.
                 is_final = sibling.spec.restart == "temporary" or (
                     leaf.spec.restart == "temporary" and leaf.record.node
                 )
-                if "ended" not in (leaf.record.state, leaf.record.then):
-                    self._take_down(leaf, "ended" if is_final else "waiting", now + backoff_s)
+                if "ended" not in (leaf.record.state, leaf.record.then) or _runs_again(leaf, supervisor):
+                    self._take_down(leaf, "ended" if is_final else "waiting", due_at)
 
-    def _escalate(self, supervisor: TreeEntry, dead: TreeEntry, now: float) -> None:
+    def _escalate(self, supervisor: TreeEntry, dead: TreeEntry, now: float, losses: int) -> None:
         """Let a supervisor give up: stop everything below it, and apply its parent's strategy.
 
         A root or a temporary supervisor fails for good instead.
@@ -273,8 +282,8 @@ class SupervisionTree:
         if is_final:
             supervisor.record.state = "failed"
             self.pending = self.pending if supervisor.parent else None
-        else:
-            self._restart(supervisor, now, counts=True)
+        else:  # each loss beyond this supervisor's limit is one death for its parent
+            self._restart(supervisor, now, counts=not losses, losses=losses and max(1, losses - spec.restarts_max))
 
     def _take_down(self, child: TreeEntry, then: Literal["waiting", "ended"], due_at: float) -> None:
         """Put a child into the state `then`: at once if it has no run, and otherwise after its run has stopped."""
@@ -313,6 +322,22 @@ def scaled(spec: ChildSpec, path: str, count: int) -> ChildSpec:
         return scaled(child, rest, count) if rest else msgspec.structs.replace(child, count=count)
 
     return msgspec.structs.replace(spec, children=tuple(changed(it) if it.name == name else it for it in spec.children))
+
+
+def _paused_until(child: TreeEntry) -> float:
+    """Return the earliest restart that a child's losses allow."""
+    assert child.parent is not None
+    if (excess := child.record.losses - _LOSSES_FREE) <= 0:
+        return 0.0
+    return child.record.lost_at + Backoff(_LOSS_PAUSE_S, child.parent.spec.backoff_max_s).delay_s(excess)
+
+
+def _runs_again(child: TreeEntry, supervisor: TreeEntry) -> bool:
+    """Return whether a child has returned, and starts again with its siblings below `supervisor`."""
+    above = child.parent
+    while above is not None and above is not supervisor and above.spec.restart != "temporary":
+        above = above.parent
+    return above is supervisor and child.spec.restart == "transient" and child.record.state == "ended"
 
 
 def _are_copies(one: TreeEntry, other: TreeEntry) -> bool:

@@ -143,8 +143,9 @@ class TreeStore:
         for name, count in collections.Counter(it.record.node_name for it in gone).items():
             text = "node %s has gone with %s; if it is only cut off, a replaced child may run twice for %g s"
             _log.warning(text, name, counted(count, "run"), self._settings.silence_s)
+        now = self._wall()  # one time for all, so that they restart together
         for child in gone:
-            self._tree_of(child).on_node_death(child, f"node {child.record.node_name} has gone", self._wall())
+            self._tree_of(child).on_node_death(child, f"node {child.record.node_name} has gone", now)
         self._advance(*map(_name_of, gone))
 
     def holders(self) -> set[str]:
@@ -233,17 +234,18 @@ class TreeStore:
         if last is not None and (report.generation, report.number) < (last.generation, last.number):
             return None
         self._hosts[node], touched = report, [*map(_name_of, assigned.values())]
+        now = self._wall()
         for run, child in [*assigned.items()]:
             tree, record = self._tree_of(child), child.record
             if record.generation != report.generation:
-                tree.on_node_death(assigned.pop(run), f"node {record.node_name} has restarted", self._wall())
+                tree.on_node_death(assigned.pop(run), f"node {record.node_name} has restarted", now)
             elif (end := report.ended.get(run)) is not None:
-                tree.on_death(assigned.pop(run), end.kind, end.reason, self._wall())
+                tree.on_death(assigned.pop(run), end.kind, end.reason, now)
             elif run in report.running:
                 tree.on_started(child)
             # The node lacks this run, and will not start it. `record.then` is set if the child was being stopped.
             elif run not in report.stopping and (record.state != "starting" or report.is_draining):
-                tree.on_death(assigned.pop(run), "stopped" if record.then else "lost", "it had not begun", self._wall())
+                tree.on_death(assigned.pop(run), "stopped" if record.then else "lost", "it had not begun", now)
         self._advance(*touched, *map(_name_of, self._unplaced))
 
         def wanted() -> set[int]:

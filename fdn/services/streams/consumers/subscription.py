@@ -153,10 +153,6 @@ class DurableSubscription(OnLoop[DurableEvent[T]]):
         return f"<subscription {self.pattern!r} durable={self.durable!r} pending={self.pending}>"
 
     @property
-    def _has_live_reader(self) -> bool:
-        return not self._has_handler and (bool(self._idle) or super()._has_live_reader)
-
-    @property
     def _is_in_handler(self) -> bool:
         return _handling.get() is self
 

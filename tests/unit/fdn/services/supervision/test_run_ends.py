@@ -1,4 +1,4 @@
-"""A child's run stops in order, and a later run replaces its subscriptions and services."""
+"""A child's run stops in order, and its tasks, subscriptions and services end with it."""
 
 import asyncio
 import os
@@ -10,7 +10,7 @@ import time
 import pytest
 
 import fdn
-from fdn.testing import Cluster, virtual
+from fdn.testing import Cluster, until, virtual
 from tests.unit.fdn.services.supervision.test_supervision import Crew, kinds
 
 
@@ -20,7 +20,7 @@ async def forever():
 
 @pytest.mark.parametrize("ending", ["raises", "returns"])
 @virtual
-async def test_a_run_replaces_the_subscriptions_and_services_of_an_earlier_run(ending):
+async def test_each_run_starts_its_subscriptions_and_services_afresh(ending):
     app, read, handled = fdn.App("a"), [], []
 
     @app.child
@@ -49,121 +49,201 @@ async def test_a_run_replaces_the_subscriptions_and_services_of_an_earlier_run(e
         assert await node.publish("n", 9) == 0
 
 
+@pytest.mark.parametrize("face", ["node", "client"])
+@pytest.mark.parametrize("ending", ["raises", "returns", "stops", "moves"])
 @virtual
-async def test_what_a_program_caches_across_runs_outlasts_them(caplog):
-    app, cached, read, handled = fdn.App("a"), {}, [], []
+async def test_tasks_subscriptions_and_services_end_with_the_run(ending, face):
+    app, log, must_end = fdn.App("a"), [], asyncio.Event()
 
-    class Cache:
-        async def on_change(self, number: int):
-            handled.append(number)
-
-        async def size(self):
-            return len(handled)
+    async def poll(depth: int):
+        tasks = [asyncio.create_task(poll(depth - 1))] if depth else []
+        try:
+            await forever()
+        finally:
+            await asyncio.gather(asyncio.sleep(0.1), asyncio.sleep(0.2))  # a clean-up may start tasks
+            log.append(f"poller {len(tasks)}")
 
     @app.child
-    async def child(node: fdn.Node, me: fdn.ChildContext):
-        await node.subscribe("n", Cache().on_change)  # each run is the first to need one more shared object
-        if not cached:
-            cached["events"] = await node.subscribe("n")
-            cached["pool"] = asyncio.create_task(forever())
-            node.serve("cache", Cache())
-        async with await node.subscribe("n"):
-            async for event in cached["events"]:
-                read.append((me.run, event.payload))
-                if event.payload < 0:
-                    raise KeyError
+    async def child(node: fdn.Node):
+        if node.name == "n2":
+            await forever()
+        api = node if face == "node" else client
+        if face == "node":
+            node.serve("who", lambda: 1)
+        else:
+            await client.serve("who", lambda: 1)
+        await api.subscribe("n", lambda number: log.append("handler"))
+        await api.subscribe("n", lambda number: log.append("member"), queue="g")
+        await api.subscribe("s.x", lambda number: log.append("durable"), durable="g")
+        unread.append(await api.subscribe("n"))
+        unread.append(asyncio.create_task(poll(1)))
+        await must_end.wait()
+        if ending == "raises":
+            raise KeyError
+
+    unread = []
+    streams = {"s": {"subjects": ["s.>"], "copies": 1}}
+    async with Cluster(2, app=app, streams=streams) as cluster, cluster.client() as client:
+        node = cluster[0]
+        tree = await node.spawn(fdn.Supervisor("t", fdn.Child(child, on="n1", restart="temporary")))
+        await until(lambda: len(unread) == 2, "the child has started")
+        assert await node.call("who") == 1
+        if ending == "moves":
+            await tree.change(fdn.Supervisor("t", fdn.Child(child, on="n2")))
+        elif ending == "stops":
+            await tree.stop()
+        else:
+            must_end.set()
+        await cluster.advance(2)
+        assert await node.publish("n", 1) == 0
+        await node.publish("s.x", 1)
+        await cluster.advance(2)
+        assert sorted(log) == ["poller 0", "poller 1"]
+        with pytest.raises((fdn.NotFound, fdn.Unreachable)):
+            await node.call("who")
+        async with await node.subscribe("s.x", durable="g") as kept:
+            with await kept.next(5) as event:
+                assert event.payload == 1
+
+
+@virtual
+async def test_the_branches_of_a_failed_gather_end_before_the_next_run():
+    app, log = fdn.App("a"), []
+
+    async def poll(run):
+        log.append(f"+{run}")
+        try:
+            await forever()
+        finally:
+            await asyncio.sleep(1)
+            log.append(f"-{run}")
+
+    async def fail(run):
+        if run == 1:
+            raise KeyError
+
+    @app.child
+    async def child(me: fdn.ChildContext):
+        await asyncio.gather(poll(me.run), fail(me.run))
+
+    async with Cluster(1, app=app) as cluster:
+        await cluster[0].spawn(child)
+        await cluster.advance(10)
+        assert log == ["+1", "-1", "+2"]
+
+
+@virtual
+async def test_what_a_child_only_triggers_outlives_its_run():
+    app, started, results = fdn.App("a"), {}, []
+
+    def start(name):
+        started[name] = asyncio.create_task(forever())
+
+    @app.service("listen")
+    async def listen(node: fdn.Node):
+        start("service")
+        await node.subscribe("n", lambda number: results.append("subscription"))
+
+    app.service("plain")(lambda: start("plain service"))
+    app.subscribe("plain")(lambda number: start("plain handler"))
+
+    @app.subscribe("async")
+    async def on_event(number: int):
+        start("handler")
+
+    @app.actor("counter")
+    class Counter:
+        async def touch(self):
+            start("actor")
+
+    @app.task
+    async def slow():
+        await asyncio.sleep(5)
+        results.append("task")
+
+    @app.child
+    async def caller(node: fdn.Node):
+        for _ in range(2):  # the second round takes the fast paths
+            await node.call("listen" if not started else "plain")
+            await node.call("plain")
+            await node.publish("plain", 1)
+            await node.publish("async", 1)
+            await node.actor(Counter, "a").touch()
+        await node.kv.put("key", b"1")
+        async with node.lock("lock"):
+            await node.submit(slow)
+        raise KeyError
+
+    async with Cluster(1, app=app) as cluster:
+        node = cluster[0]
+        tree = await node.spawn(caller, restart="temporary")
+        assert [it.reason async for it in tree.monitor()] == ["KeyError: "]
+        await cluster.advance(30)
+        await node.publish("n", 1)
+        async with node.lock("lock"):
+            assert (await node.kv.get("key")).value == b"1"
+        await cluster.advance(1)
+        assert sorted(results) == ["subscription", "task"]
+        assert {name: task.cancel() for name, task in started.items()} == dict.fromkeys(
+            ["service", "plain service", "plain handler", "handler", "actor"], True
+        )
+
+
+@pytest.mark.parametrize(("work_s", "expected"), [(1, [0, 1, 2, 3]), (1000, ["cancelled"] * 2)])
+@virtual
+async def test_the_handlers_of_an_ended_run_finish_within_the_stop_timeout(work_s, expected):
+    app, handled = fdn.App("a"), []
+
+    async def slow(number: int):
+        try:
+            await asyncio.sleep(work_s)
+        except asyncio.CancelledError:
+            handled.append("cancelled")
+            raise
+        handled.append(number)
+
+    @app.child
+    async def child(node: fdn.Node):
+        node.serve("slow", slow)
+        await node.subscribe("n", slow)
+        await forever()
 
     async with Cluster(1, app=app) as cluster:
         node = cluster[0]
         tree = await node.spawn(child)
-        for number in (-1, 1):
-            await cluster.advance(10)
-            await node.publish("n", number)
-        await cluster.advance(1)
-        await tree.stop()
-        await node.publish("n", 2)
-        await cluster.advance(10)
-        assert (read, handled, await node.call("cache.size")) == ([(1, -1), (2, 1)], [-1, 1, 1, 2, 2], 5)
-        assert "task_outlives_child" not in caplog.text
-        cached["pool"].cancel()
-
-
-@virtual
-async def test_the_branches_of_a_failed_gather_finish_their_work():
-    app, written = fdn.App("a"), []
-
-    async def write(delay_s):
-        await asyncio.sleep(delay_s)
-        written.append(1 / delay_s)
-
-    @app.child
-    async def child():
-        await asyncio.gather(write(0), write(1))
-
-    async with Cluster(1, app=app) as cluster:
-        await cluster[0].spawn(child, restart="temporary")
-        await cluster.advance(5)
-        assert written == [1]
-
-
-@virtual
-async def test_a_set_up_child_and_a_called_handler_leave_their_subscriptions_to_the_node():
-    app, handled = fdn.App("a"), []
-
-    @app.service("listen")
-    async def listen(node: fdn.Node):
-        await node.subscribe("n", lambda number: handled.append("service"))
-
-    @app.child
-    async def caller(node: fdn.Node):
-        await node.call("listen")
-        raise KeyError
-
-    @app.child
-    async def set_up(node: fdn.Node):
-        await node.subscribe("n", lambda number: handled.append("set-up"))
-
-    async with Cluster(1, app=app) as cluster:
-        await cluster[0].spawn(caller, restart="temporary")
-        await cluster[0].spawn(set_up, restart="transient")
-        await cluster.advance(10)
-        await cluster[0].publish("n", 1)
-        await cluster.advance(1)
-        assert sorted(handled) == ["service", "set-up"]
-
-
-@virtual
-async def test_replaced_handlers_finish_their_work_once():
-    app, handled, must_fail = fdn.App("a"), [], asyncio.Event()
-
-    @app.child
-    async def child(node: fdn.Node):
-        async def slow(number: int):
-            await asyncio.sleep(2)
-            handled.append(number)
-            return number
-
-        node.serve("slow", slow)
-        await node.subscribe("n", slow)
-        await must_fail.wait()
-        must_fail.clear()
-        raise KeyError
-
-    async with Cluster(1, app=app) as cluster:
-        node = cluster[0]
-        await node.spawn(child)
         await cluster.advance(1)
         for number in range(3):
             await node.publish("n", number)
-        must_fail.set()
-        assert await node.call("slow", 3) == 3
-        await node.publish("n", 4)
-        await cluster.advance(10)
-        assert sorted(handled) == [0, 1, 2, 3, 4]
+        await node.cast("slow", 3)
+        await tree.stop(timeout=7)
+        assert (sorted(handled), await kinds(node)) == (expected, [])
+
+
+@virtual
+async def test_a_drain_gives_the_handlers_of_a_child_its_whole_timeout():
+    app, handled = fdn.App("a"), []
+
+    async def slow(number: int):
+        await asyncio.sleep(8)
+        handled.append(number)
+
+    @app.child
+    async def child(node: fdn.Node):
+        node.serve("slow", slow)
+        await node.subscribe("n", slow)
+        await forever()
+
+    async with Cluster(1, app=app, drain_timeout_s=20) as cluster:
+        await cluster[0].spawn(child)
+        await cluster.advance(1)
+        await cluster[0].publish("n", 1)
+        await cluster[0].cast("slow", 2)
+        assert await cluster[0].drain()
+        assert sorted(handled) == [1, 2]
 
 
 @pytest.mark.long
-def test_a_run_replaces_a_service_that_has_worker_processes():
+def test_each_run_can_serve_a_name_that_has_worker_processes():
     app, is_replaced = fdn.App("a"), threading.Event()
 
     @app.child
@@ -202,36 +282,16 @@ async def test_the_durable_event_at_which_a_child_raises_comes_again(tmp_path):
         assert (seen[1::2], seen[0].failed, seen[0].closed) == ([1, 1], 1, True)
 
 
+@pytest.mark.parametrize("place", ["function", "task"])
 @virtual
-async def test_a_task_that_runs_beside_its_successor_gets_a_warning(caplog):
-    app, polling = fdn.App("a"), []
-
-    async def poll():
-        polling.append(asyncio.current_task())
-        await forever()
-
-    async def fail(run):
-        if run == 1:
-            raise KeyError
-
-    @app.child
-    async def child(me: fdn.ChildContext):
-        await asyncio.gather(poll(), fail(me.run))
-
-    async with Cluster(1, app=app) as cluster:
-        await cluster[0].spawn(child)
-        await cluster.advance(10)
-        [warning] = [it for it in caplog.messages if "task_outlives_child" in it]
-        assert "poll" in warning
-        polling[0].cancel()
-
-
-@virtual
-async def test_a_child_that_ignores_its_cancellation_is_a_problem_until_it_ends():
+async def test_a_child_that_ignores_its_cancellation_is_a_problem_until_it_ends(place):
     app, released = fdn.App("a"), asyncio.Event()
 
     @app.child
     async def deaf():
+        await (ignore() if place == "function" else asyncio.shield(ignore()))
+
+    async def ignore():
         while not released.is_set():
             try:
                 await released.wait()
@@ -404,31 +464,3 @@ def test_an_exit_with_status_0_is_a_return():
         for child in (plain, isolated, on_loop):
             trees = [node.spawn(child, status, restart="temporary") for status in (None, 0, 3)]
             assert [death.kind for tree in trees for death in tree.monitor()] == ["returned", "returned", "raised"]
-
-
-@pytest.mark.parametrize("cleans_up", [False, True])
-@virtual
-async def test_a_child_that_moves_and_leaves_a_service_or_handler_gets_a_warning(cleans_up, caplog):
-    app = fdn.App("a")
-
-    @app.child
-    async def child(node: fdn.Node):
-        node.serve("ids", lambda: 1)
-        subscription = await node.subscribe("order", lambda number: None)
-        try:
-            await forever()
-        finally:
-            if cleans_up:
-                await node.withdraw("ids")
-                await subscription.close()
-
-    async with Cluster(2, app=app) as cluster:
-        tree = await cluster[0].spawn(fdn.Supervisor("t", fdn.Child(child, on="n1")))
-        await cluster.advance(2)
-        await tree.change(fdn.Supervisor("t", fdn.Child(child, on="n2")))
-        await cluster.advance(12)
-        await tree.stop()
-        await cluster.advance(12)
-        found = [it for it in caplog.messages if "child_left_behind" in it]
-        assert len(found) == (not cleans_up)
-        assert all("the service ids, the subscription to order" in it and "n2" in it for it in found)

@@ -380,35 +380,82 @@ async def test_a_child_that_always_raises_is_a_problem_although_its_pauses_excee
         assert await kinds(cluster[0]) == []
 
 
+@pytest.mark.parametrize(
+    ("strategy", "is_temporary", "expected"),
+    [("one_for_all", False, "-b +a +b +c"), ("rest_for_one", False, "-b +b +c"), ("one_for_all", True, "-b +a +b")],
+)
 @virtual
-async def test_a_child_whose_nodes_keep_dying_is_a_problem_and_restarts_at_once(tmp_path):
+async def test_a_transient_child_that_has_returned_starts_again_with_its_siblings(strategy, is_temporary, expected):
+    crew = Crew()
+    a, b, c = crew.children("abc", restart="transient")
+    inner = fdn.Supervisor("in", fdn.Supervisor("most", c, restart="temporary" if is_temporary else "permanent"))
+    async with Cluster(1, app=crew.app) as cluster:
+        await cluster[0].spawn(fdn.Supervisor("t", a, b, inner, strategy=strategy))
+        await cluster.advance(1)
+        assert [await crew.end(name, None) for name in "ac"] == ["-a", "-c"]
+        assert await crew.end("b") == expected
+
+
+@pytest.mark.parametrize(
+    ("strategy", "is_nested", "run_s", "expected"),
+    [
+        ("one_for_one", False, 0, [0, 0, 10, 20]),
+        ("one_for_all", False, 0, [0, 0, 10, 20]),
+        ("one_for_one", True, 0, [0, 0, 10, 20, 30]),
+        ("one_for_all", False, 61, [0, 0, 10, 20, 30, 30]),  # each run outlasts `within`
+    ],
+)
+@virtual
+async def test_from_the_third_loss_a_child_pauses_and_its_supervisor_counts(strategy, is_nested, run_s, expected):
     crew, pauses = Crew(), []
-    async with Cluster() as cluster:
-        node = await cluster.start("n1", crew.app, data_dir=tmp_path)
-        await node.spawn(fdn.Supervisor("t", *crew.children("ab"), strategy="one_for_all", restarts_max=0))
+    root = fdn.Supervisor("t", *crew.children("a", count=3), *crew.children("b"), strategy=strategy, restarts_max=2)
+    async with Cluster(1, app=crew.app) as cluster:
+        await cluster[0].spawn(fdn.Supervisor("t", root, restarts_max=1) if is_nested else root)
         await cluster.advance(2)
-        for _ in range(5):
+        while len(pauses) < 6:
+            await cluster.advance(run_s)
             cluster.kill("n1")
-            node = await cluster.start("n1", crew.app, data_dir=tmp_path)
+            node = await cluster.start("n1")
             crew.log.clear()
-            pauses.append(0)
-            while "+b" not in crew.log:
-                await cluster.advance(1)
-                pauses[-1] += 1
-        assert [it // 10 for it in pauses] == [0] * 5
-        assert "child_loses_nodes:t/a" in await kinds(node)
+            began = cluster.now
+            await cluster.advance(4)
+            if "tree_failed:t" in await kinds(node):
+                break
+            await until(lambda: "+b" in crew.log, "the children start", timeout_s=60)
+            pauses.append((cluster.now - began).seconds // 10 * 10)
+        assert pauses == expected
+        assert ("child_loses_nodes:t/a" in await kinds(node)) == bool(run_s)
+
+
+@pytest.mark.parametrize("face", ["node", "client"])
+@virtual
+async def test_a_program_that_starts_again_adds_no_copy_of_an_unnamed_child(face):
+    crew, order, names = Crew(), uuid.uuid4(), []
+    async with Cluster(1, app=crew.app) as cluster:
+        for orders in ([None, None, order], [order, None, None]):
+            async with cluster.client() as client:
+                api = cluster[0] if face == "node" else client
+                names.append({(await api.spawn(crew.worker, it)).name for it in orders})
+            await cluster.stop("n1")
+            await cluster.start("n1")
+        await cluster.advance(5)
+        assert (names[0], len(crew.running)) == (names[1], 3)
 
 
 @virtual
-async def test_a_node_warns_when_it_spawns_a_function_that_an_earlier_start_has_spawned(tmp_path, caplog):
-    crew, warned = Crew(), []
-    async with Cluster() as cluster:
-        for order in (None, uuid.uuid4(), None):
-            node = await cluster.start("n1", crew.app, data_dir=tmp_path)
-            await asyncio.gather(node.spawn(crew.worker, order), node.spawn(crew.worker, order))
-            warned.append("child_spawned_again" in caplog.text)
-            await node.close()
-    assert warned == [False, False, True]
+async def test_unnamed_spawns_stay_apart_for_jobs_other_headers_and_changed_trees():
+    crew = Crew()
+    async with Cluster(2, app=crew.app) as cluster:
+        names = set()
+        for node in cluster:
+            for restart in ("transient", "temporary"):
+                names.add((await node.spawn(crew.worker, restart=restart)).name)
+            with fdn.headers({"tenant": node.name}):
+                names.add((await node.spawn(crew.worker)).name)
+            tree = await node.spawn(crew.worker)
+            await tree.change(fdn.Supervisor(tree.name, *crew.children("a")))
+            names.add(tree.name)
+        assert len(names) == 8
 
 
 @pytest.mark.long

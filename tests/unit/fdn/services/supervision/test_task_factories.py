@@ -20,14 +20,16 @@ async def child(node: fdn.Node, me: fdn.ChildContext):
     if me.run % 2:
         raise KeyError
     await node.publish("served", me.run)
+    await asyncio.Event().wait()
 
 
 async def restart_child(node):
-    """The second run replaces the service only if both runs own the task that serves it."""
+    """The second run can serve the name only if the first run owns the task that has served it."""
     async with await node.subscribe("served") as served:
-        await node.spawn(child, restart="transient")
+        tree = await node.spawn(child, restart="transient")
         run = (await served.next(30)).payload
     assert await node.call(node.name, timeout=30) == run
+    await tree.stop()
 
 
 def lazy(loop, work, **options):
@@ -57,7 +59,6 @@ def test_runs_own_their_tasks_and_the_programs_factory_stays(inner, later):
                 if later != "nothing":
                     expected = set_tracer(loop, loop.get_task_factory() if later == "chains" else inner)
                 await restart_child(first)
-            await first.withdraw("n1")
             await restart_child(first)
         assert loop.get_task_factory() is expected
         assert ("child.<locals>.serve" in seen) == (expected is not None)
