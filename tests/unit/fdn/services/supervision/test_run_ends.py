@@ -137,7 +137,7 @@ async def test_what_a_child_only_triggers_outlives_its_run():
     app, started, results = fdn.App("a"), {}, []
 
     def start(name):
-        started[name] = asyncio.create_task(forever())
+        started[asyncio.create_task(forever())] = name
 
     @app.service("listen")
     async def listen(node: fdn.Node):
@@ -184,9 +184,8 @@ async def test_what_a_child_only_triggers_outlives_its_run():
             assert (await node.kv.get("key")).value == b"1"
         await cluster.advance(1)
         assert sorted(results) == ["subscription", "task"]
-        assert {name: task.cancel() for name, task in started.items()} == dict.fromkeys(
-            ["service", "plain service", "plain handler", "handler", "actor"], True
-        )
+        assert {*started.values()} == {"service", "plain service", "plain handler", "handler", "actor"}
+        assert [name for task, name in started.items() if not task.cancel()] == []
 
 
 @pytest.mark.parametrize(("work_s", "expected"), [(1, [0, 1, 2, 3]), (1000, ["cancelled"] * 2)])
