@@ -184,6 +184,7 @@ class Node(
         # The caller's task, while it is inside `start`.
         self._starting: asyncio.Task[Any] | None = None
         self._conflict: Error | None = None  # set if another process has this node's identity
+        self._refusal: Error | None = None  # set if a part has stopped the node
         self._stops_with_loop = transport is None  # the peers of a simulated node end with its loop too
         # The subscriptions of `fdn.sync.Node`, which have buffers and threads of their own.
         self._blocking_readers: weakref.WeakSet[NodeSubscription[Any]] = weakref.WeakSet()
@@ -703,9 +704,15 @@ class Node(
         self._conflict = conflict
         self._stop_soon()
 
+    def _stop_for(self, error: Error) -> None:
+        """Begin an orderly stop, which `error` explains to the program."""
+        _log.error("node %s stops: %s", self.name, error)
+        self._refusal = error
+        self._begin_stop()
+
     def _failure(self) -> Error | None:
         """Return the error that has made the node stop by itself, or None."""
-        return self._conflict or self._lifespans.failure
+        return self._conflict or self._refusal or self._lifespans.failure
 
     def _detach_after_fork(self) -> None:
         """Disable the node in a forked child, and close the sockets and file locks that the child has inherited."""

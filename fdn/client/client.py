@@ -28,6 +28,7 @@ from collections.abc import (
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from fdn.client.child_runs import end_with_child
 from fdn.client.client_methods import ClientMethods
 from fdn.client.client_operations import END, Steps
 from fdn.client.client_sockets import ClientSockets
@@ -447,7 +448,7 @@ class Client(ClientMethods):
         offering = self._offer_handler(name, handler, version, capabilities, concurrency, handler_timeout)
         service = await self._run_steps(offering)
         service.chains_casts = service.handler.is_async and not service.handler.is_generator  # see `JobTasks`
-        return ClientService(self, service)
+        return self._service_handle(service)
 
     async def work(self, task: Callable[..., Any]) -> ClientService:
         """Run a function with `@app.task` for the cluster, until `withdraw`. The connected node fetches the tasks.
@@ -456,7 +457,12 @@ class Client(ClientMethods):
             ConfigError: The task is a workflow, takes a node, or has `processes=`.
             Conflict: The connected node runs the task itself.
         """
-        return ClientService(self, await self._run_steps(self._offer_task(task)))
+        return self._service_handle(await self._run_steps(self._offer_task(task)))
+
+    def _service_handle(self, service: Any) -> ClientService:
+        handle = ClientService(self, service)
+        end_with_child(lambda: not service.withdrawn and service.error is None, handle.drain, handle.withdraw)
+        return handle
 
     # -- the driver
 

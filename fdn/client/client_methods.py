@@ -11,6 +11,7 @@ from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Itera
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack, cast, overload
 
 from fdn.client.awaitables import resolved
+from fdn.client.child_runs import end_with_child
 from fdn.client.client_operations import node_timeout_s
 from fdn.client.decoded import UNTYPED, Decoded
 from fdn.client.driver import Driver, decode_as
@@ -370,6 +371,9 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             )
             subscription = await resolved(opening)
             self._note_handler(f"the subscription to {pattern}", handler, subscription, lambda it: not it.closed)
+            if not self._BLOCKS:
+                abort = None if handler is None else subscription._abort
+                end_with_child(lambda: not subscription.closed, subscription.close, abort)
             return cast("DurableSubscription[Any]", subscription)
         check_concurrency(handler, concurrency, ordered_by)
         valid_retries(retries)
@@ -397,6 +401,9 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         if handler is not None:
             may_outlive = self._BLOCKS and handler_timeout is not None
             live._consume(bound or handler, retries, concurrency, event_key(ordered_by), may_outlive)
+        if not self._BLOCKS:
+            endings = (live.close, None) if handler is None else (live.drain, live.close)
+            end_with_child(lambda: not inbox.closed, *endings)
         return live
 
     async def drain(self) -> None:
