@@ -2,7 +2,8 @@
 
 A *chunk* is a batch of calls that one worker runs. It goes to the node with the lowest load per worker, through the
 service `fdn.map`. A *probe* is an empty chunk, whose reply gives the node's number of workers, and the digest of its
-code. If some nodes have the caller's code for the function, only those get chunks.
+code. If some nodes have the caller's code for the function, only those get chunks. A node that is known to
+have other code gets none.
 
 A node is usable while it is in `_slots`. A probe puts it there, and `_exclude` removes it until a later probe succeeds.
 `_acquire` raises the node's count in `_busy`, and `run` lowers it after each attempt.
@@ -38,6 +39,7 @@ from fdn.errors import (
     Overloaded,
     RemoteError,
     Unreachable,
+    VersionMismatch,
     WorkerDied,
     WorkerTimeout,
     from_wire,
@@ -50,14 +52,13 @@ from fdn.values import annotations
 from fdn.values.argument_notes import Arguments, Form
 from fdn.values.imported_modules import clear_after_autoreload
 from fdn.values.stored_arguments import parameter_at
-from fdn.warnings.work import MAP_RUNS_OTHER_CODE
 from fdn.workers.code_digest import CodeDigest, digest_of
-from fdn.workers.task_options import warn_of_options
+from fdn.workers.task_options import refuse_limits
 
 if TYPE_CHECKING:
     from fdn.workers.map_node import MapNode
 
-__all__ = ("ChunkScheduler", "ItemFailure", "RegisteredFunction", "registered")
+__all__ = ("Call", "ChunkScheduler", "ItemFailure", "RegisteredFunction", "registered")
 
 _log = logging.getLogger(__name__)
 # the run time that a chunk should have
@@ -131,9 +132,8 @@ class ChunkScheduler:
         # by node id: `_slots` counts its workers, and `_busy` its chunks in flight
         self._slots: dict[str, int] = {}
         self._plain: set[str] = set()  # nodes that serve the function without worker processes
-        self._digest = digest_of(function.function, has_variables=True)
         self._distances: dict[str, int] = {}  # of each probed node's code, also while the node is excluded
-        self._other_versions: set[str] = set()  # nodes whose code is known to differ, until their first chunk
+        self._other_versions: set[str] = set()  # nodes whose code is known to differ
         self._busy: dict[str, int] = {}
         # by node id: the earliest time of its next probe; infinite once a probe has begun, until the node is excluded
         self._probe_at: dict[str, float] = {}
@@ -165,10 +165,6 @@ class ChunkScheduler:
                 if not begin():
                     return []
                 begin = lambda: True  # noqa: E731
-                if node in self._other_versions:
-                    self._other_versions.remove(node)
-                    detail = f"no node has the caller's version, so node {node} runs another"
-                    self._node._warnings.warn(MAP_RUNS_OTHER_CODE, f"function {self._name}", detail)
                 outcomes = await (self._call_plainly if node in self._plain else self._send)(node, calls)
                 break
             except (BadRequest, WorkerTimeout) as error:
@@ -282,15 +278,23 @@ class ChunkScheduler:
                     gives_up_at = self._loop.time() + self._node.settings.calls.timeout_s
                 elif not self._probes and (self._last_error is None or not self._last_error.transient):
                     self._probe_at, self._polled_at = {}, -math.inf  # an executor's next call probes again
-                    raise self._last_error or NotFound(
-                        f"no node has the function {self._name!r}",
-                        hint="start a node with the app that declares it; `fdn service ls` shows the services",
-                    )
+                    raise self._last_error or self._absence_error()
                 elif self._loop.time() >= gives_up_at:
                     cause = f": {self._last_error.message}" if self._last_error else ""
                     raise Unreachable(f"no node with {self._name!r} answers{cause}", hint="see `fdn members`")
                 self._changed.clear()
                 await done_within(_POLL_S, self._changed.wait())
+
+    def _absence_error(self) -> Error:
+        if self._other_versions:
+            return VersionMismatch(
+                f"no node has the caller's version of {self._name}; node {min(self._other_versions)} has another",
+                hint=f"restart the nodes with the caller's code, or let map run any version by the name {self._name!r}",
+            )
+        return NotFound(
+            f"no node has the function {self._name!r}",
+            hint="start a node with the app that declares it; `fdn service ls` shows the services",
+        )
 
     def _preferred_slots(self) -> dict[str, int]:
         """Return the workers of the usable nodes whose code is nearest to the caller's."""
@@ -304,11 +308,15 @@ class ChunkScheduler:
         return bool(self._first_probes) and 0 not in self._distances.values()
 
     def _admit(self, node: str, slots: int, digest: str) -> None:
-        """Make a node usable. The digest is empty if the node cannot tell its code."""
+        """Make a node usable, unless it has other code. The digest is empty if the node cannot tell its code."""
+        ours, theirs = digest_of(self._function, has_variables=True), CodeDigest(*digest.split()[:4])
+        if ours.contradicts(theirs):
+            self._other_versions.add(node)
+            self._distances.pop(node, None)
+            self._probe_at[node] = self._loop.time() + _REPROBE_S
+            return
         self._slots[node] = slots
-        theirs = CodeDigest(*digest.split()[:4])
-        self._distances[node] = self._digest.distance(theirs) if self._digest.code else 0
-        (self._other_versions.add if self._digest.contradicts(theirs) else self._other_versions.discard)(node)
+        self._distances[node] = ours.distance(theirs) if ours.code else 0
         if self._distances[node]:
             _log.info("node %s has another version of %s; nodes with the caller's come first", node, self._name)
 
@@ -325,6 +333,7 @@ class ChunkScheduler:
             nodes &= {it.node for it in instances if it.ready or self._node._directory.is_last_resort(it)}
             if not nodes:
                 self._last_error = Unreachable("no instance is ready")
+        self._other_versions &= nodes
         self._distances = {node: it for node, it in self._distances.items() if node in nodes}
         for node in self._slots.keys() - nodes:
             self._exclude(node, Unreachable(f"node {node} takes no more work"))
@@ -339,12 +348,14 @@ class ChunkScheduler:
 
     async def _probe(self, node: str, *, is_service: bool) -> None:
         """Query a node for its number of workers for the function."""
+        self._other_versions.discard(node)
         try:
             reply = await self._node.call(f"fdn.map@{node}", {"name": self._name, "calls": ()}, retry=0)
             access = None if is_service else self._node._access  # the registry has checked a service's permission
             if access and (denied := access.permissions.denial(node, "serve", f"fdn.task.{self._name}")):
                 raise denied
-            warn_of_options(self._node._warnings, self._name, reply["ignored"])
+            refuse_limits(self._name, reply["ignored"])
+            self._plain.discard(node)
             self._admit(node, max(1, int(reply["slots"])), reply["digest"])
         except NotFound as error:
             self._distances.pop(node, None)

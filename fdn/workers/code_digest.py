@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 from fdn.values.arrays import is_array
 from fdn.workers.used_source import used_statements
 
-__all__ = ("CodeDigest", "code_blocks", "digest_of", "global_names", "is_interactive", "value_text")
+__all__ = ("CodeDigest", "digest_of", "enclosing_names", "global_names", "is_interactive")
 
 _PROCESS: Final = os.urandom(8).hex()
 _SCALARS: Final = (str, bytes, float, complex, bool, type(None))
@@ -53,8 +53,8 @@ class CodeDigest(NamedTuple):
         source: Covers the statements of the constants, classes and helper modules that the function uses. A notebook
             has no source file, so the values of its variables count instead.
         namespace: Identifies the function's module in this process.
-        variables: Covers the global variables that the code reads, if worker processes have copied them. They count
-            only within one namespace, as in a notebook, because such values may differ between machines on purpose.
+        variables: Covers the global variables that the code reads, if worker processes have imported their own. They
+            count only within one namespace, because such values may differ between machines on purpose.
     """
 
     code: str = ""
@@ -74,9 +74,11 @@ class CodeDigest(NamedTuple):
         """Return whether `other` is known to be another version. Only parts with an equal prefix are comparable."""
         if _prefix(self.code) != _prefix(other.code):
             return False
-        return self.code != other.code or (
-            _prefix(self.source) == _prefix(other.source) and self.source != other.source
-        )
+        if self.code != other.code:
+            return True
+        # within one namespace, other values mean only that a variable has changed between the two digests
+        is_comparable = self.namespace != other.namespace and _prefix(self.source) == _prefix(other.source)
+        return is_comparable and self.source != other.source
 
 
 def is_interactive(namespace: Mapping[str, Any]) -> bool:
@@ -130,21 +132,26 @@ def digest_of(function: Any, *, has_variables: bool = False) -> CodeDigest:
 
 def global_names(function: FunctionType) -> tuple[frozenset[str], frozenset[str], frozenset[str]]:
     """Return the global names that a function reads, assigns, and changes in place."""
-    read, assigned, changed = _global_names(function.__code__)
+    read, assigned, changed = _variable_names(function.__code__, "GLOBAL")
     # `numpy.add` changes nothing
     return read, assigned, frozenset(it for it in changed if type(function.__globals__.get(it)) is not ModuleType)
 
 
+def enclosing_names(function: FunctionType) -> tuple[frozenset[str], ...]:
+    """Return the variables of enclosing functions that a function reads, assigns, and changes in place."""
+    return tuple(it.intersection(function.__code__.co_freevars) for it in _variable_names(function.__code__, "DEREF"))
+
+
 @functools.lru_cache(maxsize=1024)
-def _global_names(code: CodeType) -> tuple[frozenset[str], frozenset[str], frozenset[str]]:
-    """Return the global names that the code reads, assigns, and changes in place."""
+def _variable_names(code: CodeType, scope: str) -> tuple[frozenset[str], frozenset[str], frozenset[str]]:
+    """Return the names that the code reads, assigns, and changes in place. `scope` is the end of their opcodes."""
     instructions = [it for block in code_blocks(code) for it in dis.get_instructions(block)]
-    reads = [it for it in instructions if it.opname == "LOAD_GLOBAL"]
+    reads = [it for it in instructions if it.opname == f"LOAD_{scope}"]
     # `cache[key] = value` and `seen.add(key)` begin at the position of their variable
     changes = {_start_of(it) for it in instructions if _is_change(it)}
     return (
         frozenset(it.argval for it in reads),
-        frozenset(it.argval for it in instructions if it.opname == "STORE_GLOBAL"),
+        frozenset(it.argval for it in instructions if it.opname == f"STORE_{scope}"),
         frozenset(it.argval for it in reads if _start_of(it) in changes),
     )
 

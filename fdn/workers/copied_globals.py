@@ -1,130 +1,146 @@
-"""The global variables of the main program that a pickle copies to a worker process.
+"""The variables of the main program that a pickle copies to a worker process.
 
-A function of a script or notebook travels by value, with the variables that it reads. A copy has two traps: it misses
-a later change of the variable, and each copy of a random generator draws the same numbers.
+A function of a script or notebook travels by value, with the global and enclosing variables that it reads. The pool
+checks them before each call, so that no worker computes with a value that the program has changed.
 """
 
-import random
+import collections
+import contextlib
+import dataclasses
+import functools
+import operator
 import weakref
 from collections.abc import Callable, Mapping
-from types import FunctionType
+from types import CellType, FunctionType
 from typing import Any, Final, NamedTuple
 
-from fdn.scopes.scope_blocks import warn_in_process
-from fdn.values.imported_modules import imported
-from fdn.warnings.work import GENERATOR_COPIED
-from fdn.workers.code_digest import code_blocks, global_names, is_interactive, value_text
+from fdn.values.arrays import is_array
+from fdn.workers.code_digest import enclosing_names, global_names, is_interactive
 from fdn.workers.pickling import LAZY_IMPORT
 
 __all__ = ("CopiedGlobals",)
 
 _UNDEFINED: Final = object()
 _SCALARS: Final = (int, float, complex, str, bytes)
-_CONTAINERS: Final = (list, dict, set)
-_ITEMS_MAX: Final = 256
-_SEEDING: Final = frozenset(("seed", "spawn", "jumped", "advance"))  # methods that select a stream of numbers
+# The check runs before each call, so it reads only this much of each variable.
+_ITEMS_MAX: Final = 1024
+_ARRAY_BYTES_MAX: Final = 64 * 1024
+_RECORD_MODULES: Final = ("__main__", "argparse", "types")  # their instances travel as their attributes
 
 
 class _Variable(NamedTuple):
-    """One global variable at the time of its copy."""
+    """One variable at the time of its copy."""
 
-    namespace: dict[str, Any]
-    value: Callable[[], Any]  # a weak reference if the value allows one
-    content: str  # of a notebook's list, dict or set, or empty
+    name: str
+    read: Callable[[], Any]
+    copied: Callable[[], Any]  # a weak reference if the value allows one
+    contents: list[tuple[Any, tuple[Any, ...]]]  # each small container within the value, with its items
 
-    def is_changed(self, name: str, *, has_content: bool) -> bool:
+    def is_changed(self, *, has_contents: bool) -> bool:
         """Return whether the variable has another value. A deleted variable has none.
 
         Args:
-            has_content: Whether a change in place counts too.
+            has_contents: Whether a change in place counts too.
         """
-        if (present := self.namespace.get(name, _UNDEFINED)) is _UNDEFINED:
+        if (present := self.read()) is _UNDEFINED:
             return False
-        if present is not (copied := self.value()):
-            return not (type(present) is type(copied) and type(present) in _SCALARS and present == copied)
-        return has_content and bool(self.content) and self.content != _content_of(present)
-
-
-_copied_states: dict[str, str] = {}  # of each random generator at its last copy, by the name of the variable
+        if not _is_same(present, self.copied()):
+            return True
+        return has_contents and not all(_are_same(_items_of(it), items) for it, items in self.contents)
 
 
 class CopiedGlobals:
     """Records the variables of one pickle. Pass `record` to `fdn.workers.pickling.dumps`.
 
     Attributes:
-        is_interactive: Whether the variables are those of a notebook or an interactive session.
         own_state: The variables that the functions change themselves. They differ between processes on purpose.
     """
 
     def __init__(self) -> None:
-        self.is_interactive = False
         self.own_state: set[str] = set()
-        self._variables: dict[str, _Variable] = {}
+        self._variables: dict[object, _Variable] = {}  # by a global's name, or by the id of a cell
         self._assigned: set[str] = set()
-        self._generators: set[int] = set()  # the ids of the random generators in the pickle
 
     def record(self, function: FunctionType, values: Mapping[str, Any]) -> None:
-        """Record the global variables that travel with a function."""
+        """Record the variables that travel with a function. `values` are the global ones."""
         namespace = function.__globals__
         if namespace.get("__name__") != "__main__":
             return
-        self.is_interactive = is_interactive(namespace)
-        read, assigned, changed = global_names(function)
-        self._assigned |= assigned
-        self.own_state |= assigned | changed
+        for _, assigned, changed in (names := global_names(function), enclosing_names(function)):
+            self._assigned |= assigned
+            self.own_state |= assigned | changed
         # a later cell may define a name
-        for name in read if self.is_interactive else read & values.keys():
-            if type(value := values.get(name, _UNDEFINED)) is LAZY_IMPORT:  # its first use replaces it
-                continue
-            content = _content_of(value) if self.is_interactive else ""
-            self._variables[name] = _Variable(namespace, _reference(value), content)
-        if not any(_SEEDING.intersection(it.co_names) for it in code_blocks(function.__code__)):
-            for name, value in values.items():
-                if name not in self.own_state and _is_generator(value) and id(value) not in self._generators:
-                    self._generators.add(id(value))
-                    _warn_of_equal_copy(name, value)
+        for name in names[0] if is_interactive(namespace) else names[0] & values.keys():
+            self._watch(name, name, functools.partial(namespace.get, name, _UNDEFINED))
+        for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+            self._watch(id(cell), name, functools.partial(_value_in, cell))
 
     def changed(self) -> str:
         """Return the name of a variable that has changed since its copy, or empty."""
-        for name, variable in self._variables.items():
-            if name not in self._assigned and variable.is_changed(name, has_content=name not in self.own_state):
-                return name
+        for it in self._variables.values():
+            if it.name not in self._assigned and it.is_changed(has_contents=it.name not in self.own_state):
+                return it.name
         return ""
 
-
-def _warn_of_equal_copy(name: str, generator: object) -> None:
-    """Warn if the last copy of a generator had the present state.
-
-    fdn cannot reseed the copy, because numpy does not record whether the program has chosen the seed or the state.
-    """
-    state = _state_of(generator)
-    if _copied_states.get(name) == state:
-        detail = "worker processes get equal copies of this random generator, which draw the same numbers"
-        warn_in_process(GENERATOR_COPIED, f"the variable {name}", detail)
-    _copied_states[name] = state
+    def _watch(self, key: object, name: str, read: Callable[[], Any]) -> None:
+        if type(value := read()) is not LAZY_IMPORT:  # its first use replaces it
+            self._variables[key] = _Variable(name, read, _reference(value), _contents_of(value))
 
 
-def _state_of(generator: Any) -> str:
-    if isinstance(generator, random.Random):
-        return repr(generator.getstate())
-    if hasattr(generator, "bit_generator"):
-        return repr(generator.bit_generator.state)
-    return repr(generator.get_state(legacy=False))
+def _value_in(cell: CellType) -> Any:
+    with contextlib.suppress(ValueError):
+        return cell.cell_contents
+    return _UNDEFINED
 
 
-def _is_generator(value: object) -> bool:
-    numpy_random = imported("numpy.random")
-    kinds = (random.Random, numpy_random.Generator, numpy_random.RandomState) if numpy_random else (random.Random,)
-    return type(value) in kinds
+def _is_same(one: object, other: object) -> bool:
+    return one is other or (type(one) is type(other) and type(one) in _SCALARS and one == other)
 
 
-def _content_of(value: Any) -> str:
-    """Describe a small container. This runs before each call, so large inner containers count by identity."""
-    if type(value) not in _CONTAINERS or len(value) > _ITEMS_MAX:
-        return ""
-    items = tuple(value.values() if type(value) is dict else value)
-    inner_items = sum(len(it) for it in items if type(it) in (*_CONTAINERS, tuple, frozenset))
-    return value_text(value, 2 if inner_items <= _ITEMS_MAX else 1, by_identity=True)
+def _are_same(present: tuple[Any, ...] | None, copied: tuple[Any, ...]) -> bool:
+    if present is None or len(present) != len(copied):
+        return False
+    return all(map(operator.is_, present, copied)) or all(map(_is_same, present, copied))
+
+
+def _contents_of(value: object) -> list[tuple[Any, tuple[Any, ...]]]:
+    """Return the containers within a value with their items, the outer ones first, up to `_ITEMS_MAX` items."""
+    contents = {}
+    values = [value]
+    for each in values:  # the list grows meanwhile
+        if id(each) not in contents and (items := _items_of(each)) is not None:
+            # an array counts as one item for each 64 bytes
+            values += [None] * (each.nbytes // 64) if is_array(each) else items
+            if len(values) > _ITEMS_MAX + 1:
+                break
+            contents[id(each)] = each, items
+    return list(contents.values())
+
+
+def _items_of(value: Any) -> tuple[Any, ...] | None:
+    """Return what a small container, array or record holds. Return None for any other value."""
+    kind = type(value)
+    if issubclass(kind, dict):
+        return (*dict.keys(value), *dict.values(value)) if len(value) <= _ITEMS_MAX else None
+    if issubclass(kind, list | tuple | set | bytearray | collections.deque):
+        return tuple(value) if len(value) <= _ITEMS_MAX else None
+    if is_array(value):
+        return (value.tobytes(),) if value.nbytes <= _ARRAY_BYTES_MAX else None
+    if issubclass(kind, type):
+        attributes = dict(vars(value)) if value.__module__ == "__main__" else None
+    elif kind.__module__ in _RECORD_MODULES or dataclasses.is_dataclass(kind):
+        state: Any = object.__getstate__(value) or {}
+        attributes = (state[0] or {}) | state[1] if type(state) is tuple else dict(state)  # a pair if it has slots
+    else:
+        attributes = None
+    if attributes is None:
+        return None
+    # Python and libraries fill such caches by themselves.
+    return tuple(
+        it
+        for name, it in attributes.items()
+        if not name.endswith("__") and type(getattr(kind, name, None)) is not functools.cached_property
+    )
 
 
 def _reference(value: object) -> Callable[[], Any]:

@@ -2,7 +2,7 @@
 
 Each future is backed by one task on the node's loop, and passes through these states:
 
-1. Submitted, on any thread: `_tasks` maps the future to None.
+1. Submitted, on any thread, which copies the call: `_tasks` maps the future to None.
 2. Waiting for a worker: `_begin` has started the task. Up to here, `future.cancel()` succeeds, and the function never
    runs.
 3. Running: the work has called `begin`, because a worker is free. Only `abort` or the node's stop can cancel it.
@@ -20,11 +20,13 @@ import threading
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
-from fdn.errors import Cancelled, Error
+from fdn.errors import BadRequest, Cancelled, Error
 from fdn.scopes.background import start_task
-from fdn.workers.chunk_scheduler import ChunkScheduler, ItemFailure, RegisteredFunction, registered
-from fdn.workers.pool_limits import PoolLimits, cores
-from fdn.workers.task_options import ignored_options, warn_of_options
+from fdn.values.exception_reports import message_of
+from fdn.workers.call_copies import CallCopies, PickledCall, run_pickled
+from fdn.workers.chunk_scheduler import Call, ChunkScheduler, ItemFailure, RegisteredFunction, registered
+from fdn.workers.pool_limits import cores
+from fdn.workers.task_options import queue_limits, refuse_limits, runnable, task_of, with_task_retries
 
 if TYPE_CHECKING:
     from fdn.workers.map_node import MapNode
@@ -63,6 +65,8 @@ class NodeExecutor(concurrent.futures.Executor):
         self._node, self._pool = node, pool
         self._loop, self._thread = node._loop, node._thread
         self._local_slots = asyncio.Semaphore(pool.size if pool else 1)
+        self._task_slots: dict[str, asyncio.Semaphore] = {}  # of the tasks with `slots`, by name
+        self._copies = CallCopies()
         self._schedulers: dict[tuple[str, object], ChunkScheduler] = {}
         # each unsettled future, with its task; None until `_begin` has run on the loop
         self._tasks: dict[concurrent.futures.Future[Any], asyncio.Task[None] | None] = {}
@@ -89,24 +93,20 @@ class NodeExecutor(concurrent.futures.Executor):
         """Schedule `fn(*args, **kwargs)`.
 
         Raises:
-            BadRequest: The executor is not local, and `fn` is not a registered function.
+            BadRequest: A cluster's executor gets an unregistered function, or a local one a task with a queue's limit.
             RuntimeError: The executor was shut down, or its node has stopped.
         """
-        if self._pool is not None:
-            self._check_local(fn)
-            return self._schedule(functools.partial(self._run_locally, (fn, args, kwargs)))
-        function = registered(fn)
+        run = self._prepare([(fn, args, kwargs)])
 
         async def work(begin: Callable[[], bool]) -> Any:
             # a batch of one call
-            return next(iter(await self._run_on_cluster([(function, args, kwargs)], begin)), None)
+            return next(iter(await run(begin)), None)
 
         return self._schedule(work)
 
     def submit_batch(self, jobs: Sequence[Job]) -> concurrent.futures.Future[list[Any]]:
-        """Schedule calls of registered functions that share chunks. The future gets all results, or the first error."""
-        calls = [(registered(function), args, kwargs) for function, args, kwargs in jobs]
-        return self._schedule(functools.partial(self._run_on_cluster, calls))
+        """Schedule calls, which share chunks in a cluster. The future gets all results, or the first error."""
+        return self._schedule(self._prepare(jobs))
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Refuse further calls. `cancel_futures` cancels the calls that have not begun, and `wait` awaits the rest."""
@@ -131,13 +131,19 @@ class NodeExecutor(concurrent.futures.Executor):
                 with contextlib.suppress(RuntimeError):  # the loop is closed
                     self._loop.call_soon_threadsafe(task.cancel)
 
-    def _check_local(self, function: Callable[..., Any]) -> None:
-        """Warn of the options that the local pool ignores, if the function is a task."""
-        if isinstance(function, functools.partial):
-            function = function.func
-        if (task := getattr(function, "__fdn_task__", None)) is not None:
-            ignored = ignored_options(task, PoolLimits(processes=self._max_workers))
-            warn_of_options(self._node._warnings, task.name, ignored)
+    def _prepare(self, jobs: Sequence[Job]) -> Work:
+        """Check and copy calls, and return the work that gives their results."""
+        if self._pool is None:
+            functions = [(registered(function), args, kwargs) for function, args, kwargs in jobs]
+            calls = [(it, self._copies.snapshots(*it.call(args, kwargs))) for it, args, kwargs in functions]
+            return functools.partial(self._run_on_cluster, calls)
+        for task in filter(None, (task_of(function) for function, _, _ in jobs)):
+            refuse_limits(task.name, queue_limits(task))
+        try:
+            pickled = [(task := task_of(it), self._copies.pickled(runnable(it, task), *rest)) for it, *rest in jobs]
+        except Exception as error:
+            return functools.partial(_refuse_unpicklable, error)
+        return functools.partial(self._run_locally, pickled)
 
     def _has_called_back(self) -> bool:
         """Return whether all done callbacks have run. A cancelled future ran its callbacks when it was cancelled."""
@@ -196,6 +202,8 @@ class NodeExecutor(concurrent.futures.Executor):
                 future.set_result(task.result()) if error is None else future.set_exception(error)
             with self._settled:
                 del self._tasks[future]
+                if not self._tasks:
+                    self._copies.forget()
                 self._settled.notify_all()
 
         task = start_task(work(begin))
@@ -204,26 +212,39 @@ class NodeExecutor(concurrent.futures.Executor):
         task.add_done_callback(settle)
         self._node._track_task(task)
 
-    async def _run_locally(self, job: Job, begin: Callable[[], bool]) -> Any:
-        assert self._pool is not None
+    async def _run_locally(self, calls: Sequence[tuple[Any, PickledCall]], begin: Callable[[], bool]) -> list[Any]:
         async with self._local_slots:
-            return await self._pool.apply(*job) if begin() else None
+            return [await self._run_in_worker(task, call) for task, call in calls] if begin() else []
+
+    async def _run_in_worker(self, task: Any, call: PickledCall) -> Any:
+        """Run a call in the local pool, with the options of its task if it has one."""
+        assert self._pool is not None
+        self._pool.preload(call.modules)
+        attempt = functools.partial(self._pool.apply, run_pickled, call.arguments())
+        if task is None:
+            return await attempt()
+        async with self._task_slots.setdefault(task.name, asyncio.Semaphore(task.slots or self._pool.size)):
+            limited = functools.partial(attempt, timeout_s=task.pool.timeout, memory=task.pool.memory)
+            return await with_task_retries(task, limited)
 
     async def _run_on_cluster(
-        self, calls: Sequence[tuple[RegisteredFunction, Sequence[Any], Mapping[str, Any]]], begin: Callable[[], bool]
+        self, calls: Sequence[tuple[RegisteredFunction, Call]], begin: Callable[[], bool]
     ) -> list[Any]:
         results: list[Any] = [None] * len(calls)
         # one chunk for each function; an edited function has the same name, and may need other nodes
-        for key, first in {(function.name, function.function): function for function, _, _ in calls}.items():
+        for key, first in {(function.name, function.function): function for function, _ in calls}.items():
             scheduler = self._schedulers.get(key) or self._schedulers.setdefault(key, ChunkScheduler(self._node, first))
-            chunk = {
-                at: it.call(args, kwargs)
-                for at, (it, args, kwargs) in enumerate(calls)
-                if (it.name, it.function) == key
-            }
+            chunk = {at: call for at, (it, call) in enumerate(calls) if (it.name, it.function) == key}
             # not strict: the scheduler returns no outcomes if the future was cancelled
             for at, outcome in zip(chunk, await scheduler.run(list(chunk.values()), begin), strict=False):
                 if type(outcome) is ItemFailure:
                     raise outcome.error
                 results[at] = outcome
         return results
+
+
+async def _refuse_unpicklable(error: Exception, begin: Callable[[], bool]) -> None:
+    raise BadRequest(
+        f"a call of the local executor cannot be sent to a worker process: {message_of(error)}",
+        hint="pass plain data, and open connections, files and locks inside the function",
+    ) from error

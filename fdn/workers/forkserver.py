@@ -31,13 +31,10 @@ __all__ = ("ForkServer",)
 
 _DJANGO_PROJECT: Final = "fdn.django.whole_project"  # it must be imported before any module with a model
 _log = logging.getLogger(__name__)
-# Limit numeric libraries to one thread, because each worker takes one core. A variable that the user has set wins.
-_ONE_THREAD: Final = dict.fromkeys(
-    (
-        *("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "BLIS_NUM_THREADS", "VECLIB_MAXIMUM_THREADS"),
-        *("NUMEXPR_NUM_THREADS", "NUMBA_NUM_THREADS", "RAYON_NUM_THREADS", "POLARS_MAX_THREADS"),
-    ),
-    "1",
+# They limit numeric libraries, by default to one thread, because each worker takes one core.
+_THREAD_VARIABLES: Final = (
+    *("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "BLIS_NUM_THREADS", "VECLIB_MAXIMUM_THREADS"),
+    *("NUMEXPR_NUM_THREADS", "NUMBA_NUM_THREADS", "RAYON_NUM_THREADS", "POLARS_MAX_THREADS"),
 )
 # its arguments are the socket's descriptor, the node's pid, the existing workers (none at first), and the module path
 _PROGRAM: Final = (
@@ -45,14 +42,16 @@ _PROGRAM: Final = (
     "serve(*sys.argv[1:4])"
 )
 
-_servers: dict[asyncio.AbstractEventLoop, "ForkServer"] = {}
+# A library reads its number of threads at its import, so each number needs a server of its own.
+_servers: dict[tuple[asyncio.AbstractEventLoop, int], "ForkServer"] = {}
 
 
 class ForkServer:
     """Starts worker processes, and reports their exits. A dead forkserver is replaced at the next fork."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, library_threads: int) -> None:
         self._loop = loop
+        self._library_threads = library_threads
         # the number of pools that have acquired this server
         self._users = 0
         self._running: tuple[subprocess.Popen[bytes], WorkerPipe] | None = None
@@ -80,10 +79,14 @@ class ForkServer:
         self._guard.on_fork = self._disown
 
     @classmethod
-    def acquire(cls) -> "ForkServer":
-        """Return the running loop's server. Call `release` afterwards."""
-        loop = asyncio.get_running_loop()
-        server = _servers.get(loop) or _servers.setdefault(loop, cls(loop))
+    def acquire(cls, library_threads: int = 0) -> "ForkServer":
+        """Return the running loop's server. Call `release` afterwards.
+
+        Args:
+            library_threads: The threads of each numeric library in a worker. 0 leaves them to the environment.
+        """
+        key = asyncio.get_running_loop(), library_threads
+        server = _servers.get(key) or _servers.setdefault(key, cls(*key))
         server._users += 1
         return server
 
@@ -91,7 +94,7 @@ class ForkServer:
         """End the server's process if no other pool uses it."""
         self._users -= 1
         if not self._users:
-            _servers.pop(self._loop, None)
+            _servers.pop((self._loop, self._library_threads), None)
             self._hooks.release()
             self._stop()
 
@@ -149,10 +152,15 @@ class ForkServer:
             path=LOADED.search_path(),
             argv=sys.argv,
             directory=directory,
-            environment=dict(os.environ),
+            environment=self._environment(),
             started_at=LOADED.watched_since,
             imports=settings.imports,
             exit_timeout_s=settings.exit_timeout_s,
+        )
+
+    def _environment(self) -> dict[str, str]:
+        return os.environ | dict.fromkeys(
+            _THREAD_VARIABLES if self._library_threads else (), str(self._library_threads)
         )
 
     def _send_request(self) -> None:
@@ -180,7 +188,7 @@ class ForkServer:
                 # `--reload` provides stdin for a debugger
                 stdin=None if "_FDN_INPUT" in os.environ else subprocess.DEVNULL,
                 pass_fds=[theirs.fileno(), *inherited],
-                env=_ONE_THREAD | dict(os.environ),
+                env=dict.fromkeys(_THREAD_VARIABLES, "1") | self._environment(),
                 start_new_session=True,  # Ctrl-C reaches only the node, which lets running work finish
             )
             on_failure.pop_all()

@@ -6,9 +6,10 @@ from typing import Any
 
 from joblib.parallel import AutoBatchingMixin, ParallelBackendBase
 
+from fdn.errors import BadRequest
 from fdn.transports.offload import EXECUTOR
-from fdn.warnings.state import JOBLIB_IGNORES_THREADS
 from fdn.workers.executor import NodeExecutor
+from fdn.workers.task_options import task_of
 
 __all__ = ("JoblibBackend",)
 
@@ -18,11 +19,12 @@ class JoblibBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mis
 
     default_n_jobs = -1
     supports_retrieve_callback = True
-    supports_inner_max_num_threads = True  # a worker's libraries have one thread, unless a variable gives them more
+    supports_inner_max_num_threads = True
 
     def __init__(self, executor: NodeExecutor) -> None:
         super().__init__(nesting_level=0)
         self._executor = executor
+        self._executors = {0: executor}  # by `inner_max_num_threads`
         self._owners: dict[concurrent.futures.Future[Any], Any] = {}  # the `Parallel` of each unfinished batch
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
@@ -34,22 +36,28 @@ class JoblibBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mis
         return max(2, self._executor._max_workers + 1 + (n_jobs or -1))  # with 1, joblib would bypass the backend
 
     def start_call(self) -> None:
-        """Refuse to block the node's loop, and warn of an option without effect."""
-        self._executor._check_thread()
-        if (self.inner_max_num_threads or 1) > 1:
-            detail = "the workers ignore inner_max_num_threads="
-            self._executor._node._warnings.warn_or_refuse(JOBLIB_IGNORES_THREADS, "joblib.Parallel", detail)
+        """Select the workers whose libraries have `inner_max_num_threads`. Refuse to block the node's loop."""
+        executor, threads = self._executors[0], self.inner_max_num_threads or 0
+        executor._check_thread()
+        if executor._pool is not None:
+            if threads not in self._executors:
+                self._executors[threads] = executor._node._pools.local_executor(
+                    executor._node, executor._pool.limits, threads
+                )
+            self._executor = self._executors[threads]
+        elif threads > 1:
+            raise BadRequest(
+                f"inner_max_num_threads={threads} cannot change the workers of a cluster",
+                hint="set OMP_NUM_THREADS for the nodes, or use node.joblib(local=True)",
+            )
 
     def submit(self, func: Any, callback: Callable[[Any], None] | None = None) -> concurrent.futures.Future[Any]:
         """Schedule a batch. An error goes into the future, because joblib also submits from its callbacks."""
         executor = self._executor
         try:
-            if executor._pool is None:
-                future = executor.submit_batch(func.items)
-            else:
-                for function, _, _ in func.items:
-                    executor._check_local(function)
-                future = executor.submit(func)
+            # each call of a task has its own timeout and retries
+            is_unpacked = executor._pool is None or any(task_of(function) for function, _, _ in func.items)
+            future = executor.submit_batch(func.items) if is_unpacked else executor.submit(func)
         except Exception as error:
             future = concurrent.futures.Future()
             future.set_exception(error)
@@ -68,7 +76,9 @@ class JoblibBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mis
     def abort_everything(self, ensure_ready: bool = True) -> None:
         """Cancel the batches of the `Parallel` that has failed. Other calls may share this backend."""
         # joblib sets `_aborting` on the `Parallel` that has failed; a batch without a known owner is aborted too
-        self._executor.abort({future for future, it in self._owners.copy().items() if getattr(it, "_aborting", True)})
+        futures = {future for future, it in self._owners.copy().items() if getattr(it, "_aborting", True)}
+        for executor in list(self._executors.values()):
+            executor.abort(futures)
 
     def terminate(self) -> None:
         """Forget the batch size. The workers stay for the next call."""

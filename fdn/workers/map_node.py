@@ -8,10 +8,10 @@ from fdn.keys.permissions import Permissions
 from fdn.runtime.membership.identity import NodeIdentity
 from fdn.runtime.membership.view import Member
 from fdn.settings import Settings
-from fdn.warnings.log import WarningLog
 
 if TYPE_CHECKING:
     from fdn.registry.routing_table import RegistryDirectory
+    from fdn.workers.pool_registry import PoolRegistry
 
 __all__ = ("MapNode",)
 
@@ -28,7 +28,7 @@ class MapNode(Protocol):
     _thread: int  # the id of the thread that runs `_loop`
     _state: str
     _identity: NodeIdentity | None
-    _warnings: WarningLog
+    _pools: "PoolRegistry"
     _directory: "RegistryDirectory"
 
     @property

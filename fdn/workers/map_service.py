@@ -5,7 +5,9 @@ as they decode a call's payload. A request without calls only queries the number
 and the digest of its code. `fdn.workers.chunk_scheduler` sends the requests.
 """
 
+import asyncio
 import collections
+import contextlib
 import functools
 import inspect
 import typing
@@ -57,7 +59,8 @@ class MappedFunction:
         method: The function's name in `target`.
         subject: The subject of the permission `call`.
         supplied: The values to inject into the parameters that callers do not pass, by annotation.
-        ignored: The options of the function's task that a map does not apply.
+        ignored: The limits of the function's task that a map cannot enforce, so that its caller refuses.
+        slots: The limit of chunks that run at once, besides the pool's size.
     """
 
     def __init__(
@@ -67,7 +70,11 @@ class MappedFunction:
         subject: str,
         supplied: Mapping[Any, object],
         ignored: Sequence[str] = (),
+        slots: int | None = None,
     ) -> None:
+        self.turns = asyncio.Semaphore(slots) if slots else contextlib.nullcontext()
+        # without a pool, the function is an `async def` that runs on the node's loop
+        self.slots = min(target.pool.size, slots or target.pool.size) if target.pool else slots or cores()
         self.ignored = ignored
         self.target, self.method, self.subject = target, method, subject
         function = target.functions[method]
@@ -91,7 +98,7 @@ class MappedFunction:
             else:
                 self._fields.append((name, decodable(hint), _UNSET))
         self._positional_only = [key for key, it in self._signature.parameters.items() if it.kind is it.POSITIONAL_ONLY]
-        again = functools.partial(MappedFunction, target, method, subject, supplied, ignored)
+        again = functools.partial(MappedFunction, target, method, subject, supplied, ignored, slots)
         after_autoreload(self, lambda it, _: setattr(it, "__dict__", vars(again())))
 
     @functools.cached_property
@@ -203,10 +210,12 @@ class MapService:
             )
         if self._allows is not None and not self._allows(context.caller, "call", function.subject):
             raise Denied(f"{context.caller} may not call {function.subject!r}", hint="`fdn acl ls` lists permissions")
-        pool, calls = function.target.pool, function.read(body, context, self._may_note())
-        results, errors, seconds = await function.target.run_chunk(function.method, calls) if calls else ([], {}, 0.0)
-        # without a pool, the function is an `async def` that runs on the node's loop
-        reply = {"seconds": seconds, "slots": pool.size if pool else cores(), "ignored": function.ignored}
+        calls = function.read(body, context, self._may_note())
+        async with function.turns if calls else contextlib.nullcontext():
+            results, errors, seconds = (
+                await function.target.run_chunk(function.method, calls) if calls else ([], {}, 0.0)
+            )
+        reply = {"seconds": seconds, "slots": function.slots, "ignored": function.ignored}
         if not calls:
             reply["digest"] = " ".join(function.target.code_digest())
 

@@ -27,15 +27,16 @@ import types
 import typing
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import cloudpickle
 import msgspec
 
 from fdn.values.exception_reports import raw_message_of
 from fdn.workers.pipe import INLINE_BYTES_MAX
+from fdn.workers.random_streams import reduce_generator
 
-__all__ = ("LAZY_IMPORT", "PortableError", "adopt_script", "dumps", "loads")
+__all__ = ("LAZY_IMPORT", "Definition", "PortableError", "adopt_script", "dumps", "loads")
 
 LAZY_IMPORT: Final = getattr(types, "LazyImportType", None)  # Python 3.15 has it
 _STRUCT_OPTIONS: Final = (
@@ -61,6 +62,8 @@ def dumps(
     replace: Callable[[Any], Any] | None = None,
     modules: set[str] | None = None,
     on_globals: _OnGlobals | None = None,
+    *,
+    stream: str | None = None,
 ) -> list[bytes | memoryview]:
     """Return the pickle of `value`, followed by its large buffers, which are not copied.
 
@@ -69,6 +72,8 @@ def dumps(
         replace: Returns the reduction of an object that stays in this process, or None for any other object.
         modules: Receives the names of the modules that the pickle refers to.
         on_globals: Gets each function that travels by value with its global variables.
+        stream: Gives new streams to the random generators of such functions and classes; the label of
+            `reduce_generator`. Other generators arrive equal, unless a `Definition` holds them.
     """
     buffers: list[bytes | memoryview] = []
 
@@ -82,6 +87,7 @@ def dumps(
     pickler = _WorkerPickler(file, 5, is_in_band)
     pickler.replace, pickler.modules = replace, set() if modules is None else modules
     pickler.on_globals = on_globals
+    pickler.stream = stream
     pickler.dump(value)
     return [file.getvalue(), *buffers]
 
@@ -95,6 +101,16 @@ def adopt_script(main: types.ModuleType) -> None:
     """Put the script's functions and classes into `main` as they arrive, where `multiprocessing` looks them up."""
     global _script
     _script = main
+
+
+class Definition(NamedTuple):
+    """Pickles as its value, which counts as part of the program's code rather than as an argument."""
+
+    value: Any
+
+
+class _EndOfDefinition:
+    """Follows the value of a `Definition` in the pickle."""
 
 
 class PortableError:
@@ -131,8 +147,18 @@ class _WorkerPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle 
     replace: Callable[[Any], Any] | None
     modules: set[str]
     on_globals: _OnGlobals | None
+    stream: str | None
+    _open_definitions = 0
 
     def reducer_override(self, value: Any) -> Any:
+        if type(value) is Definition:
+            self._open_definitions += 1
+            return operator.getitem, ((value.value, _EndOfDefinition()), 0)
+        if type(value) is _EndOfDefinition:
+            self._open_definitions -= 1
+            return tuple, ()
+        if self._open_definitions and self.stream is not None and (new := reduce_generator(value, self.stream)):
+            return new
         if isinstance(value, types.ModuleType):
             self.modules.add(value.__name__)
         elif isinstance(value, type | types.FunctionType):
@@ -146,7 +172,7 @@ class _WorkerPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle 
                 kept = {name: it for name, it in attributes.items() if not name.startswith("__fdn_")}
                 if self.on_globals is not None:
                     self.on_globals(value, slots["__globals__"])
-                reduced = (*reduced[:2], (reduced[5], (kept, slots)), None, None, _complete)
+                reduced = (*reduced[:2], (reduced[5], Definition((kept, slots))), None, None, _complete)
             return reduced
         elif isinstance(value, types.CodeType):  # cloudpickle drops the file's name, which tracebacks need
             return marshal.loads, (marshal.dumps(value),)
@@ -177,7 +203,7 @@ class _WorkerPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle 
             state = {name: it for name, it in state[0].items() if not name.startswith("__msgspec_")}, *state[1:]
         token = _sent.setdefault(kind, os.urandom(16))
         _classes[token] = kind
-        return _make_class, (token, make, arguments), (set_state, state), None, None, _complete
+        return _make_class, (token, make, arguments), (set_state, Definition(state)), None, None, _complete
 
 
 def _complete(made: Any, setter_and_state: tuple[Callable[[Any, Any], None], Any]) -> None:

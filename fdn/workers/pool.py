@@ -21,7 +21,7 @@ import contextvars
 import itertools
 import logging
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from fdn.errors import BadRequest, Cancelled, ConfigError, Error, WorkerDied, WorkerTimeout
@@ -29,7 +29,6 @@ from fdn.runner.slots import HeldSlots, RunTimeout
 from fdn.runner.virtual_time import hold_virtual_clock
 from fdn.scopes.background import cancel, start_task
 from fdn.scopes.context import plain_scope
-from fdn.scopes.scope_blocks import warn_in_process
 from fdn.settings.workers import WorkerSettings
 from fdn.values.backoff import Backoff
 from fdn.values.durations import Duration
@@ -37,12 +36,11 @@ from fdn.values.exception_reports import message_of
 from fdn.values.imported_modules import imported
 from fdn.values.monotonic_clock import monotonic
 from fdn.values.units import format_duration, format_size
-from fdn.warnings.work import GLOBAL_OUTDATED
 from fdn.workers.child import WorkerCall
 from fdn.workers.copied_globals import CopiedGlobals
 from fdn.workers.forkserver import ForkServer
 from fdn.workers.loop_state import loop_pool_state
-from fdn.workers.pickling import dumps
+from fdn.workers.pickling import Definition, dumps
 from fdn.workers.pinned_code import pin
 from fdn.workers.pool_limits import pool_limits
 from fdn.workers.worker_process import Callback, ProxiedObjects, WorkerProcess
@@ -77,7 +75,8 @@ class WorkerPool:
         recycle_after: The number of calls after which a process is replaced.
         processes_min: The lower bound of `processes`. Further processes end after a minute without a call.
         name: The pool's name in messages.
-        is_stateless: Whether a worker may be replaced when a notebook changes a variable that the function reads.
+        is_stateless: Whether a worker may be replaced when the program changes a variable that the function reads.
+        library_threads: The threads of each numeric library in a worker. 0 leaves them to the environment.
 
     Attributes:
         size: The number of calls that run at once.
@@ -98,7 +97,10 @@ class WorkerPool:
         processes_min: int | None = None,
         name: str = "",
         is_stateless: bool = False,
+        library_threads: int = 0,
     ) -> None:
+        self._library_threads = library_threads
+        self._sent_calls = 0
         self._is_stateless = is_stateless
         self._serial = 0  # of the function's last pickle
         self._retired_serial = 0  # the workers of the pickles up to this one take no further call
@@ -151,7 +153,7 @@ class WorkerPool:
             WorkerDied: The process ended, or exceeded `memory`.
             WorkerTimeout: The call exceeded `timeout`.
             BadRequest: An argument or the result cannot be pickled. For a result, the fact `bad_result` is true.
-            ConfigError: The function cannot be sent to a process.
+            ConfigError: The function cannot be sent to a process, or a worker with state has an outdated variable.
         """
         return await self.apply(None, arguments, keywords)
 
@@ -162,12 +164,14 @@ class WorkerPool:
         keywords: Mapping[str, Any] | None = None,
         timeout_s: float | None = None,
         holding: HeldSlots | None = None,
+        memory: int | None = None,
     ) -> Any:
         """Like `run`, for a function that is sent with each call. None means the pool's function.
 
         Args:
             timeout_s: Replaces the pool's `timeout`.
             holding: The run's slots, which it lends while no worker can start. The timeout uses the run's clock.
+            memory: Replaces the pool's `memory`.
         """
         counts = self._counts
         counts["waiting"] += 1
@@ -179,7 +183,8 @@ class WorkerPool:
         self._busy_max = max(self._busy_max, counts["running"])
         try:
             timeout_s = timeout_s or self.limits.timeout
-            return await self._run_in_process(function, arguments, keywords or {}, timeout_s, holding)
+            memory = memory or self.limits.memory
+            return await self._run_in_process(function, arguments, keywords or {}, timeout_s, holding, memory)
         except (WorkerDied, WorkerTimeout) as error:
             counts[kind := "died" if isinstance(error, WorkerDied) else "timed_out"] += 1
             if counts[kind].bit_count() == 1:  # the first, second, fourth and so on
@@ -196,6 +201,10 @@ class WorkerPool:
                 if sum(worker.is_usable for worker in self._workers) < self._size_min:
                     self._idle.append(await self._start_worker(self._pack_function()))
                     self._set_start_failure("")
+
+    def preload(self, modules: Iterable[str]) -> None:
+        """Let the forkserver import these modules for later workers."""
+        self._modules.update(modules)
 
     def renew(self) -> None:
         """Let only new workers take the following calls. Any thread may call it."""
@@ -248,6 +257,7 @@ class WorkerPool:
         keywords: Mapping[str, Any],
         timeout_s: float | None,
         holding: HeldSlots | None,
+        memory: int | None,
     ) -> Any:
         """Run a call on a worker, within the time and memory limits. It releases the slot that `apply` has acquired."""
         loop, proxied, worker = asyncio.get_running_loop(), ProxiedObjects(), None
@@ -260,12 +270,13 @@ class WorkerPool:
                 self._pack(call, ProxiedObjects())  # only to collect the modules to preload
             worker = await self._take_worker(holding)
             call = call._replace(clock_offset_s=loop.time() - monotonic())
-            buffers = self._pack(call, proxied, CopiedGlobals())
+            self._sent_calls += 1
+            buffers = self._pack(call, proxied, f"call {self._sent_calls} of {self.name}")
             self._proxied.update(proxied)
             if timeout_s is not None:
                 timers["time"] = RunTimeout(timeout_s, holding, lambda: worker.kill(self._timeout_error(timeout_s)))
-            if self.limits.memory is not None:
-                timers["memory"] = loop.call_later(_MEMORY_CHECK_S, self._check_memory, worker, timers)
+            if memory is not None:
+                timers["memory"] = loop.call_later(_MEMORY_CHECK_S, self._check_memory, worker, timers, memory)
             worker.runs += 1
             with hold_virtual_clock(is_timed=True):
                 return await worker.exchange(buffers)
@@ -276,14 +287,12 @@ class WorkerPool:
             for key in (key for key, it in proxied.items() if isinstance(it, Callback)):
                 self._proxied.pop(key, None)
             if worker is not None and worker.is_usable:
-                self._put_back(worker)
+                self._put_back(worker, memory)
             self._slots.release()
 
-    def _pack(
-        self, call: WorkerCall, proxied: ProxiedObjects, copied: CopiedGlobals | None = None
-    ) -> list[bytes | memoryview]:
+    def _pack(self, call: WorkerCall, proxied: ProxiedObjects, stream: str | None = None) -> list[bytes | memoryview]:
         try:
-            return dumps(tuple(call), proxied.replace, self._modules, copied.record if copied else None)
+            return dumps(tuple(call), proxied.replace, self._modules, stream=stream)
         except Exception as error:
             raise BadRequest(
                 f"a call of {self.name} cannot be sent to a worker process: {message_of(error)}",
@@ -295,10 +304,11 @@ class WorkerPool:
         serial = self._serial  # a later pickle is new enough, even if a variable keeps changing
         while not self._is_closed:
             if self._idle:
-                worker = self._idle.pop()
+                worker = self._idle[-1]  # it stays idle if the call is refused
                 assert self._server is not None
                 if worker.is_usable and worker.serial <= serial and self._is_outdated(worker):
                     self._stop(worker)
+                self._idle.pop()
                 if worker.is_usable and (worker.code is self._server.code() or await self._update(worker)):
                     return worker
                 continue
@@ -316,18 +326,18 @@ class WorkerPool:
         raise self._closed_error()
 
     def _is_outdated(self, worker: WorkerProcess) -> bool:
-        """Return whether a new worker must replace this one. Warn of a changed variable if the worker has to stay."""
+        """Return whether a new worker must replace this one. Raise `ConfigError` if that would lose its state."""
         if worker.serial <= self._retired_serial:
             return True
-        if worker.copied is None or not (name := worker.copied.changed()):
+        if not (name := worker.copied.changed()):
             return False
-        if self._is_stateless and worker.copied.is_interactive and not worker.copied.own_state:
-            with contextlib.suppress(Exception):  # the new value cannot be sent
-                dumps(self.function, ProxiedObjects().replace)
-                return True
-        worker.copied = None
-        warn_in_process(GLOBAL_OUTDATED, self.name, f"the variable {name} has changed, and a worker keeps its old copy")
-        return False
+        if worker.runs and (worker.copied.own_state or not self._is_stateless):
+            state = ", ".join(sorted(worker.copied.own_state)) or "its instance"
+            raise ConfigError(
+                f"the variable {name} has changed, but a new worker of {self.name} would lose the state in {state}",
+                hint=f"pass {name} as an argument, or assign it before the first call",
+            )
+        return True
 
     async def _next_change(self) -> None:
         self._changed.clear()
@@ -404,7 +414,10 @@ class WorkerPool:
         copied = CopiedGlobals()
         self._serial += 1
         try:
-            buffers = dumps(self.function, self._proxied.replace, self._modules, copied.record)
+            stream = f"worker {self._serial} of {self.name}"
+            buffers = dumps(
+                Definition(self.function), self._proxied.replace, self._modules, copied.record, stream=stream
+            )
         except Exception as error:
             raise ConfigError(
                 f"{self.name} cannot be sent to a worker process, because of an object that it refers to: "
@@ -419,7 +432,7 @@ class WorkerPool:
                 await asyncio.wait([it.ended for it in self._workers], return_when=asyncio.FIRST_COMPLETED)
         if self._is_closed:
             raise self._closed_error()
-        self._server = self._server or ForkServer.acquire()
+        self._server = self._server or ForkServer.acquire(self._library_threads)
         worker = WorkerProcess(self.name, self._proxied, self._server)
         worker.copied = function.copied
         worker.serial = function.serial
@@ -438,20 +451,19 @@ class WorkerPool:
         self._counts["started"] += 1
         return worker
 
-    def _check_memory(self, worker: WorkerProcess, timers: _Timers) -> None:
-        used, limit = worker.memory_bytes(), self.limits.memory or 0
-        if used <= limit:
+    def _check_memory(self, worker: WorkerProcess, timers: _Timers, limit: int) -> None:
+        if (used := worker.memory_bytes()) <= limit:
             timers["memory"] = asyncio.get_running_loop().call_later(
-                _MEMORY_CHECK_S, self._check_memory, worker, timers
+                _MEMORY_CHECK_S, self._check_memory, worker, timers, limit
             )
             return
         message = f"the worker process of {self.name} used {format_size(used)}, above its limit of {format_size(limit)}"
         # -9 is the exit code after SIGKILL
         worker.kill(WorkerDied(message, hint="raise memory=", exit_code=-9, memory_bytes=used))
 
-    def _put_back(self, worker: WorkerProcess) -> None:
+    def _put_back(self, worker: WorkerProcess, limit: int | None) -> None:
         """Keep a worker for the next call, unless it is due for recycling."""
-        runs_max, limit = self.limits.recycle_after, self.limits.memory
+        runs_max = self.limits.recycle_after
         # a worker above 80% of its memory limit is replaced between calls
         if (runs_max and worker.runs >= runs_max) or (limit and worker.memory_bytes() > 0.8 * limit):
             _log.debug("recycled worker process %d of %s after %d calls", worker.pid, self.name, worker.runs)

@@ -19,7 +19,7 @@ from fdn.workers.map_service import MappedFunction
 from fdn.workers.pool import WorkerPool
 from fdn.workers.pool_limits import PoolLimits, cores
 from fdn.workers.pooled_handlers import PooledTarget
-from fdn.workers.task_options import ignored_options
+from fdn.workers.task_options import queue_limits
 
 if TYPE_CHECKING:
     from fdn.workers.executor import NodeExecutor
@@ -31,9 +31,9 @@ __all__ = ("PoolRegistry",)
 class _LocalPool:
     """A pool of local executors. `inherited` is the `_inherited_state` at their creation."""
 
-    def __init__(self, pool: WorkerPool, processes: int) -> None:
+    def __init__(self, pool: WorkerPool, sizes: tuple[int, int]) -> None:
         self.pool = pool
-        self.processes = processes
+        self.sizes = sizes  # the processes, and the threads of their libraries
         self.inherited: object = None
         self.executors: weakref.WeakSet[NodeExecutor] = weakref.WeakSet()
 
@@ -57,10 +57,12 @@ class PoolRegistry:
         self._functions: dict[str, MappedFunction] = {}
         self._local: list[_LocalPool] = []
 
-    def pooled(self, name: str, target: Any, limits: PoolLimits, run_info: FunctionRun | None = None) -> PooledTarget:
+    def pooled(
+        self, name: str, target: Any, limits: PoolLimits, run_info: FunctionRun | None = None, task: Any = None
+    ) -> PooledTarget:
         """Return a target with a pool that ends with the node. Without `run_info`, the target is a service."""
         pooled = PooledTarget(
-            name, target, limits, self._injected, self._runner, run_info or FunctionRun("service", name)
+            name, target, limits, self._injected, self._runner, run_info or FunctionRun("service", name), task
         )
         if pooled.pool is not None:
             self._pools.add(pooled.pool)
@@ -114,7 +116,7 @@ class PoolRegistry:
                     self._functions[name] = self._task_function(task)
         return self._functions.get(name)
 
-    def local_executor(self, node: "MapNode", limits: PoolLimits) -> "NodeExecutor":
+    def local_executor(self, node: "MapNode", limits: PoolLimits, library_threads: int = 0) -> "NodeExecutor":
         """Return a new local executor, whose workers have the present directory, environment and module path.
 
         Executors share a pool if these and their sizes are equal. An open executor never loses its workers to another.
@@ -122,13 +124,16 @@ class PoolRegistry:
         from fdn.workers.executor import NodeExecutor
 
         inherited = _inherited_state()
-        sized = [it for it in self._local if it.processes == limits.processes]
+        processes = limits.processes
+        sized = [it for it in self._local if it.sizes == (processes, library_threads)]
         if (local := next((it for it in sized if it.inherited == inherited), None)) is None:
             unused = (it for it in sized if all(executor._has_ended for executor in it.executors))
             if (local := next(unused, None)) is None:
                 # `print` is only a placeholder: a local executor sends its function with each call
-                pool = WorkerPool(print, processes=limits.processes, name="the local executor")
-                local = _LocalPool(pool, limits.processes)
+                pool = WorkerPool(
+                    print, processes=processes, name="the local executor", library_threads=library_threads
+                )
+                local = _LocalPool(pool, (processes, library_threads))
                 self._local.append(local)
                 self._pools.add(pool)
             local.inherited = inherited
@@ -166,11 +171,12 @@ class PoolRegistry:
             if hasattr(kind, "progress"):  # `fdn.TaskContext`; a mapped call has no stored task to record its progress
                 supplied[kind] = kind("", task.name)
         return MappedFunction(
-            self.pooled(task.name, task.function, limits, FunctionRun("task", task.name)),
+            self.pooled(task.name, task.function, limits, FunctionRun("task", task.name), task),
             "",
             f"fdn.task.{task.name}",
             supplied,
-            ignored_options(task, limits),
+            queue_limits(task),
+            task.slots,
         )
 
 

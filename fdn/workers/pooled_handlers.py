@@ -11,7 +11,7 @@ import types
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
-from fdn.errors import ConfigError, to_wire
+from fdn.errors import Cancelled, ConfigError, WorkerDied, WorkerTimeout, to_wire
 from fdn.messages.binding import handler_hints
 from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import is_async_handler
@@ -19,14 +19,17 @@ from fdn.runner.function_executor import FunctionExecutor
 from fdn.runner.function_runner import Runner
 from fdn.runner.run_limits import RunLimits
 from fdn.values import annotations
-from fdn.workers.code_digest import CodeDigest, digest_of, is_interactive
+from fdn.values.units import format_duration
+from fdn.workers.code_digest import CodeDigest, digest_of
 from fdn.workers.pool_limits import PoolLimits
 from fdn.workers.snapshots import snapshot
+from fdn.workers.task_options import runnable, with_task_retries
 
 __all__ = ("ChunkOutcome", "PooledTarget")
 
 # a chunk that takes longer returns its results so far, and the caller resends the other calls
 _CHUNK_S_MAX: Final = 1.0
+_LOSSES: Final = (Cancelled, WorkerDied)  # they fail a whole chunk, which its caller sends again
 
 Call = tuple[Sequence[Any], Mapping[str, Any]]
 # The results of the successful calls in order, the errors by call index, and the seconds taken.
@@ -68,6 +71,7 @@ class PooledTarget:
         injected: The values that can be injected into a constructor, by annotation.
         runner: The node's runner.
         run_info: The description of the target's runs for the hooks.
+        task: The definition of the task whose function is the target, or None.
 
     Attributes:
         functions: The functions by method name, for their signatures. A plain function has the empty name.
@@ -81,7 +85,9 @@ class PooledTarget:
         injected: Mapping[type, object],
         runner: Runner,
         run_info: FunctionRun,
+        task: Any = None,
     ) -> None:
+        self._task = task
         self._run_info = run_info
         self._has_hooks = bool(runner.hooks)
         self.name, self.limits = name, limits
@@ -93,13 +99,13 @@ class PooledTarget:
             )
             make: Any = functools.partial(target, **{key: injected[it] for key, it in hints.items() if it in injected})
         else:
-            make = functools.partial(_identity, target)
+            make = functools.partial(_identity, runnable(target, task))
         self.functions = _functions_of(target)
-        # Worker processes keep the variables of this moment, and a script's code. They follow a notebook.
+        # Worker processes follow the variables of the main program, but not those of an imported module.
         function = self.functions.get("")
-        self._namespace = getattr(function and inspect.unwrap(function), "__globals__", {})
-        is_kept = limits.processes and not is_interactive(self._namespace)
-        self._copied_code = digest_of(function, has_variables=True) if is_kept else None
+        namespace = getattr(function and inspect.unwrap(function), "__globals__", {})
+        is_kept = limits.processes and namespace.get("__name__") != "__main__"
+        self._kept_variables = digest_of(function, has_variables=True).variables if is_kept else ""
         # `make` returns the object whose methods run: a new instance of a class, or the target itself
         self._run = _PoolFunction(make, is_in_process=bool(limits.processes))
         self._run_limits = RunLimits(limits.timeout)
@@ -111,12 +117,7 @@ class PooledTarget:
 
     def code_digest(self) -> CodeDigest:
         """Return the version of the function that the pool runs. It is empty for a class."""
-        if self._copied_code is None:
-            return digest_of(self.functions.get(""))
-        if self._namespace.get("__name__") == "__main__":
-            return self._copied_code
-        # workers follow the reload of a module
-        return digest_of(self.functions.get(""))._replace(variables=self._copied_code.variables)
+        return digest_of(self.functions.get(""))._replace(variables=self._kept_variables)
 
     def make_stub(self) -> Any:
         """Return the stub function or object that the node serves instead of the target."""
@@ -127,11 +128,33 @@ class PooledTarget:
 
     async def run_chunk(self, method: str, calls: Sequence[Call]) -> ChunkOutcome:
         """Run the calls of a chunk in order. Stop early after `_CHUNK_S_MAX`."""
-        if self.pool is None:
-            async with asyncio.timeout(self.limits.timeout):
-                return await _run_async_chunk(self.functions[method], calls, snapshot)
+        if self.pool is None or (self._task is not None and self._task.retries):
+            alone = [((method, it), {}) for it in calls]
+            return await _run_async_chunk(self._run_alone, alone, snapshot, _LOSSES if self.pool else ())
         outcome: ChunkOutcome = await self._in_pool(method, calls, is_chunk=True)
         return outcome
+
+    async def _run_alone(self, method: str, call: Call) -> Any:
+        """Run one call of a chunk with its own timeout and retries."""
+        if self.pool is None:
+            attempt = functools.partial(self._on_loop, method, call)
+        else:
+            attempt = functools.partial(self._in_pool, method, [call], is_chunk=False)
+        return await (with_task_retries(self._task, attempt) if self._task and self._task.retries else attempt())
+
+    async def _on_loop(self, method: str, call: Call) -> Any:
+        if self.limits.timeout is None:
+            return await self._run(method, [call], is_chunk=False)
+        try:
+            async with asyncio.timeout(self.limits.timeout) as limit:
+                result = await self._run(method, [call], is_chunk=False)
+        except TimeoutError:
+            if not limit.expired():
+                raise
+        if limit.expired():
+            duration = format_duration(self.limits.timeout)
+            raise WorkerTimeout(f"{self.name} ran longer than its timeout of {duration}", hint="raise timeout=")
+        return result
 
     async def _in_pool(self, method: str, calls: Sequence[Call], *, is_chunk: bool) -> Any:
         assert self.pool is not None
@@ -188,13 +211,18 @@ def _run_chunk(function: Callable[..., Any], calls: Sequence[Call], keep: Callab
 
 
 async def _run_async_chunk(
-    function: Callable[..., Any], calls: Sequence[Call], keep: Callable[[Any], Any]
+    function: Callable[..., Any],
+    calls: Sequence[Call],
+    keep: Callable[[Any], Any],
+    raised: tuple[type[Exception], ...] = (),
 ) -> ChunkOutcome:
     results, errors, clock = [], {}, asyncio.get_running_loop().time
     began = clock()
     for index, (arguments, keywords) in enumerate(calls):
         try:
             results.append(keep(await function(*arguments, **keywords)))
+        except raised:
+            raise
         except Exception as error:
             errors[index] = to_wire(error)
         if clock() - began > _CHUNK_S_MAX:

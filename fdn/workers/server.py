@@ -40,6 +40,7 @@ from fdn.workers.fork_safety import ForkUnsafeObject, ImportWatch
 from fdn.workers.pickling import dumps, loads
 from fdn.workers.pinned_code import PINNED, pin
 from fdn.workers.pipe import WorkerPipe
+from fdn.workers.random_streams import reseed
 from fdn.workers.worker_exit import WorkerExit, guard_deletions
 
 __all__ = ("ForkRequest", "ServerRestart", "UnsafeImport", "serve")
@@ -137,6 +138,7 @@ class _ForkServerProcess:
             watch.run(missing)
             made = watch.made
             random.seed()  # as the fork does after a shared import
+            reseed(gc.get_objects(), f"worker {request.number}")  # the imports' objects; the older ones are frozen
         if (numpy_random := sys.modules.get("numpy.random")) is not None:
             numpy_random.seed()  # all workers would draw the same numbers
         # it runs after the exit handlers of the calls, and before those of the imports

@@ -1,44 +1,63 @@
-"""Warnings about task options that apply only to stored tasks, and that maps and executors ignore."""
+"""The options of a task whose function runs in a map or an executor, where no task is stored.
 
-from collections.abc import Sequence
+The options of a run apply. The limits that a queue enforces cannot, so they are refused. Options that only order or
+merge the stored tasks of a queue have nothing to act on.
+"""
+
+import asyncio
+import functools
+import itertools
+from collections.abc import Awaitable, Callable, Collection
 from typing import Any, Final
 
-from fdn.warnings.log import WarningLog
-from fdn.warnings.state import MAP_IGNORES_OPTIONS
-from fdn.workers.pool_limits import PoolLimits
+from fdn.errors import BadRequest, Cancelled, WorkerDied
+from fdn.parts import resolve
 
-__all__ = ("ignored_options", "warn_of_options")
+__all__ = ("queue_limits", "refuse_limits", "runnable", "task_of", "with_task_retries")
 
-# These options affect only a stored task's wait, or a run that fails. A map may be correct without them.
-_IN_DOUBT: Final = frozenset(("fair", "unique", "debounce", "expires", "retries", "soft_timeout", "timeout", "memory"))
+_LIMITS: Final = {"rate": "rate", "key_rate": "key_rate", "concurrency": "concurrency", "ordered": "is_ordered"}
 
 
-def ignored_options(task: Any, pool: PoolLimits) -> list[str]:
-    """Return the options of a task's definition that do not apply when `pool` runs its function."""
-    declared = {
-        "rate": task.limits.rate,
-        "key_rate": task.limits.key_rate,
-        "concurrency": task.limits.concurrency,
-        "ordered": task.limits.is_ordered,
-        "fair": task.limits.is_fair,
-        "unique": task.limits.unique is not None,
-        "debounce": task.limits.debounce_s,
-        "expires": task.limits.expires_s,
-        "retries": task.retries,
-        "soft_timeout": task.soft_timeout_s,
-        "slots": task.slots and not 0 < (pool.processes or pool.threads) <= task.slots,
-        "timeout": task.pool.timeout != pool.timeout,
-        "memory": task.pool.memory != pool.memory,
-    }
-    return [option for option, is_ignored in declared.items() if is_ignored]
+def task_of(function: Callable[..., Any]) -> Any:
+    """Return the task definition of a function or its `functools.partial`, or None."""
+    return getattr(function.func if isinstance(function, functools.partial) else function, "__fdn_task__", None)
 
 
-def warn_of_options(warnings: WarningLog, name: str, ignored: Sequence[str]) -> None:
-    """Warn of a task's ignored options, before its first call.
+def runnable(function: Callable[..., Any], task: Any) -> Callable[..., Any]:
+    """Return a task's function or its `functools.partial`, with the task's `soft_timeout`."""
+    if task is None or not task.soft_timeout_s:
+        return function
+    wrapped: Callable[..., Any] = resolve("fdn.services.tasks.worker.execution:function_of")(task)
+    is_partial = isinstance(function, functools.partial)
+    return functools.partial(wrapped, *function.args, **function.keywords) if is_partial else wrapped  # type: ignore[attr-defined]
 
-    Under `strict`, an ignored limit such as `rate` raises `BadRequest` instead.
-    """
-    if ignored:
-        options = ", ".join(f"{it}=" for it in ignored)
-        kind = MAP_IGNORES_OPTIONS.never_refused if _IN_DOUBT.issuperset(ignored) else MAP_IGNORES_OPTIONS
-        warnings.warn_or_refuse(kind, f"task {name}", f"a map or executor ignores {options}")
+
+def queue_limits(task: Any) -> list[str]:
+    """Return the task's options that only its queue can enforce."""
+    return [option for option, field in _LIMITS.items() if getattr(task.limits, field)]
+
+
+def refuse_limits(name: str, options: Collection[str]) -> None:
+    """Raise `BadRequest` if a task has a limit among these options. A node of the last release lists other ones too."""
+    if limits := ", ".join(f"{it}=" for it in options if it in _LIMITS):
+        raise BadRequest(
+            f"task {name} has {limits}, which a map or an executor cannot enforce",
+            hint=f"store its calls as tasks, with node.submit_many({name!r}, ...)",
+        )
+
+
+async def with_task_retries(task: Any, attempt: Callable[[], Awaitable[Any]]) -> Any:
+    """Return the result of `attempt`, and repeat it after the errors that the task's options retry."""
+    for errors in itertools.count():
+        try:
+            return await attempt()
+        except Cancelled, WorkerDied:
+            raise
+        except Exception as error:
+            # A `RetryAfter` with new arguments needs a stored task. After a bad result, the function has succeeded.
+            is_final = getattr(error, "_arguments", b"") or getattr(error, "facts", {}).get("bad_result")
+            if is_final or not task.retry_rule(errors).should_retry(type(error)):
+                raise
+            pause_s = getattr(error, "pause_s", task.retry_backoff_s(errors))
+        await asyncio.sleep(pause_s)
+    raise AssertionError

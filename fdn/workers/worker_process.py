@@ -90,14 +90,14 @@ class WorkerProcess:
         ended: Resolves to the exit code when the process has ended.
         is_usable: False after the worker was stopped or killed, or has died.
         code: The version of the application's modules that the worker has, from `ForkServer.code`.
-        copied: The global variables that the worker has got with its function, while the pool watches them.
+        copied: The program's variables that the worker has got with its function.
         serial: The number of the pickle from which the worker has its function.
     """
 
     def __init__(self, name: str, proxied: ProxiedObjects, server: ForkServer) -> None:
         self._server = server
         self.code = server.code()
-        self.copied: CopiedGlobals | None = None
+        self.copied = CopiedGlobals()
         self.serial = 0
         # set by `stop`, so it also marks a graceful exit
         self._exit_timer: asyncio.TimerHandle | None = None

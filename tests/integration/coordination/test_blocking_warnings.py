@@ -1,16 +1,11 @@
-"""The warnings about streams, keys and joblib reach programs with threads."""
+"""The warnings about streams and keys reach programs with threads."""
 
-import joblib
 import pytest
 
 import fdn
 import fdn.sync
 
 app = fdn.App("warned")
-
-
-@app.task(rate="1/s")
-def limited() -> None: ...
 
 
 @pytest.fixture
@@ -29,10 +24,3 @@ def test_blocking_nodes_and_clients_are_warned(node, caplog):
             face.kv.put("k", "1", ttl="1h")
             face.kv.update("k", int, abs)
             assert caplog.text.count("update_drops_expiry") == number
-
-
-@pytest.mark.parametrize(("threads", "kind"), [(1, "map_ignores_options"), (2, "joblib_ignores_threads")])
-def test_joblib_users_are_warned(node, threads, kind):
-    config = joblib.parallel_config(node.joblib(local=True), inner_max_num_threads=threads)
-    with config, pytest.raises(fdn.BadRequest, match=kind):
-        joblib.Parallel()([joblib.delayed(limited)()])

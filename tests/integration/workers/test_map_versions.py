@@ -1,4 +1,4 @@
-"""`map` and executors prefer the nodes that have the caller's code."""
+"""`map` and executors use only the nodes that have the caller's code."""
 
 import asyncio
 import subprocess
@@ -31,19 +31,27 @@ def loaded(decorator, answer, host):
 
 @pytest.mark.parametrize("decorator", ["service('score')", "task(name='score', slots=2)"])
 @virtual
-async def test_only_the_nodes_with_the_callers_code_run_it_if_there_are_any(decorator):
+async def test_only_the_nodes_with_the_callers_code_run_it(decorator):
     async with Cluster(1) as cluster:
         for answer, host in ((1, "old"), (2, "a"), (2, "b")):
             await cluster.start("", loaded(decorator, answer, host)["app"])
         await asyncio.sleep(2)
         executor = cluster[0].executor()
-        for answer, hosts in ((1, {"old"}), (2, {"a", "b"}), (3, {"old", "a", "b"})):
+        for answer, hosts in ((1, {"old"}), (2, {"a", "b"})):
             score = loaded(decorator, answer, "caller")["score"]
             assert {host async for _, host in cluster[0].map(score, range(60))} == hosts
             assert (await asyncio.wrap_future(executor.submit(score, 0)))[1] in hosts
+        score = loaded(decorator, 3, "caller")["score"]
+        for refused in (anext(cluster[0].map(score, [0])), asyncio.wrap_future(executor.submit(score, 0))):
+            with pytest.raises(fdn.VersionMismatch, match="no node has the caller's version"):
+                await refused
+        assert {host async for _, host in cluster[0].map("score", range(60))} == {"old", "a", "b"}
+        await cluster.start("", loaded(decorator, 3, "new")["app"])
+        await cluster.settle()
+        assert (await asyncio.wrap_future(executor.submit(score, 0)))[1] == "new"
 
 
-def test_workers_with_an_outdated_copy_of_a_notebooks_variable_come_second():
+def test_workers_with_an_outdated_copy_of_a_modules_variable_come_second():
     module = loaded("service('score')", 1, "before")
     copied = digest_of(module["score"], has_variables=True)
     assert digest_of(module["score"], has_variables=True).distance(copied) == 0

@@ -1,9 +1,9 @@
-"""Workers, signatures and decoders follow what a notebook changes while its node runs."""
+"""Workers, signatures and decoders follow what a script or notebook changes while its node runs."""
 
 import asyncio
 import dataclasses
-import importlib.machinery
 import os
+import random
 import sys
 import types
 
@@ -12,6 +12,7 @@ import pytest
 import fdn
 from fdn.testing import Cluster, virtual
 from fdn.workers.copied_globals import CopiedGlobals
+from fdn.workers.pickling import dumps
 from tests.integration.workers.test_fresh import module  # noqa: F401
 
 
@@ -41,9 +42,10 @@ def scaled(x):
 
 
 @pytest.mark.parametrize("decorator", ["service('scaled', processes=1)", "task(name='scaled', processes=1)"])
+@pytest.mark.parametrize("names", [{}, {"__file__": "script.py"}])
 @virtual
-async def test_workers_follow_a_notebooks_variables(decorator, caplog):
-    cells = notebook(f"{SCALED.format(own_state='')}\nscaled = app.{decorator}(scaled)")
+async def test_workers_follow_the_programs_variables(decorator, names, caplog):
+    cells = notebook(f"{SCALED.format(own_state='')}\nscaled = app.{decorator}(scaled)", **names)
     async with Cluster(1, app=cells["app"]) as cluster:
         node, scaled, workers = cluster[0], cells["scaled"], set()
         for cell, expected, started in (
@@ -63,29 +65,65 @@ async def test_workers_follow_a_notebooks_variables(decorator, caplog):
     assert "fdn warning" not in caplog.text
 
 
-@pytest.mark.parametrize(
-    ("names", "own_state", "value"),
-    [
-        ({"__file__": "script.py"}, "runs += 1", "10"),
-        ({"__loader__": importlib.machinery.BuiltinImporter}, "", "10"),  # as under `python -c`
-        ({}, "", "(it for it in ())"),
-        ({}, "runs += 1", "10"),
-        ({}, "seen.append(x)", "10"),
-        ({}, "cache[x + 1] = x", "10"),
-    ],
-)
+@pytest.mark.parametrize("own_state", ["runs += 1", "seen.append(x)", "cache[x + 1] = x"])
 @virtual
-async def test_a_worker_that_must_keep_its_copy_causes_a_warning(names, own_state, value, caplog, monkeypatch):
-    monkeypatch.delattr(sys, "ps1", raising=False)
-    cells = notebook(f"{SCALED.format(own_state=own_state)}\napp.service('scaled', processes=1)(scaled)", **names)
+async def test_a_worker_with_state_refuses_a_changed_variable_and_keeps_its_state(own_state):
+    cells = notebook(
+        f"{SCALED.format(own_state=own_state)}\napp.service('scaled', processes=1)(scaled)", __file__="s.py"
+    )
     async with Cluster(1, app=cells["app"]) as cluster:
+        run(cells, "scale = 2")  # before its first call, a worker has no state to lose
         first = await cluster[0].call("scaled", 1)
         run(cells, "scaled(0); options['offset'] = 0")
+        assert (first[0], await cluster[0].call("scaled", 1)) == (2, first)
+        run(cells, "scale = 10")
+        for refused in (cluster[0].call("scaled", 1), mapped(cluster[0], cells["scaled"])):
+            with pytest.raises(fdn.ConfigError, match="pass scale as an argument"):
+                await refused
+        run(cells, "scale = 2")
         assert await cluster[0].call("scaled", 1) == first
-        assert "fdn warning" not in caplog.text
-        run(cells, f"scale = {value}")
-        assert await cluster[0].call("scaled", 1) == first
-    assert "the variable scale has changed" in caplog.text
+
+
+@virtual
+async def test_a_new_value_that_cannot_be_sent_is_refused():
+    cells = notebook(f"{SCALED.format(own_state='')}\napp.service('scaled', processes=1)(scaled)")
+    async with Cluster(1, app=cells["app"]) as cluster:
+        run(cells, "scale = (it for it in ())")
+        with pytest.raises(fdn.ConfigError, match="cannot be sent"):
+            await cluster[0].call("scaled", 1)
+        run(cells, "scale = 3")
+        assert (await cluster[0].call("scaled", 1))[0] == 3
+
+
+@pytest.mark.parametrize(
+    ("made", "read", "change"),
+    [
+        ("data = numpy.ones(100)", "data", "data -= 1"),
+        ("data = {'weights': [numpy.ones(3)]}", "data", "data['weights'][0][1] = 2"),
+        ("data = collections.Counter(a=1)", "data", "data['a'] += 1"),
+        ("data = argparse.Namespace(rate=1)", "data", "data.rate = 2"),
+        ("class Slotted: __slots__ = ('rate',)\ndata = Slotted()", "data", "data.rate = 2"),
+        ("class Options: rate = 1", "Options", "Options.rate = 2"),
+        ("def make(rate): return lambda: rate\ninner = make(1)", "inner", "inner.__closure__[0].cell_contents = 2"),
+        ("data = []; data.append(data)", "data", "data.append(1)"),
+    ],
+)
+def test_a_change_in_place_counts(made, read, change):
+    cells = notebook(f"import argparse, collections, numpy\n{made}\ndef read(): return {read}")
+    dumps(cells["read"], on_globals=(copied := CopiedGlobals()).record)
+    assert copied.changed() == ""
+    run(cells, change)
+    assert copied.changed()
+
+
+def test_a_filled_cache_is_no_change():
+    cell = (
+        "import functools\nclass A:\n @functools.cached_property\n def b(self): return 1\na = A()\ndef read(): return a"
+    )
+    cells = notebook(cell)
+    dumps(cells["read"], on_globals=(copied := CopiedGlobals()).record)
+    run(cells, "a.b; A.__annotations__")
+    assert copied.changed() == ""
 
 
 def test_a_new_object_in_a_variable_that_the_function_changes_in_place_counts_as_a_change():
@@ -101,28 +139,55 @@ def test_a_new_object_in_a_variable_that_the_function_changes_in_place_counts_as
 def test_the_check_before_each_call_does_not_read_a_large_variable(value):
     cells, copied = notebook(f"data = {value}\ndef size(): return len(data)"), CopiedGlobals()
     copied.record(cells["size"], cells)
-    assert len(copied._variables["data"].content) < 10_000
+    assert sum(len(items) for _, items in copied._variables["data"].contents) <= 1024
 
 
-@pytest.mark.parametrize(
-    ("made", "drawing", "warns"),
-    [
-        ("numpy.random.default_rng()", "rng", True),
-        ("numpy.random.default_rng(2**127)", "rng", True),
-        ("numpy.random.Generator(numpy.random.PCG64(42).jumped())", "rng", True),
-        ("numpy.random.RandomState(42)", "rng", True),
-        ("random.Random()", "rng", True),
-        ("numpy.random.default_rng(2**127)", "numpy.random.Generator(rng.bit_generator.jumped(1))", False),
-    ],
-)
+GENERATORS = {
+    "rng = numpy.random.default_rng(1)": "rng.random()",
+    "rng = numpy.random.Generator(numpy.random.Philox(1))": "rng.spawn(1)[0].random()",
+    "rng = numpy.random.RandomState(1)": "rng.random()",
+    "rng = random.Random(1)": "rng.random()",
+    "class Own(random.Random): ...\nrng = Own(1)": "rng.random()",
+    "class Model: rngs = [random.Random(1)]": "Model.rngs[0].random()",
+    "uniform = random.Random(1).random": "uniform()",
+}
+
+
 @virtual
-async def test_copies_of_a_random_generator_are_equal_and_cause_a_warning(made, drawing, warns, caplog):
-    cells = notebook(f"import numpy, random\nrng = {made}\ndef draw(): return {drawing}.random()")
+async def test_each_call_of_a_local_executor_has_a_repeatable_stream_of_its_own():
     async with Cluster(1) as cluster:
-        executor = cluster[0].executor(local=True, processes=1)
-        drawn = [await asyncio.wrap_future(executor.submit(cells["draw"])) for _ in range(4)]
-    assert drawn == [cells["draw"]()] * 4
-    assert ("generator_copied" in caplog.text) == warns
+        executor = cluster[0].executor(local=True, processes=2)
+
+        async def drawn(cell):
+            draw = notebook(f"import numpy, random\n{cell}")["draw"]
+            return await asyncio.gather(*(asyncio.wrap_future(executor.submit(draw)) for _ in range(4)))
+
+        for made, drawing in GENERATORS.items():
+            numbers = await drawn(cell := f"{made}\ndef draw(): return {drawing}")
+            assert (len({*numbers}), await drawn(cell)) == (4, numbers), made
+        argument = random.Random(1)
+        assert await asyncio.wrap_future(executor.submit(lambda it: it.random(), argument)) == argument.random()
+
+
+DRAWING = """
+import fdn, numpy, random
+app = fdn.App("drawing")
+rngs = random.Random(1), numpy.random.default_rng(1)
+@app.service("draw", processes=1, recycle_after=1)
+def draw(): return [it.random() for it in rngs]
+"""
+
+
+@pytest.mark.parametrize("is_script", [True, False])
+@virtual
+async def test_each_worker_has_a_repeatable_stream_of_its_own(is_script, module):  # noqa: F811
+    names = notebook(DRAWING) if is_script else vars(module("drawing", DRAWING))
+    runs = []
+    for _ in range(2):
+        async with Cluster(1, app=names["app"]) as cluster:
+            runs.append([it for _ in range(3) for it in await cluster[0].call("draw")])
+    assert (len({*runs[0]}), runs[1]) == (6, runs[0])
+    assert names["rngs"][0].random() == random.Random(1).random()  # the start of a worker draws nothing
 
 
 @virtual
@@ -162,7 +227,7 @@ async def simulate(x):
 
 @pytest.mark.parametrize("container", ["list", "numpy.array"])
 @virtual
-async def test_a_map_uses_the_nodes_with_the_notebooks_values_or_warns(container, caplog):
+async def test_a_map_uses_the_nodes_with_the_notebooks_values_or_refuses(container):
     first, second, third = (notebook(f"import numpy\nscale = {container}([{it}])\n{SIMULATION}") for it in (1, 2, 3))
     async with Cluster(1) as cluster:
         for cells in (first, second):
@@ -170,9 +235,8 @@ async def test_a_map_uses_the_nodes_with_the_notebooks_values_or_warns(container
         await asyncio.sleep(2)
         assert {*await mapped(cluster[0], second["simulate"], 20)} == {2}
         assert {*await mapped(cluster[0], "simulate", 20)} == {1, 2}
-        assert "map_runs_other_code" not in caplog.text
-        await mapped(cluster[0], third["simulate"])
-        assert "map_runs_other_code" in caplog.text
+        with pytest.raises(fdn.VersionMismatch, match="by the name 'simulate'"):
+            await mapped(cluster[0], third["simulate"])
 
 
 class Shell:
