@@ -2,18 +2,18 @@
 
 A minute of heartbeats takes milliseconds, and gives the same result in every run. Only threads take real time, and the
 clock stops while the loop waits for one. fdn's own disk jobs run one after another. While the loop waits for an
-external server or a library's thread, the clock runs at real speed.
+application's slow thread, an external server or a library's thread, the clock runs at real speed.
 """
 
 import asyncio
 import concurrent.futures
 import contextlib
 import contextvars
+import dataclasses
 import functools
 import heapq
 import inspect
 import itertools
-import math
 import random
 import selectors
 import sys
@@ -26,8 +26,7 @@ from fdn.scopes.context import clock_var, seed_ids
 from fdn.testing.disk import disk_of
 from fdn.testing.external_sockets import ExternalSockets
 from fdn.testing.external_threads import CREATOR_NAMES, ExternalThreads
-from fdn.testing.machine import NumberedFuture, OwnedCallback, OwnedTask, OwnedTimer, SimulatedMachine
-from fdn.testing.slow_threads import ThreadWait
+from fdn.testing.machine import ORIGIN, NumberedFuture, OwnedCallback, OwnedTask, OwnedTimer, SimulatedMachine
 from fdn.transports.offload import EXECUTOR, DiskExecutor
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.entropy import use_sources
@@ -38,19 +37,26 @@ __all__ = ("STARTS_AT", "VirtualLoop", "until", "virtual")
 # time, which depends on the machine's other load.
 _BUSY_S_MAX: Final = 20.0
 _THREAD_S_MAX: Final = 120.0  # the longest real wait for a thread
+_SLOW_S: Final = 0.25  # a shorter run of an application's thread takes no virtual time, and so stays deterministic
 _JOB_S_MAX: Final = 1.0  # the longest time that the loop blocks on one of fdn's own disk jobs
 _RESOLUTION_S: Final = 1e-9  # the machine's own resolution would change the order of close timers
 _THREAD_POLL_S: Final = 0.01  # a library's thread may become idle without waking the loop
 # Under `poll_rarely`, a busy loop polls its sockets in one of this many iterations.
 _TURNS_PER_POLL: Final = 16
-# `simulate` takes this many samples, each of at most `_SAMPLE_S` virtual seconds.
-_SAMPLES: Final = 3
-_SAMPLE_S: Final = 60.0
 # The first reading of the virtual clock.
 STARTS_AT: Final = 1000.0
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 _Ts = TypeVarTuple("_Ts")
+
+
+@dataclasses.dataclass(slots=True, eq=False)
+class _ThreadWait:
+    """The loop's wait for an application's function on a thread."""
+
+    machine: SimulatedMachine | None
+    waited_s: float = 0.0  # real time
+    passed_s: float = 0.0  # virtual time, which follows the real time once the thread counts as slow
 
 
 class _VirtualTimeSelector(selectors.DefaultSelector):
@@ -63,6 +69,7 @@ class _VirtualTimeSelector(selectors.DefaultSelector):
         self.pending_threads = 0  # the number of executor calls whose results the loop still awaits
         # For each block of `hold_clock`: its machine, and whether the clock runs at real speed.
         self.holds: list[tuple[SimulatedMachine | None, bool]] = []
+        self.thread_waits: list[_ThreadWait] = []  # each also counts among `pending_threads` or `holds`
         self.polls_rarely = False  # whether a busy loop skips most of its `select` system calls
         self.external_sockets = ExternalSockets()
         self.external_threads = ExternalThreads()
@@ -88,6 +95,21 @@ class _VirtualTimeSelector(selectors.DefaultSelector):
         began = time.monotonic()
         ready = super().select(timeout)
         self.now += min(timeout, time.monotonic() - began) if ready else timeout
+        return ready
+
+    def _wait_beside_threads(self, waits: list[_ThreadWait], timeout: float) -> list[tuple[selectors.SelectorKey, int]]:
+        """Stop the clock until each thread has run for `_SLOW_S`. Then let it catch up, and run at real speed."""
+        began = time.monotonic()
+        wait_s = max(max(_SLOW_S, it.passed_s + timeout) - it.waited_s for it in waits)
+        ready = super().select(min(wait_s, _THREAD_S_MAX))
+        took_s = time.monotonic() - began
+        for it in waits:
+            it.waited_s += took_s
+        if ready or wait_s > _THREAD_S_MAX:
+            timeout = min(timeout, *(max(it.waited_s - it.passed_s, 0) if it.waited_s > _SLOW_S else 0 for it in waits))
+        for it in waits:
+            it.passed_s += timeout
+        self.now += timeout
         return ready
 
     def _wait_or_jump(self, timeout: float | None) -> list[tuple[selectors.SelectorKey, int]]:
@@ -117,8 +139,15 @@ class _VirtualTimeSelector(selectors.DefaultSelector):
         if self.pending_threads or speeds:
             if timeout is not None and (any(speeds) or any(needs() for needs in self.needs_real_time)):
                 return self._wait_at_real_speed(timeout)
-            ready = super().select(_THREAD_S_MAX)
-            if not ready:
+            waits = [it for it in self.thread_waits if it.machine is None or not it.machine.is_paused]
+            # Any other wait, such as that for a disk job or a starting worker, stops the clock.
+            if timeout is not None and len(waits) == self.pending_threads + len(speeds):
+                ready = self._wait_beside_threads(waits, timeout)
+                is_stuck = min(it.waited_s for it in waits) > _THREAD_S_MAX
+            else:
+                ready = super().select(_THREAD_S_MAX)
+                is_stuck = not ready
+            if is_stuck:
                 raise RuntimeError(
                     f"a thread that the loop waits for did not end within {_THREAD_S_MAX:g} real seconds"
                 )
@@ -193,6 +222,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             handle = OwnedCallback(callback, args, self, context)
             handle.machine = machine
         self._ready.append(handle)  # type: ignore[attr-defined]
+        if type(task) is OwnedTask and task.after_step is not None:
+            self._ready.append(asyncio.Handle(task.after_step, (task,), self))  # type: ignore[attr-defined]
         return handle
 
     def _write_to_self(self) -> None:
@@ -245,30 +276,6 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         """Advance the clock without running anything, as if the process had been stopped or not scheduled."""
         self._virtual_selector.now += seconds
 
-    async def simulate(self, seconds: float) -> float:
-        """Sleep for `seconds`, unless simulating that span would exceed the budget `busy_s_max`.
-
-        The cheapest of a few samples predicts the processor time. After the samples, the sleep is not charged to the
-        budget.
-
-        Returns:
-            The seconds that were not simulated.
-        """
-        clock, rate = self._virtual_selector, math.inf
-        for _ in range(_SAMPLES):
-            began, sample_s = time.thread_time(), min(_SAMPLE_S, seconds / (_SAMPLES + 1))
-            await asyncio.sleep(sample_s)
-            seconds -= sample_s
-            # Seconds of processor time for each virtual second.
-            rate = min(rate, (time.thread_time() - began) / sample_s)
-        left_s = clock.cpu_deadline - time.thread_time()
-        if rate * seconds > left_s:
-            return seconds
-        clock.cpu_deadline += left_s  # a margin for the prediction
-        await asyncio.sleep(seconds)
-        clock.cpu_deadline = time.thread_time() + left_s
-        return 0.0
-
     async def sleep_uncharged(self, seconds: float) -> None:
         """Sleep, and then add the sleep's processor time to the budget `busy_s_max`."""
         began = time.thread_time()
@@ -284,25 +291,28 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         """While the block waits for another process, stop the clock, or run it at real speed.
 
         Args:
-            function: The name of the application's function that runs on a thread meanwhile.
+            function: The name of the application's function that runs on a thread meanwhile. The clock stops only
+                until that thread counts as slow.
         """
-        wait = ThreadWait(self, function) if function and not real_speed else None
         hold = self.machine, real_speed
+        waits = [_ThreadWait(self.machine)] if function else []
         self._virtual_selector.holds.append(hold)
+        self._virtual_selector.thread_waits += waits
         try:
             yield
         finally:
             self._virtual_selector.holds.remove(hold)
-        if wait is not None:
-            wait.end()
+            for wait in waits:
+                self._virtual_selector.thread_waits.remove(wait)
 
     def run_in_executor(
         self, executor: concurrent.futures.Executor | None, func: Callable[[*_Ts], _T], *args: *_Ts
     ) -> "asyncio.Future[_T]":
-        """Run a job on a thread. Virtual time does not pass until its result has arrived.
+        """Run a job on a thread. Virtual time does not pass until its result has arrived, unless a node's job is slow.
 
         The loop blocks on fdn's own jobs, so that the speed of a thread cannot change the order of events.
         """
+        wait = None
         if executor is not None and (executor is EXECUTOR or isinstance(executor, DiskExecutor)):
             self._check_closed()  # type: ignore[attr-defined]
             # A simulated disk runs the job itself.
@@ -315,11 +325,11 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             future = asyncio.wrap_future(job, loop=self)
         else:
             future = super().run_in_executor(executor, func, *args)
-            if executor is None:
-                future.add_done_callback(ThreadWait(self, "asyncio.to_thread").end, context=contextvars.Context())
+            if self.machine or ORIGIN.get():
+                self._virtual_selector.thread_waits.append(wait := _ThreadWait(None))
         self._virtual_selector.pending_threads += 1
         # An empty context: the callback must not keep the caller's context alive.
-        future.add_done_callback(self._on_thread_done, context=contextvars.Context())
+        future.add_done_callback(functools.partial(self._on_thread_done, wait), context=contextvars.Context())
         return future
 
     async def shutdown_default_executor(self, *arguments: Any) -> None:
@@ -330,7 +340,9 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         finally:
             self._virtual_selector.pending_threads -= 1
 
-    def _on_thread_done(self, future: "asyncio.Future[Any]") -> None:
+    def _on_thread_done(self, wait: _ThreadWait | None, future: "asyncio.Future[Any]") -> None:
+        if wait is not None:
+            self._virtual_selector.thread_waits.remove(wait)
         self._virtual_selector.pending_threads -= 1
 
 

@@ -17,14 +17,13 @@ import json
 import logging
 import random
 import tempfile
-import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, Self
 
 from fdn.app import App
 from fdn.client.client import Client
-from fdn.errors import BadRequest, Error
+from fdn.errors import BadRequest
 from fdn.messages.interceptors import Interceptor
 from fdn.node import Node
 from fdn.parts import resolve
@@ -37,23 +36,19 @@ from fdn.testing.machine import ORIGIN, SimulatedMachine
 from fdn.testing.nemesis import TRIAL, Nemesis
 from fdn.testing.process_end import ProcessEnd
 from fdn.testing.project import strictness
-from fdn.testing.slow_threads import warn_of_missed_fault
 from fdn.transports.keys import Keys
 from fdn.transports.limits import Limits
 from fdn.transports.memory import MemoryTransport
 from fdn.values.durations import Duration, to_seconds
-from fdn.warnings.kinds import WarningKind
 from fdn.warnings.log import WarningLog
-from fdn.warnings.testing import REAL_DATE_IN_TEST, REAL_TIME_IN_TEST
+from fdn.warnings.testing import REAL_TIME_IN_TEST
 
 __all__ = ("Cluster", "Which")
 
-_log = logging.getLogger(__name__)
 _SEED_STRIDE: Final = 1_000_003  # large, so that neighbouring seeds share no node's random sequence
 _SETTLE_S: Final = 60.0
 _MIDNIGHT: Final = 1_767_225_600.0  # 1 January 2026, 00:00 UTC: the wall clock at the start of virtual time
-# `advance` never skips a span of up to this length.
-_ALWAYS_SIMULATED_S: Final = 2 * 3600.0
+_ADVANCE_S_MAX: Final = 2 * 3600.0  # a longer span could exceed a test's processor time
 _BEFORE_JUMP_S: Final = 30.0  # simulated in full, so that elections and failovers in progress can finish
 # `use_latencies` picks one value for all links, and below one for the syncs of all disks.
 _BASE_DELAYS_S: Final = (0.0001, 0.0005, 0.002, 0.01)
@@ -64,7 +59,6 @@ _TRUE_CLOCK: Final = SimulatedMachine("")
 _STEP_S: Final = 0.01  # simulated between two jumps, so that the messages of a timer arrive
 _CRASHES_MAX: Final = 1000  # the largest value of `tasks.crashes_max`
 _REAL_WAIT_S_MAX: Final = 60.0  # a longer `advance` or `skip` in real time gets a warning
-_SCHEDULED_MAX: Final = 100  # the number of each task's scheduled runs that `close` examines
 _UNCHARGED_S_MAX: Final = 6 * 3600.0  # `skip` simulates running work for this long outside the test's processor time
 # The beginnings of the warnings about a lost majority, by logger.
 _MAJORITY_WARNINGS: Final = {
@@ -138,8 +132,6 @@ class Cluster(Hardware):
         self._identities: tempfile.TemporaryDirectory[str] | None = None
         # Apart from the nodes' logs, so that a test finds no notice among their problems.
         self._warnings = WarningLog()
-        self._really_began_at = time.time()
-        self._began_at = 0.0  # the nodes' wall clock at the first start
         # Without a machine, a client's work would belong to the node whose message has caused it.
         self.network.other_clients = SimulatedMachine("")
         if self._trial is not None:
@@ -171,7 +163,6 @@ class Cluster(Hardware):
                 await self._nemesis.end()
             for node in self.nodes:
                 self.resume(node)
-            self._warn_of_real_dates()
             while self._clients:
                 await self._clients.pop().close()
             with _without_majority_warnings():
@@ -296,20 +287,18 @@ class Cluster(Hardware):
         """Emulate SIGKILL: remove the node from the network without notice.
 
         Unlike under a real SIGKILL, the node's handlers receive `CancelledError`. In virtual time, so do the asyncio
-        tasks that they have left behind.
+        tasks that they have left behind, and their clean-up ends at its first `await`, unless that closes something.
         """
         node = self._find(which)
         assert node not in self._killed, f"{node.name} was killed before"
+        machine = self._machine(node)
+        end = ProcessEnd(machine)
+        end.forbid_cleanup()
         for transport in self._transports[node]:
             transport.sever()
         if node._identity is not None:
             node._identity.release()  # a real process's exit also unlocks its data directory at once
         self.resume(node)
-        machine = self._machine(node)
-        if self._nemesis is None:
-            warn_of_missed_fault(machine)
-        end = ProcessEnd(machine)
-        end.watch_cleanup(self._warn)
         self._killed[node] = machine.call(_tear_down, node, end)
 
     def crash(self, which: Which) -> None:
@@ -388,16 +377,17 @@ class Cluster(Hardware):
     async def advance(self, seconds: Duration) -> None:
         """Run the cluster for `seconds`, with every heartbeat.
 
-        If a span above 2 hours would exceed the test's processor time, `advance` logs a warning and calls `skip`.
+        Raises:
+            BadRequest: The span exceeds 2 hours while a node runs. Call `skip`.
         """
         seconds = to_seconds("seconds", seconds, required=True)
-        loop = asyncio.get_running_loop()
+        if seconds > _ADVANCE_S_MAX and self._running():
+            raise BadRequest(
+                f"advance({seconds:g}) would simulate each heartbeat of more than 2 hours",
+                hint=f"call skip({seconds:g}), or asyncio.sleep({seconds:g}) if leases and sleeps must see the span",
+            )
         self._warn_of_real_time("advance", seconds)
-        if seconds <= _ALWAYS_SIMULATED_S or not self._running() or not isinstance(loop, VirtualLoop):
-            await asyncio.sleep(seconds)
-        elif left_s := await loop.simulate(seconds):
-            _log.warning("advance(%g) is too long to simulate; it skips, which leases and sleeps do not see", seconds)
-            await self.skip(left_s)
+        await asyncio.sleep(seconds)
 
     async def skip(self, seconds: Duration | None = None, *, to: str | datetime.datetime | None = None) -> None:
         """Jump over idle time: `skip("7d")` or `skip(to="04:30")`.
@@ -437,28 +427,10 @@ class Cluster(Hardware):
 
     # -- internals
 
-    def _warn(self, kind: WarningKind, place: str, detail: str) -> None:
-        if not any(kind.id in node.settings.warnings_off for node in self.nodes):
-            self._warnings.warn(kind, place, detail)
-
     def _warn_of_real_time(self, method: str, seconds: float) -> None:
-        if seconds > _REAL_WAIT_S_MAX and not isinstance(asyncio.get_running_loop(), VirtualLoop):
-            self._warn(REAL_TIME_IN_TEST, f"{method}({seconds:.0f})", "this event loop waits in real time")
-
-    def _warn_of_real_dates(self) -> None:
-        """Warn of each task that waits for a time which real nodes would have reached during this test."""
-        parts: list[Any] = [part for node in self._running() if (part := node._parts.get("tasks"))]
-        for store in [queue.store for part in parts for leader in part._leaders() for queue in leader.queues.values()]:
-            now = self.now.timestamp()
-            reached_at = time.time() + now - self._began_at
-            with contextlib.suppress(Error):  # the test may have damaged the store
-                for record in store.oldest("scheduled", _SCHEDULED_MAX) if store.count("scheduled") else ():
-                    due_at = record.stamp / 1e6
-                    # A whole minute is a date that the test has spelled out.
-                    if max(now + 3600, self._really_began_at - 60) < due_at <= reached_at and due_at % 60:
-                        due = datetime.datetime.fromtimestamp(due_at, datetime.UTC)
-                        detail = f"it waits until {due:%F %T}, but the nodes' clock shows {self.now:%F %T}"
-                        self._warn(REAL_DATE_IN_TEST, f"task {store.name}", detail)
+        is_long = seconds > _REAL_WAIT_S_MAX and not isinstance(asyncio.get_running_loop(), VirtualLoop)
+        if is_long and not any(REAL_TIME_IN_TEST.id in node.settings.warnings_off for node in self.nodes):
+            self._warnings.warn(REAL_TIME_IN_TEST, f"{method}({seconds:.0f})", "this event loop waits in real time")
 
     def _wall(self, loop: asyncio.AbstractEventLoop) -> float:
         return _MIDNIGHT + loop.time() - STARTS_AT + self._skipped_s
@@ -493,8 +465,6 @@ class Cluster(Hardware):
 
         loop = self._loop = asyncio.get_running_loop()
         self.network.wall = lambda: self._wall(loop)
-        self._began_at = self._began_at or self._wall(loop)
-        machine.warn = self._warn
         if isinstance(loop, VirtualLoop):
             if not self._starts:
                 # While a blocking client is connected, the clock runs at real speed during waits for threads.

@@ -10,15 +10,14 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from fdn.transports.simulated_connections import NetworkHost
-from fdn.warnings.kinds import Warn
 
 if TYPE_CHECKING:
     from fdn.testing.disk import SimulatedDisk
 
-__all__ = ("END_OF_SLEEP", "ORIGIN", "NumberedFuture", "OwnedCallback", "OwnedTask", "OwnedTimer", "SimulatedMachine")
+__all__ = ("ORIGIN", "NumberedFuture", "OwnedCallback", "OwnedTask", "OwnedTimer", "SimulatedMachine")
 
 _T = TypeVar("_T")
-END_OF_SLEEP: Final = asyncio.futures._set_result_unless_cancelled  # type: ignore[attr-defined]
+_END_OF_SLEEP: Final = asyncio.futures._set_result_unless_cancelled  # type: ignore[attr-defined]
 # The machine of a node's handlers. It counts where the loop knows no machine, as after the test's own call on a node.
 ORIGIN: Final["contextvars.ContextVar[SimulatedMachine | None]"] = contextvars.ContextVar("fdn_origin", default=None)
 
@@ -30,9 +29,7 @@ class SimulatedMachine(NetworkHost):
         disk: The disk with the node's `data_dir`.
         crashes: The number of its crashes. A sleep from before a crash never ends.
         is_down: Whether its process has crashed, and no new one has started.
-        warn: Reports a difference from a real machine.
-        after_step: Called after each step of a task of this machine.
-        slow_thread: The name, the virtual start and the real seconds of the latest slow thread that a test slept over.
+        after_step: While its killed process is torn down, the `OwnedTask.after_step` of each task that it cancels.
     """
 
     def __init__(self, name: str) -> None:
@@ -40,9 +37,7 @@ class SimulatedMachine(NetworkHost):
         self.disk: SimulatedDisk | None = None
         self.crashes = 0
         self.is_down = False
-        self.warn: Warn = lambda kind, place, detail: None
         self.after_step: Callable[[OwnedTask], None] | None = None
-        self.slow_thread: tuple[str, float, float] | None = None
         self._deferred: list[asyncio.Handle] = []
 
     def __repr__(self) -> str:
@@ -84,11 +79,8 @@ class SimulatedMachine(NetworkHost):
             return
         loop = handle._loop  # type: ignore[attr-defined]
         loop.machine = self
-        task = self.after_step and getattr(handle._callback, "__self__", None)  # type: ignore[attr-defined]
         try:
             asyncio.Handle._run(handle)
-            if self.after_step is not None and type(task) is OwnedTask:
-                self.after_step(task)
         finally:
             loop.machine = None
 
@@ -119,7 +111,7 @@ class OwnedTimer(asyncio.TimerHandle):
         self._scheduled = True
 
     def _run(self) -> None:
-        if self._crashes == self._machine.crashes or self._callback is not END_OF_SLEEP:  # type: ignore[attr-defined]
+        if self._crashes == self._machine.crashes or self._callback is not _END_OF_SLEEP:  # type: ignore[attr-defined]
             self._machine.run(self)
 
 
@@ -129,15 +121,30 @@ class OwnedTask(asyncio.Task[Any]):
     Attributes:
         machine: The machine whose pauses delay the task.
         origin: The machine whose code has started the task.
+        after_step: Called after each step of the task.
+        children: The tasks that its last step has started, if it has an `after_step`.
     """
 
-    __slots__ = ("_number", "machine", "origin")
+    __slots__ = ("_number", "after_step", "children", "machine", "origin")
 
     def __init__(self, work: Any, number: int, machine: SimulatedMachine | None, **options: Any) -> None:
         self._number = number
+        self.after_step: Callable[[OwnedTask], None] | None = None
+        self.children: tuple[OwnedTask, ...] = ()
         self.machine = machine
         self.origin = machine or ORIGIN.get()
         super().__init__(work, **options)
+        if type(parent := asyncio.current_task(self.get_loop())) is OwnedTask and parent.after_step is not None:
+            parent.children += (self,)
+
+    def cancel(self, msg: Any = None) -> bool:
+        loop = self.get_loop()
+        # A task that the test's own call on a node has started has no origin.
+        machine = self.origin or getattr(loop, "machine", None)
+        if machine is not None and machine.after_step is not None and self.after_step is None:
+            self.after_step = machine.after_step
+            loop.call_soon(self.after_step, self)  # its next step may be queued already
+        return super().cancel(msg)
 
     def __hash__(self) -> int:
         return self._number

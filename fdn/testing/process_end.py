@@ -1,9 +1,13 @@
 """The end of a simulated process, for the asyncio tasks that the application has started in it.
 
 A node ends only its own tasks. In a real process the other tasks end with the interpreter, but a test's loop runs on.
+
+The tasks of a killed node are cancelled rather than frozen: they must release what a real death releases, such as a
+transaction, a port or a lock that the nodes share. Any other clean-up ends at its first `await`.
 """
 
 import asyncio
+import collections
 import sys
 from collections.abc import Collection
 from types import FrameType
@@ -12,13 +16,12 @@ from typing import Any, Final
 from fdn.runtime.diagnostics.inspection import await_chain
 from fdn.testing.machine import OwnedTask, SimulatedMachine
 from fdn.transports.task_start import is_guarded
-from fdn.warnings.kinds import Warn
-from fdn.warnings.testing import CLEANUP_AFTER_KILL
 
 __all__ = ("ProcessEnd",)
 
 # These release what the death of a real process releases too, such as a connection.
 _RELEASES: Final = frozenset({"__aexit__", "aclose", "close"})
+_CANCELLATIONS_MAX: Final = 100  # a task may ignore each one
 
 
 class ProcessEnd:
@@ -28,18 +31,22 @@ class ProcessEnd:
         self._machine = machine
         self._cause = asyncio.current_task()
         self._crashes = machine.crashes
+        self._cancellations: collections.Counter[int] = collections.Counter()  # by the task's hash
         self._sleepers = {it for it in self._leftovers() if it.machine is machine and _waits_in(it, asyncio.sleep)}
 
-    def watch_cleanup(self, warn: Warn) -> None:
-        """Until `cancel_leftovers` has ended, warn of application code that awaits after its cancellation."""
+    def forbid_cleanup(self) -> None:
+        """Interrupt the clean-up of each task that the machine cancels, until `cancel_leftovers` has ended."""
+        self._machine.after_step = self._interrupt_cleanup
 
-        def after_step(task: OwnedTask) -> None:
-            is_cancelled = task.cancelling() and not task._must_cancel  # type: ignore[attr-defined]
-            if is_cancelled and (frame := _cleaning_frame(task)) is not None:
-                place = f"{frame.f_code.co_qualname} ({frame.f_code.co_filename}:{frame.f_lineno})"
-                warn(CLEANUP_AFTER_KILL, place, "this cleanup runs after its node's death, but not in a real process")
-
-        self._machine.after_step = after_step
+    def _interrupt_cleanup(self, task: OwnedTask) -> None:
+        children, task.children = task.children, ()
+        if not task.cancelling() or task._must_cancel or _is_releasing(task):  # type: ignore[attr-defined]
+            return
+        self._cancellations[hash(task)] += 1
+        for each in (*children, task) if self._cancellations[hash(task)] <= _CANCELLATIONS_MAX else ():
+            if _waits_in_application(each):
+                each.after_step = self._interrupt_cleanup
+                each.cancel()
 
     async def cancel_leftovers(self) -> None:
         """Cancel the application's tasks that have outlived the node."""
@@ -48,7 +55,8 @@ class ProcessEnd:
         # The nodes may share a queue in a module variable, and with it one reader. An unshared queue stays empty.
         if tasks := [it for it in self._leftovers() if it not in frozen and not _waits_in(it, asyncio.Queue.get)]:
             for task in tasks:
-                task.cancel()
+                if not (task.cancelling() and _is_releasing(task)):
+                    task.cancel()
             await asyncio.sleep(0)
         self._machine.after_step = None
 
@@ -83,17 +91,15 @@ def _waits_in(task: "asyncio.Task[Any]", function: Any) -> bool:
     return any(it.f_code is function.__code__ for it in _frames(task))
 
 
-def _cleaning_frame(task: "asyncio.Task[Any]") -> FrameType | None:
-    """Return the application's frame in which a cancelled task waits, unless the wait cannot change a test's result."""
+def _is_releasing(task: "asyncio.Task[Any]") -> bool:
+    return any(it.f_code.co_name in _RELEASES for it in _frames(task))
+
+
+def _waits_in_application(task: "asyncio.Task[Any]") -> bool:
+    """Return whether a task waits in the application's code, other than to release something."""
     frames = _frames(task)
     first = next(filter(_is_application_frame, frames), None)
-    if first is None or any(it.f_code.co_name in _RELEASES for it in frames):
-        return None
-    # A dead node carries no request out.
-    if any(_package(it) == "fdn" for it in frames[frames.index(first) :]):
-        return None
-    # A child task is judged by itself.
-    waiter = task._fut_waiter  # type: ignore[attr-defined]
-    if isinstance(waiter, asyncio.Task) or hasattr(waiter, "_children") or _waits_in(task, asyncio.wait):
-        return None
-    return first
+    if first is None or _is_releasing(task):
+        return False
+    # A dead node carries no request out, and fdn must finish its own clean-up.
+    return not any(_package(it) == "fdn" for it in frames[frames.index(first) :])

@@ -1,6 +1,5 @@
 """For each warning that `strict` refuses, the nearest correct program gets neither a refusal nor a warning."""
 
-import asyncio
 import math
 
 import pytest
@@ -61,16 +60,6 @@ async def event_id_reused(face, cluster):
     await face.publish("orders.sent", 1, id="sent-7")
 
 
-async def joblib_ignores_threads(face, cluster):
-    joblib = pytest.importorskip("joblib")
-    with joblib.parallel_config(backend := cluster[0].joblib(local=True), inner_max_num_threads=1):
-        await asyncio.to_thread(backend.start_call)
-
-
-async def map_ignores_options(face, cluster):
-    assert [it async for it in cluster[0].map("take", [None])] == [None]
-
-
 async def merge_ignores_option(face, cluster):
     for after, priority in (("1h", 2), ("1d", 1)):
         await face.submit(refresh, 1, after=after, priority=priority)
@@ -117,13 +106,6 @@ async def test_the_nearest_correct_program_is_left_alone(kind, is_client, caplog
         await cluster.advance(1)
     assert "fdn warning" not in caplog.text
     assert "strict refuses" not in caplog.text
-
-
-@virtual
-async def test_strict_only_warns_of_a_use_that_may_be_harmless(caplog):
-    async with Cluster(1, app=app, strict=True) as cluster:
-        assert [it async for it in cluster[0].map("refresh", [1])] == [1]
-    assert "[fdn warning map_ignores_options]" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -85,30 +85,6 @@ async def test_an_addition_warns_that_it_ends_an_expiry(is_client, index, caplog
             await kv.txn(then=[fdn.Add("k")])
 
 
-@modes
-@pytest.mark.parametrize("option", [{"rate": "1/s"}, {"concurrency": 1}, {"retries": 2}, {"slots": 1}])
-@virtual
-async def test_a_map_warns_of_the_options_that_it_ignores(option, strict, caplog):
-    app, runs, refuses = fdn.App(), [], strict and "retries" not in option
-
-    @app.task(timeout=5)
-    async def free(number: int) -> int:
-        return number
-
-    @app.task(**option)
-    async def limited(number: int) -> None:
-        runs.append(number)
-
-    async with Cluster(1, app=app, strict=strict) as cluster:
-        assert [it async for it in cluster[0].map("free", [1])] == [1]
-        with warns(caplog, "map_ignores_options", refuses):
-            assert [it async for it in cluster[0].map("limited", [1])] == [None]
-        for local in (False, True) if refuses else ():
-            with warns(caplog, "map_ignores_options", strict):
-                await asyncio.wrap_future(cluster[0].executor(local=local).submit(limited, 1))
-        assert runs == ([] if refuses else [1])
-
-
 @faces
 @virtual
 async def test_the_second_move_of_a_failed_item_is_logged(is_client, caplog):

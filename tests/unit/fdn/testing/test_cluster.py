@@ -238,24 +238,15 @@ async def test_a_week_is_skipped_with_every_timer_and_expiry_at_its_time():
         await cluster[0].kv.put("k", "v", ttl="3d")
         await cluster.skip(to="4:29")
         assert (runs, f"{cluster.now:%H:%M:%S}") == ([], "04:29:00")
-        await cluster.advance("4d")
+        with pytest.raises(fdn.BadRequest, match=r"call skip\(345600\)"):
+            await cluster.advance("4d")
+        await cluster.skip("4d")
         await cluster.skip(to="2026-01-05 04:31")
         assert runs == ["Thu 04:30:00 v", "Fri 04:30:00 v", *["Sat 00:00"] * 3, *["Mon 00:00"] * 3, "Mon 04:30:00 None"]
         await cluster[1].kv.put("still", "held", guard=lock)
         for wrong in ({}, {"to": "noon"}, {"to": "2025-01-01"}, {"seconds": -1}):
             with pytest.raises(fdn.BadRequest):
                 await cluster.skip(**wrong)
-
-
-def test_a_long_advance_is_simulated_if_the_processor_time_allows(monkeypatch: pytest.MonkeyPatch):
-    async def sleeps_end() -> None:
-        async with Cluster(2) as cluster:
-            sleep = asyncio.create_task(asyncio.sleep(199))
-            await cluster.advance(200)
-            assert sleep.done()
-
-    monkeypatch.setattr("fdn.testing.cluster._ALWAYS_SIMULATED_S", 100)
-    virtual(sleeps_end)()
 
 
 @virtual

@@ -1,9 +1,8 @@
-"""A test in memory gets the result of real nodes, or a warning that names the difference."""
+"""A test in memory gets the result of real nodes."""
 
 import asyncio
 import concurrent.futures
 import contextlib
-import datetime
 import logging
 import threading
 import time
@@ -170,11 +169,12 @@ async def test_a_kill_spares_the_tasks_of_clients_and_the_reader_of_a_shared_que
         assert not any(it.done() for it in tasks)
 
 
-@pytest.mark.parametrize("how", ["kill", "crash", "stop"])
-@pytest.mark.parametrize("cleanup", ["compensates", "closes", "requests", "counts"])
+@pytest.mark.parametrize("how", ["kill", "crash"])
+@pytest.mark.parametrize("place", ["task", "service", "own service", "background"])
+@pytest.mark.parametrize("wrap", [lambda it: it, asyncio.gather, asyncio.shield])
 @virtual
-async def test_cleanup_that_a_dead_process_could_not_do_gets_a_warning(how, cleanup, caplog):
-    app, began = fdn.App(), []
+async def test_a_dead_node_releases_what_it_holds_but_compensates_nothing(how, place, wrap):
+    app, log, tasks = fdn.App(), [], []
 
     @contextlib.asynccontextmanager
     async def connection():
@@ -182,89 +182,114 @@ async def test_cleanup_that_a_dead_process_could_not_do_gets_a_warning(how, clea
             yield
         finally:
             await asyncio.sleep(0.05)
+            log.append("closed")
 
-    @app.task
-    async def send(node: fdn.Node) -> None:
-        async with connection() if cleanup == "closes" else contextlib.nullcontext():
-            try:
-                began.append(1)
-                await asyncio.sleep(600)
-            finally:
-                began.clear()
-                if cleanup == "compensates":
-                    await asyncio.sleep(0.05)
-                elif cleanup == "requests":
-                    with contextlib.suppress(fdn.Error):
-                        await node.kv.delete("claim")
+    async def refund():
+        await asyncio.sleep(1)
+        log.append("refunded")
+
+    async def charge() -> None:
+        try:
+            async with connection():
+                log.append("began")
+                await asyncio.Event().wait()
+        finally:
+            await wrap(refund())
+
+    app.task(charge)
+    app.service("charge")(charge)
+
+    @app.service("begin")
+    async def begin() -> None:
+        tasks.append(asyncio.create_task(charge()))
 
     async with Cluster(1, app=app) as cluster:
-        await cluster.client().submit(send)
-        await until(lambda: began)
+        face = cluster[0] if place == "own service" else cluster.client()
+        call = asyncio.ensure_future(
+            face.submit(charge) if place == "task" else face.call("begin" if place == "background" else "charge")
+        )
+        await until(lambda: log)
         await end(cluster, how, 0)
-        await cluster.advance(1)
-    assert of_tests(caplog) == ["cleanup_after_kill"] * (cleanup == "compensates" and how != "stop")
+        await cluster.advance(20)
+        await asyncio.gather(call, return_exceptions=True)
+    # The lost connection and the teardown both cancel a remote call, and the second cancellation ends its close.
+    assert log == ["began", "closed"][: 1 if place == "service" else 2]
 
 
-@pytest.mark.parametrize("limit", ["call", "wait_for", "timeout"])
-@pytest.mark.parametrize("seconds", [0.1, 100])
 @virtual
-async def test_a_thread_that_outlasts_a_time_limit_gets_a_warning(limit, seconds, caplog):
-    app = fdn.App()
+async def test_a_kill_ends_although_a_task_ignores_each_cancellation():
+    app, tasks, is_over = fdn.App(), [], False
+
+    async def stubborn():
+        while not is_over:
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.sleep(1)
+
+    @app.service("begin")
+    async def begin() -> None:
+        tasks.append(asyncio.create_task(stubborn()))
+
+    async with Cluster(1, app=app) as cluster:
+        await cluster.client().call("begin")
+        cluster.kill(0)
+        await cluster.start(0)
+        is_over = True
+
+
+@pytest.mark.parametrize("limit", ["call", "wait_for", "executor"])
+@virtual
+async def test_a_time_limit_expires_beside_a_slow_thread(limit):
+    app, may_end = fdn.App(), threading.Event()
 
     @app.service("call", threads=1)
     def call() -> None:
-        time.sleep(0.3)
+        may_end.wait(60)
 
     @app.service("wait_for")
     async def wait_for() -> None:
-        await asyncio.wait_for(asyncio.to_thread(time.sleep, 0.3), seconds)
+        await asyncio.wait_for(asyncio.to_thread(may_end.wait, 60), 0.1)
 
-    @app.service("timeout")
-    async def timeout() -> None:
-        async with asyncio.timeout(seconds):
-            await asyncio.to_thread(time.sleep, 0.3)
+    @app.service("executor")
+    async def executor() -> None:
+        await asyncio.wait_for(asyncio.get_running_loop().run_in_executor(threads, may_end.wait, 60), 0.1)
 
-    async with Cluster(1, app=app) as cluster:
-        await cluster.client().call(limit, timeout=seconds if limit == "call" else 100)
-    assert of_tests(caplog) == ["limit_missed_thread"] * (seconds < 1)
+    with concurrent.futures.ThreadPoolExecutor(1) as threads:
+        async with Cluster(1, app=app) as cluster:
+            with pytest.raises(fdn.Error, match=r"deadline|Timeout|within"):
+                await cluster.client().call(limit, timeout=0.1 if limit == "call" else 100)
+            may_end.set()
 
 
-@pytest.mark.parametrize("awaits_result", [False, True])
 @virtual
-async def test_a_kill_that_misses_a_thread_gets_a_warning(awaits_result, caplog):
-    app = fdn.App()
+async def test_a_kill_hits_a_slow_thread():
+    app, may_end, ends = fdn.App(), threading.Event(), []
 
     @app.task
     def charge() -> None:
-        time.sleep(0.6)
+        ends.append(may_end.wait(60))
 
     async with Cluster(1, app=app) as cluster:
-        run = await cluster.client().submit(charge)
-        if awaits_result:
-            await run.result()
+        await cluster.client().submit(charge)
         await asyncio.sleep(0.3)
         cluster.kill(0)
-    assert of_tests(caplog) == ["fault_missed_thread"] * (not awaits_result)
+        await asyncio.sleep(0.01)
+        may_end.set()
+    assert not ends
 
 
-@pytest.mark.parametrize("name", ["remind", "wait"])
-@pytest.mark.parametrize(("clock", "after_s"), [("real", 5), ("real", 3600), ("cluster", 5), ("cluster", 86_400)])
 @virtual
-async def test_a_time_of_the_real_clock_that_never_comes_gets_a_warning(name, clock, after_s, caplog):
-    app = fdn.App()
+async def test_a_quick_thread_takes_no_virtual_time(monkeypatch):
+    monkeypatch.setattr("fdn.testing.clock._SLOW_S", 60)
+    app, loop = fdn.App(), asyncio.get_running_loop()
 
-    @app.task
-    async def remind() -> None: ...
-
-    @app.workflow
-    async def wait(flow: fdn.Flow) -> None:
-        await flow.sleep_until(at)
+    @app.service("work", threads=1)
+    def work() -> None:
+        time.sleep(0.05)
 
     async with Cluster(1, app=app) as cluster:
-        at = (datetime.datetime.now(datetime.UTC) if clock == "real" else cluster.now) + datetime.timedelta(0, after_s)
-        await cluster[0].submit(name, at=at if name == "remind" else None)
-        await cluster.advance(10)
-    assert of_tests(caplog) == ["real_date_in_test"] * ((clock, after_s) == ("real", 5))
+        began = loop.time()
+        await cluster[0].call("work", timeout=0.01)
+        assert loop.time() == began
 
 
 @pytest.mark.parametrize("verb", ["advance", "skip"])
@@ -274,7 +299,7 @@ def test_a_long_wait_in_real_time_gets_a_warning(verb, caplog):
             await getattr(cluster, verb)(0.01)
             assert not of_tests(caplog)
             with pytest.raises(TimeoutError):
-                await asyncio.wait_for(getattr(cluster, verb)("1d"), 0.01)
+                await asyncio.wait_for(getattr(cluster, verb)("1h"), 0.01)
 
     asyncio.run(wait())
     assert of_tests(caplog) == ["real_time_in_test"]
