@@ -143,8 +143,10 @@ class OwnedTask(asyncio.Task[Any]):
         machine = self.origin or getattr(loop, "machine", None)
         if machine is not None and machine.after_step is not None and self.after_step is None:
             self.after_step = machine.after_step
-            loop.call_soon(self.after_step, self)  # its next step may be queued already
-        return super().cancel(msg)
+        is_cancelled = super().cancel(msg)
+        if self.after_step is not None and self._must_cancel:  # type: ignore[attr-defined]
+            loop.call_soon(self.after_step, self)  # its next step is queued already
+        return is_cancelled
 
     def __hash__(self) -> int:
         return self._number

@@ -106,7 +106,7 @@ def _are_same(present: tuple[Any, ...] | None, copied: tuple[Any, ...]) -> bool:
 def _contents_of(value: object) -> list[tuple[Any, tuple[Any, ...]]]:
     """Return the containers within a value with their items, the outer ones first, up to `_ITEMS_MAX` items."""
     contents = {}
-    values = [value]
+    values: list[Any] = [value]
     for each in values:  # the list grows meanwhile
         if id(each) not in contents and (items := _items_of(each)) is not None:
             # an array counts as one item for each 64 bytes
@@ -139,7 +139,7 @@ def _items_of(value: Any) -> tuple[Any, ...] | None:
     return tuple(
         it
         for name, it in attributes.items()
-        if not name.endswith("__") and type(getattr(kind, name, None)) is not functools.cached_property
+        if not name[:1] == name[-1:] == "_" and type(getattr(kind, name, None)) is not functools.cached_property
     )
 
 

@@ -140,7 +140,10 @@ class NodeExecutor(concurrent.futures.Executor):
         for task in filter(None, (task_of(function) for function, _, _ in jobs)):
             refuse_limits(task.name, queue_limits(task))
         try:
-            pickled = [(task := task_of(it), self._copies.pickled(runnable(it, task), *rest)) for it, *rest in jobs]
+            pickled = [
+                (task := task_of(it), self._copies.pickled(runnable(it, task), args, kwargs))
+                for it, args, kwargs in jobs
+            ]
         except Exception as error:
             return functools.partial(_refuse_unpicklable, error)
         return functools.partial(self._run_locally, pickled)

@@ -28,8 +28,10 @@ class MapNode(Protocol):
     _thread: int  # the id of the thread that runs `_loop`
     _state: str
     _identity: NodeIdentity | None
-    _pools: "PoolRegistry"
     _directory: "RegistryDirectory"
+
+    @property
+    def _pools(self) -> "PoolRegistry": ...
 
     @property
     def _access(self) -> _Access | None:

@@ -269,6 +269,10 @@ class WorkerPool:
             if not self._idle:
                 self._pack(call, ProxiedObjects())  # only to collect the modules to preload
             worker = await self._take_worker(holding)
+            # earlier calls with a higher limit may have left memory behind
+            while memory != self.limits.memory and worker.runs and _is_nearly_full(worker, memory):
+                self._stop(worker)
+                worker = await self._take_worker(holding)
             call = call._replace(clock_offset_s=loop.time() - monotonic())
             self._sent_calls += 1
             buffers = self._pack(call, proxied, f"call {self._sent_calls} of {self.name}")
@@ -464,8 +468,7 @@ class WorkerPool:
     def _put_back(self, worker: WorkerProcess, limit: int | None) -> None:
         """Keep a worker for the next call, unless it is due for recycling."""
         runs_max = self.limits.recycle_after
-        # a worker above 80% of its memory limit is replaced between calls
-        if (runs_max and worker.runs >= runs_max) or (limit and worker.memory_bytes() > 0.8 * limit):
+        if (runs_max and worker.runs >= runs_max) or _is_nearly_full(worker, limit):
             _log.debug("recycled worker process %d of %s after %d calls", worker.pid, self.name, worker.runs)
             self._counts["recycled"] += 1
             self._stop(worker)
@@ -496,6 +499,11 @@ class WorkerPool:
         for _ in range(min(surplus, len(self._idle))):
             self._stop(self._idle.pop(0))
         self._shrink_later()
+
+
+def _is_nearly_full(worker: WorkerProcess, limit: int | None) -> bool:
+    """Return whether a worker is above 80% of a memory limit, and so is replaced between calls."""
+    return limit is not None and worker.memory_bytes() > 0.8 * limit
 
 
 def _settings() -> WorkerSettings:

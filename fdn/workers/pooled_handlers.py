@@ -111,8 +111,10 @@ class PooledTarget:
         self._run_limits = RunLimits(limits.timeout)
         self.pool: FunctionExecutor | None = None
         if limits.size:
+            is_bound = inspect.ismethod(target.func if isinstance(target, functools.partial) else target)
+            is_stateless = function is not None and not is_bound
             # the keywords of a `WorkerPool`; None runs the calls on threads
-            options = limits._asdict() | {"is_stateless": function is not None} if limits.processes else None
+            options = limits._asdict() | {"is_stateless": is_stateless} if limits.processes else None
             self.pool = FunctionExecutor(runner, name, threads=limits.threads, pool=options, function=self._run)
 
     def code_digest(self) -> CodeDigest:
@@ -129,7 +131,7 @@ class PooledTarget:
     async def run_chunk(self, method: str, calls: Sequence[Call]) -> ChunkOutcome:
         """Run the calls of a chunk in order. Stop early after `_CHUNK_S_MAX`."""
         if self.pool is None or (self._task is not None and self._task.retries):
-            alone = [((method, it), {}) for it in calls]
+            alone: list[Call] = [((method, it), {}) for it in calls]
             return await _run_async_chunk(self._run_alone, alone, snapshot, _LOSSES if self.pool else ())
         outcome: ChunkOutcome = await self._in_pool(method, calls, is_chunk=True)
         return outcome

@@ -4,18 +4,22 @@ The options of a run apply. The limits that a queue enforces cannot, so they are
 merge the stored tasks of a queue have nothing to act on.
 """
 
-import asyncio
 import functools
 import itertools
 from collections.abc import Awaitable, Callable, Collection
 from typing import Any, Final
 
-from fdn.errors import BadRequest, Cancelled, WorkerDied
+from fdn.errors import BadRequest, Cancelled, Error, WorkerDied
 from fdn.parts import resolve
+from fdn.system_requests.retry import with_retries
 
 __all__ = ("queue_limits", "refuse_limits", "runnable", "task_of", "with_task_retries")
 
 _LIMITS: Final = {"rate": "rate", "key_rate": "key_rate", "concurrency": "concurrency", "ordered": "is_ordered"}
+
+
+class _RetriedRun(Error):
+    """Stands for an error that the task retries after the fact `pause_s`. It never leaves this module."""
 
 
 def task_of(function: Callable[..., Any]) -> Any:
@@ -48,16 +52,21 @@ def refuse_limits(name: str, options: Collection[str]) -> None:
 
 async def with_task_retries(task: Any, attempt: Callable[[], Awaitable[Any]]) -> Any:
     """Return the result of `attempt`, and repeat it after the errors that the task's options retry."""
-    for errors in itertools.count():
+    counts = itertools.count()
+
+    async def run() -> Any:
+        errors = next(counts)
         try:
             return await attempt()
         except Cancelled, WorkerDied:
             raise
         except Exception as error:
             # A `RetryAfter` with new arguments needs a stored task. After a bad result, the function has succeeded.
-            is_final = getattr(error, "_arguments", b"") or getattr(error, "facts", {}).get("bad_result")
+            is_final = getattr(error, "_arguments", b"") or (isinstance(error, Error) and error.facts.get("bad_result"))
             if is_final or not task.retry_rule(errors).should_retry(type(error)):
                 raise
-            pause_s = getattr(error, "pause_s", task.retry_backoff_s(errors))
-        await asyncio.sleep(pause_s)
-    raise AssertionError
+            raise _RetriedRun("", pause_s=getattr(error, "pause_s", task.retry_backoff_s(errors))) from None
+
+    return await with_retries(
+        run, lambda it: it.facts["pause_s"], when=lambda it: type(it) is _RetriedRun, is_read=True
+    )

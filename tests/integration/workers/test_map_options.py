@@ -106,6 +106,17 @@ async def test_the_limits_of_a_run_apply(way):
 
 
 @virtual
+async def test_a_local_call_is_not_charged_for_the_memory_of_earlier_calls():
+    @fdn.App().task(memory="100MiB", processes=1)
+    def modest(x: int) -> None:
+        threading.Event().wait(0.2)
+
+    async with Cluster(1) as cluster:
+        await run(cluster[0], "local", lambda size: setattr(os, "held", b"x" * size), 2**27)
+        await run(cluster[0], "local", modest, 1)
+
+
+@virtual
 async def test_maps_share_the_slots_of_a_task():
     app, running, peaks = fdn.App(), set(), []
 

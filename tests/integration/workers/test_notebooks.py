@@ -84,6 +84,18 @@ async def test_a_worker_with_state_refuses_a_changed_variable_and_keeps_its_stat
         assert await cluster[0].call("scaled", 1) == first
 
 
+@pytest.mark.parametrize(("served", "name"), [("Tally", "tally.add"), ("Tally().add", "tally")])
+@virtual
+async def test_an_instance_counts_as_state(served, name):
+    cells = notebook("scale = 1\nclass Tally:\n def add(self): self.total = scale")
+    async with Cluster(1) as cluster:
+        cluster[0].serve("tally", run(cells, f"served = {served}")["served"], processes=1)
+        await cluster[0].call(name)
+        run(cells, "scale = 2")
+        with pytest.raises(fdn.ConfigError, match="its instance"):
+            await cluster[0].call(name)
+
+
 @virtual
 async def test_a_new_value_that_cannot_be_sent_is_refused():
     cells = notebook(f"{SCALED.format(own_state='')}\napp.service('scaled', processes=1)(scaled)")
