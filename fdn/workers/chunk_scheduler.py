@@ -337,6 +337,10 @@ class ChunkScheduler:
         self._distances = {node: it for node, it in self._distances.items() if node in nodes}
         for node in self._slots.keys() - nodes:
             self._exclude(node, Unreachable(f"node {node} takes no more work"))
+        # While no chunk was in flight, a node may have restarted with other code, or a notebook changed a value.
+        if self._function is not None and not any(self._busy.values()):
+            self._probe_at |= dict.fromkeys(self._slots, now)
+            self._slots.clear()
         for node in nodes - self._slots.keys():
             if now >= self._probe_at.get(node, now):
                 self._probe_at[node] = math.inf

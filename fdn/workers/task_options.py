@@ -18,10 +18,6 @@ __all__ = ("queue_limits", "refuse_limits", "runnable", "task_of", "with_task_re
 _LIMITS: Final = {"rate": "rate", "key_rate": "key_rate", "concurrency": "concurrency", "ordered": "is_ordered"}
 
 
-class _RetriedRun(Error):
-    """Stands for an error that the task retries after the fact `pause_s`. It never leaves this module."""
-
-
 def task_of(function: Callable[..., Any]) -> Any:
     """Return the task definition of a function or its `functools.partial`, or None."""
     return getattr(function.func if isinstance(function, functools.partial) else function, "__fdn_task__", None)
@@ -65,8 +61,9 @@ async def with_task_retries(task: Any, attempt: Callable[[], Awaitable[Any]]) ->
             is_final = getattr(error, "_arguments", b"") or (isinstance(error, Error) and error.facts.get("bad_result"))
             if is_final or not task.retry_rule(errors).should_retry(type(error)):
                 raise
-            raise _RetriedRun("", pause_s=getattr(error, "pause_s", task.retry_backoff_s(errors))) from None
+            # `with_retries` repeats only after an `Error`, so one stands in for the function's exception.
+            raise Error(repr(error), rerun_after_s=getattr(error, "pause_s", task.retry_backoff_s(errors))) from None
 
     return await with_retries(
-        run, lambda it: it.facts["pause_s"], when=lambda it: type(it) is _RetriedRun, is_read=True
+        run, lambda it: it.facts["rerun_after_s"], when=lambda it: "rerun_after_s" in it.facts, is_read=True
     )

@@ -51,6 +51,22 @@ async def test_only_the_nodes_with_the_callers_code_run_it(decorator):
         assert (await asyncio.wrap_future(executor.submit(score, 0)))[1] == "new"
 
 
+@virtual
+async def test_an_idle_executor_notices_a_restart_with_other_code():
+    async with Cluster(1) as cluster:
+        await cluster.start("worker", (module := loaded("service('score')", 1, "old"))["app"])
+        await cluster.settle()
+        executor = cluster[0].executor()
+        for _ in range(2):
+            assert (await asyncio.wrap_future(executor.submit(module["score"], 0)))[0] == 1
+            await asyncio.sleep(1)
+        await cluster.stop("worker")
+        await cluster.start("worker", loaded("service('score')", 2, "new")["app"])
+        await asyncio.sleep(2)
+        with pytest.raises(fdn.VersionMismatch):
+            await asyncio.wrap_future(executor.submit(module["score"], 0))
+
+
 def test_workers_with_an_outdated_copy_of_a_modules_variable_come_second():
     module = loaded("service('score')", 1, "before")
     copied = digest_of(module["score"], has_variables=True)
