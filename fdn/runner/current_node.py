@@ -3,14 +3,14 @@
 import asyncio
 import contextvars
 import sys
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 if TYPE_CHECKING:
     from fdn.runner.thread_run import ThreadRun
     from fdn.runtime.loops.fork import ForkGuard
 
-__all__ = ("CurrentNode", "CurrentRun", "current_node", "current_run_var")
+__all__ = ("CurrentNode", "CurrentRun", "current_node", "current_run_var", "transaction_var")
 
 
 class CurrentNode(Protocol):
@@ -44,6 +44,9 @@ class CurrentRun(NamedTuple):
 
 
 current_run_var = contextvars.ContextVar[CurrentRun | None]("fdn_current_run", default=None)
+# Takes the name and the `NewTask` of each `delay` into a commit of the running code, such as that of an actor's call.
+# It returns False if it has no commit to offer, and `delay` then submits the task itself.
+transaction_var = contextvars.ContextVar[Callable[[str, Any], bool] | None]("fdn_transaction", default=None)
 
 
 def current_node(node_id: str = "") -> CurrentNode | None:

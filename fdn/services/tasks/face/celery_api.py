@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, cast, o
 from fdn.errors import BadRequest, Error, Overloaded
 from fdn.parts import resolve
 from fdn.receiving.on_threads import run_at_once
-from fdn.runner.current_node import current_node, current_run_var
+from fdn.runner.current_node import current_node, current_run_var, transaction_var
 from fdn.runner.virtual_time import hold_virtual_clock
 from fdn.services.tasks.face.api import eager_ports, store_task
 from fdn.services.tasks.face.celery_options import CELERY_HINTS
@@ -240,6 +240,8 @@ def apply_async(
     new.expires_s = expires_s or new.expires_s
     handle = AsyncResult[Any](new.id)
     handle._task = function
+    if (add_to_commit := transaction_var.get()) is not None and not eager_ports and add_to_commit(name, new):
+        return handle
     if node is None:
         run_at_once(lambda: handle._store(port, name, new))
     else:
