@@ -25,6 +25,7 @@ import collections
 import contextlib
 import contextvars
 import logging
+import struct
 from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any, Final
 
@@ -35,11 +36,11 @@ from fdn.runner.call_admission import WAITED_SHARE, CallAdmission, admission_ref
 from fdn.scopes.background import start_task
 from fdn.scopes.context import Context, Scope, get_scope, new_span, new_trace, scope_var
 from fdn.scopes.process_exits import contain_exits
+from fdn.scopes.submissions import Submissions, confirmed
 from fdn.services.actors.actor_instance import ActorInstance, IsolatedInstance, TurnInput
 from fdn.services.actors.call_deduplication import KeptReplies
-from fdn.services.actors.context import TurnEffects, repeated_var
+from fdn.services.actors.context import TurnEffects
 from fdn.services.actors.messages import (
-    ActorAlarm,
     ActorCall,
     ActorGrant,
     ActorRecord,
@@ -52,7 +53,6 @@ from fdn.services.actors.messages import (
 from fdn.values.backoff import Backoff
 from fdn.values.exception_reports import summary_of
 from fdn.values.redaction import redacted
-from fdn.warnings.work import ALARM_REPLACED, CHANGE_AFTER_DELETE, LATE_CHANGE_DROPPED, LATE_CHANGE_IN_DOUBT
 
 if TYPE_CHECKING:
     from fdn.services.actors.actor_host import ActorHost
@@ -276,8 +276,6 @@ class Activation:
             await self._serve()
             assert self._leaving is not None
             await self._commit_release(*self._leaving)
-            if isinstance(self._instance, ActorInstance) and (loss := self._instance.last_loss()):
-                self._host.record_incident("state_inexact", self.actor, loss)
         except Error as error:
             self._end_reply = error
         finally:
@@ -290,6 +288,7 @@ class Activation:
             self._committing = None
             if isinstance(self._instance, IsolatedInstance):
                 await self._instance.place.close()
+            self._end_object()
 
     async def _serve(self) -> None:
         """Run the turns of the mailbox, until the actor leaves."""
@@ -360,15 +359,16 @@ class Activation:
         self.is_released = True
 
     def _save_late_change(self) -> None:
-        """Add to the release what the tasks of successful calls have changed since the last call."""
+        """Add to the release what the object's tasks and threads have changed since the last call."""
         try:
-            if isinstance(self._instance, ActorInstance) and (
-                effects := self._instance.late_change((self.state, self._notes))
-            ):
+            if isinstance(self._instance, ActorInstance) and (effects := self._instance.late_change()):
                 self._apply(effects, "")
         except BadRequest as error:
-            detail = f"a task or a thread has changed the state after the last call, and {error.message}"
-            self._host.peers.warnings.warn(LATE_CHANGE_DROPPED, f"actor {self._host.declared.name}", detail)
+            _log.error("actor %s drops a change that was made outside its calls: %s", self.actor, error.message)
+
+    def _end_object(self) -> None:
+        if isinstance(self._instance, ActorInstance):
+            self._instance.end()
 
     def _on_ended(self, task: "asyncio.Task[None]") -> None:
         if self._idle_timer is not None:
@@ -410,19 +410,22 @@ class Activation:
         """Run a turn in its caller's context, until it ends or suspends. Only a method that may wait gets a task."""
         declared, work = self._host.declared, self._admit_and_run(turn) if needs_admission else self._run_turn(turn)
         if turn.alarm or declared.isolated or declared.methods[turn.method].waits:
-            task = asyncio.Task(work, loop=self._loop, name="fdn-actor-turn", context=turn.variables, eager_start=True)
-            self._turn_task = None if task.done() else task
-            if not task.done():
-                self._has_work.set()
-            elif not task.cancelled():  # a method may cancel its own task, and return
-                task.result()
+            self._run_as_task(turn, work)
             return
         try:
-            # Drive the coroutine by hand. With a plain method it never suspends, so one `send` runs it to its end.
+            # Drive the coroutine by hand. With a plain method, one `send` runs it to its end.
             turn.variables.run(work.send, None)
         except StopIteration:
             return
-        raise AssertionError("a plain method has waited")
+        self._run_as_task(turn, work)  # it has paused in `_run_unsaved`
+
+    def _run_as_task(self, turn: ActorTurn, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.Task(work, loop=self._loop, name="fdn-actor-turn", context=turn.variables, eager_start=True)
+        self._turn_task = None if task.done() else task
+        if not task.done():
+            self._has_work.set()
+        elif not task.cancelled():  # a method may cancel its own task, and return
+            task.result()
 
     async def _enqueue(self, turn: ActorTurn, has_run: bool = False) -> _Reply:
         """Wait for a turn's reply. Add the turn to the mailbox first, unless it has already started."""
@@ -492,23 +495,24 @@ class Activation:
         headers = turn.context.headers
         left_s = turn.context.deadline_at - turn.began_at
         if call.is_repeated:
-            repeated_var.set(turn.number)
             replies.prolong(call, wall(), self._next_commit.replies)
         if (result := replies.find(call, digest, headers, wall())) is not None:
             if call.is_repeated and call.handle is not None:
                 replies.keep_for_duplicates(call, digest, result, wall(), left_s, self._next_commit.replies)
             return result
         try:
-            effects = await self._run_method(turn)
+            effects = await self._run_method(turn, (call.id, call.number or replies.mark_of(call.id), digest))
         except Exception as error:
+            if not call.number and _is_verdict(error):
+                replies.keep_mark(call.id, turn.number, call.task, wall(), self._next_commit.replies)
             replies.keep_error(call, digest, error, wall(), left_s, self._next_commit.replies)
             raise
         is_read = self._host.declared.is_saved and effects.state is None and not effects.alarms and not effects.outbox
         replies.keep(call, digest, headers, effects.result, is_read, wall(), left_s, self._next_commit.replies)
         return effects.result
 
-    async def _run_method(self, turn: ActorTurn) -> TurnEffects:
-        """Run the method, and add its effects to the next commit."""
+    async def _run_method(self, turn: ActorTurn, origin: tuple[str | int, ...]) -> TurnEffects:
+        """Run the method, and add its effects to the next commit. `origin` is that of `TurnInput`."""
         assert self.record is not None
         assert self._instance is not None
         chain = (*turn.call.chain, (self.actor, turn.method, turn.number))
@@ -516,13 +520,22 @@ class Activation:
         version = self.record.version
         given = TurnInput(turn.method, turn.arguments, self.state, self._notes, version, now, chain, turn.context)
         given.may_note = self._host.peers.may_note()
+        given.origin = origin
+        given.task = turn.call.task
+        given.alarms = self.record.alarms
         if turn.alarm:
             given.is_alarm = True
-            given.is_constrained = self.record.alarms[turn.alarm].is_constrained
+            given.alarms = {**given.alarms}
+            given.is_constrained = given.alarms.pop(turn.alarm).is_constrained
         try:
-            effects = await contain_exits(self._instance(given))
+            if self._host.declared.is_saved:
+                effects = await contain_exits(self._instance(given))
+            else:
+                submissions = Submissions()
+                effects = await confirmed(self._run_unsaved(given, submissions), submissions)
             # The method has caught the cancellation, but its caller has an error. No caller waits for an alarm.
             if turn.is_overdue and not turn.alarm:
+                self._end_object()
                 raise asyncio.CancelledError
         except asyncio.CancelledError:
             raise Cancelled(f"{self.actor}.{turn.method} was cancelled, or has missed its deadline") from None
@@ -533,21 +546,21 @@ class Activation:
         finally:
             if self.task.cancelling():
                 raise asyncio.CancelledError
-        self._apply(effects, turn.alarm)
-        for kind, detail in effects.warnings:
-            self._host.record_incident(kind, self.actor, detail)
-        if effects.has_late_change:
-            detail = "a task or a thread has changed the state after a failed call, and that change is not saved"
-            self._host.peers.warnings.warn(LATE_CHANGE_DROPPED, f"actor {self._host.declared.name}", detail)
-        if effects.has_change_after_delete:
-            detail = "the method sets a state or an alarm after me.delete(), and the deletion drops it"
-            self._host.peers.warnings.warn(
-                CHANGE_AFTER_DELETE, f"actor {self._host.declared.name}.{turn.method}", detail
-            )
-        if effects.has_doubtful_change:
-            detail = "a thread that may belong to a failed call has used the state, and its changes are saved"
-            self._host.peers.warnings.warn(LATE_CHANGE_IN_DOUBT, f"actor {self._host.declared.name}", detail)
+        try:
+            self._apply(effects, turn.alarm)
+        except BadRequest:
+            self._end_object()
+            raise
         return effects
+
+    async def _run_unsaved(self, given: TurnInput, submissions: Submissions) -> TurnEffects:
+        """Run a method whose `delay` has no commit to join, so that the reply must wait for its tasks."""
+        assert self._instance is not None
+        try:
+            return await contain_exits(self._instance(given))
+        finally:
+            if submissions.unstored:
+                await asyncio.sleep(0)  # a plain method has no task yet, in which it could wait
 
     def _apply(self, effects: TurnEffects, fired: str) -> None:
         """Check the sizes of a turn's effects, and then apply them in memory and to the next commit.
@@ -555,12 +568,8 @@ class Activation:
         `fired` is the name of the alarm that the turn has run, or empty.
         """
         assert self.record is not None
-        alarms = self.record.alarms
-        # Empty state means that the turn has deleted the actor, and with it the alarms.
-        if effects.state == b"":
-            alarms = {}
-        elif effects.alarms or fired:
-            self._warn_of_replacement(effects, alarms, fired)
+        alarms = {} if effects.deletes else self.record.alarms
+        if effects.alarms or fired:
             merged = {**alarms, fired: None, **effects.alarms}
             alarms = {name: alarm for name, alarm in merged.items() if alarm is not None}
             self._check_size("alarms", len(pack(alarms)))
@@ -577,19 +586,6 @@ class Activation:
             if effects.notes != self._notes:
                 self._next_commit.notes = self._notes = effects.notes
 
-    def _warn_of_replacement(self, effects: TurnEffects, stored: dict[str, ActorAlarm], fired: str) -> None:
-        """Warn if a turn's alarm without `name=` overwrites a pending alarm with other arguments.
-
-        In strict mode, the warning fails a call before its commit. It never fails the turn of a stored alarm.
-        """
-        lost = (name for name, it in effects.unnamed.items() if name != fired and it.displaces(stored.get(name)))
-        # The first stored alarm that is overwritten, or else one that the same turn has set and overwritten.
-        if method := next(lost, effects.replaced):
-            warnings = self._host.peers.warnings
-            place = f"actor {self._host.declared.name}.{method}"
-            detail = "an alarm without name= replaces a pending alarm with other arguments"
-            (warnings.warn if fired else warnings.warn_or_refuse)(ALARM_REPLACED, place, detail)
-
     async def _run_alarm(self, turn: ActorTurn) -> bytes:
         """Run an alarm if it is still due. If its method raises, reschedule it with backoff."""
         assert self.record is not None
@@ -603,14 +599,19 @@ class Activation:
         turn.context = Context(host.peers.name, host.peers.node, target, *trace, scope.deadline_at, alarm.headers or {})
         meter = host.peers.meters.get("alarm.in", target, self._loop.time)
         meter.running[id(turn)] = turn.began_at
+        # The time identifies an alarm, but a failure changes it. So a mark keeps it. No id begins with a tab.
+        name, due = f"\t{turn.alarm}", int.from_bytes(struct.pack(">d", alarm.at))
+        mark = (alarm.failures and self._replies.mark_of(name)) or due
         try:
             if (method := host.declared.methods.get(alarm.method)) is None:
                 raise BadRequest(f"actor {host.declared.name} has no method {alarm.method}")
-            turn.arguments = method.name_arguments(alarm.args, {}, alarm.parameters, host.peers.warnings.warn)
-            await self._run_method(turn)
+            turn.arguments = method.name_arguments(alarm.args, {}, alarm.parameters)
+            await self._run_method(turn, (name, mark))
             meter.ended(turn.began_at)
         except Exception as error:
             meter.ended(turn.began_at, error)
+            mark = turn.number if _is_verdict(error) else mark
+            self._replies.keep_mark(name, mark, None, host.peers.wall(), self._next_commit.replies)
             backoff_s = _ALARM_BACKOFF.delay_s(alarm.failures + 1)
             _log.error(
                 "alarm %s of actor %s failed; next try in %g s", turn.alarm, self.actor, backoff_s, exc_info=error
@@ -728,6 +729,11 @@ def _resolve(turn: ActorTurn, reply: _Reply | BaseException) -> None:
             turn.answer.set_exception(reply)
         else:
             turn.answer.set_result(reply)
+
+
+def _is_verdict(error: Exception) -> bool:
+    """Return whether a method has refused its call. It may have undone its inner calls, so a retry makes new ones."""
+    return isinstance(error, Conflict) and "is_inner_mismatch" not in getattr(error, "facts", ())
 
 
 def _outbox_bytes(commit: CommitActor) -> int:

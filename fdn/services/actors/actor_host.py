@@ -61,7 +61,6 @@ from fdn.services.partitions.tenant import partition_of
 from fdn.system_requests.retry import with_retries
 from fdn.system_requests.typed import A, Request
 from fdn.values.backoff import Backoff
-from fdn.warnings.log import WarningLog
 
 __all__ = ("ActorHost", "ActorPeers")
 
@@ -91,7 +90,6 @@ class ActorPeers(Protocol):
     injected: Mapping[type, object]
     runner: Runner
     limits: ActorLimits
-    warnings: WarningLog
     meters: WorkMeters
 
     def wall(self) -> float:
@@ -131,7 +129,7 @@ class ActorHost:
     Attributes:
         active: The activations by key.
         warm: The activations with an open call or a measurable load. The balancer measures only these.
-        incidents: For each kind of refusal or warning: the last actor, the detail and the loop time.
+        incidents: For each kind of refusal: the last actor, the detail and the loop time.
     """
 
     def __init__(self, declared: ActorClass, settings: ActorSettings, peers: ActorPeers) -> None:
@@ -154,7 +152,7 @@ class ActorHost:
     async def call(self, method: str, call: ActorCall, context: Context) -> _Reply:
         """Run a call on the actor's holder. Only a forwarded call can return a redirect."""
         key, declared = valid_key(call.key), self.declared.methods[method]
-        arguments = declared.name_arguments(call.args, call.kwargs, call.parameters, self.peers.warnings.warn)
+        arguments = declared.name_arguments(call.args, call.kwargs, call.parameters)
         if call.id and not (len(call.id) <= 128 and call.id.isprintable()):
             raise BadRequest(f"id={call.id[:140]!r}", hint="expected printable text of up to 128 characters")
 
@@ -428,7 +426,7 @@ class ActorHost:
         self.peers.limits.forget(activation)
 
     def record_incident(self, kind: str, actor: str, detail: str) -> None:
-        """Record a refusal or a warning for the list of problems."""
+        """Record a refusal for the list of problems."""
         if kind.startswith("state_") and kind not in self.incidents:
             _log.warning("actor %s: %s", actor, detail)
         self.incidents[kind] = actor, detail, self.loop.time()
@@ -496,7 +494,5 @@ class ActorHost:
     def instance_of(self, key: str) -> ActorInstance | IsolatedInstance:
         """Return a new instance that runs an actor's methods, in this process or in a worker process."""
         peers = self.peers
-        instance = ActorInstance(
-            self.declared, key, peers.name, peers.injected, peers.runner.hooks, peers.warnings.warn_or_refuse
-        )
+        instance = ActorInstance(self.declared, key, peers.name, peers.injected, peers.runner.hooks)
         return IsolatedInstance(instance, peers.runner, self.declared.name) if self.declared.isolated else instance

@@ -3,50 +3,39 @@
 Each call brings the stored state as input, and nothing here talks to the cluster. So an instance also works in a worker
 process.
 
-*Type notes* are stored beside the state; see `fdn.services.actors.type_notes`. A *fence* (`StateFence`) gives the tasks
-and threads that a failed call has left running their own copy of the state.
-
-The object keeps its decoded `state` between calls, and `_loaded` names the stored form that it equals. With saved
-state, a call begins in one of three ways:
-
-- `_loaded` equals the call's stored state: the last call's effects were accepted, and nothing is decoded.
-- They differ, and the object is new: the state is loaded for the first time.
-- They differ otherwise: the last call has raised, or the activation has rejected its effects, as for their size.
-  Reloading rolls that call back. Its tasks still hold its list in `fences_var`, so appending the fence to that list
-  cuts them off.
+Invariant: an object has one state, which is loaded before its constructor runs and is never swapped. So every reference
+into that state stays valid. A rollback *ends* the object, and the next call creates another from the stored state.
 """
 
+import asyncio
 import contextlib
 import functools
 import inspect
-import itertools
 import typing
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any, Final
 
 import msgspec
 
 from fdn.errors import BadRequest, ConfigError
 from fdn.messages.interceptors import FunctionRun
-from fdn.messages.read_back import ChangedValue
 from fdn.metrics.error_share import blame_handler
+from fdn.runner.current_node import transaction_var
 from fdn.runner.function_runner import Runner
 from fdn.runner.run_hooks import Hooks, call_off_loop, call_with_hooks
 from fdn.scopes.context import Context
-from fdn.scopes.scope_blocks import warn_in_process
-from fdn.services.actors.context import ActorContext, TurnEffects, chain_var
+from fdn.services.actors.construction import construct_fresh, construct_stored
+from fdn.services.actors.context import ActorContext, RunningCall, TurnEffects, call_var
 from fdn.services.actors.declaration import ActorClass
-from fdn.services.actors.messages import pack, pack_value
+from fdn.services.actors.messages import ActorAlarm, TaskKey, pack_value
+from fdn.services.actors.object_work import ObjectWork, watch_work
 from fdn.services.actors.state_codec import LoadedState
-from fdn.services.actors.state_fence import StateFence, fences_var
-from fdn.services.actors.state_references import StateLinks, has_new_date, mutable_parts, own_copy, shared_part
-from fdn.services.actors.type_notes import describe
-from fdn.values.type_notes import without_notes
-from fdn.warnings.kinds import Warn
+from fdn.services.actors.state_parts import Content, own_copy
+from fdn.values.process_hooks import ProcessHooks
 
 __all__ = ("ActorInstance", "IsolatedInstance", "TurnInput")
 
-_EMPTY_RESULTS: Final = tuple(map(pack, (None, False, 0, 0.0, "", b"", [], {})))
+_WORKER_HOOKS: Final = ProcessHooks()  # those of an isolated actor, which last as long as its process
 
 
 class TurnInput(msgspec.Struct):
@@ -54,9 +43,12 @@ class TurnInput(msgspec.Struct):
 
     Attributes:
         state: The last encoded state; empty for a fresh actor.
-        notes: The type notes of `state`.
+        notes: The type notes of `state`; see `fdn.services.actors.type_notes`.
         version: The version of the class that wrote `state`.
         chain: The actor calls that wait for this call, followed by the call itself.
+        origin: What all attempts of this call have in common, and no other call of this actor has.
+        task: The task or workflow whose id the call has.
+        alarms: The pending alarms, without the one that this turn runs.
         may_note: Whether every node reads type notes.
     """
 
@@ -68,253 +60,208 @@ class TurnInput(msgspec.Struct):
     now: float
     chain: tuple[tuple[str, str, int], ...]
     context: Context
+    origin: tuple[str | int, ...] = ()
+    task: TaskKey | None = None
+    alarms: dict[str, ActorAlarm] = {}
     is_alarm: bool = False
     is_constrained: bool = True
     may_note: bool = False
 
 
 class ActorInstance:
-    """Owns the user's object, which it creates at the first call.
-
-    After a failed call, the next call reloads `state` from the stored form. That rolls the failed call's changes back.
-    """
+    """Owns the user's object, which it creates at the first call, and again at the first call after its end."""
 
     def __init__(
-        self,
-        declared: ActorClass,
-        key: str,
-        node: str,
-        injected: Mapping[type, object],
-        hooks: Hooks = (),
-        warn: Warn = warn_in_process,
+        self, declared: ActorClass, key: str, node: str, injected: Mapping[type, object], hooks: Hooks = ()
     ) -> None:
         self._declared, self._actor = declared, f"{declared.name}/{key}"
         self._context = ActorContext(declared, key, node)
         self._injected = {kind: injected[kind] for kind in declared.nodes} | {ActorContext: self._context}
         self._hooks = hooks
-        self._warn = warn_in_process if declared.isolated else warn  # a node's warning log cannot be sent to a worker
         self._needs_wrapper = bool(hooks or declared.nodes or declared.isolated)
         self._object: Any = None
-        self._initial = b"", b""  # the encoded state of a fresh actor, and its notes
-        self._loaded: tuple[bytes, bytes] | None = None  # the stored form that the object's `state` equals, if any
+        self._work: ObjectWork | None = None  # only the object of a saved actor has it
         self._state = LoadedState(None)
-        self._unrepeatable: tuple[bytes, bytes] | None = None  # a stored form whose next load may give another state
-        self._has_unsaved_value = False  # whether the loaded state may have a computed value that is not stored
-        self._links: StateLinks | None = None
-        self._original: LoadedState | None = None  # the constructor's own state, if an attribute still leads into it
-        # Whether any call of this instance has produced a new state.
-        self._is_written = False
-        self._fence: StateFence | None = None  # created after the object's first failed call
-        self._fences: list[StateFence] | None = None  # the value of `fences_var` in the object's last call
+        self._stored = b"", b""  # the encoded state and the notes from which the object expects its next call to start
+        self._has_unsaved_value = False  # whether the state may have a computed value that is not stored
+        self._abandoned: list[Content] = []  # see `fdn.services.actors.construction`
 
     async def __call__(self, turn: TurnInput) -> TurnEffects:
         """Run one method."""
         declared, method = self._declared, self._declared.methods[turn.method]
-        arguments = method.decode(turn.arguments, checks=not turn.is_alarm, may_note=turn.may_note)
-        if turn.is_alarm:
-            method.report_renamed_fields(self._warn, turn.arguments, arguments)
-        effects = TurnEffects(turn.now)
-        effects.is_constrained = turn.is_constrained
-        effects.may_note = turn.may_note
-        if self._object is None:
-            self._object = self._create_object(turn)
-        stored = turn.state, turn.notes
-        if declared.is_saved:
-            former, self._fences = self._fences, []
-            fences_var.set(self._fences)
-            if self._loaded != stored:
-                load = self._loader(*stored, turn.version)
-                if former is not None:
-                    self._fence = self._fence or StateFence(self._object, load)
-                    former.append(self._fence)
-                self._state = load()
-                self._object.state = self._state.value
-                if self._links is not None:
-                    if self._loaded is not None:  # the activation has rejected the last save
-                        self._links.untrack()
-                    self._links.follow(self._state.value)
-                self._has_unsaved_value = stored == self._unrepeatable or self._differs_at_each_load(turn, load)
-            if self._fence is not None:
-                self._fence.is_in_call = True
-                self._fence.is_in_doubt = False
-        self._context._object = self._object
+        arguments = method.decode(turn.arguments, is_stored=turn.is_alarm, may_note=turn.may_note)
         for name, kind in method.injected.items():
             arguments[name] = turn.context if kind is Context else self._injected[kind]
-        chain_var.set(turn.chain)
-        # `_loaded` stays None if the method raises, so that the next call reloads the state.
-        self._loaded, self._context._effects, self._context._chain = None, effects, turn.chain
+        effects = TurnEffects(turn.now, is_constrained=turn.is_constrained, may_note=turn.may_note)
+        if self._stored != (turn.state, turn.notes):  # the activation has rejected the last save
+            self.end()
+        if self._object is None:
+            self._create_object(turn, effects)
+        is_constructor_pending = bool(effects.outbox)
+        call = self._context._call = self._begin(turn, effects)
+        call.actor = self._object
         try:
-            function = getattr(self._object, turn.method)
-            if self._needs_wrapper:
-                call = call_off_loop if declared.isolated else call_with_hooks
-                result = call(
-                    self._hooks, FunctionRun("actor", method.target, self._context.key), function, (), arguments
-                )
-            else:
-                result = function(**arguments)
-            if method.waits and inspect.isawaitable(result):
-                result = await result
-        finally:
-            self._context._effects = self._context._object = None
-        try:
-            what = f"the result of {method.target}"
-            effects.result = pack_value(result, method.returns, what, may_note=turn.may_note, is_result=True)
-        except BadRequest as error:
-            blame_handler(error)
-            raise
-        # The state is set this early only by `ActorContext.delete`, so the next call gets a new object.
-        if effects.state is not None:
-            effects.has_change_after_delete |= self._is_new_state(getattr(self._object, "state", None))
-            self._context._deleted = None
-            self._object = self._fence = self._fences = None
-        elif declared.is_saved:
-            state = self._state
-            state.value = self._object.state
-            if self._has_unsaved_value and _may_show_state(effects, method.returns):
-                state.encoded = b""  # so that even a read saves the state
             try:
-                saved = declared.codec.save(self._actor, state)
+                function = getattr(self._object, turn.method)
+                if self._needs_wrapper:
+                    run = FunctionRun("actor", method.target, self._context.key)
+                    wrapper = call_off_loop if declared.isolated else call_with_hooks
+                    result = wrapper(self._hooks, run, function, (), arguments)
+                else:
+                    result = function(**arguments)
+                if method.waits and inspect.isawaitable(result):
+                    result = await result
+            finally:
+                self._context._call = None
+                call.close()
+            try:
+                what = f"the result of {method.target}"
+                effects.result = pack_value(result, method.returns, what, may_note=turn.may_note, is_result=True)
+                if declared.is_saved:
+                    self._save(call, effects)
             except BadRequest as error:
                 blame_handler(error)
                 raise
-            # `save` returns the encoded state and its notes, or None if the state is unchanged.
-            if saved is not None:
-                effects.state, effects.notes = saved
-                self._is_written = True
-                self._has_unsaved_value = False
-                if self._links is not None:
-                    self._links.track(state.value)
-            if state.losses or state.notes.undeclared:
-                effects.warnings = self._warnings()
-            self._loaded = saved or stored
-            if (fence := self._fence) is not None:
-                effects.has_late_change = fence.copy is not None and self._is_changed(fence.copy)
-                effects.has_doubtful_change = fence.is_in_doubt and saved is not None
-                fence.load = self._loader(*self._loaded, declared.version if saved else turn.version)
-                fence.copy = None
-                fence.is_in_call = False
+        except BaseException:
+            if self._work and (effects.deletes or is_constructor_pending or self._needs_rollback(call)):
+                self.end()
+            raise
+        finally:
+            if self._work:
+                self._work.main = None
+                self._work.threads.clear()
         return effects
 
-    def last_loss(self) -> str:
-        """Describe a part of the state that the next load will not restore, or return an empty string.
+    def end(self) -> None:
+        """End the object of a saved actor, and cancel its tasks."""
+        if self._work is not None:
+            self._work.end()
+            self._object = self._work = None
 
-        This final check is needed because saves compare only a sample of the states in depth.
-        """
-        if self._original is not None and self._is_changed(self._original):
-            return "an attribute refers to the state that __init__ has assigned, and changes through it are not saved"
-        losses: list[str] = []
-        if self._is_written and self._loaded is not None and not self._is_changed(self._state):
-            # `describe` compares the live state with its reloaded form, and appends the differences to `losses`.
-            reloaded = self._loader(*self._loaded, self._declared.version)().value
-            try:
-                describe(self._state.value, reloaded, "state", losses)
-            except ChangedValue as error:
-                return str(error)[:300]
-            losses.append(shared_part(self._state.value))
-        return losses[0][:300] if losses else ""
-
-    def late_change(self, stored: tuple[bytes, bytes]) -> TurnEffects | None:
-        """Return the change that tasks have made to the state `stored` since the last call, if that call has succeeded.
+    def late_change(self) -> TurnEffects | None:
+        """Return the change that the object's tasks and threads have made to the state since the last call.
 
         Raises:
-            BadRequest: The changed state could not be loaded again.
+            BadRequest: The changed state cannot be saved.
         """
-        if self._loaded != stored:
-            return None
-        self._state.value = getattr(self._object, "state", self._state.value)
-        if (saved := self._declared.codec.save(self._actor, self._state)) is None:
-            return None
-        self._loaded = saved
-        self._is_written = True
-        return TurnEffects(0.0, state=saved[0], notes=saved[1])
+        saved = self._encoded_change() if self._object is not None else None
+        return saved and TurnEffects(0.0, state=saved[0], notes=saved[1])
 
-    def _differs_at_each_load(self, turn: TurnInput, load: Callable[[], LoadedState]) -> bool:
-        """Return whether a migration or the default of an added field has made a value, such as an id."""
-        if not turn.state or self._state.encoded == turn.state:
-            return False
-        again = load()
-        return again.encoded != self._state.encoded or has_new_date(self._state.value, again.value, turn.state)
+    def _begin(self, turn: TurnInput, effects: TurnEffects) -> RunningCall:
+        call = RunningCall(turn, effects, self._work)
+        call_var.set(call)
+        if self._work is not None:
+            self._work.main = asyncio.current_task()
+            transaction_var.set(call.add_task)
+        return call
 
-    def _is_new_state(self, value: Any) -> bool:
-        """Return whether a method has assigned a state after its `delete`, other than an empty or a default one."""
+    def _save(self, call: RunningCall, effects: TurnEffects) -> None:
+        """Put the state with which a method has returned into its effects."""
+        if effects.deletes:
+            self._save_after_delete(call, effects)
+            self.end()
+            return
+        if self._has_unsaved_value:
+            self._state.encoded = b""  # so that even a read saves the state
         try:
-            return value is not self._context._deleted and bool(value) and bool(value != type(value)())
-        except Exception:  # the type needs arguments, or has no truth value
-            return True
-
-    def _is_changed(self, state: LoadedState) -> bool:
-        try:
-            return self._declared.codec.save(self._actor, state) is not None
+            saved = self._encoded_change()
         except BadRequest:
+            self.end()
+            raise
+        self._has_unsaved_value = False
+        if saved is not None:
+            effects.state, effects.notes = self._stored = saved
+
+    def _save_after_delete(self, call: RunningCall, effects: TurnEffects) -> None:
+        """Give the fresh actor the state that the method has assigned after `me.delete()`, if it has assigned one."""
+        codec = self._declared.codec
+        if call.has_new_state:
+            saved = codec.save(self._actor, LoadedState(self._object.state))
+            # A state that equals the constant first state needs no row.
+            if self._has_computed_first_state() or saved != codec.save(self._actor, LoadedState(self._first_state())):
+                effects.state, effects.notes = saved or (b"", b"")
+        elif any(it.is_outdated() for it in call.deleted_parts):
+            message = f"actor {self._actor} has changed its former state in place after me.delete()"
+            raise BadRequest(message, hint="call me.delete() last, or assign a new self.state after it")
+
+    def _encoded_change(self) -> tuple[bytes, bytes] | None:
+        if self._abandoned and any(it.is_outdated() for it in self._abandoned):
+            raise BadRequest(
+                f"actor {self._actor} has changed its own reference to a value that __init__ has put into the state",
+                hint="change it through self.state, or let __init__ put in a copy; the call has changed nothing",
+            )
+        self._state.value = self._object.state
+        return self._declared.codec.save(self._actor, self._state)
+
+    def _needs_rollback(self, call: RunningCall) -> bool:
+        """Return whether a failed call has changed the state, or has left work running that may change it."""
+        assert self._work is not None
+        try:
+            return self._work.outlives(call) or self._encoded_change() is not None
+        except Exception:  # the call has left an unusable state, or none
             return True
 
-    def _loader(self, encoded: bytes, notes: bytes, version: int) -> Callable[[], LoadedState]:
-        if not encoded:
-            encoded, notes = self._initial
-            version = self._declared.version
-        return functools.partial(self._declared.codec.load, self._actor, encoded, version, notes)
+    def _create_object(self, turn: TurnInput, effects: TurnEffects) -> None:
+        if self._declared.is_saved:
+            self._work = ObjectWork()
+            if self._declared.isolated:
+                watch_work(_WORKER_HOOKS)
+        # The constructor has a call of its own. So its tasks take no ids from the method, and outlive its failure.
+        call = self._begin(msgspec.structs.replace(turn, origin=()), effects)
+        try:
+            self._object = self._construct(turn)
+            self._stored = turn.state, turn.notes
+        except BaseException:
+            self.end()
+            raise
+        finally:
+            call.close()
+        if self._work is not None:
+            self._work.threads.clear()
 
-    def _warnings(self) -> tuple[tuple[str, str], ...]:
-        state, found = self._state, []
-        if state.losses:
-            found.append(("state_inexact", state.losses[0][:300]))
-            state.losses.clear()
-        if state.notes.undeclared:
-            fields = ", ".join(itertools.islice(state.notes.undeclared, 5))[:300]
-            found.append(
-                ("state_undeclared", f"version {self._declared.version} neither declares nor migrates {fields}")
-            )
-        return tuple(found)
-
-    def _create_object(self, turn: TurnInput) -> Any:
-        """Create the user's object.
-
-        Its constructor sees a throwaway copy of the saved state, so the constructor's writes cannot overwrite that
-        state. `StateLinks` then points the references that the constructor has kept at the real state.
-        """
+    def _construct(self, turn: TurnInput) -> Any:
         declared, kind = self._declared, self._declared.target
-        # `__init__` is called separately below, so that it already sees the injected attributes and `state`.
+        # `__init__` is called separately, so that it already sees the injected attributes and `state`.
         made: Any = object.__new__(kind)
         for name, wanted in declared.injected.items():
             setattr(made, name, self._injected.get(wanted))
-        has_constructor = declared.is_saved and inspect.getattr_static(kind, "__init__") is not object.__init__
-        if has_constructor and turn.state:
-            made.state = self._loader(turn.state, turn.notes, turn.version)().value
-        elif declared.is_saved and not hasattr(kind, "state"):
-            with contextlib.suppress(TypeError, ValueError):  # the constructor may assign it
-                made.state = (typing.get_origin(declared.state_type) or declared.state_type)()  # type: ignore[misc]
-        given = {}
-        if has_constructor:
-            with contextlib.suppress(AttributeError, TypeError):  # the constructor may assign the state
-                if turn.state:
-                    given = mutable_parts(made.state)
-                elif (copy := own_copy(made.state)) is not made.state:  # all actors share a default
-                    made.state = copy
-                    given = mutable_parts(copy)
-        made.__init__(**{name: self._injected[wanted] for name, wanted in declared.constructor.items()})
+        init = functools.partial(
+            made.__init__, **{name: self._injected[it] for name, it in declared.constructor.items()}
+        )
+        if not declared.is_saved:
+            init()
+        elif turn.state:
+            self._state = declared.codec.load(self._actor, turn.state, turn.version, turn.notes)
+            self._has_unsaved_value = self._state.may_be_computed
+            made.state = self._state.value
+            self._abandoned = construct_stored(made, init) if declared.has_constructor else []
+        else:
+            self._has_unsaved_value = self._has_computed_first_state()
+            with contextlib.suppress(TypeError, ValueError):  # the constructor may assign the state
+                made.state = self._first_state(made)
+            self._abandoned = construct_fresh(made, init) if declared.has_constructor else []
         if hasattr(made, "state") != declared.is_saved and not callable(getattr(made, "state", None)):
             hint = f"write `state: TYPE` in {kind.__name__}, with a default or a type that needs no arguments"
             what = "no first value" if declared.is_saved else "no annotation, so it would not be saved"
             raise ConfigError(f"the state of actor {declared.name} has {what}", hint=hint)
-        self._links = self._original = self._unrepeatable = None
-        if has_constructor:
-            self._links = StateLinks(made, given, self._injected.values())
-            if self._links.has_unlinked:
-                with contextlib.suppress(BadRequest):
-                    declared.codec.save(self._actor, original := LoadedState(made.state))
-                    self._original = original
         if declared.is_saved and not turn.state:
-            # A constructor or a `default_factory` may have computed a value, such as an id or a time.
-            if made.state is not getattr(kind, "state", None):
-                self._unrepeatable = turn.state, turn.notes
-            self._initial = declared.codec.save(self._actor, LoadedState(made.state)) or self._initial
+            self._state = LoadedState(made.state)
+            declared.codec.save(self._actor, self._state)
         return made
 
+    def _first_state(self, actor: Any = None) -> Any:
+        """Return a copy of the class's default, or else `TYPE()`. Both may have parts that all actors share."""
+        kind: Any = typing.get_origin(self._declared.state_type) or self._declared.state_type
+        actor = object.__new__(self._declared.target) if actor is None else actor
+        return own_copy(actor.state if hasattr(actor, "state") else kind(), {}, {})
 
-def _may_show_state(effects: TurnEffects, returns: Any) -> bool:
-    """Return whether a call may have passed a value of the state on. A look-up that has found nothing has not."""
-    is_command = returns in (None, type(None))
-    return is_command or without_notes(effects.result) not in _EMPTY_RESULTS or bool(effects.alarms or effects.outbox)
+    def _has_computed_first_state(self) -> bool:
+        """Return whether the program's code makes the first state, which may thus hold an id, a time or a draw."""
+        declared = self._declared
+        default = inspect.getattr_static(declared.target, "state", declared)
+        if default is declared or inspect.ismemberdescriptor(default):
+            return declared.has_constructor or declared.codec.has_computed_default
+        return declared.has_constructor or hasattr(default, "__get__")
 
 
 class IsolatedInstance:

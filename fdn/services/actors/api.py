@@ -5,6 +5,7 @@ import functools
 import itertools
 import os
 import sys
+import types
 import uuid
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar, overload
@@ -14,7 +15,7 @@ import msgspec
 from fdn.errors import BadRequest, Denied, Error, NotFound, Overloaded, Unreachable, may_have_run
 from fdn.messages.payloads import DECODE_ERRORS, decoder_for, validation_error
 from fdn.runner.call_admission import admission_refusal
-from fdn.services.actors.context import chain_var, repeated_var
+from fdn.services.actors.context import call_var
 from fdn.services.actors.messages import ActorCall, CallOutcome, is_lost, pack_value, valid_key
 from fdn.services.actors.requests import ActorInfo, FindActorClass, ListActors, MoveActor, ShowActor, StopActor
 from fdn.services.tasks.worker.context_registry import task_of
@@ -99,7 +100,6 @@ class _ActorCaller:
 
     def __init__(self, port: Port) -> None:
         self._port, self.ids = port, CallIds()
-        self.warn = port.warnings.warn
         # By (class, key): the id of the node that last ran the actor.
         self._holders: dict[tuple[str, object], str] = {}
         self._classes: set[str] = set()  # the classes that are known to exist
@@ -277,7 +277,8 @@ class ActorProxy(Handle):
 
     async def _encoded_result(self, method: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
         # The last argument is `hop`: 3 requests a `CallOutcome`, which names the holder.
-        caller, call = self._caller, ActorCall(self._key, [], {}, self._id, 0, chain_var.get(), 3)
+        outer = call_var.get()
+        call = ActorCall(self._key, [], {}, self._id, 0, outer.chain if outer else (), 3)
         if args or kwargs:
             if self._declared:
                 declared = self._declared.methods[method]
@@ -290,13 +291,10 @@ class ActorProxy(Handle):
             call.kwargs = {name: msgspec.Raw(it) for name, it in named.items()}
         if self._id:
             call.task = task_of(self._id)
-        elif call.chain and call.chain[-1][2] == repeated_var.get():
-            from fdn.warnings.work import INNER_CALL_REPEATED  # imported late: a client never needs it
-
-            outer, outer_method, _ = call.chain[-1]
-            detail = f"a retry of the method calls {self._name}.{method} without id=, so that call may act twice"
-            caller.warn(INNER_CALL_REPEATED, f"actor {outer.partition('/')[0]}.{outer_method}", detail)
-        return await caller.send(self._name, method, call, self._timeout_s)
+        elif outer is not None and outer.origin:
+            call.id = outer.inner_id(f"{self._name}/{self._key}.{method}")
+            call.task = outer.task
+        return await self._caller.send(self._name, method, call, self._timeout_s)
 
 
 class _MethodProxy(ActorProxy):
@@ -336,12 +334,15 @@ def actor(port: Port, kind: Any, key: str | int | uuid.UUID, *, timeout: Duratio
         key: The actor's key.
         timeout: The time limit of each call. None uses the default of the node or client.
         id: The id of the handle's call. Within `actors.dedup_window_s`, a repeated call gets the first reply. An id
-            that holds the running step's `task.id` lasts while the workflow lives.
+            that holds the running step's `task.id` lasts while the workflow lives. In an actor's method, the default
+            derives from that method's own call.
 
     Raises:
         BadRequest: `kind` is not an actor, or `key` is invalid.
     """
     owner, method = getattr(kind, "_fdn_actor_method", (kind, ""))
+    if isinstance(kind, types.MethodType) and isinstance(kind.__self__, type):  # a class method names its class itself
+        owner, method = kind.__self__, kind.__name__
     if not method:
         return ActorProxy(port, owner, valid_key(key), to_seconds("timeout", timeout), str(id))
     proxy = _MethodProxy(port, owner, valid_key(key), to_seconds("timeout", timeout), str(id))

@@ -7,6 +7,8 @@ one of two forms:
 - Without a user's id, `id` and `number` are the handle's.
 - With one, `id` is the user's, `number` is 0, and `handle` holds the handle's id and number.
 
+An *inner call*, which an actor's method makes, has the second form. Its id derives from the outer call's *origin*.
+
 A handle reuses an id only after its call has ended. So the number of the kept reply decides; see `_find`:
 
 - A lower number belongs to an earlier call, and the new call runs.
@@ -27,7 +29,7 @@ import msgspec
 
 from fdn.errors import Conflict, from_wire, is_refusal, to_wire
 from fdn.migrations.actors import has_digest_with_marks
-from fdn.services.actors.messages import ActorCall, KeptReply, TaskKey, pack
+from fdn.services.actors.messages import INNER_PREFIX, ActorCall, KeptReply, TaskKey, pack
 from fdn.services.actors.settings import ActorSettings
 from fdn.values.type_notes import may_have_notes, without_notes
 from fdn.values.unset_marks import TEXT_MARK, without_marks
@@ -39,6 +41,7 @@ _REPLY_OVERHEAD_BYTES: Final = 300
 _READ_BYTES_MAX: Final = 256  # a read-only call with a larger result keeps no reply, so its duplicate runs again
 _REVIEWED_MAX: Final = 1000
 _REVIEW_S_MAX: Final = 86_400.0
+_MARK: Final = "\3"  # begins the key of a mark, and is no character of any id
 # The reply to store, by call id. None deletes the stored reply.
 _Changes = dict[str, KeptReply | None]
 
@@ -68,20 +71,23 @@ class _ReplyCache:
 class KeptReplies:
     """The kept replies of one actor. Short-term and long-term replies have separate limits.
 
+    So have the short-term replies of inner calls, which would otherwise displace those under the users' ids.
+
     Methods with a parameter `changes` add to it what the next commit must store or delete.
     """
 
-    __slots__ = ("_actor", "_long_term", "_settings", "_short_term")
+    __slots__ = ("_actor", "_inner", "_long_term", "_settings", "_short_term")
 
     def __init__(self, actor: str, settings: ActorSettings) -> None:
         self._actor, self._settings = actor, settings
         self._short_term, self._long_term = _ReplyCache(), _ReplyCache()
+        self._inner = _ReplyCache()
 
     @property
     def size(self) -> int:
         """The estimated bytes that the replies take in memory."""
-        count = len(self._short_term.replies) + len(self._long_term.replies)
-        return self._short_term.size + self._long_term.size + count * _REPLY_OVERHEAD_BYTES
+        count = len(self._short_term.replies) + len(self._long_term.replies) + len(self._inner.replies)
+        return self._short_term.size + self._long_term.size + self._inner.size + count * _REPLY_OVERHEAD_BYTES
 
     @property
     def has_long_term(self) -> bool:
@@ -94,11 +100,11 @@ class KeptReplies:
             stored.items(), key=lambda item: item[1].since if item[1].task else item[1].expires_at
         ):
             is_long_term = reply.task is not None or reply.expires_at > now + self._settings.dedup_window_s + _SLACK_S
-            (self._long_term if is_long_term else self._short_term).put(call_id, reply)
+            (self._long_term if is_long_term else self._short_term_of(call_id)).put(call_id, reply)
 
     def knows(self, call: ActorCall) -> bool:
         """Return whether a reply may be kept for a call. This is cheaper than `find`."""
-        kept = self._short_term.replies.get(call.id) or self._long_term.replies.get(call.id)
+        kept = self._kept(call.id)
         return kept is not None and kept.number >= call.number
 
     def digest_of(self, call: ActorCall, method: str, arguments: dict[str, bytes]) -> int:
@@ -114,8 +120,7 @@ class KeptReplies:
         if call.number or not TEXT_MARK.search(packed):
             return digest
         ids = (call.id, *(call.handle or ())[:1])
-        kept = (self._short_term.replies.get(it) or self._long_term.replies.get(it) for it in ids)
-        if has_digest_with_marks(kept, digest):
+        if has_digest_with_marks(map(self._kept, ids), digest):
             return digest
         return zlib.crc32(pack((method, {name: without_marks(it) for name, it in arguments.items()})))
 
@@ -131,9 +136,10 @@ class KeptReplies:
         if call.handle is not None and (result := self._find(*call.handle, None, digest, now)) is not None:
             return result
         if (result := self._find(call.id, call.number, call.task, digest, now)) is not None and not call.number:
-            kept = self._short_term.replies.get(call.id) or self._long_term.replies[call.id]
+            kept = self._kept(call.id)
+            assert kept is not None
             is_retry = call.task is not None and call.task == kept.task  # a task has one submitter
-            if not is_retry and kept.headers not in (None, _checksum(headers)):
+            if not (is_retry or call.id.startswith(INNER_PREFIX)) and kept.headers not in (None, _checksum(headers)):
                 hint = "put the header's value into the id, or give each attempt the same value with fdn.headers"
                 names = ", ".join(sorted(headers)) or "none"  # the checksum does not tell which one differs
                 message = f"actor {self._actor} has run the call {call.id!r} with other headers; this call has {names}"
@@ -141,11 +147,15 @@ class KeptReplies:
         return result
 
     def _find(self, call_id: str, number: int, task: TaskKey | None, digest: int, now: float) -> bytes | None:
-        kept = self._short_term.replies.get(call_id) or self._long_term.replies.get(call_id)
+        kept = self._kept(call_id)
         if kept is None or kept.number < number or (kept.expires_at <= now and (task is None or task != kept.task)):
             return None
         # An inverted digest (`~digest`) marks a kept error; see `keep_error`.
         if kept.number != number or kept.digest not in (digest, ~digest):
+            if call_id.startswith(INNER_PREFIX):
+                message = f"a repeated method calls actor {self._actor} with other arguments than in its first run"
+                hint = "derive the arguments from the outer call and its state, and not from a clock or a random value"
+                raise Conflict(message, hint=hint, is_inner_mismatch=True)
             hint = "give each call its own id"
             raise Conflict(f"actor {self._actor} has run another call with the id {call_id!r}", hint=hint)
         if kept.result is None:
@@ -170,13 +180,15 @@ class KeptReplies:
         """Keep the result of a call that has `left_s` until its deadline. `is_read` says that it changed nothing."""
         if is_read and (len(result) > _READ_BYTES_MAX or self._short_term.size + len(result) > self._bytes_max):
             return  # an earlier reply under this id stays, and still bars duplicates of its own call
+        # A repeated method reads afresh, or else an outdated value would fail all its attempts.
+        is_inner_read = is_read and call.id.startswith(INNER_PREFIX)
         # The number 0 marks a user's id.
-        if not call.number:
+        if not (call.number or is_inner_read):
             reply = KeptReply(
                 0, digest, now + self._settings.dedup_window_s, result, call.task, now, _checksum(headers)
             )
             self._put(call.id, reply, call.task is not None, now, changes)
-        if call.number or call.is_repeated:
+        if call.number or call.is_repeated or is_inner_read:
             self.keep_for_duplicates(call, digest, result, now, left_s, changes)
 
     def keep_error(
@@ -201,6 +213,16 @@ class KeptReplies:
             keep_s = self._settings.repeat_window_s if call.is_repeated else brief_s
             self._put(call_id, KeptReply(number, digest, now + keep_s, result), call.is_repeated, now, changes)
 
+    def mark_of(self, name: str) -> int:
+        """Return the number that `keep_mark` has kept under a name, or 0."""
+        kept = self._kept(_MARK + name)
+        return kept.digest if kept else 0
+
+    def keep_mark(self, name: str, mark: int, task: TaskKey | None, now: float, changes: _Changes) -> None:
+        """Keep a number for the origin of a failed call's next attempt, for as long as a reply under a user's id."""
+        reply = KeptReply(0, mark, now + self._settings.dedup_window_s, b"", task, now)
+        self._put(_MARK + name, reply, task is not None, now, changes)
+
     def prolong(self, call: ActorCall, now: float, changes: _Changes) -> None:
         """Make a call's kept outcome long-term, because a retry of the call has arrived."""
         call_id, number = call.handle or (call.id, call.number)
@@ -214,10 +236,11 @@ class KeptReplies:
 
         A result beyond the size limit is dropped from the reply.
         """
-        self._short_term.drop(call_id)
+        short_term = self._short_term_of(call_id)
+        short_term.drop(call_id)
         if self._long_term.replies:
             self._long_term.drop(call_id)
-        cache = self._long_term if is_long_term else self._short_term
+        cache = self._long_term if is_long_term else short_term
         while cache.replies:
             oldest = next(iter(cache.replies))
             if len(cache.replies) < self._settings.replies_max and (
@@ -230,6 +253,13 @@ class KeptReplies:
             reply = msgspec.structs.replace(reply, result=None)
         cache.put(call_id, reply)
         changes[call_id] = reply
+
+    def _kept(self, call_id: str) -> KeptReply | None:
+        found = self._short_term.replies.get(call_id) or self._long_term.replies.get(call_id)
+        return found or self._inner.replies.get(call_id)
+
+    def _short_term_of(self, call_id: str) -> _ReplyCache:
+        return self._inner if call_id.startswith(INNER_PREFIX) else self._short_term
 
     @property
     def _bytes_max(self) -> int:

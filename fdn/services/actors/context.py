@@ -1,30 +1,33 @@
 """`fdn.ActorContext`, which gives an actor its identity, and the effects that commit with its state."""
 
+import contextlib
 import contextvars
 import datetime
-import functools
-import logging
-from collections.abc import Callable, Mapping
+import hashlib
+import itertools
+import math
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from fdn.errors import BadRequest, ConfigError
 from fdn.scopes.context import get_scope, loop_time
-from fdn.services.actors.messages import ActorAlarm
+from fdn.services.actors.messages import INNER_PREFIX, ActorAlarm
 from fdn.values.durations import Duration, refuse_months, to_seconds
 from fdn.values.entropy import random_bytes
 
 if TYPE_CHECKING:
+    from fdn.services.actors.actor_instance import TurnInput
     from fdn.services.actors.declaration import ActorClass
+    from fdn.services.actors.object_work import ObjectWork
+    from fdn.services.actors.state_parts import Content
 
-__all__ = ("ActorContext", "TurnEffects", "chain_var", "repeated_var")
+__all__ = ("ActorContext", "RunningCall", "TurnEffects", "call_var")
 
-_log = logging.getLogger(__name__)
-# The actor calls that wait for the running code, each as (actor, method, turn number); see `ActorCall.chain`.
-chain_var: Final = contextvars.ContextVar[tuple[tuple[str, str, int], ...]]("fdn_actor_chain", default=())
-# The number of the turn that runs a retried call, whose method may have run before.
-repeated_var: Final = contextvars.ContextVar[int | None]("fdn_actor_repeated", default=None)
+# The actor call that the running code stems from. It may have ended.
+call_var: Final = contextvars.ContextVar["RunningCall | None"]("fdn_actor_call", default=None)
+_FURTHER: Final = "~"  # between a method's name and a number, in the name of that method's further alarm
 
 
 class TurnEffects(msgspec.Struct):
@@ -36,13 +39,8 @@ class TurnEffects(msgspec.Struct):
         state: The new state. None means unchanged, and empty bytes mean deleted.
         notes: The type notes of `state`; see `fdn.services.actors.type_notes`.
         alarms: The alarms that the call has set, by name. None cancels an alarm.
-        unnamed: For each name in `alarms` that the call first set without `name=`, that first alarm.
-        replaced: The method of an alarm without `name=` that has replaced another alarm of this call, or empty.
-        has_late_change: Whether a task or thread left over from a failed call has changed its copy of the state.
-        has_doubtful_change: Whether a thread of a failed call may have made this call's change of the state.
-        has_change_after_delete: Whether the call has assigned a new state or set an alarm after `delete`.
+        deletes: Whether the call has deleted the former state and alarms. `state` and `alarms` are a fresh actor's.
         outbox: Requests to other tenants of the partitions, such as tasks, each as partition, tenant and request.
-        warnings: Problems of the state, each as its kind and detail.
         began_at: The start of the call, in monotonic time.
         is_constrained: Whether pydantic's constraints apply to the tasks that the call submits. An alarm that was
             stored before those checks existed passes its exemption on to its tasks and alarms.
@@ -55,19 +53,93 @@ class TurnEffects(msgspec.Struct):
     alarms: dict[str, ActorAlarm | None] = {}
     outbox: list[tuple[int, str, bytes]] = []
     notes: bytes = b""
-    warnings: tuple[tuple[str, str], ...] = ()
     began_at: float = msgspec.field(default_factory=loop_time)
     is_constrained: bool = True
-    unnamed: dict[str, ActorAlarm] = {}
-    replaced: str = ""
-    has_late_change: bool = False
-    has_doubtful_change: bool = False
-    has_change_after_delete: bool = False
+    deletes: bool = False
     may_note: bool = False
 
     def time(self) -> float:
         """Return the current seconds since 1970, so that a delay counts from its request, not the call's start."""
         return self.now + loop_time() - self.began_at
+
+
+class RunningCall:
+    """A call as its code sees it. The tasks that the call starts inherit it, and keep it after its end.
+
+    Attributes:
+        chain: The actor calls that wait for the code, each as (actor, method, turn number); see `ActorCall.chain`.
+        origin: That of `TurnInput`; empty for a constructor, and after the call's end.
+        work: The tasks and threads of the object, if the actor is saved.
+        deleted_parts: The content of the state at `ActorContext.delete`.
+        has_new_state: Whether the method has assigned `state` since then.
+    """
+
+    actor: Any = None
+    is_open = True
+    deleted_parts: "Collection[Content]" = ()
+    has_new_state = False
+    _watch: contextlib.ExitStack | None = None
+    _ordinals: "dict[str, Iterator[int]] | None" = None
+
+    def __init__(self, turn: "TurnInput", effects: TurnEffects, work: "ObjectWork | None") -> None:
+        self.turn = turn
+        self.effects = effects
+        self.work = work
+        self.chain = turn.chain
+        self.origin = turn.origin
+        self.task = turn.task
+
+    def close(self) -> None:
+        """End the call, and free its values."""
+        self.is_open = False
+        self.origin = ()
+        if self._watch is not None:
+            self._watch.close()
+        del self.turn, self.effects
+        self.actor = None
+
+    def inner_id(self, target: str) -> str:
+        """Return the id of the next call to a method of another actor. Each attempt of this call gets the same ids."""
+        if self._ordinals is None:
+            self._ordinals = {}
+        ordinal = next(self._ordinals.setdefault(target, itertools.count()))
+        text = repr((self.chain[-1][0], self.origin, target, ordinal))
+        return INNER_PREFIX + hashlib.blake2b(text.encode(), digest_size=12).hexdigest()
+
+    def add_task(self, name: str, new: Any) -> bool:
+        """Add the `NewTask` of a `delay` to the call's commit. Return False if the call has ended."""
+        from fdn.services.tasks.actor_tasks import outbox_entry  # imported late: few actors submit tasks
+
+        if not self.is_open:
+            return False
+        effects = self.effects
+        entry = outbox_entry(name, new, may_note=effects.may_note, is_constrained=effects.is_constrained)
+        effects.outbox.append((entry.partition, entry.tenant, entry.request))
+        return True
+
+    def pending_alarms(self) -> dict[str, ActorAlarm]:
+        """Return the alarms that a commit would leave now."""
+        merged = {**({} if self.effects.deletes else self.turn.alarms), **self.effects.alarms}
+        return {name: alarm for name, alarm in merged.items() if alarm is not None}
+
+    def delete(self) -> None:
+        """Drop the state and the alarms so far. Whatever the method sets afterwards belongs to a fresh actor."""
+        # imported late: a client never needs them
+        from fdn.services.actors.construction import on_state_assignment
+        from fdn.services.actors.state_parts import snapshot
+
+        self.effects.deletes = True
+        self.effects.state = b""
+        self.effects.alarms.clear()
+        self.has_new_state = False
+        self.deleted_parts = snapshot(getattr(self.actor, "state", None)).values()
+        if self._watch is None:
+            self._watch = contextlib.ExitStack()
+            self._watch.enter_context(on_state_assignment(self.actor, self._on_new_state))
+
+    def _on_new_state(self, value: Any) -> Any:
+        self.has_new_state = True
+        return value
 
 
 class ActorContext:
@@ -86,11 +158,7 @@ class ActorContext:
         self.key: str = key
         self.node: str = node
         self._declared = declared
-        # The running call's effects; None between calls. `ActorInstance` sets this and `_chain`.
-        self._effects: TurnEffects | None = None
-        self._chain: object = None  # the running call's value of `chain_var`
-        self._object: Any = None  # the actor's object, during a call
-        self._deleted: object = None  # the value of `state` at the running call's `delete`
+        self._call: RunningCall | None = None  # `ActorInstance` sets it while a method runs
 
     def __repr__(self) -> str:
         return f"<ActorContext {self.name}/{self.key} on {self.node}>"
@@ -111,12 +179,14 @@ class ActorContext:
             after: The delay.
             at: The time, with a time zone, instead of `after`.
             name: The alarm replaces an earlier alarm of this name. The default is the method's name.
-                Without a name, the replacement of other arguments causes the warning `alarm_replaced`.
+                Without a name, it replaces only an alarm with equal arguments.
 
         Raises:
-            BadRequest: The method, an argument or the time is invalid.
+            BadRequest: The method, an argument or the time is invalid, or an alarm without `name` would replace
+                one with other arguments.
         """
-        effects, called = self._current_effects("alarm"), _name_of(method)
+        call, called = self._current_call("alarm"), _name_of(method)
+        effects = call.effects
         if (declared := self._declared.methods.get(called)) is None:
             known = ", ".join(self._declared.methods)
             raise BadRequest(
@@ -125,30 +195,36 @@ class ActorContext:
         if (after is None) == (at is None) or (at is not None and getattr(at, "tzinfo", None) is None):
             hint = 'pass after="5m", or at= a datetime with a time zone'
             raise BadRequest(f"alarm(after={after!r}, at={at!r})", hint=hint)
+        refuse_months("after", after)
         due = at.timestamp() if at else effects.time() + to_seconds("after", after or 0.0)
-        if isinstance(after, str):
-            _warn_of_months(self.name, after)
         packed = declared.encode(args, {}, may_note=effects.may_note)[0]
-        declared.decode(declared.name_arguments(packed, {}), checks=False)  # validate now, as when the alarm fires
+        declared.decode(declared.name_arguments(packed, {}), is_stored=True)  # validate now, as when the alarm fires
         headers = dict(scope.headers) if (scope := get_scope()) is not None and scope.headers else None
         alarm = ActorAlarm(
             called,
             packed,
-            max(due, effects.now),
+            max(due, math.nextafter(effects.now, math.inf)),  # its time tells it from an alarm that has fired
             headers=headers,
             is_constrained=effects.is_constrained,
             parameters=declared.parameter_list if args else "",
         )
-        if not name and called not in effects.alarms:
-            effects.unnamed[called] = alarm
-        elif not name and alarm.displaces(effects.alarms[called]):
-            effects.replaced = called
+        if not name and alarm.displaces((pending := call.pending_alarms()).get(called)):
+            if not call.turn.is_alarm:
+                message = f"actor {self.name}/{self.key} has a pending alarm {called} with other arguments"
+                raise BadRequest(
+                    message, hint=f"pass name={called!r} to replace that alarm, or another name to keep both"
+                )
+            # No caller could learn of a refusal, and the running alarm would fail for ever.
+            further = (f"{called}{_FURTHER}{number}" for number in itertools.count(2))
+            name = next(it for it in further if not alarm.displaces(pending.get(it)))
         effects.alarms[name or called] = alarm
-        effects.has_change_after_delete = effects.state is not None
 
     def cancel_alarm(self, name: Callable[..., Any] | str) -> None:
-        """Cancel the alarm with this name, or the alarm that is named after this method. An unknown name is ignored."""
-        self._current_effects("cancel_alarm").alarms[_name_of(name)] = None
+        """Cancel the alarm with this name, or those that are named after this method. An unknown name is ignored."""
+        call, name = self._current_call("cancel_alarm"), _name_of(name)
+        pending = call.pending_alarms().items()
+        further = [key for key, it in pending if it.method == name and key.startswith(name + _FURTHER)]
+        call.effects.alarms |= dict.fromkeys((name, *further))
 
     def submit(
         self,
@@ -177,7 +253,7 @@ class ActorContext:
             task_entry,
         )
 
-        effects, named = self._current_effects("submit"), {**(kwargs or {}), **keywords}
+        effects, named = self._current_call("submit").effects, {**(kwargs or {}), **keywords}
         options = {"id": id or None, "after": after, "at": at, "priority": priority}
         refuse_ambiguous(task, args, named, [key for key, it in options.items() if it is not None])
         id = id or random_bytes(12).hex()
@@ -197,34 +273,22 @@ class ActorContext:
         return id
 
     def delete(self) -> None:
-        """Delete the actor's state and alarms when the call ends. The next call finds a fresh actor."""
-        effects = self._current_effects("delete")
-        effects.state = b""
-        effects.has_change_after_delete = False
-        self._deleted = getattr(self._object, "state", None)
+        """Delete the actor's state and alarms when the call ends. The next call finds a fresh actor.
 
-    def _current_effects(self, method: str) -> TurnEffects:
-        """Return the running call's effects, or raise if the method `method` cannot be used here."""
+        A `state` that the method assigns afterwards, and an alarm that it sets afterwards, belong to that fresh actor.
+        """
+        self._current_call("delete").delete()
+
+    def _current_call(self, method: str) -> RunningCall:
+        """Return the running call, or raise if the method `method` cannot be used here."""
         if not self._declared.is_saved:
             hint = "annotate `state` in the class"
             raise ConfigError(f"{method}() needs saved state, and actor {self.name} has none", hint=hint)
-        # A task left over from an earlier call has that call's chain, so it cannot add effects to the running call.
-        if self._effects is None or chain_var.get() is not self._chain:
+        # A task left over from an earlier call stems from that call, so it cannot add effects to the running call.
+        if self._call is None or call_var.get() is not self._call:
             hint = "call it in a method of the actor, not in its constructor or in a background task"
             raise BadRequest(f"{method}() of actor {self.name}/{self.key} is used outside a call", hint=hint)
-        return self._effects
-
-
-@functools.lru_cache(maxsize=256)  # each text is logged once
-def _warn_of_months(actor: str, after: str) -> None:
-    """Log a delay such as "6M", which may mean months but counts as minutes.
-
-    It is not refused, because that would make the calls of a working program fail.
-    """
-    try:
-        refuse_months("after", after)
-    except BadRequest as error:
-        _log.warning("an alarm of actor %s takes its delay as minutes: %s", actor, error.message)
+        return self._call
 
 
 def _name_of(method: Callable[..., Any] | str) -> str:

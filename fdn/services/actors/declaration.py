@@ -4,19 +4,19 @@ import contextlib
 import functools
 import inspect
 import itertools
+import types
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.errors import BadRequest, ConfigError
+from fdn.errors import BadRequest, ConfigError, VersionMismatch
 from fdn.handlers.services import valid_name
 from fdn.messages.payloads import DECODE_ERRORS, decoder_for
-from fdn.messages.renamed_fields import has_defaults, report_renamed_field
+from fdn.messages.renamed_fields import check_fields, has_defaults
 from fdn.registry.match_expressions import parse_match
 from fdn.runner.run_hooks import node_classes, wraps_async
 from fdn.scopes.context import Context
-from fdn.scopes.scope_blocks import warn_in_process
 from fdn.services.actors.context import ActorContext
 from fdn.services.actors.messages import pack_value
 from fdn.services.actors.state_codec import StateCodec
@@ -24,7 +24,6 @@ from fdn.values import annotations
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.stored_arguments import parameter_list, rebind
 from fdn.values.type_notes import always_note, never_note
-from fdn.warnings.kinds import Warn
 
 __all__ = ("ActorClass", "ActorMethod", "declare")
 
@@ -38,17 +37,19 @@ class ActorMethod:
 
     Attributes:
         injected: The types of the parameters that fdn supplies, by name.
+        names: The parameters that the caller supplies.
         parameter_list: The names that a call or an alarm carries with its positional arguments.
         waits: Whether the method is an `async def`, or wraps one.
         returns: The type of the result.
     """
 
-    def __init__(self, target: str, function: Callable[..., Any], owner: type | None = None) -> None:
+    def __init__(self, target: str, member: Any, owner: type | None = None) -> None:
+        function = getattr(member, "__func__", member)
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise ConfigError(f"{target} is a generator", hint="return a list, or begin the method's name with _")
         self.target, hints = target, _hints_of(function, owner)
-        # Without `self`.
-        parameters = [*annotations.signature(function).parameters.values()][1:]
+        # Without `self` or `cls`.
+        parameters = [*annotations.signature(function).parameters.values()][not isinstance(member, staticmethod) :]
         for each in parameters:
             if each.kind not in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY):
                 raise ConfigError(f"{target} takes {each}", hint="use named parameters, without / and without *args")
@@ -57,6 +58,7 @@ class ActorMethod:
         self._positions = [it.name for it in taken if it.kind is it.POSITIONAL_OR_KEYWORD]
         keywords = [it.name for it in taken if it.kind is it.KEYWORD_ONLY]
         self.parameter_list = parameter_list([*self._positions, "*", *keywords] if keywords else self._positions)
+        self.names = [it.name for it in taken]
         self.required = {it.name for it in taken if it.default is it.empty}
         self._types = {it.name: hints.get(it.name, Any) for it in taken}
         for name, kind in self._types.items():
@@ -86,21 +88,24 @@ class ActorMethod:
         args: Sequence[_Encoded] | dict[str, bytes] | dict[str, msgspec.Raw],
         kwargs: Mapping[str, _Encoded],
         parameters: str = "",
-        warn: Warn = warn_in_process,
     ) -> dict[str, bytes]:
         """Return the encoded arguments of a call or an alarm by name.
 
         Args:
             parameters: The parameter list of the caller's class, if it is known.
-            warn: Gets a parameter that seems renamed.
 
         Raises:
-            BadRequest: An argument is missing, unknown or given twice, or has lost its parameter.
+            BadRequest: An argument is missing, unknown or given twice.
+            VersionMismatch: A positional argument has lost its parameter.
         """
         if not (args or kwargs or self.required):
             return {}
         if parameters and parameters != self.parameter_list and not isinstance(args, dict):
-            args, kwargs = rebind(args, kwargs, parameters, self.parameter_list)
+            try:
+                args, kwargs = rebind(args, kwargs, parameters, self.parameter_list)
+            except BadRequest as error:
+                hint = "keep the former parameter, with a default, until its callers and alarms are gone"
+                raise VersionMismatch(f"{self.target}: {error.message}", hint=hint) from None
         named: dict[str, _Encoded]
         named = dict(args) if isinstance(args, dict) else dict(zip(self._positions, args, strict=False))
         named.update(kwargs)
@@ -114,26 +119,25 @@ class ActorMethod:
         # In the order of the signature, so that equal calls have equal checksums for deduplication.
         return {name: bytes(named[name]) for name in self._types if name in named}
 
-    def decode(self, arguments: Mapping[str, bytes], *, checks: bool = True, may_note: bool = True) -> dict[str, Any]:
-        """Return the arguments as their annotated types. The options are those of `decoder_for`.
+    def decode(
+        self, arguments: Mapping[str, bytes], *, is_stored: bool = False, may_note: bool = True
+    ) -> dict[str, Any]:
+        """Return the arguments as their annotated types. `is_stored` marks those of an alarm.
 
         Raises:
             BadRequest: An argument does not fit its annotation.
+            VersionMismatch: A stored record has lost a field beside a new one.
         """
         values, gate = {}, always_note if may_note else never_note
         for name, encoded in arguments.items():
             try:
-                values[name] = decoder_for(self._types[name], checks=checks, may_note=gate).decode(encoded)
+                values[name] = decoder_for(self._types[name], checks=not is_stored, may_note=gate).decode(encoded)
             except DECODE_ERRORS as error:
                 hint = "compare it with the method's annotations"
                 raise BadRequest(f"the argument {name} of {self.target} does not fit: {error}", hint=hint) from None
+            if is_stored and has_defaults(self._types[name]):
+                check_fields(encoded, values[name])
         return values
-
-    def report_renamed_fields(self, warn: Warn, arguments: Mapping[str, bytes], values: Mapping[str, Any]) -> None:
-        """Warn if `values`, the result of `decode` for an alarm's `arguments`, have lost a renamed field."""
-        for name, encoded in arguments.items():
-            if has_defaults(self._types[name]):
-                report_renamed_field(warn, f"parameter {name} of actor {self.target}", encoded, values[name])
 
 
 class ActorClass:
@@ -182,8 +186,10 @@ class ActorClass:
             raise ConfigError(f"actor {name!r}: {error.message}", hint=error.hint) from None
         # Report a bad declaration now. If an annotation names a type that is not defined yet, the first use reads them
         # again.
+        self._is_declared = False
         with annotations.unless_undefined():
             self.methods  # noqa: B018  # reads the annotations
+        self._is_declared = True
 
     if not TYPE_CHECKING:
 
@@ -206,9 +212,14 @@ class ActorClass:
         with _decoding(f"the state of {name}"):
             self.codec = StateCodec(self.state_type or Any, self.version, self.migrations)
         self.injected = {key: hint for key, hint in hints.items() if _is_injected(hint)}
-        self.methods = {
-            key: ActorMethod(f"{name}.{key}", member, target) for key, member in _methods_of(target).items()
-        }
+        self.methods: dict[str, ActorMethod] = {}
+        for key, member in _methods_of(target).items():
+            try:
+                self.methods[key] = ActorMethod(f"{name}.{key}", member, target)
+            except ConfigError as error:
+                # A static or class method that no call could reach remains a helper of its class.
+                if inspect.isfunction(member) or (isinstance(error.__cause__, NameError) and not self._is_declared):
+                    raise
         self._require(bool(self.methods), f"{target.__name__} has no public method", "at least one")
         self.constructor: dict[str, type] = {}
         if inspect.isfunction(init := target.__init__):
@@ -231,12 +242,17 @@ class ActorClass:
         """Whether the class declares `state`."""
         return self.state_type is not None
 
+    @functools.cached_property
+    def has_constructor(self) -> bool:
+        """Whether the class has an `__init__`."""
+        return inspect.getattr_static(self.target, "__init__") is not object.__init__
+
     def read_state(self, actor: str, stored: bytes, version: int) -> tuple[Any, dict[Any, Any]]:
         """Return stored state as this version's type, and its top-level fields that the type lacks.
 
         Raises:
             Corrupt: A migration has raised, or the state does not fit the type.
-            VersionMismatch: Saving the state would erase a nested field.
+            VersionMismatch: This version would lose a stored value.
         """
         state = self.codec.load(actor, stored, version)
         return state.value, state.unknown
@@ -249,14 +265,57 @@ class ActorClass:
 def declare(target: type, name: str, **options: Any) -> ActorClass:
     """Check a class, and mark it and its methods, so that a handle finds the declaration."""
     declared = target._fdn_actor = ActorClass(target, name, **options)  # type: ignore[attr-defined]
-    for method in _methods_of(target).keys() & vars(target).keys():
-        vars(target)[method]._fdn_actor_method = target, method
+    for key, member in _methods_of(target).items():
+        function = getattr(member, "__func__", member)
+        if isinstance(member, classmethod):  # it is bound to the class through which it is read
+            continue
+        if vars(target).get(key) is not member:
+            setattr(target, key, _Inherited(target, key))
+        elif hasattr(function, "_fdn_actor_method"):  # another class or another name has this function too
+            marked = _marked_copy(function, target, key)
+            setattr(target, key, marked if member is function else staticmethod(marked))
+        else:
+            function._fdn_actor_method = target, key
     return declared
 
 
+class _Inherited:
+    """An inherited method, which names the inheriting actor in `actor(Savings.deposit, key)`.
+
+    A copy of the function would hide the overrides of a later subclass's other bases, so each read asks `super`.
+    """
+
+    def __init__(self, owner: type, name: str) -> None:
+        self._owner = owner
+        self._name = name
+
+    def __get__(self, actor: object, kind: type) -> Any:
+        found = getattr(super(self._owner, kind if actor is None else actor), self._name)
+        return _marked_copy(found, kind, self._name) if actor is None and inspect.isfunction(found) else found
+
+
+def _marked_copy(function: Any, owner: type, name: str) -> Any:
+    made: Any = types.FunctionType(
+        function.__code__,
+        function.__globals__,
+        None,
+        function.__defaults__,
+        function.__closure__,
+        function.__kwdefaults__,
+    )
+    functools.update_wrapper(made, function)._fdn_actor_method = owner, name  # type: ignore[attr-defined]
+    return made
+
+
 def _methods_of(target: type) -> dict[str, Any]:
-    members = {key: inspect.getattr_static(target, key) for key in dir(target) if key[0] != "_"}
-    return {key: member for key, member in members.items() if inspect.isfunction(member)}
+    """Return the public functions, static methods and class methods of a class."""
+    found = (it for base in reversed(target.__mro__) for it in vars(base).items() if not isinstance(it[1], _Inherited))
+    members = {key: member for key, member in found if key[0] != "_"}
+    return {
+        key: it
+        for key, it in sorted(members.items())
+        if inspect.isfunction(it.__func__ if isinstance(it, staticmethod | classmethod) else it)
+    }
 
 
 def _hints_of(target: Any, owner: type | None = None) -> dict[str, Any]:

@@ -12,6 +12,7 @@ from fdn.values.type_notes import without_notes
 from fdn.values.unset_marks import SCALARS
 
 __all__ = (
+    "INNER_PREFIX",
     "ActorAlarm",
     "ActorCall",
     "ActorGrant",
@@ -39,6 +40,7 @@ _E = TypeVar("_E", bound=BaseException)
 _LOST: Final = (Unreachable, Cancelled, NotFound)
 _UNENCODABLE: Final = (TypeError, ValueError, OverflowError, RecursionError, NotImplementedError, BufferError)
 _KEY_BYTES_MAX: Final = 256
+INNER_PREFIX: Final = "fdn.inner."  # begins the id that an actor's call derives for its call of another actor
 TaskKey = tuple[str, str]  # the name and id of a task or workflow
 _encode = msgspec.msgpack.Encoder(enc_hook=to_encodable).encode
 

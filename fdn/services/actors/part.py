@@ -49,6 +49,7 @@ from fdn.services.actors.messages import (
     pack,
     valid_key,
 )
+from fdn.services.actors.object_work import watch_work
 from fdn.services.actors.problems import actor_problems, hot_keys
 from fdn.services.actors.requests import (
     ActorInfo,
@@ -71,6 +72,7 @@ from fdn.services.actors.state_codec import read_notes
 from fdn.services.partitions.part import PartitionsPart
 from fdn.services.partitions.tenant import PARTITIONS, Table, partition_of
 from fdn.system_requests.typed import A, Request
+from fdn.values.process_hooks import ProcessHooks
 from fdn.values.secret_marks import masked
 from fdn.values.type_notes import without_notes
 from fdn.warnings.problems import Problem
@@ -104,7 +106,6 @@ class ActorsPart(Part):
 
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
-        self.warnings = kernel.warnings
         self.node = kernel.identity.node
         self.name = kernel.identity.name
         self.rng = kernel.rng
@@ -121,6 +122,7 @@ class ActorsPart(Part):
         # requests in flight: node id and relays
         self._waits: dict[asyncio.Timeout, tuple[str, Sequence[str] | None]] = {}
         self._stuck: set[str] = set()  # nodes blocked by a hanging disk; they count as suspect
+        self._hooks = ProcessHooks()
         self._lookups = asyncio.Semaphore(_LOOKUPS_MAX)
         self.busy: Mapping[str, float] = self._balancer.busy
 
@@ -130,6 +132,8 @@ class ActorsPart(Part):
     def _serve(self, declared: ActorClass) -> DeclaredService:
         """Add an app's actor class, and return the service through which callers reach it."""
         host = self.hosts[declared.name] = ActorHost(declared, self._settings, self)
+        if declared.is_saved and not declared.isolated:
+            watch_work(self._hooks)
 
         def entry(method: str) -> Callable[..., Any]:
             async def run(_: object, call: ActorCall, context: Context) -> Any:
@@ -222,6 +226,7 @@ class ActorsPart(Part):
     async def close(self) -> None:
         await asyncio.gather(*(host.close() for host in self.hosts.values()))
         await stop_task(self._balancing)
+        self._hooks.release()
 
     def stats(self) -> ActorStats:
         summary, mailbox = (

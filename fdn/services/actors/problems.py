@@ -1,4 +1,4 @@
-"""The problems that a node reports about its actors: hot keys, refused calls, lossy state and failing alarms."""
+"""The problems that a node reports about its actors: hot keys, refused calls and failing alarms."""
 
 import shlex
 from collections.abc import Iterable, Iterator
@@ -12,13 +12,10 @@ __all__ = ("HotActor", "actor_problems", "hot_keys")
 
 _WINDOW_S: Final = 60.0  # a refusal stays in the list for this time
 _HOT_HOLD_S: Final = 10.0
-_WARNINGS: Final = ("state_inexact", "state_undeclared")  # these kinds stay in the list for an hour
 _SENTENCES: Final = {
     "mailbox_full": "has refused calls because its mailbox is full",
     "state_full": "has refused a call that would pass actors.state_bytes_max",
     "state_unreadable": "has refused calls because it cannot read its state",
-    "state_inexact": "has saved a value that a reload changes",
-    "state_undeclared": "carries stored fields that its class does not declare",
     "node_full": "could not start because the node holds actors.active_max actors",
 }
 
@@ -51,13 +48,12 @@ def actor_problems(node: str, hosts: Iterable[ActorHost], stores: Iterable[Actor
     for host in hosts:
         name = host.declared.name
         for kind, (actor, detail, at) in host.incidents.items():
-            window_s, window = (3600.0, "hour") if kind in _WARNINGS else (_WINDOW_S, "minute")
-            if host.loop.time() - at < window_s:
+            if host.loop.time() - at < _WINDOW_S:
                 yield Problem(
                     kind=f"actor_{kind}",
                     subject=name,
                     level="critical" if kind == "state_unreadable" else "warning",
-                    sentence=f"Actor {actor} on {node} {_SENTENCES[kind]}, within the last {window}",
+                    sentence=f"Actor {actor} on {node} {_SENTENCES[kind]}, within the last minute",
                     reason=detail,
                     look=f"fdn actor ls --node {node}" if kind == "node_full" else f"fdn actor show {actor}",
                     node=node,

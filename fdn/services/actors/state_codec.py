@@ -3,12 +3,12 @@
 `fdn.services.actors.type_notes` describes the notes. They are a row of their own, with their state's checksum.
 
 Invariant: each saved state has first been decoded once, so a call cannot store a state that the next load would reject,
-or would give another content.
+or would give back in another form.
 
 A stored field that the class's type lacks is never dropped silently:
 
-- A top-level field goes into `LoadedState.unknown`, and each save writes it back. It is reported as undeclared if
-  its version is older, or if the state also lacks a declared field, as after a renaming.
+- Beside a declared field that the stored record lacks, it may have been renamed. The load fails with `VersionMismatch`.
+- A top-level field goes into `LoadedState.unknown`, and each save writes it back.
 - A nested field of an older version leaves the state. `StateNotes.undeclared` keeps its path and value, until a later
   migration runs.
 - A nested field of the same version makes the load fail with `VersionMismatch`, because a save would erase it.
@@ -16,6 +16,8 @@ A stored field that the class's type lacks is never dropped silently:
 
 import collections
 import contextlib
+import dataclasses
+import decimal
 import functools
 import typing
 import zlib
@@ -34,11 +36,19 @@ from fdn.messages.payloads import DECODE_ERRORS, PLAIN, decoder_for
 from fdn.messages.post_decode import completing
 from fdn.messages.pydantic_models import adapter_of, decodable, is_model, load_stored, schemas_in
 from fdn.messages.read_back import ChangedValue
-from fdn.messages.renamed_fields import defaulted_fields
+from fdn.messages.renamed_fields import renamed_fields
 from fdn.migrations.actors import are_notes_outdated
 from fdn.services.actors.messages import pack
-from fdn.services.actors.state_references import shared_part
-from fdn.services.actors.type_notes import SCALARS, TypeNote, decode_writable, describe, drop_outdated, restore
+from fdn.services.actors.state_parts import outline, shared_places
+from fdn.services.actors.type_notes import (
+    SCALARS,
+    EqualEnum,
+    TypeNote,
+    decode_writable,
+    describe,
+    drop_outdated,
+    restore,
+)
 from fdn.values.annotations import hints_of
 from fdn.values.exception_reports import summary_of
 from fdn.values.unset_marks import with_unset_keys
@@ -47,13 +57,12 @@ __all__ = ("LoadedState", "StateCodec", "read_notes")
 
 _CONTAINERS: Final = (collections.deque, collections.Counter, collections.defaultdict, collections.OrderedDict)
 _LOOSE: Final = (msgspec.inspect.AnyType, msgspec.inspect.CustomType, msgspec.inspect.DateTimeType)
-_TIMESTAMPS: Final = (b"\xd6\xff", b"\xd7\xff", b"\xc7\x0c\xff")  # the prefixes of MessagePack's three timestamp forms
-_DEEP_CHECK_EVERY: Final = 64  # a class compares its first 64 saves in depth, and then every 64th
-_SHARED_PARTS_MAX: Final = 500  # a save searches this many parts for a shared one; the release searches all
+# the classes whose call without arguments gives a constant
+_EMPTY: Final = (*SCALARS, *_CONTAINERS, list, tuple, dict, set, frozenset, bytearray, decimal.Decimal)
 _HELD_BYTES_MAX: Final = 4 * 1024 * 1024  # so that the notes fit into a commit
 # the keys of a pydantic core schema that exclude or mask a field
 _HIDING: Final = frozenset(("serialization", "serialization_exclude", "serialization_exclude_if"))
-_SMALL_BYTES: Final = 1024  # up to this size, a change of types alone is detected
+_SMALL_BYTES: Final = 1024  # up to this size, a change of types or of undeclared attributes alone is detected
 
 
 class StateNotes(msgspec.Struct, omit_defaults=True):
@@ -76,18 +85,21 @@ class LoadedState(msgspec.Struct):
     Attributes:
         unknown: The stored top-level fields that the type lacks. Each save preserves them.
         encoded: The MessagePack of `value` after the last call.
-        losses: Descriptions of the parts of `value` that the last load or save could not preserve.
+        may_be_computed: Whether a migration or a default may have made a value that another load would not repeat.
     """
 
     value: Any
     unknown: dict[Any, Any] = {}
     notes: StateNotes = msgspec.field(default_factory=StateNotes)
     encoded: bytes = b""
-    losses: list[str] = []
+    may_be_computed: bool = False
 
 
 class StateCodec:
     """Reads and writes the states of one version of one class. It keeps no decoder, so that it can be pickled.
+
+    Attributes:
+        has_computed_default: Whether a call of the type without arguments runs the program's code.
 
     Raises:
         BadRequest: MessagePack cannot hold the type.
@@ -110,54 +122,78 @@ class StateCodec:
                 classes += [hint for it in records for hint in hints_of(it).values()]
         self._hides_fields = any(map(_hides_fields, classes))
         self._needs_notes |= self._hides_fields
-        self._saves = 0
+        self._has_any = any(isinstance(it, msgspec.inspect.AnyType) for it in types)
+        named = [_origin(it.cls) for it in types if hasattr(it, "cls")]
+        named = [getattr(it, "original", it) for it in named]
+        self._is_loose |= any(getattr(it, "__dictoffset__", 0) for it in named if _is_record_class(it))
+        self._has_hooks = any(map(_has_hooks, named))
+        self._has_computed_fields = any(map(_is_computed, filter(_is_record_class, named)))
+        self.has_computed_default = _is_computed(_origin(kind))
 
     def load(self, actor: str, stored: bytes, version: int, packed_notes: bytes = b"") -> LoadedState:
         """Return stored state as this version's type.
 
         Raises:
             Corrupt: A migration has raised, or the state does not fit the type.
-            VersionMismatch: Saving the state would erase a nested field that this version has written.
+            VersionMismatch: This version would lose a stored value.
         """
         hint = f"`fdn actor show {actor}` prints it; deploy a class that reads it, with a higher version="
         notes, is_older = read_notes(packed_notes, stored), version < self._version
-        unmigrated = stored
+        is_migrated = has_moved = False
         try:
             for old in range(version, self._version):
                 if old in self._migrations:
-                    stored, notes.undeclared = _pack(self._migrations[old](decode_writable(stored)), actor), {}
+                    former, stored = stored, _pack(self._migrations[old](decode_writable(stored)), actor)
+                    is_migrated = True
+                    notes.undeclared = {}
+                    if notes.types is not None:
+                        before, after = PLAIN.decode(former), PLAIN.decode(stored)
+                        has_moved |= drop_outdated(notes.types, before, after) and not _only_removes(before, after)
             state = LoadedState(_decoder(self._kind).decode(stored), notes=notes)
         except Exception as error:
             message = f"the state of actor {actor} has version {version}, and version {self._version} cannot read it"
             raise Corrupt(f"{message}: {summary_of(error)}", hint=hint, actor=actor) from error
         state.unknown, erased = _dropped_fields(stored, state.value, actor)
+        if has_moved:
+            message = f"a migration of actor {actor} would lose the excluded, masked or generated values of records"
+            hint = "move those records in a method; to drop them, use a migration that only removes"
+            raise VersionMismatch(message, hint=hint, actor=actor)
+        remedy = f"pass version={self._version + 1}, migrations={{{self._version}: FUNCTION}}, and let it"
         if notes.types is not None:
             self._needs_notes = True
-            if stored is not unmigrated and drop_outdated(notes.types, PLAIN.decode(unmigrated), PLAIN.decode(stored)):
-                state.losses.append(
-                    "a migration has moved records, which lose their excluded, masked or generated values"
-                )
             declared = msgspec.inspect.type_info(decodable(self._kind)) if is_older else None
-            state.value = restore(state.value, notes.types, declared, "state", state.losses)
+            lost: list[str] = []
+            state.value = restore(state.value, notes.types, declared, "state", lost)
+            if lost and not is_migrated:
+                message = f"the class of actor {actor} would lose the excluded, masked or generated value of {lost[0]}"
+                raise VersionMismatch(message, hint=f"keep that field, or {remedy} return its argument", actor=actor)
             if erased:  # a held value gives back the items that `__post_init__` has removed
                 still = _dropped_fields(stored, state.value, actor)[1]
                 erased = {path: it for path, it in erased.items() if path in still}
+        if state.unknown or erased:
+            plain = PLAIN.decode(stored)
+            if state.unknown:  # a field that was undeclared at the last save is not the source of a new one
+                plain = {key: it for key, it in plain.items() if not (key in state.unknown and key in notes.undeclared)}
+            for _, sentence in renamed_fields(plain, state.value):
+                hint = f'{remedy} rename or remove the field, as in `lambda old: {{"new": old.pop("former"), **old}}`'
+                raise VersionMismatch(f"the state of actor {actor} does not fit: {sentence}", hint=hint, actor=actor)
         if erased and not is_older:
             message = f"the state of actor {actor} has the field {min(erased)}, which this node's class would erase"
             raise VersionMismatch(message, hint=hint, actor=actor)
-        if is_older or notes.undeclared or (state.unknown and defaulted_fields(PLAIN.decode(stored), state.value)):
+        if is_older or notes.undeclared:
             # Keep the earlier nested fields with their values. Top-level fields stay in `unknown`, so only their names
             # are noted.
             nested = {path: value for path, value in notes.undeclared.items() if "." in path or "[" in path}
             notes.undeclared = nested | erased | dict.fromkeys(map(str, state.unknown))
         state.encoded = _with_unknown(_pack(state.value, actor), state.unknown)
+        state.may_be_computed = is_migrated or (self._has_computed_fields and _has_added(stored, state.encoded))
         return state
 
     def save(self, actor: str, state: LoadedState) -> tuple[bytes, bytes] | None:
         """Return the MessagePack and the notes of a state, or None if it has not changed.
 
         Raises:
-            BadRequest: The state could not be loaded again.
+            BadRequest: The next load would fail, or would give another state.
         """
         value, notes = state.value, state.notes
         known_fields = _pack(value, actor)
@@ -172,23 +208,10 @@ class StateCodec:
         except DECODE_ERRORS as error:
             raise _unloadable(actor, str(error)) from None
         types = None
-        if type(value) is not type(copy) or (
-            type(value) not in SCALARS and self._may_differ(value, copy, known_fields)
-        ):
-            try:
-                types = describe(value, copy, "state", state.losses)
-            except ChangedValue as error:
-                state.losses.clear()
-                raise _unloadable(actor, str(error), error.remedy) from None
-            if state.losses and (erased := _dropped_fields(encoded, copy, actor)[1]):
-                raise _unloadable(actor, f"the type lacks the field {min(erased)}")
-            if self._is_sampled and (shared := shared_part(value, _SHARED_PARTS_MAX)):
-                state.losses.append(shared)
-            self._needs_notes |= types is not None
-            # With None as the value after a migration, `drop_outdated` drops all held values, and returns whether there
-            # were any.
-            if self._hides_fields and types and len(pack(types)) > _HELD_BYTES_MAX and drop_outdated(types, None, None):
-                state.losses.append("the excluded or masked values exceed 4 MiB, and are not kept")
+        if type(value) is not type(copy) or type(value) not in SCALARS:
+            is_alike = outline(value) == outline(copy)
+            if self._needs_notes or not (is_alike and self._is_equal(value, copy, known_fields)):
+                types = self._describe(actor, value, copy, encoded, is_alike)
         if not is_changed and types == notes.types:
             return None
         state.encoded, notes.types = encoded, types
@@ -198,23 +221,35 @@ class StateCodec:
         # Level 1 is zlib's fastest compression.
         return encoded, zlib.compress(pack(notes), 1)
 
-    @property
-    def _is_sampled(self) -> bool:
-        return self._saves < _DEEP_CHECK_EVERY or not self._saves % _DEEP_CHECK_EVERY
-
-    def _may_differ(self, value: Any, copy: Any, encoded: bytes) -> bool:
-        """Return whether to compare a state with its decoded copy in depth, which takes far longer than `==`."""
-        # counted here, because only a sample of the saves is compared in depth
-        self._saves += 1
-        if self._needs_notes or self._is_sampled:
-            return True
+    def _is_equal(self, value: Any, copy: Any, encoded: bytes) -> bool:
+        """Return whether a state surely equals its decoded copy. This takes far less time than `_describe`."""
         try:
-            if value != copy:
-                return True
-            has_times = self._is_loose and any(it in encoded for it in _TIMESTAMPS)
-            return has_times and _to_json(value) != _to_json(copy)  # JSON reveals the UTC offsets
+            # A hook may set a field that `==` does not compare.
+            return bool(value == copy) and not (self._has_hooks and _encode(copy) != encoded)
         except Exception:  # an array has no truth value, and a user's `__eq__` may raise anything
-            return True
+            return False
+
+    def _describe(self, actor: str, value: Any, copy: Any, encoded: bytes, is_alike: bool) -> TypeNote | None:
+        """Return the note that turns `copy` into `value`, or raise `BadRequest` if no note can."""
+        losses: list[ChangedValue] = []
+        try:
+            types = describe(value, copy, "state", losses)
+        except ChangedValue as error:
+            raise _unloadable(actor, str(error), error.remedy) from None
+        if losses and (erased := _dropped_fields(encoded, copy, actor)[1]):
+            raise _unloadable(actor, f"the type lacks the field {min(erased)}")
+        for loss in losses:
+            # Without `Any`, an annotation such as `str` has asked for the plain value.
+            if self._has_any or not isinstance(loss, EqualEnum):
+                raise _unloadable(actor, str(loss), loss.remedy)
+        # A hook may share a part again at each load.
+        if not is_alike and (shared := {*shared_places(value)}) and (shared := shared - {*shared_places(copy)}):
+            cause = "`{}` and `{}` are one object, and come back as two".format(*min(shared))
+            raise _unloadable(actor, cause, "store a copy, or keep a key in one of the places")
+        if self._hides_fields and types and len(pack(types)) > _HELD_BYTES_MAX:
+            raise _unloadable(actor, "its excluded or masked values exceed 4 MiB", "spread the data over more keys")
+        self._needs_notes |= types is not None
+        return types
 
 
 def read_notes(packed: bytes, state: bytes) -> StateNotes:
@@ -229,6 +264,54 @@ def _hides_fields(kind: Any) -> bool:
         return any(map(_hides_fields, typing.get_args(kind)))
     schemas = schemas_in(adapter_of(getattr(kind, "original", kind)).core_schema)
     return any(it.get(key) for it in schemas for key in _HIDING)
+
+
+def _is_record_class(kind: Any) -> bool:
+    return hasattr(kind, "__struct_fields__") or hasattr(kind, "__pydantic_fields__") or dataclasses.is_dataclass(kind)
+
+
+def _has_hooks(kind: Any) -> bool:
+    """Return whether a record's class runs the program's code for each new record."""
+    if hasattr(kind, "__pydantic_decorators__"):
+        decorators = kind.__pydantic_decorators__
+        validates_defaults = getattr(kind, "model_config", {}).get("validate_default") or any(
+            it.validate_default for it in kind.__pydantic_fields__.values()
+        )
+        hooks = ("__pydantic_post_init__", "__pydantic_custom_init__")
+        if decorators.model_validators or validates_defaults or any(getattr(kind, it, None) for it in hooks):
+            return True
+    return hasattr(kind, "__post_init__")
+
+
+def _is_computed(factory: Any) -> bool:
+    """Return whether a call of a factory runs the program's code, and may thus give another value each time."""
+    if not _is_record_class(factory):
+        return factory not in _EMPTY
+    if hasattr(factory, "__struct_fields__"):
+        factories = [getattr(it, "factory", None) for it in factory.__struct_defaults__]
+    elif hasattr(factory, "__pydantic_fields__"):
+        factories = [it.default_factory for it in factory.__pydantic_fields__.values()]
+    elif factory.__dataclass_params__.init:
+        factories = [it.default_factory for it in dataclasses.fields(factory)]
+    else:
+        return True
+    return _has_hooks(factory) or any(_is_computed(_origin(it)) for it in factories if callable(it))
+
+
+def _has_added(stored: bytes, encoded: bytes) -> bool:
+    """Return whether the state `encoded` has a field that the state `stored` lacks."""
+    return encoded != stored and any(_erased(PLAIN.decode(encoded), PLAIN.decode(stored), ""))
+
+
+def _only_removes(before: Any, after: Any) -> bool:
+    """Return whether a migration has put no value into a new place."""
+    if isinstance(before, dict) and isinstance(after, dict):
+        return all(key in before and _only_removes(before[key], it) for key, it in after.items())
+    if isinstance(before, list) and isinstance(after, list):
+        if len(after) != len(before):
+            return pack(after) == pack(before[: len(after)])
+        return all(map(_only_removes, before, after))
+    return after is None or pack(before) == pack(after)
 
 
 def _unloadable(
@@ -312,5 +395,4 @@ def _pack(value: Any, actor: str) -> bytes:
 
 
 _encode: Final = msgspec.msgpack.Encoder(enc_hook=_to_encodable).encode
-_to_json: Final = msgspec.json.Encoder(enc_hook=vars).encode
 _decode_notes: Final = msgspec.msgpack.Decoder(StateNotes, ext_hook=on_ext).decode

@@ -37,7 +37,7 @@ from fdn.services.actors.messages import pack
 from fdn.values.arrays import is_array
 from fdn.values.unset_marks import MAPS, SCALARS, copy_marks
 
-__all__ = ("SCALARS", "TypeNote", "decode_writable", "describe", "drop_outdated", "restore")
+__all__ = ("SCALARS", "EqualEnum", "TypeNote", "decode_writable", "describe", "drop_outdated", "restore")
 
 _ENCODING_ERRORS: Final = (TypeError, ValueError, OverflowError, RuntimeError, BadRequest)
 _TEXT_ENCODED_TYPES: Final = (
@@ -65,6 +65,13 @@ decode_writable: Final = msgspec.msgpack.Decoder(ext_hook=on_ext_writable).decod
 
 class _MissingField(ChangedValue):
     """A record under `Any` lacks a stored field, as a subclass does in a model's field that names its base."""
+
+
+class EqualEnum(ChangedValue):
+    """A member of an enum comes back as its value, which it equals, as that of a `StrEnum` does."""
+
+
+type _Losses = list[ChangedValue]
 
 
 class HeldField(msgspec.Struct, array_like=True):
@@ -105,7 +112,7 @@ class TypeNote(msgspec.Struct, array_like=True, omit_defaults=True):
     gap_s: int = 0
 
 
-def describe(value: Any, copy: Any, path: str, losses: list[str]) -> TypeNote | None:
+def describe(value: Any, copy: Any, path: str, losses: _Losses) -> TypeNote | None:
     """Return the note that turns `copy` into `value`, or None if none is needed.
 
     A difference that no note can express is appended to `losses`, with its `path`, if it leaves the content intact.
@@ -134,12 +141,14 @@ def describe(value: Any, copy: Any, path: str, losses: list[str]) -> TypeNote | 
     elif kind is type(copy):
         note = _describe_attributes(value, copy, path, losses)
     else:
-        note = _describe_plain_form(value, copy, path, losses)
+        note = _describe_plain_form(value, copy, path)
     if kind is not type(copy):
         if kind in _SEQUENCES + _MAPPINGS and isinstance(copy, _SEQUENCES + _MAPPINGS):
             note.kind = _NAMES[kind]
-        else:
-            losses.append(f"{path} is of type {kind.__name__}, and comes back as {type(copy).__name__}")
+        elif not (is_equal := type(copy) in SCALARS and value == copy) or isinstance(value, enum.Enum):
+            change = f"is of type {kind.__name__}, and comes back as {type(copy).__name__}"
+            remedy = f"annotate that place as {kind.__name__}, or assign a value of the type {type(copy).__name__}"
+            losses.append((EqualEnum if is_equal else ChangedValue)(path, change, remedy))
     return note if note.kind or note.parts or note.keys or note.held else None
 
 
@@ -148,7 +157,7 @@ def _require(is_equal: bool, path: str) -> None:
         raise ChangedValue(path, "comes back with another value", "let __post_init__ and validators keep it")
 
 
-def _describe_plain_form(value: Any, copy: Any, path: str, losses: list[str]) -> TypeNote:
+def _describe_plain_form(value: Any, copy: Any, path: str) -> TypeNote:
     """Describe a value that comes back as another class. A record may become a map, and an enum its value."""
     if is_record(value) and is_record(copy):
         name = type(value).__name__
@@ -181,7 +190,7 @@ def _describe_plain_form(value: Any, copy: Any, path: str, losses: list[str]) ->
     return note
 
 
-def _describe_zone(value: datetime.datetime, copy: datetime.datetime, path: str, losses: list[str]) -> TypeNote | None:
+def _describe_zone(value: datetime.datetime, copy: datetime.datetime, path: str, losses: _Losses) -> TypeNote | None:
     if value != copy:  # in a repeated hour, `==` is false across zones
         _require(bool(value.tzinfo and copy.tzinfo) and not value - copy, path)
     if value.tzinfo == copy.tzinfo or (offset := value.utcoffset()) is None:
@@ -191,11 +200,11 @@ def _describe_zone(value: datetime.datetime, copy: datetime.datetime, path: str,
         return TypeNote(_ZONE, value.tzinfo.key, gap_s=int(gap.total_seconds()))
     # A zone has no offset without a date only if its offset varies, as with daylight saving time.
     if value.tzinfo is not None and value.tzinfo.utcoffset(None) is None:
-        losses.append(f"{path} keeps its offset, and loses the rules of its {type(value.tzinfo).__name__}")
+        losses.append(ChangedValue(path, f"loses the rules of its {type(value.tzinfo).__name__}", "use a ZoneInfo"))
     return TypeNote(_ZONE, offset.total_seconds()) if offset != copy.utcoffset() else None
 
 
-def _describe_mapping(value: dict[Any, Any], copy: dict[Any, Any], path: str, losses: list[str]) -> TypeNote:
+def _describe_mapping(value: dict[Any, Any], copy: dict[Any, Any], path: str, losses: _Losses) -> TypeNote:
     note = TypeNote()
     _require(len(value) == len(copy), path)
     if not _are_scalars(value, value.values(), copy.values()) or value != copy:
@@ -214,11 +223,13 @@ def _describe_mapping(value: dict[Any, Any], copy: dict[Any, Any], path: str, lo
         if factory is not annotated and factory in _NAMES:
             note.kind, note.detail = _NAMES[collections.defaultdict], _NAMES[factory]
         elif factory is not annotated and not isinstance(annotated, functools.partial):
-            losses.append(f"{path} loses its default_factory")
+            losses.append(
+                ChangedValue(path, "loses its default_factory", "pass the class of its values as the factory")
+            )
     return note
 
 
-def _describe_sequence(value: Any, copy: Any, path: str, losses: list[str]) -> TypeNote:
+def _describe_sequence(value: Any, copy: Any, path: str, losses: _Losses) -> TypeNote:
     note = TypeNote()
     if isinstance(copy, set | frozenset):
         if not _are_scalars(value, copy) or value != copy:
@@ -237,7 +248,7 @@ def _describe_sequence(value: Any, copy: Any, path: str, losses: list[str]) -> T
     return note
 
 
-def _describe_attributes(value: Any, copy: Any, path: str, losses: list[str]) -> TypeNote:
+def _describe_attributes(value: Any, copy: Any, path: str, losses: _Losses) -> TypeNote:
     kind: Any = type(value)
     note = TypeNote()
     if not is_record(value) and (kind.__eq__ is not object.__eq__ or isinstance(value, enum.Enum)):
@@ -247,7 +258,9 @@ def _describe_attributes(value: Any, copy: Any, path: str, losses: list[str]) ->
     for name in dict.fromkeys((*fields, *(it for it in others if it[:2] != "__"))):
         item, decoded = getattr(value, name, _ABSENT), getattr(copy, name, _ABSENT)
         if decoded is _ABSENT and item is not _ABSENT:
-            losses.append(f"{path}.{name} is no field of {kind.__name__}, and is not kept")
+            if not isinstance(getattr(kind, name, None), functools.cached_property):
+                change = f"is no field of {kind.__name__}, and is not kept"
+                losses.append(ChangedValue(f"{path}.{name}", change, "declare the field"))
         elif item is decoded or (name[0] == "_" and name not in fields):
             continue
         else:
@@ -281,7 +294,7 @@ def restore(copy: Any, note: TypeNote, declared: Any, path: str, losses: list[st
         note: The result of `describe`.
         declared: The `msgspec.inspect` type of `copy`, whose annotations outrank the notes; None trusts the notes.
         path: The value's place in the state, for messages.
-        losses: Gets a message for each note that does not fit.
+        losses: Gets the path of each held value that has no field.
     """
     try:
         value = _restore_parts(copy, note, declared, path, losses) if note.parts or note.keys else copy
@@ -300,19 +313,18 @@ def restore(copy: Any, note: TypeNote, declared: Any, path: str, losses: list[st
             return value
         return _rebuilt(value, _KINDS[note.kind], note.detail)
     except AttributeError, LookupError, TypeError, ValueError, NotImplementedError:
-        losses.append(f"{path} has lost its type {note.kind}".rstrip())
+        losses += [f"{path}.{name}" for name in note.held]
         return copy
 
 
 def _restore_parts(copy: Any, note: TypeNote, declared: Any, path: str, losses: list[str]) -> Any:
-    # Each note is popped when it is applied. A note that remains has lost its place to a migration.
     def part(item: Any, place: Any, notes: dict[Any, TypeNote]) -> Any:
-        if (found := notes.pop(place, None)) is None:
+        if (found := notes.get(place)) is None:
             return item
         inner = None if notes is keys else type_at(declared, place)
         return restore(item, found, inner, f"{path}.{place}" if type(place) is str else f"{path}[]", losses)
 
-    parts, keys = dict(note.parts), dict(note.keys)
+    parts, keys = note.parts, note.keys
     if isinstance(copy, MAPS):
         items = {part(key, pack(key), keys): part(item, _part_key(key), parts) for key, item in copy.items()}
         if hasattr(copy, "clear"):
@@ -328,8 +340,6 @@ def _restore_parts(copy: Any, note: TypeNote, declared: Any, path: str, losses: 
     else:
         for name in [it for it in parts if type(it) is str and hasattr(copy, it)]:
             _assign(copy, name, part(getattr(copy, name), name, parts))
-    if parts or keys:
-        losses.append(f"a migration has moved values of {path}, which keep only their plain or annotated types")
     return copy
 
 
@@ -357,7 +367,7 @@ def _rebuilt(value: Any, kind: Any, detail: Any) -> Any:
 # -- held values
 
 
-def _describe_model(model: Any, copy: Any, path: str, losses: list[str]) -> TypeNote:
+def _describe_model(model: Any, copy: Any, path: str, losses: _Losses) -> TypeNote:
     note = TypeNote()
     for name, info in type(model).model_fields.items():
         item, decoded = vars(model).get(name), vars(copy).get(name)
@@ -372,7 +382,9 @@ def _describe_model(model: Any, copy: Any, path: str, losses: list[str]) -> Type
             if (held := _encode_held(model, name)) is not None:
                 note.held[name] = held
             elif info.exclude:
-                losses.append(f"{place} is not kept, because MessagePack cannot hold it")
+                losses.append(
+                    ChangedValue(place, "is no value that MessagePack can hold", "make it a private attribute")
+                )
             else:
                 raise
         if info.serialization_alias and (name in note.held or name in note.parts):
@@ -412,7 +424,7 @@ def _encode_held(record: Any, name: str) -> HeldField | None:
     for is_typed in (not is_plain_first, is_plain_first):
         with contextlib.suppress(*_ENCODING_ERRORS, LookupError, NameError):
             packed = encode_fields(reveal_secrets(item)) if is_model_instance(record) else pack(item)
-            held, losses = HeldField(packed, is_typed, is_set), list[str]()
+            held, losses = HeldField(packed, is_typed, is_set), list[ChangedValue]()
             held.note = describe(item, _decode_held(held, record, name), "", losses)
             if not losses and (not is_model_instance(record) or are_equal(_decode_held(held, record, name), item)):
                 return held
@@ -448,11 +460,11 @@ def _restore_held(record: Any, note: TypeNote, path: str, losses: list[str]) -> 
         elif hasattr(record, "__post_init__") and hasattr(record, name):
             _assign(record, name, _decode_held(held, record, name))
         else:
-            losses.append(f"{path}.{name} is no field of a model, so its excluded or masked value is not kept")
+            losses.append(f"{path}.{name}")
 
 
 def drop_outdated(note: TypeNote, before: Any, after: Any) -> bool:
-    """Drop the held values that a migration has replaced or moved, and return whether it has moved any.
+    """Drop the held values that a migration has replaced or moved, and return whether it has moved or removed any.
 
     A held value must never reach another model, such as the next user in a reordered list. For each held field:
 

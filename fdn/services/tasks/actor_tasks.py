@@ -14,13 +14,13 @@ from fdn.errors import BadRequest, Error
 from fdn.services.partitions.tenant import OutboxEntry, partition_of
 from fdn.services.tasks.face.definition import definition_of
 from fdn.services.tasks.face.submission import StartTime, new_task, new_task_id
-from fdn.services.tasks.messages import TENANT, AddTasks, FindTask
+from fdn.services.tasks.messages import TENANT, AddTasks, FindTask, NewTask
 from fdn.services.tasks.requests import TaskInfo
 from fdn.services.tasks.value_encoding import choose_form
 from fdn.values.durations import Duration
 from fdn.values.units import format_size
 
-__all__ = ("may_run_again", "refuse_ambiguous", "task_entry")
+__all__ = ("may_run_again", "outbox_entry", "refuse_ambiguous", "task_entry")
 
 _ARGUMENT_BYTES_MAX: Final = 256 * 1024
 
@@ -46,6 +46,11 @@ def task_entry(
     name, definition = definition_of(task)
     wall = time.time if now is None else lambda: now
     new = new_task(name, definition, args, kwargs, wall, is_constrained, id=id, after=after, at=at, priority=priority)
+    return outbox_entry(name, new, may_note=may_note, is_constrained=is_constrained)
+
+
+def outbox_entry(name: str, new: NewTask, *, may_note: bool, is_constrained: bool) -> OutboxEntry:
+    """Do `task_entry` for a task that is checked and encoded."""
     if len(choose_form(new, may_note).packed) > _ARGUMENT_BYTES_MAX:
         raise BadRequest(
             f"the arguments of task {name} have {format_size(len(new.packed))}",

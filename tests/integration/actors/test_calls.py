@@ -1,6 +1,7 @@
-"""The order of one caller's calls, their placement in a rollout, and the reports about doubtful calls."""
+"""The order of one caller's calls, their placement in a rollout, and the effects that commit with a call."""
 
 import asyncio
+import contextlib
 from typing import Any
 
 import pytest
@@ -16,22 +17,21 @@ def log_app(has_new_method: bool = False, version: int = 1) -> fdn.App:
     class Log:
         state: list[int]
         me: fdn.ActorContext
-        node: fdn.Node
 
         def add(self, number: int) -> Any:
             self.state.append(number)
             return self.state
 
-        async def pass_on(self, call_id: str) -> None:
-            await self.node.actor("log", "inner", id=call_id).add(1)
-            await asyncio.sleep(2)
-
-        def close(self, state: list[int], has_alarm: bool) -> None:
-            self.me.alarm(self.add, 1, after=1)
+        def close(self, then: str) -> Any:
+            self.me.alarm(self.add, 7, after=1)
             self.me.delete()
-            self.state = state
-            if has_alarm:
+            if then == "alarm":
                 self.me.alarm(self.add, 1, after=1)
+            elif then == "append":
+                self.state.append(1)
+            elif then:
+                self.state = {"same": self.state, "new": [1], "empty": []}[then]
+            return self.state
 
         if has_new_method:
 
@@ -80,29 +80,58 @@ async def test_a_call_waits_for_the_restart_of_the_only_node_with_its_version(re
                 await call
 
 
-@pytest.mark.parametrize(("call_id", "kills"), [("", True), ("", False), ("order-1", True)])
+@pytest.mark.parametrize(
+    ("then", "state"), [("", None), ("empty", None), ("new", [1]), ("same", [0]), ("alarm", [1]), ("append", [0])]
+)
 @virtual
-async def test_a_repeated_method_that_calls_an_actor_without_an_id_warns(call_id, kills, caplog):
-    async with Cluster(3, app=log_app()) as cluster, cluster.client() as client:
-        outer = client.actor("log", "outer", timeout=60)
-        await outer.add(0)
-        await cluster.advance(10)
-        await client.actors.move("log", "outer", to="n3")
-        call = asyncio.create_task(outer.pass_on(call_id))
-        await cluster.advance(1)
-        if kills:
-            cluster.kill("n3")
-        await call
-    assert ("inner_call_repeated" in caplog.text) == (kills and not call_id)
-
-
-@pytest.mark.parametrize(("state", "has_alarm"), [([], False), ([1], False), ([], True)])
-@virtual
-async def test_a_new_state_or_alarm_after_a_delete_warns(state, has_alarm, caplog):
+async def test_a_state_or_an_alarm_after_a_delete_begins_a_fresh_actor(then, state):
     async with Cluster(1, app=log_app()) as cluster:
-        await cluster[0].actor("log", "a").close(state, has_alarm)
-        assert await cluster[0].actor("log", "a").add(2) == [2]
-    assert ("change_after_delete" in caplog.text) == bool(state or has_alarm)
+        node = cluster[0]
+        await node.actor("log", "a").add(0)
+        with pytest.raises(fdn.BadRequest, match=r"after me\.delete") if then == "append" else contextlib.nullcontext():
+            await node.actor("log", "a").close(then)
+        await node.actors.stop("log", "a")
+        await cluster.advance(15)
+        assert bool(await node.actors.ls("log")) == bool(state)
+        assert await node.actor("log", "a").add(2) == [*(state or ()), 2]
+
+
+@pytest.mark.parametrize("is_saved", [True, False])
+@pytest.mark.parametrize("through", ["method", "service"])
+@virtual
+async def test_a_delay_commits_with_the_call_of_a_saved_actor(is_saved, through):
+    app, sent = fdn.App(), []
+
+    @app.task
+    async def mail(fails: bool) -> None:
+        sent.append(fails)
+
+    @app.service("post")
+    async def post(fails: bool) -> None:
+        await mail.delay(fails).aget()
+
+    @app.actor("cart")
+    class Cart:
+        if is_saved:
+            state: int
+
+        def method(self, fails: bool) -> None:
+            mail.delay(fails)
+            if fails:
+                raise fdn.Conflict("refused")
+
+        async def service(self, fails: bool, node: fdn.Node) -> None:
+            await node.call("post", fails)
+            if fails:
+                raise fdn.Conflict("refused")
+
+    async with Cluster(1, app=app) as cluster:
+        call = getattr(cluster[0].actor("cart", "a"), through)
+        with pytest.raises(fdn.Conflict):
+            await call(True)
+        await call(False)
+        await cluster.advance(10)
+    assert sorted(sent) == ([False] if is_saved and through == "method" else [False, True])
 
 
 @virtual

@@ -98,12 +98,10 @@ def reordered() -> collections.OrderedDict[str, int]:
     return ordered
 
 
-def reloaded(kind: Any, value: Any, *, saves: int = 0) -> tuple[Any, list[str]]:
-    codec, state = StateCodec(kind, 1, {}), LoadedState(value)
-    codec._saves = saves
-    encoded, notes = codec.save("a/b", state)
+def reloaded(kind: Any, value: Any) -> Any:
+    encoded, notes = StateCodec(kind, 1, {}).save("a/b", LoadedState(value))
     msgspec.msgpack.decode(encoded)  # the state is plain MessagePack without its notes
-    return StateCodec(kind, 1, {}).load("a/b", encoded, 1, notes).value, state.losses
+    return StateCodec(kind, 1, {}).load("a/b", encoded, 1, notes).value
 
 
 @pytest.mark.parametrize(
@@ -112,6 +110,8 @@ def reloaded(kind: Any, value: Any, *, saves: int = 0) -> tuple[Any, list[str]]:
         (dict[str, Any], {"a": PRICE, "b": [(1, {PRICE})], "c": frozenset({(1, 2)}), "d": uuid.UUID(int=1)}),
         (Any, {PRICE: NEW_YEAR.date(), (1, PRICE): datetime.timedelta(1), 3: NEW_YEAR.replace(tzinfo=None)}),
         (dict[str, datetime.datetime], {"a": NEW_YEAR, "b": SUMMER, "c": NEW_YEAR.astimezone(datetime.UTC)}),
+        (list[datetime.datetime], [NEW_YEAR.astimezone(zoneinfo.ZoneInfo("Europe/London"))]),
+        (dict[str, int], collections.defaultdict(int, a=1)),
         (dict[datetime.datetime, int], {NEW_YEAR: 1}),
         (set[Booking], {Booking(NEW_YEAR)}),
         (tuple[Entry, ...], (Entry(PRICE), Entry((SUMMER,)))),
@@ -129,25 +129,25 @@ def reloaded(kind: Any, value: Any, *, saves: int = 0) -> tuple[Any, list[str]]:
         (Any, [datetime.datetime(2027, 3, 28, 2, 30, tzinfo=SUMMER.tzinfo, fold=it) for it in (0, 1)]),  # skipped
     ],
 )
-@pytest.mark.parametrize("saves", [0, 1000])
-def test_state_comes_back_with_its_types(kind: Any, value: Any, saves: int):
-    back, losses = reloaded(kind, value, saves=saves)
-    assert (repr(back), losses) == (repr(value), [])
+def test_state_comes_back_with_its_types(kind: Any, value: Any):
+    assert repr(reloaded(kind, value)) == repr(value)
 
 
-def test_state_that_changes_its_form_is_named_and_state_that_changes_its_content_is_refused():
-    assert reloaded(Any, {"a": [Colour.RED]})[1] == ["state['a'][0] is of type Colour, and comes back as str"]
-    assert reloaded(Any, {Entry(1)}) == ([{"at": 1}], ["state[0] is of type Entry, and comes back as dict"])
-    assert repr(reloaded(Any, [Entry(PRICE), Booking(SUMMER)])[0]) == repr([{"at": PRICE}, {"dueAt": SUMMER}])
-    assert reloaded(dict[str, float], {"a": 1, "b": float("nan")})[1] == []
+def test_state_that_would_change_its_form_or_its_content_is_refused():
+    assert reloaded(dict[str, float], {"a": 1, "b": float("nan")})["a"] == 1
+    assert reloaded(list[str], [Colour.RED]) == [Colour.RED]
     for kind, value, finding in (
+        (Any, {"a": [Colour.RED]}, r"`state\['a'\]\[0\]` is of type Colour, and comes back as str"),
+        (Any, {Entry(1)}, r"`state\[0\]` is of type Entry, and comes back as dict"),
+        (list[list[int]], [[0]] * 2, "are one object"),
+        (collections.defaultdict[str, int], collections.defaultdict(lambda: 1), "loses its default_factory"),
         (list[Entry], [Refund(1)], r"`state\[0\]` is of type Refund, and comes back as Entry"),
         (Till, Till(last=Card()), r"`state\.last` is of type Card"),
         (Any, Till(last=Card()), r"`state\.last\.token` is not stored"),
         (list[float], [2**60 + 1], r"`state\[0\]` comes back with another value"),
     ):
         with pytest.raises(fdn.BadRequest, match=finding):
-            reloaded(kind, value, saves=1000)
+            reloaded(kind, value)
 
 
 def test_the_notes_yield_to_a_new_annotation_and_to_a_state_that_the_last_release_has_written():
@@ -162,7 +162,7 @@ def test_a_field_that_post_init_has_set_survives_a_migration_unless_that_replace
     order = Order("p", [])
     encoded, notes = StateCodec(Order, 1, {}).save("a/b", LoadedState(order))
     migrated = StateCodec(Order, 2, {1: lambda old: old | {"password": "new"}}).load("a/b", encoded, 1, notes)
-    assert (migrated.value.number, migrated.value.password, migrated.losses) == (order.number, "new#", [])
+    assert (migrated.value.number, migrated.value.password) == (order.number, "new#")
 
 
 def bank(fields: list[Any], **options: Any) -> fdn.App:
@@ -174,7 +174,8 @@ def bank(fields: list[Any], **options: Any) -> fdn.App:
 
         def set(self, name: str, value: Any) -> str:
             before = repr(self.state)
-            setattr(self.state, name, {"price": PRICE, "text": "1.50", "red": Colour.RED}.get(str(value), value))
+            named = {"price": PRICE, "text": "1.50", "refunds": [Refund(1, "broken")], "entries": [Entry(2)]}
+            setattr(self.state, name, named.get(str(value), value))
             return before
 
     return app
@@ -195,20 +196,35 @@ async def test_a_reload_keeps_types_and_a_new_version_keeps_the_fields_that_it_f
         await account.set("balance", "text")
         await account.set("balance", "price")  # the same bytes
         account = await deploy(first)
-        assert await account.set("balance", "red") == "Stored(balance=Decimal('1.50'), entries=[])"
-        assert await kinds_of_problems(cluster) == {"actor_state_inexact"}
-        await account.set("balance", 5000)
-        await account.set("entries", [{"at": 1, "reason": "broken"}])
-        for cents in (1, 2):
-            account = await deploy([("cents", int, 0), ("entries", list[Entry], [])], version=2)
-            await account.set("cents", cents)
-            assert await kinds_of_problems(cluster) == {"actor_state_undeclared"}
+        assert await account.set("balance", 5000) == "Stored(balance=Decimal('1.50'), entries=[])"
+        await account.set("entries", "refunds")
+        account = await deploy([("entries", list[Entry], [])], version=2)
+        await account.set("entries", "entries")
+        account = await deploy([("cents", int, 0), ("entries", list[Entry], [])], version=2)
+        await account.set("cents", 2)
         shown = await cluster["n1"].actors.show("account", "ann")
         assert (shown.state["balance"], shown.undeclared) == (5000, {"entries[0].reason": "broken"})
         repair = {2: lambda old: {"cents": old["cents"] + old["balance"]}}
         account = await deploy([("cents", int, 0)], version=3, migrations=repair)
         assert await account.set("cents", 0) == "Stored(cents=5002)"
         assert not await kinds_of_problems(cluster)
+
+
+@pytest.mark.parametrize("version", [1, 2])
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_a_lost_field_beside_a_new_one_needs_a_migration(version, is_nested):
+    def load(stored: Any, version: int, migration: Any = None) -> Any:
+        kind: Any = msgspec.defstruct("Money", [("cents", int, 0)])
+        migrations = {1: (lambda old: [migration(old[0])]) if is_nested else migration} if migration else {}
+        codec = StateCodec(list[kind] if is_nested else kind, version, migrations)
+        value = codec.load("a/b", msgspec.msgpack.encode([stored] if is_nested else stored), 1).value
+        return (value[0] if is_nested else value).cents
+
+    with pytest.raises(fdn.VersionMismatch, match="lacks the stored field amount, and cents"):
+        load({"amount": 500}, version)
+    assert load({"amount": 500}, 2, lambda old: {"cents": old.pop("amount"), **old}) == 500
+    assert load({"amount": 500}, 2, lambda old: {}) == 0
+    assert load({"amount": 500, "cents": 1}, 2 if is_nested else version) == 1
 
 
 app, paid = fdn.App("bank"), list[int]()

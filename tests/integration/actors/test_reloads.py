@@ -4,16 +4,19 @@ import asyncio
 import contextlib
 import dataclasses
 import datetime
+import enum
+import functools
 import itertools
 import uuid
 from typing import Any
 
 import msgspec
+import numpy
+import pydantic
 import pytest
 
 import fdn
 from fdn.testing import Cluster, virtual
-from tests.integration.actors.test_actors import kinds_of_problems
 
 
 class Books(msgspec.Struct):
@@ -29,7 +32,7 @@ class Ledger:
     books: Books
 
 
-@pytest.mark.parametrize("origin", ["type", "default"])
+@pytest.mark.parametrize("origin", ["type", "default", "assignment", "write"])
 @virtual
 async def test_a_reference_that_the_constructor_keeps_leads_to_the_saved_state(origin):
     app = fdn.App()
@@ -41,6 +44,10 @@ async def test_a_reference_that_the_constructor_keeps_leads_to_the_saved_state(o
             state = Books()
 
         def __init__(self) -> None:
+            if origin == "assignment":
+                self.state = Books()
+            elif origin == "write":
+                self.state.entries.append(0)
             self.ledger = Ledger(self.state)
             self.entries = self.state.entries
 
@@ -52,59 +59,113 @@ async def test_a_reference_that_the_constructor_keeps_leads_to_the_saved_state(o
 
     async with Cluster(1, app=app) as cluster:
         account = cluster[0].actor("account", "a")
+        first = [0] * (origin == "write")
         await account.book(1)
         with pytest.raises(fdn.Conflict):
             await account.book(-1)
         await account.book(2)
         await cluster[0].actors.stop("account", "a")
-        assert await account.book(3) == [1, 2, 3]
-        assert await cluster[0].actor("account", "b").book(4) == [4]
+        assert await account.book(3) == [*first, 1, 2, 3]
+        assert await cluster[0].actor("account", "b").book(4) == [*first, 4]
 
 
-@pytest.mark.parametrize("through_reference", [False, True])
+@pytest.mark.parametrize("place", ["state", "field", "record"])
 @virtual
-async def test_a_state_that_the_constructor_assigns_is_copied_and_a_change_of_the_original_is_named(through_reference):
-    app, template = fdn.App(), Ledger(Books())
+async def test_a_value_that_the_constructor_puts_in_is_copied_and_a_change_of_the_original_is_refused(place):
+    app, template = fdn.App(), Books([7])
 
     @app.actor("account")
     class Account:
         state: Books
 
         def __init__(self) -> None:
-            self.template = template
-            self.state = template.books
+            self.own = Books([7]) if self.me.key == "own" else template
+            if place == "field":
+                self.state.entries = self.own.entries
+            else:
+                self.state = self.own if place == "state" else Books(self.own.entries)
 
-        def book(self) -> None:
-            (self.template.books if through_reference else self.state).entries.append(1)
+        me: fdn.ActorContext
+
+        def book(self, through_original: bool = False) -> Any:
+            (self.own if through_original else self.state).entries.append(1)
+            return self.state.entries
 
     async with Cluster(1, app=app) as cluster:
-        await cluster[0].actor("account", "a").book()
-        await cluster[0].actors.stop("account", "a")
-        assert bool(template.books.entries) == through_reference
-        assert await kinds_of_problems(cluster) == ({"actor_state_inexact"} if through_reference else set())
+        node = cluster[0]
+        for count in (1, 2):  # a fresh actor, and then a stored one
+            with pytest.raises(fdn.BadRequest, match="its own reference"):
+                await node.actor("account", "own").book(True)
+            for key in ("own", "a", "b"):
+                assert await node.actor("account", key).book() == [7, *[1] * count]
+                await node.actors.stop("account", key)
+        assert template == Books([7])
 
 
-@pytest.mark.parametrize("through_reference", [False, True])
 @virtual
-async def test_an_attribute_that_the_constructor_assigns_to_the_state_keeps_its_own_value(through_reference):
+async def test_a_constructor_may_fill_a_value_after_assigning_it_and_may_rebuild_the_state():
     app = fdn.App()
 
-    @app.actor("limits")
-    class Limits:
-        state: dict[str, int]
+    @app.actor("shelf")
+    class Shelf:
+        state: dict[str, list[int]]
+        made = 0
 
         def __init__(self) -> None:
-            self.defaults = {"seats": 10}
-            self.state = self.defaults
+            type(self).made += 1
+            self.state = first = {"a": [], **self.state}
+            first["b"] = [1]
+            self.numbers = self.state["a"]
 
-        def lower(self) -> Any:
-            (self.defaults if through_reference else self.state)["seats"] = 5
-            return self.defaults
+        def add(self) -> Any:
+            self.numbers.append(Shelf.made)
+            return self.state, type(self) is Shelf
 
     async with Cluster(1, app=app) as cluster:
-        assert await cluster[0].actor("limits", "a").lower() == {"seats": 5 if through_reference else 10}
-        await cluster[0].actors.stop("limits", "a")
-        assert await kinds_of_problems(cluster) == ({"actor_state_inexact"} if through_reference else set())
+        await cluster[0].actor("shelf", "a").add()
+        await cluster[0].actors.stop("shelf", "a")
+        assert await cluster[0].actor("shelf", "a").add() == [{"a": [1, 2], "b": [1]}, True]
+
+
+@virtual
+async def test_a_constructor_s_write_to_a_stored_array_or_model_is_undone():
+    app = fdn.App()
+
+    class Model(pydantic.BaseModel):
+        starts: int = 0
+        tags: set[str] = set()
+
+    @app.actor("sums")
+    class Sums:
+        state: dict[str, Any] = {"sums": numpy.zeros(2)}  # noqa: RUF012
+
+        def __init__(self) -> None:
+            self.sums = self.state["sums"]
+            self.sums += 1
+
+        def add(self) -> float:
+            self.sums += 10
+            return float(self.state["sums"][0])
+
+    @app.actor("model")
+    class Holder:
+        state: Model
+
+        def __init__(self) -> None:
+            self.state.starts += 1
+            self.tags = self.state.tags
+            self.tags.add(f"start {self.state.starts}")
+
+        def add(self, tag: str) -> Any:
+            self.tags.add(tag)
+            return self.state.starts, sorted(self.state.tags)
+
+    async with Cluster(1, app=app) as cluster:
+        node = cluster[0]
+        for total, tags in ((11, "a"), (21, "ab")):
+            assert await node.actor("sums", "a").add() == total
+            assert await node.actor("model", "a").add(tags[-1]) == [1, [*tags, "start 1"]]
+            await asyncio.gather(node.actors.stop("sums", "a"), node.actors.stop("model", "a"))
 
 
 @virtual
@@ -126,40 +187,6 @@ async def test_a_constructor_recognises_an_immutable_default_by_identity():
         assert await cluster[0].actor("user", "a").plan() == "trial"
 
 
-@pytest.mark.parametrize("is_refused", [False, True])
-@virtual
-async def test_a_reference_stays_with_its_item_when_the_item_moves_in_the_state(is_refused):
-    app = fdn.App()
-
-    @app.actor("shelf")
-    class Shelf:
-        state: list[Books] = [Books([0]), Books([1]), Books([2])]  # noqa: RUF012
-
-        def __init__(self) -> None:
-            self.by_number = dict(enumerate(self.state))
-
-        def drop_first(self) -> None:
-            del self.state[0]
-            if is_refused:
-                self.state.append(Books([2**60] * 1_000_000))
-
-        def fail(self) -> None:
-            raise fdn.Conflict("refused")
-
-        def add(self, number: int) -> Any:
-            self.by_number[number].entries.append(9)
-            return [it.entries for it in self.state]
-
-    async with Cluster(1, app=app) as cluster:
-        shelf = cluster[0].actor("shelf", "a")
-        with pytest.raises(fdn.BadRequest) if is_refused else contextlib.nullcontext():
-            await shelf.drop_first()
-        with pytest.raises(fdn.Conflict):
-            await shelf.fail()
-        await shelf.add(0)
-        assert await shelf.add(1) == ([[0, 9], [1, 9], [2]] if is_refused else [[1, 9], [2]])
-
-
 def app_with(fields: list[Any], construct: Any = None, **options: Any) -> fdn.App:
     app, kind = fdn.App(), msgspec.defstruct("Fields", [("count", int, 0), *fields])
 
@@ -178,6 +205,9 @@ def app_with(fields: list[Any], construct: Any = None, **options: Any) -> fdn.Ap
         def read(self) -> Any:
             return self.state
 
+        def count(self) -> int:
+            return self.state.count
+
     return app
 
 
@@ -187,6 +217,9 @@ def made_by(factory: Any, kind: Any = Any) -> list[Any]:
 
 def new_id(*_: object) -> str:
     return uuid.uuid4().hex
+
+
+Invite = msgspec.defstruct("Invite", made_by(new_id))
 
 
 @pytest.mark.parametrize(
@@ -211,49 +244,21 @@ async def test_a_read_stores_a_constructed_state(fields, construct):
 
 
 @pytest.mark.parametrize(
-    ("method", "is_stored"), [("plan", False), ("entries", False), ("find", False), ("mail", True), ("remind", True)]
+    ("fields", "is_stored"),
+    [
+        ([], False),
+        (made_by(list), False),
+        (made_by(Books, Books), False),
+        (made_by(itertools.cycle([False, True]).__next__), True),
+        (made_by(Invite, Invite), True),
+    ],
 )
 @virtual
-async def test_a_call_that_shows_no_computed_value_stores_no_absent_actor(method, is_stored):
-    app, kind = fdn.App(), msgspec.defstruct("Invite", [("entries", list[int], []), *made_by(new_id)])
-
-    @app.actor("plan")
-    class User:
-        state: Plan = Plan("free plan")
-
-        def plan(self) -> str:
-            return self.state.name
-
-    @app.actor("invite")
-    class Invite:
-        state: kind
-        me: fdn.ActorContext
-
-        def entries(self) -> list[int]:
-            return self.state.entries
-
-        def find(self) -> int | None:
-            return None
-
-        def mail(self) -> None:
-            """Stands for a command that passes the value on."""
-
-        def remind(self) -> int:
-            self.me.alarm(self.mail, after="1h")
-            return 0
-
-        def value(self) -> Any:
-            return self.state.value
-
-    async with Cluster(1, app=app) as cluster:
-        node, name = cluster[0], "plan" if method == "plan" else "invite"
-        await getattr(node.actor(name, "a"), method)()
-        await node.actors.stop(name, "a")
-        assert bool(await node.actors.ls(name)) == is_stored
-        await getattr(node.actor(name, "b"), method)()
-        value = await node.actor("invite", "b").value()
-        await node.actors.stop("invite", "b")
-        assert await node.actor("invite", "b").value() == value
+async def test_a_first_reply_stores_the_state_unless_all_defaults_are_constant(fields, is_stored):
+    async with Cluster(1, app=app_with(fields)) as cluster:
+        assert await cluster[0].actor("box", "a").count() == 0
+        await cluster[0].actors.stop("box", "a")
+        assert bool(await cluster[0].actors.ls("box")) == is_stored
 
 
 @pytest.mark.parametrize(
@@ -262,36 +267,66 @@ async def test_a_call_that_shows_no_computed_value_stores_no_absent_actor(method
         (made_by(new_id), dict, 2),
         (made_by(datetime.date.today, datetime.date), dict, 2),
         (made_by(str), lambda old: {**old, "value": new_id()}, 2),
-        (made_by(str), lambda old: {**old, "value": "constant"}, 1),
+        (made_by(str), None, 1),
+        (made_by(new_id), None, 2),
     ],
 )
 @virtual
-async def test_a_read_stores_a_migrated_state_only_if_another_load_would_differ(fields, migration, version):
+async def test_a_read_stores_a_state_that_a_migration_or_a_computed_default_has_made(fields, migration, version):
     async with Cluster(1, app=app_with([])) as cluster:
         await cluster[0].actor("box", "a").add()
         await cluster.stop("n1")
-        node = await cluster.start("n1", app_with(fields, version=2, migrations={1: migration}))
+        node = await cluster.start("n1", app_with(fields, version=2, migrations=migration and {1: migration}))
         first = await node.actor("box", "a").read()
         await node.actors.stop("box", "a")
         assert await node.actor("box", "a").read() == first
         assert (await node.actors.show("box", "a")).version == version
 
 
-@pytest.mark.parametrize("is_shared", [False, True])
+Colour = enum.StrEnum("Colour", ["red"])
+
+
+@dataclasses.dataclass
+class Shelves:
+    books: list[Books]
+    label: Any = ""
+
+    @functools.cached_property
+    def size(self) -> int:
+        return len(self.books)
+
+
+@pytest.mark.parametrize(
+    ("change", "refusal"),
+    [
+        (lambda it: it.books.append(it.books[0]), r"`state.books\[0\]` and `state.books\[1\]` are one object"),
+        (lambda it: setattr(it, "label", Colour.red), "`state.label` is of type Colour"),
+        (lambda it: setattr(it, "label", Plan("free")), "`state.label` is of type Plan"),
+        (lambda it: setattr(it, "note", 1), "`state.note` is no field"),
+        (lambda it: setattr(it, "label", numpy.float64(it.size)), ""),
+    ],
+)
 @virtual
-async def test_one_object_in_two_places_of_the_state_is_named(is_shared):
+async def test_each_save_that_would_reload_in_another_form_is_refused(change, refusal):
     app = fdn.App()
 
     @app.actor("shelf")
     class Shelf:
-        state: list[Books]
+        state: Shelves = Shelves([Books()])
 
-        def fill(self) -> None:
-            self.state = [books := Books(), books if is_shared else Books()]
+        def change(self) -> None:
+            change(self.state)
+
+        def add(self) -> int:
+            self.state.books[0].entries.append(1)
+            return sum(len(it.entries) for it in self.state.books)
 
     async with Cluster(1, app=app) as cluster:
-        await cluster[0].actor("shelf", "a").fill()
-        assert await kinds_of_problems(cluster) == ({"actor_state_inexact"} if is_shared else set())
+        shelf = cluster[0].actor("shelf", "a")
+        await asyncio.gather(*(shelf.add() for _ in range(70)))
+        with pytest.raises(fdn.BadRequest, match=refusal) if refusal else contextlib.nullcontext():
+            await shelf.change()
+        assert await shelf.add() == 71
 
 
 @pytest.mark.parametrize(("fails", "expected"), [(False, ["begun", "done"]), (True, [])])

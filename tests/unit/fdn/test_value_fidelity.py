@@ -2,6 +2,7 @@
 
 import asyncio
 import collections
+import contextlib
 import datetime
 import decimal
 import importlib
@@ -173,7 +174,7 @@ def test_a_state_reloads_equal_and_its_shown_form_hides_what_it_hid(kind, wrap):
         model.token = f"hidden {number}"
         stored, notes = codec.save("a/a", state)
         assert codec.load("a/a", stored, 1, notes).value == state.value
-    assert (b"hidden" in stored, state.losses, codec.save("a/a", state)) == (False, [], None)
+    assert (b"hidden" in stored, codec.save("a/a", state)) == (False, None)
 
 
 @pytest.mark.parametrize(
@@ -181,14 +182,16 @@ def test_a_state_reloads_equal_and_its_shown_form_hides_what_it_hid(kind, wrap):
     [
         (lambda rows: [it | {"name": it["name"].upper()} for it in rows], ["hidden a", "hidden b"]),
         (lambda rows: [it | {"token": "new"} for it in rows], ["new", "new"]),
-        (lambda rows: rows[::-1], ["", ""]),
-        (lambda rows: rows[1:], [""]),
+        (lambda rows: rows[::-1], None),
+        (lambda rows: rows[1:], None),
+        (lambda rows: rows[:1], ["hidden a"]),
     ],
 )
 def test_a_migration_gives_no_hidden_value_to_another_model(migrate, tokens):
     stored, notes = StateCodec(list[Account], 1, {}).save("a/a", LoadedState([account("a"), account("b")]))
-    state = StateCodec(list[Account], 2, {1: migrate}).load("a/a", stored, 1, notes)
-    assert ([it.token for it in state.value], bool(state.losses)) == (tokens, "" in tokens)
+    with contextlib.nullcontext() if tokens else pytest.raises(fdn.VersionMismatch, match="would lose the excluded"):
+        state = StateCodec(list[Account], 2, {1: migrate}).load("a/a", stored, 1, notes)
+        assert [it.token for it in state.value] == tokens
 
 
 @pydantic.dataclasses.dataclass(config={"extra": "forbid", "alias_generator": str.upper, "populate_by_name": True})

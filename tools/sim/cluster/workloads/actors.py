@@ -1,10 +1,12 @@
 """The workload of actors: saved state, idempotent calls by id, moves, and transfers whose sum is constant.
 
 Each account logs its changes, and replies to a change with its position in that log. So the final log shows whether
-every reply was true. The promises are those of docs/how-to/actors.md.
+every reply was true. Some changes also call a tally, which a repeated method must change once. The promises are those
+of docs/how-to/actors.md.
 """
 
 import asyncio
+import contextlib
 import dataclasses
 import functools
 import math
@@ -21,6 +23,7 @@ from tools.sim.history import Outcome
 __all__ = ("Actors",)
 
 _ACCOUNT: Final = "account"
+_TALLY: Final = "tally"
 _DELIVER: Final = "actors.deliver"
 _CENTS: Final = 1000  # of a new account
 _WORK_S_MAX: Final = 12.0  # outlasts the drain; all other calls of the account wait meanwhile
@@ -40,6 +43,8 @@ class _Change:
     target: str
     is_refused: bool
     has_id: bool
+    calls_tally: bool
+    is_tallied: bool = False
     work_s: float
     asked_at: float
     calls: int = 0
@@ -52,6 +57,7 @@ class Actors(Workload):
     NAME = "actors"
     RARE = (
         "actors: a method ran twice for one change",
+        "actors: a repeated method called the tally again",
         "actors: a change with an unknown outcome was committed",
         "actors: a repetition by id got the first reply",
         "actors: an operator moved an actor",
@@ -71,10 +77,18 @@ class Actors(Workload):
     def declare(self, app: fdn.App, process: Process) -> None:
         world, changes, ran = self.world, self._changes, self._ran
 
+        @app.actor(_TALLY, idle=self._idle_s)
+        class Tally:
+            state: list[str]
+
+            def add(self, token: str) -> None:
+                self.state.append(token)
+
         @app.actor(_ACCOUNT, idle=self._idle_s)
         class Account:
             state: _Books
             me: fdn.ActorContext
+            node: fdn.Node
             is_in_call = False
 
             async def change(self, token: str, work_s: float) -> int:
@@ -90,6 +104,12 @@ class Actors(Workload):
                     self.me.submit(_DELIVER, change.target, token)
                 self.is_in_call = True
                 try:
+                    if change.calls_tally and not change.is_refused:
+                        if change.is_tallied:
+                            world.reach("actors: a repeated method called the tally again")
+                        with contextlib.suppress(fdn.DeadlineExceeded, fdn.Unreachable, fdn.Overloaded):
+                            await self.node.actor(_TALLY, "all", timeout=1).add(token)
+                            change.is_tallied = True
                     await asyncio.sleep(work_s)
                 finally:
                     self.is_in_call = False
@@ -129,6 +149,7 @@ class Actors(Workload):
             target=rng.choice(self._keys) if rng.random() < 0.3 else "",
             is_refused=self.world.is_busy and rng.random() < 0.15,
             has_id=rng.random() < 0.5,
+            calls_tally=rng.random() < 0.5,
             work_s=min(self._long.draw_s(process), _WORK_S_MAX) or rng.choice([0.0, 0.0, 0.05, 0.5]),
             asked_at=self.world.now,
         )
@@ -198,8 +219,12 @@ class Actors(Workload):
         books = await self._books(process)
         total = sum(it.cents for it in books.values())
         world.require(total == _CENTS * len(books), "actors: the sum of the accounts has changed", books)
+        show = functools.partial(process.api.actors.show, _TALLY, "all")
+        info = (await insist(world, process, "actors.show tally", show, (fdn.NotFound,))).value
         for change in self._changes.values():
             self._judge_change(change, books)
+            count = ((info and info.state) or []).count(change.token)
+            world.require(change.is_tallied <= count <= 1, "actors: an inner call did not act once", (change, count))
         for key, read in self._reads:
             if read.value is not None:
                 self._judge_read(key, read.value, read.began_at, books[key].log)

@@ -113,8 +113,7 @@ async def test_results_in_an_actors_state_are_no_loss():
 
     async with Cluster(1, app=app) as cluster:
         await cluster[0].actor(Janitor, "7").sweep()
-        await cluster.advance(5)
-        assert "actor_state_inexact" not in {it.kind for it in await cluster[0].problems.ls()}
+        assert (await cluster[0].actors.show(Janitor, "7")).state["deleted"]
 
 
 @faces

@@ -21,22 +21,6 @@ async def declared() -> None: ...
 async def book(user: str) -> None: ...
 
 
-@app.actor("show")
-class Show:
-    state: int
-    me: fdn.ActorContext
-
-    async def hold(self, seats: str, name: str = "", cancels: bool = False) -> None:
-        self.state += 1
-        if cancels:
-            self.me.cancel_alarm(self.release)
-        for seat in seats:
-            self.me.alarm(self.release, seat, after=1, name=name)
-
-    async def release(self, seat: str) -> None:
-        self.me.alarm(self.release, seat * 2, after="1d")
-
-
 @pytest.fixture
 def warned(caplog):
     """Return the ids of the warnings since the last call."""
@@ -129,23 +113,6 @@ async def test_a_retry_after_the_expiry_warns_and_runs(warned):
         await client.tasks.submit("remind", id=1, expires=1)
         assert await run.retry()
     assert warned() == "expired_task_retried"
-
-
-@pytest.mark.parametrize("strict", [False, True])
-@virtual
-async def test_an_unnamed_alarm_that_loses_another_warns_or_fails_its_call(strict, warned):
-    async with Cluster(1, app=app, strict=strict) as cluster:
-        node = cluster[0]
-        for call in [("a",), ("a",), ("b", "release"), ("c", "", True)]:
-            await node.actor(Show, "monday").hold(*call)
-        await cluster.advance(2)
-        assert warned() == ""
-        for key, seats in [("monday", "d"), ("friday", "ab")]:
-            with refused(strict and "alarm_replaced"):
-                await node.actor(Show, key).hold(seats)
-        assert warned() == ("" if strict else "alarm_replaced")
-        await node.actor(Show, "monday").hold("")
-        assert (await node.actors.show(Show, "monday")).state == (5 if strict else 6)
 
 
 @pytest.mark.parametrize(

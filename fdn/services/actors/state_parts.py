@@ -1,0 +1,191 @@
+"""The *parts* of an actor's state: its containers, records and arrays, which code can refer to and change. Pure."""
+
+import collections
+import copy
+import dataclasses
+import datetime
+import itertools
+import operator
+from collections.abc import Collection, Iterable, Iterator
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from fdn.messages.read_back import is_record
+from fdn.messages.unset_fields import is_model_instance
+from fdn.values.arrays import is_array
+from fdn.values.unset_marks import MAPS, SCALARS
+
+__all__ = ("Content", "Snapshot", "content_of", "outline", "own_copy", "shared_places", "snapshot")
+
+_SEQUENCES: Final = (list, tuple, collections.deque)
+_MUTABLE: Final = (dict, list, set, collections.deque, bytearray)
+_NO_CONTENT: Final = ("__dict__", "__weakref__", "__pydantic_private__")  # the slots that hold nothing of a state
+_DEPTH_MAX: Final = 1000  # an excluded field of a frozen model may lead back to that model
+_flat: Final = itertools.chain.from_iterable
+
+
+class Content(NamedTuple):
+    """What one part held at some time. A set has only `keys`, and an array has its bytes as its only key."""
+
+    part: Any
+    keys: list[Any]
+    values: list[Any]
+
+    def is_outdated(self) -> bool:
+        """Return whether the part holds anything else by now."""
+        _, keys, values = content_of(self.part) or self
+        return keys != self.keys or len(values) != len(self.values) or any(map(operator.is_not, values, self.values))
+
+    def write(self) -> None:
+        """Put this content into the part."""
+        part, keys, values = self
+        if isinstance(part, dict):
+            part.clear()
+            for key, value in zip(keys, values, strict=True):
+                part[key] = value
+        elif isinstance(part, set):
+            part.clear()
+            part.update(keys)
+        elif isinstance(part, _MUTABLE):
+            part.clear()
+            part.extend(keys[0] if keys else values)
+        elif is_array(part):
+            part[...] = type(part)(part.shape, part.dtype, buffer=keys[0])
+        else:
+            getattr(part, "__dict__", {}).clear()
+            for name, value in zip(keys, values, strict=True):
+                is_field = name in getattr(part, "__struct_fields__", ())
+                (msgspec.structs.force_setattr if is_field else object.__setattr__)(part, name, value)
+
+
+type Snapshot = dict[int, Content]  # by the `id` of the part
+
+
+def content_of(value: Any) -> Content | None:
+    """Return the content of a part, or None for any other value."""
+    if isinstance(value, MAPS):
+        return Content(value, [*value], [*value.values()])
+    if isinstance(value, _SEQUENCES):
+        return Content(value, [], [*value])
+    if isinstance(value, set):
+        return Content(value, [*value], [])
+    if is_record(value):
+        slots = _flat(vars(base).get("__slots__", ()) for base in type(value).__mro__)
+        found = {it: getattr(value, it) for it in slots if it not in _NO_CONTENT and hasattr(value, it)}
+        found |= getattr(value, "__dict__", {})
+        return Content(value, [*found], [*found.values()])
+    if isinstance(value, bytearray) or is_array(value):
+        return Content(value, [value.tobytes() if is_array(value) else bytes(value)], [])
+    return None
+
+
+def snapshot(*values: Any) -> Snapshot:
+    """Return the content of every part of these values."""
+    found: Snapshot = {}
+    waiting = [*values]
+    for value in waiting:
+        if type(value) not in SCALARS and id(value) not in found and (content := content_of(value)) is not None:
+            found[id(value)] = content
+            waiting += content.values
+    return found
+
+
+def own_copy(value: Any, copies: dict[int, Any], originals: Snapshot) -> Any:
+    """Return a copy that shares no mutable part with `value`. Unlike `deepcopy`, this runs no `__post_init__`.
+
+    Args:
+        copies: The copies so far, by the `id` of their originals. This function adds its own.
+        originals: Gets the content of each copied part.
+    """
+    if id(value) in copies:
+        return copies[id(value)]
+    if type(value) in SCALARS or (content := content_of(value)) is None:
+        return value
+    made = copies[id(value)] = copy.copy(value) if _is_mutable(value) else value
+    originals[id(value)] = content
+    values = [own_copy(it, copies, originals) for it in content.values]
+    if any(map(operator.is_not, values, content.values)):
+        if isinstance(value, tuple):
+            made = getattr(value, "_make", type(value))(values)
+        elif isinstance(value, MAPS) and not _is_mutable(value):
+            made = type(value)(zip(content.keys, values, strict=True))
+        else:
+            made = copy.copy(value) if made is value else made
+            Content(made, content.keys, values).write()
+    copies[id(value)] = made
+    return made
+
+
+def outline(state: Any) -> list[Any]:
+    """Return what `==` ignores in a state: the classes of its parts, their sharing, attributes and time zones.
+
+    Each step takes all values of one class at one depth, so that the loops over the values run in C.
+    """
+    found: list[Any] = []
+    seen: set[int] = set()
+    level = [state]
+    for _ in range(_DEPTH_MAX):
+        if SCALARS.issuperset(kinds := dict.fromkeys(map(type, level))):
+            break
+        below: list[Any] = []
+        for kind in kinds:
+            if kind in SCALARS:
+                continue
+            parts = level if len(kinds) == 1 else [it for it in level if type(it) is kind]
+            found += kind, len(parts)
+            if _is_mutable(parts[0]):
+                by_id = dict(zip(map(id, parts), parts, strict=True))
+                if not seen.isdisjoint(by_id):
+                    by_id = {key: it for key, it in by_id.items() if key not in seen}
+                seen.update(by_id)
+                found.append(len(parts := [*by_id.values()]))
+            if issubclass(kind, MAPS):
+                below += _flat(parts)
+                below += _flat(map(kind.values, parts))
+            elif issubclass(kind, (*_SEQUENCES, set, frozenset)):
+                below += _flat(parts)
+            elif kind is datetime.datetime:
+                found += map(operator.attrgetter("tzinfo"), parts)
+            elif parts and is_record(parts[0]):
+                for name in _field_names(kind):
+                    below += map(getattr, parts, itertools.repeat(name), itertools.repeat(None))
+                if kind.__dictoffset__:
+                    found.append(sum(map(len, map(vars, parts))))
+        level = below
+    return found
+
+
+def shared_places(state: Any) -> Iterator[tuple[str, str]]:
+    """Yield the two paths of each mutable part that a state holds in two places."""
+    paths: dict[int, str] = {}
+    waiting = [("state", state)]
+    for path, part in waiting:
+        if (first := paths.setdefault(id(part), path)) is not path and _is_mutable(part):
+            yield first, path
+        elif len(path) < _DEPTH_MAX:
+            waiting += [(path + step, it) for step, it in _named_children(part)]
+
+
+def _named_children(part: Any) -> Iterable[tuple[str, Any]]:
+    if isinstance(part, MAPS):
+        return ((f"[{key!r:.40}]", it) for key, it in part.items() if type(it) not in SCALARS)
+    if isinstance(part, _SEQUENCES):
+        return ((f"[{index}]", it) for index, it in enumerate(part) if type(it) not in SCALARS)
+    return ((f".{name}", getattr(part, name, None)) for name in _field_names(type(part))) if is_record(part) else ()
+
+
+def _field_names(kind: Any) -> Collection[str]:
+    if issubclass(kind, msgspec.Struct):
+        return kind.__struct_fields__
+    return [it.name for it in dataclasses.fields(kind)] if dataclasses.is_dataclass(kind) else kind.model_fields
+
+
+def _is_mutable(value: Any) -> bool:
+    if isinstance(value, _MUTABLE):
+        return True
+    if isinstance(value, msgspec.Struct):
+        return not value.__struct_config__.frozen
+    if is_model_instance(value):
+        return not value.model_config.get("frozen")
+    return not value.__dataclass_params__.frozen if is_record(value) else is_array(value)
