@@ -19,6 +19,7 @@ from fdn.errors import ConfigError
 
 __all__ = (
     "annotate",
+    "defines",
     "hint_of",
     "hints_of",
     "is_function",
@@ -126,8 +127,14 @@ def _definer_of(function: Any, owner: Any) -> tuple[type | None, Mapping[Any, An
         if not isinstance(owner, type):  # an instance of `Store[Order]` has that type in `__orig_class__`
             owner = inspect.getattr_static(owner, "__orig_class__", type(owner))
     bases = (typing.get_origin(owner) or owner).__mro__
-    base = next((it for it in bases if getattr(function, "__name__", "") in vars(it)), None)
+    name = getattr(function, "__name__", "")
+    base = next((it for it in bases if defines(it, name)), None)
     return base, _type_arguments(owner).get(base, {})
+
+
+def defines(cls: type, name: str) -> bool:
+    """Return whether a class itself defines a member. An actor class also has a stub for each inherited method."""
+    return name in vars(cls) and getattr(vars(cls)[name], "_fdn_inherited", None) != (cls, name)
 
 
 def _type_arguments(owner: Any) -> dict[Any, dict[Any, Any]]:

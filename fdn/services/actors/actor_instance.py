@@ -129,7 +129,7 @@ class ActorInstance:
         finally:
             if self._work:
                 self._work.main = None
-                self._work.threads.clear()
+                self._work.others.clear()
         return effects
 
     def end(self) -> None:
@@ -174,15 +174,16 @@ class ActorInstance:
 
     def _save_after_delete(self, call: RunningCall, effects: TurnEffects) -> None:
         """Give the fresh actor the state that the method has assigned after `me.delete()`, if it has assigned one."""
-        codec = self._declared.codec
-        if call.has_new_state:
-            saved = codec.save(self._actor, LoadedState(self._object.state))
-            # A state that equals the constant first state needs no row.
-            if self._has_computed_first_state() or saved != codec.save(self._actor, LoadedState(self._first_state())):
-                effects.state, effects.notes = saved or (b"", b"")
-        elif any(it.is_outdated() for it in call.deleted_parts):
+        if not (call.has_new_state or any(it.is_outdated() for it in call.deleted_parts)):
+            return
+        save = functools.partial(self._declared.codec.save, self._actor)
+        saved = save(LoadedState(self._object.state))
+        if not self._has_computed_first_state() and saved == save(LoadedState(self._first_state())):
+            return  # the fresh actor begins with this state anyway
+        if not call.has_new_state:
             message = f"actor {self._actor} has changed its former state in place after me.delete()"
             raise BadRequest(message, hint="call me.delete() last, or assign a new self.state after it")
+        effects.state, effects.notes = saved or (b"", b"")
 
     def _encoded_change(self) -> tuple[bytes, bytes] | None:
         if self._abandoned and any(it.is_outdated() for it in self._abandoned):
@@ -217,7 +218,7 @@ class ActorInstance:
         finally:
             call.close()
         if self._work is not None:
-            self._work.threads.clear()
+            self._work.others.clear()
 
     def _construct(self, turn: TurnInput) -> Any:
         declared, kind = self._declared, self._declared.target

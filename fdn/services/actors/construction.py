@@ -24,9 +24,15 @@ _hooks: Final[dict[int, Callable[[Any], Any]]] = {}  # by the `id` of the object
 
 def construct_stored(actor: Any, init: Callable[[], object]) -> list[Content]:
     """Call `init` for an object that has its stored state, and return the abandoned parts."""
-    state, assigned = actor.state, list[Any]()
+    state = actor.state
     own = snapshot(state)
-    with on_state_assignment(actor, lambda value: assigned.append(value) or state):  # type: ignore[func-returns-value]
+    assigned: list[Any] = []
+
+    def skip(value: Any) -> Any:
+        assigned.append(value)
+        return state
+
+    with on_state_assignment(actor, skip):
         init()
     changed = [it for it in own.values() if it.is_outdated()]
     assigned += [it for it in [getattr(actor, "state", None)] if it is not state]  # through a property's own attribute
@@ -78,7 +84,7 @@ def on_state_assignment(actor: Any, hook: Callable[[Any], Any]) -> Iterator[None
 
     Python has no hook on a single object, so the object belongs to a subclass meanwhile. Its own class stays as it is.
     """
-    kind = type(actor)
+    kind: Any = type(actor)
     _set_class(actor, _hooked_subclass(kind))
     _hooks[id(actor)] = hook
     try:

@@ -4,7 +4,6 @@ import contextlib
 import functools
 import inspect
 import itertools
-import types
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
@@ -267,50 +266,42 @@ def declare(target: type, name: str, **options: Any) -> ActorClass:
     declared = target._fdn_actor = ActorClass(target, name, **options)  # type: ignore[attr-defined]
     for key, member in _methods_of(target).items():
         function = getattr(member, "__func__", member)
+        mark = target, key
         if isinstance(member, classmethod):  # it is bound to the class through which it is read
             continue
-        if vars(target).get(key) is not member:
-            setattr(target, key, _Inherited(target, key))
-        elif hasattr(function, "_fdn_actor_method"):  # another class or another name has this function too
-            marked = _marked_copy(function, target, key)
-            setattr(target, key, marked if member is function else staticmethod(marked))
-        else:
-            function._fdn_actor_method = target, key
+        if annotations.defines(target, key) and getattr(function, "_fdn_actor_method", mark) == mark:
+            function._fdn_actor_method = mark
+        else:  # another class, or another name, has this function too
+            setattr(target, key, _stub(member, target, key))
     return declared
 
 
-class _Inherited:
-    """An inherited method, which names the inheriting actor in `actor(Savings.deposit, key)`.
+def _stub(member: Any, owner: Any, name: str) -> Any:
+    """Return a method that runs `member`, and names the actor `owner` in `actor(Savings.deposit, key)`."""
+    function = getattr(member, "__func__", member)
+    is_inherited = member is function and not annotations.defines(owner, name)
 
-    A copy of the function would hide the overrides of a later subclass's other bases, so each read asks `super`.
-    """
+    def run(*args: Any, **kwargs: Any) -> Any:
+        if is_inherited:  # `super` finds an override in another base of a later subclass
+            return getattr(super(owner, args[0]), name)(*args[1:], **kwargs)
+        return function(*args, **kwargs)
 
-    def __init__(self, owner: type, name: str) -> None:
-        self._owner = owner
-        self._name = name
-
-    def __get__(self, actor: object, kind: type) -> Any:
-        found = getattr(super(self._owner, kind if actor is None else actor), self._name)
-        return _marked_copy(found, kind, self._name) if actor is None and inspect.isfunction(found) else found
-
-
-def _marked_copy(function: Any, owner: type, name: str) -> Any:
-    made: Any = types.FunctionType(
-        function.__code__,
-        function.__globals__,
-        None,
-        function.__defaults__,
-        function.__closure__,
-        function.__kwdefaults__,
-    )
-    functools.update_wrapper(made, function)._fdn_actor_method = owner, name  # type: ignore[attr-defined]
-    return made
+    stub: Any = functools.wraps(function)(run)
+    stub._fdn_actor_method = owner, name
+    stub._fdn_inherited = (owner, name) if is_inherited else None
+    if inspect.iscoroutinefunction(function):
+        inspect.markcoroutinefunction(stub)
+    return stub if member is function else staticmethod(stub)
 
 
 def _methods_of(target: type) -> dict[str, Any]:
     """Return the public functions, static methods and class methods of a class."""
-    found = (it for base in reversed(target.__mro__) for it in vars(base).items() if not isinstance(it[1], _Inherited))
-    members = {key: member for key, member in found if key[0] != "_"}
+    members = {
+        key: member
+        for base in reversed(target.__mro__)
+        for key, member in vars(base).items()
+        if key[0] != "_" and annotations.defines(base, key)
+    }
     return {
         key: it
         for key, it in sorted(members.items())

@@ -1,4 +1,4 @@
-"""The tasks and threads that the object of a saved actor starts.
+"""The tasks, threads and timers that the object of a saved actor starts.
 
 The tasks end with the object. A thread cannot be cancelled, but it has only that object, whose state is then not saved.
 Ownership follows the tasks that the object's code creates. fdn's own tasks and their handlers own nothing for it.
@@ -25,21 +25,21 @@ class ObjectWork:
         main: The task that runs the current call.
         starting: The number of tasks that are being created. An eager task runs before it is in `tasks`.
         tasks: The unfinished tasks, each with the call that it stems from.
-        threads: For each thread or executor job of the current call, a function that tells whether it may still run.
+        others: For each thread, executor job or timer of the current call, a test of whether it may still run.
     """
 
-    __slots__ = ("main", "starting", "tasks", "threads")
+    __slots__ = ("main", "others", "starting", "tasks")
 
     def __init__(self) -> None:
         self.main: asyncio.Task[Any] | None = None
         self.starting = 0
         self.tasks: dict[asyncio.Task[Any], RunningCall] = {}
-        self.threads: list[Callable[[], bool]] = []
+        self.others: list[Callable[[], bool]] = []
 
     def outlives(self, call: RunningCall) -> bool:
         """Return whether the call that has just ended has left work running."""
         tasks = (task for task, origin in self.tasks.items() if origin is call)
-        return any(not (it.done() or is_internal(it)) for it in tasks) or any(runs() for runs in self.threads)
+        return any(not (it.done() or is_internal(it)) for it in tasks) or any(runs() for runs in self.others)
 
     def end(self) -> None:
         """Cancel the tasks."""
@@ -51,6 +51,7 @@ def watch_work(hooks: ProcessHooks) -> None:
     loop = asyncio.get_running_loop()
     hooks.wrap_task_factory(loop, _create_task)
     hooks.wrap_method(loop, "run_in_executor", _run_in_executor)
+    hooks.wrap_method(type(loop), "call_later", _call_later)  # on the class, to stay below the wrapper of workflows
     hooks.wrap_method(threading.Thread, "start", _start_thread)
 
 
@@ -59,8 +60,8 @@ def _own_call() -> RunningCall | None:
     if (call := call_var.get()) is None or (work := call.work) is None or asyncio._get_running_loop() is None:
         return None
     task = asyncio.current_task()
-    is_own = task and (task is work.main or work.starting or (task in work.tasks and not is_internal(task)))
-    return call if is_own else None
+    is_own_task = task is not None and task in work.tasks and not is_internal(task)
+    return call if is_own_task or work.starting or (call.is_open and task is work.main) else None
 
 
 def _create_task(factory: "Callable[..., asyncio.Task[Any]]", *arguments: Any, **options: Any) -> "asyncio.Task[Any]":
@@ -83,14 +84,22 @@ def _create_task(factory: "Callable[..., asyncio.Task[Any]]", *arguments: Any, *
 def _run_in_executor(run_in_executor: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
     if (call := _own_call()) is None or call.work is None or not call.is_open:
         return run_in_executor(*arguments, **options)
-    count = len(call.work.threads)
+    count = len(call.work.others)
     future = run_in_executor(*arguments, **options)
     # This replaces a new thread of the executor, which outlives the job. A cancelled job may still run.
-    call.work.threads[count:] = [lambda: future.cancelled() or not future.done()]
+    call.work.others[count:] = [lambda: future.cancelled() or not future.done()]
     return future
+
+
+def _call_later(call_later: Callable[..., Any], loop: Any, delay: float, *arguments: Any, **options: Any) -> Any:
+    timer = call_later(loop, delay, *arguments, **options)
+    if (call := _own_call()) is not None and call.work is not None and call.is_open and not options:
+        due_at = loop.time() + delay
+        call.work.others.append(lambda: not timer.cancelled() and (delay <= 0 or loop.time() <= due_at))
+    return timer
 
 
 def _start_thread(start: Callable[[threading.Thread], None], thread: threading.Thread) -> None:
     start(thread)
     if (call := _own_call()) is not None and call.work is not None and call.is_open:
-        call.work.threads.append(thread.is_alive)
+        call.work.others.append(thread.is_alive)

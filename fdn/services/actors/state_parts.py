@@ -6,7 +6,7 @@ import dataclasses
 import datetime
 import itertools
 import operator
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -47,7 +47,7 @@ class Content(NamedTuple):
         elif isinstance(part, set):
             part.clear()
             part.update(keys)
-        elif isinstance(part, _MUTABLE):
+        elif isinstance(part, list | collections.deque | bytearray):
             part.clear()
             part.extend(keys[0] if keys else values)
         elif is_array(part):
@@ -124,7 +124,7 @@ def outline(state: Any) -> list[Any]:
     """
     found: list[Any] = []
     seen: set[int] = set()
-    level = [state]
+    level: list[Any] = [state]
     for _ in range(_DEPTH_MAX):
         if SCALARS.issuperset(kinds := dict.fromkeys(map(type, level))):
             break
@@ -132,7 +132,7 @@ def outline(state: Any) -> list[Any]:
         for kind in kinds:
             if kind in SCALARS:
                 continue
-            parts = level if len(kinds) == 1 else [it for it in level if type(it) is kind]
+            parts: list[Any] = level if len(kinds) == 1 else [it for it in level if type(it) is kind]
             found += kind, len(parts)
             if _is_mutable(parts[0]):
                 by_id = dict(zip(map(id, parts), parts, strict=True))
@@ -175,7 +175,7 @@ def _named_children(part: Any) -> Iterable[tuple[str, Any]]:
     return ((f".{name}", getattr(part, name, None)) for name in _field_names(type(part))) if is_record(part) else ()
 
 
-def _field_names(kind: Any) -> Collection[str]:
+def _field_names(kind: Any) -> Any:
     if issubclass(kind, msgspec.Struct):
         return kind.__struct_fields__
     return [it.name for it in dataclasses.fields(kind)] if dataclasses.is_dataclass(kind) else kind.model_fields

@@ -14,8 +14,8 @@ from fdn.errors import BadRequest, Error
 from fdn.services.partitions.tenant import OutboxEntry, partition_of
 from fdn.services.tasks.face.definition import definition_of
 from fdn.services.tasks.face.submission import StartTime, new_task, new_task_id
-from fdn.services.tasks.messages import TENANT, AddTasks, FindTask, NewTask
-from fdn.services.tasks.requests import TaskInfo
+from fdn.services.tasks.messages import TENANT, AddTasks, FindTask
+from fdn.services.tasks.requests import NewTask, TaskInfo
 from fdn.services.tasks.value_encoding import choose_form
 from fdn.values.durations import Duration
 from fdn.values.units import format_size

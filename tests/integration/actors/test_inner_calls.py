@@ -137,7 +137,7 @@ class Job:
 
 
 def test_an_isolated_actor_rolls_back_and_its_inner_call_acts_once(tmp_path):
-    with fdn.sync.Node(app=isolated, bind="tcp://127.0.0.1:0", data_dir=":temp:") as node:
+    with fdn.sync.Node(isolated, bind="tcp://127.0.0.1:0", data_dir=":temp:") as node:
         for count in (1, 2):
             run = node.actor(Job.run, "a", id=f"run-{count}", timeout=60)
             with pytest.raises(fdn.RemoteError, match="no database"):

@@ -34,7 +34,7 @@ async def test_a_constructor_reads_the_saved_state_and_cannot_replace_it():
         assert await account.pay("2") == [["opened", "1"], ["opened", "1", "2"]]
 
 
-@pytest.mark.parametrize("how", ["task", "nested task", "thread", "executor", "change", "nothing"])
+@pytest.mark.parametrize("how", ["task", "nested task", "thread", "executor", "timer", "change", "nothing"])
 @virtual
 async def test_a_failed_call_ends_the_object_if_it_has_changed_the_state_or_left_work_running(how):
     app, may_go_on, has_run = fdn.App(), threading.Event(), threading.Event()
@@ -55,6 +55,8 @@ async def test_a_failed_call_ends_the_object_if_it_has_changed_the_state_or_left
                 threading.Thread(target=self._block).start()
             elif how == "executor":
                 asyncio.get_running_loop().run_in_executor(None, self._block)
+            elif how == "timer":
+                asyncio.get_running_loop().call_later(1, self.state.append, "flight")
             elif how == "change":
                 self.state.append("flight")
             else:

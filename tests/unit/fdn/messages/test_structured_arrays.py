@@ -174,7 +174,7 @@ def test_each_array_of_an_actors_state_is_writable_after_a_load(version):
     model = Hidden(shown=square, excluded=numpy.ones(2))
     writer = StateCodec(Totals, 1, {})
     state = writer.load("a", encode_inline(Totals(rows(2), {}, [], Hidden(shown=square))), 1)
-    state.value = Totals(rows(2), {"a": square}, collections.deque([square]), model)
+    state.value = Totals(rows(2), {"a": square.copy("F")}, collections.deque([square.copy("F")]), model)
     stored, notes = writer.save("a", state)
     reader = StateCodec(Totals, version, {1: migrate})
     loaded = reader.load("a", stored, 1, notes)
