@@ -450,7 +450,7 @@ def _actor_result(trip: Trip) -> Send:
 
 
 def _actor_state(trip: Trip) -> Send:
-    trip.expect(Reading(keeps_tuples=True))
+    trip.expect(Reading(is_exact=True))
 
     class Box:
         state: list[Any]

@@ -50,14 +50,14 @@ class Reading(NamedTuple):
     """How a carrier departs from the general rule.
 
     Attributes:
-        keeps_tuples: A tuple stays one without an annotation, as in an actor's state.
+        is_exact: A value keeps its class without an annotation, or is refused, as in an actor's state.
         selects: The receiver's class selects the fields of a subclass, as an event's subscriber does.
         is_by_name: The sender does not know the receiver's annotation. No message names a class, so a subclass
             that adds no field is read as the receiver's class, unless it stands in a record's field.
         is_json: The carrier stores JSON, as a key does. JSON holds the offset of a zone, and not its name.
     """
 
-    keeps_tuples: bool = False
+    is_exact: bool = False
     selects: bool = False
     is_by_name: bool = False
     is_json: bool = False
@@ -110,6 +110,10 @@ class Expectation:
         kind = _member(kind, value)
         if self._reading.is_json and not _fits_json(value, kind):
             self.excuses.append(Excuse("JSON cannot hold it", path))
+        has_own_class = is_record(value) or isinstance(value, enum.Enum) or hasattr(value, "_fields")
+        if self._reading.is_exact and kind is Any and has_own_class:
+            self.excuses.append(Excuse("no annotation names its class", path))
+            return exact(value)
         if is_record(value):
             return self._record(value, kind, path)
         if isinstance(value, dict):
@@ -179,7 +183,7 @@ class Expectation:
             ]
         name = type(value).__name__
         if kind is Any and isinstance(value, tuple):
-            name = "tuple" if is_hashed or (self._reading.keeps_tuples and name == "tuple") else "list"
+            name = "tuple" if is_hashed or self._reading.is_exact else "list"
         return Form(name, parts=tuple(self._walk(*it, path, is_hashed) for it in zip(value, kinds, strict=True)))
 
 
