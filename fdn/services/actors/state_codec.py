@@ -39,7 +39,7 @@ from fdn.messages.read_back import ChangedValue
 from fdn.messages.renamed_fields import renamed_fields
 from fdn.migrations.actors import are_notes_outdated
 from fdn.services.actors.messages import pack
-from fdn.services.actors.state_parts import outline, shared_places
+from fdn.services.actors.state_parts import peculiarities, shared_places
 from fdn.services.actors.type_notes import (
     SCALARS,
     EqualEnum,
@@ -126,6 +126,7 @@ class StateCodec:
         named = [_origin(it.cls) for it in types if hasattr(it, "cls")]
         named = [getattr(it, "original", it) for it in named]
         self._is_loose |= any(getattr(it, "__dictoffset__", 0) for it in named if _is_record_class(it))
+        self._usual = {list, tuple, dict, *filter(_is_record_class, named)}  # `==` tells these classes apart
         self._has_hooks = any(map(_has_hooks, named))
         self._has_computed_fields = any(map(_is_computed, filter(_is_record_class, named)))
         self.has_computed_default = _is_computed(_origin(kind))
@@ -209,9 +210,10 @@ class StateCodec:
             raise _unloadable(actor, str(error)) from None
         types = None
         if type(value) is not type(copy) or type(value) not in SCALARS:
-            is_alike = outline(value) == outline(copy)
+            found = peculiarities(value, self._usual)
+            is_alike = found is not None and (not found or found == peculiarities(copy, self._usual))
             if self._needs_notes or not (is_alike and self._is_equal(value, copy, known_fields)):
-                types = self._describe(actor, value, copy, encoded, is_alike)
+                types = self._describe(actor, value, copy, encoded, found is None)
         if not is_changed and types == notes.types:
             return None
         state.encoded, notes.types = encoded, types
@@ -229,7 +231,7 @@ class StateCodec:
         except Exception:  # an array has no truth value, and a user's `__eq__` may raise anything
             return False
 
-    def _describe(self, actor: str, value: Any, copy: Any, encoded: bytes, is_alike: bool) -> TypeNote | None:
+    def _describe(self, actor: str, value: Any, copy: Any, encoded: bytes, may_share: bool) -> TypeNote | None:
         """Return the note that turns `copy` into `value`, or raise `BadRequest` if no note can."""
         losses: list[ChangedValue] = []
         try:
@@ -243,7 +245,7 @@ class StateCodec:
             if self._has_any or not isinstance(loss, EqualEnum):
                 raise _unloadable(actor, str(loss), loss.remedy)
         # A hook may share a part again at each load.
-        if not is_alike and (shared := {*shared_places(value)}) and (shared := shared - {*shared_places(copy)}):
+        if may_share and (shared := {*shared_places(value)}) and (shared := shared - {*shared_places(copy)}):
             cause = "`{}` and `{}` are one object, and come back as two".format(*min(shared))
             raise _unloadable(actor, cause, "store a copy, or keep a key in one of the places")
         if self._hides_fields and types and len(pack(types)) > _HELD_BYTES_MAX:

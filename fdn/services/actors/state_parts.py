@@ -4,24 +4,24 @@ import collections
 import copy
 import dataclasses
 import datetime
+import functools
 import itertools
 import operator
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from fdn.messages.read_back import is_record
-from fdn.messages.unset_fields import is_model_instance
-from fdn.values.arrays import is_array
+from fdn.values.arrays import is_array, is_array_type
 from fdn.values.unset_marks import MAPS, SCALARS
 
-__all__ = ("Content", "Snapshot", "content_of", "outline", "own_copy", "shared_places", "snapshot")
+__all__ = ("Content", "Snapshot", "content_of", "own_copy", "peculiarities", "shared_places", "snapshot")
 
 _SEQUENCES: Final = (list, tuple, collections.deque)
 _MUTABLE: Final = (dict, list, set, collections.deque, bytearray)
 _NO_CONTENT: Final = ("__dict__", "__weakref__", "__pydantic_private__")  # the slots that hold nothing of a state
-_DEPTH_MAX: Final = 1000  # an excluded field of a frozen model may lead back to that model
+_COLLECTIONS: Final[tuple[type, ...]] = (*MAPS, *_SEQUENCES, set, frozenset)
 _flat: Final = itertools.chain.from_iterable
 
 
@@ -117,42 +117,40 @@ def own_copy(value: Any, copies: dict[int, Any], originals: Snapshot) -> Any:
     return made
 
 
-def outline(state: Any) -> list[Any]:
-    """Return what `==` ignores in a state: the classes of its parts, their sharing, attributes and time zones.
+def peculiarities(state: Any, usual: Collection[type]) -> list[Any] | None:
+    """Return what `==` ignores in a state: undeclared attributes, time zones, and classes beyond the `usual` ones.
 
-    Each step takes all values of one class at one depth, so that the loops over the values run in C.
+    None means that the state may hold one mutable part in two places.
+
+    The walk takes a *column* at a time, such as one field of all records in a list, so that its loops run in C.
     """
     found: list[Any] = []
     seen: set[int] = set()
-    level: list[Any] = [state]
-    for _ in range(_DEPTH_MAX):
-        if SCALARS.issuperset(kinds := dict.fromkeys(map(type, level))):
-            break
-        below: list[Any] = []
-        for kind in kinds:
-            if kind in SCALARS:
-                continue
-            parts: list[Any] = level if len(kinds) == 1 else [it for it in level if type(it) is kind]
-            found += kind, len(parts)
-            if _is_mutable(parts[0]):
-                by_id = dict(zip(map(id, parts), parts, strict=True))
-                if not seen.isdisjoint(by_id):
-                    by_id = {key: it for key, it in by_id.items() if key not in seen}
-                seen.update(by_id)
-                found.append(len(parts := [*by_id.values()]))
-            if issubclass(kind, MAPS):
-                below += _flat(parts)
-                below += _flat(map(kind.values, parts))
-            elif issubclass(kind, (*_SEQUENCES, set, frozenset)):
-                below += _flat(parts)
+    columns: list[list[Any]] = [[state]]
+    for number, column in enumerate(columns):
+        kinds = {*map(type, column)}
+        if kinds <= SCALARS:
+            continue
+        for kind in kinds if len(kinds) == 1 else sorted(kinds - SCALARS, key=id):
+            parts: list[Any] = column if len(kinds) == 1 else [it for it in column if type(it) is kind]
+            is_mutable, fields = _traits(kind)
+            if kind not in usual:
+                found += number, kind, len(parts)
+            if is_mutable:
+                expected = len(seen) + len(parts)
+                seen.update(map(id, parts))
+                if len(seen) < expected:
+                    return None  # this also ends the walk in a cycle
+            if fields is not None:
+                columns += [[*map(getattr, parts, itertools.repeat(name), itertools.repeat(None))] for name in fields]
+                if kind.__dictoffset__ and (further := sum(map(len, map(vars, parts))) - len(fields) * len(parts)):
+                    found += number, further
+            elif issubclass(kind, _COLLECTIONS):
+                columns.append([*_flat(parts)])
+                if issubclass(kind, MAPS):
+                    columns.append([*_flat(map(operator.methodcaller("values"), parts))])
             elif kind is datetime.datetime:
                 found += map(operator.attrgetter("tzinfo"), parts)
-            elif parts and is_record(parts[0]):
-                for name in _field_names(kind):
-                    below += map(getattr, parts, itertools.repeat(name), itertools.repeat(None))
-                if kind.__dictoffset__:
-                    found.append(sum(map(len, map(vars, parts))))
-        level = below
     return found
 
 
@@ -163,7 +161,7 @@ def shared_places(state: Any) -> Iterator[tuple[str, str]]:
     for path, part in waiting:
         if (first := paths.setdefault(id(part), path)) is not path and _is_mutable(part):
             yield first, path
-        elif len(path) < _DEPTH_MAX:
+        else:
             waiting += [(path + step, it) for step, it in _named_children(part)]
 
 
@@ -172,20 +170,23 @@ def _named_children(part: Any) -> Iterable[tuple[str, Any]]:
         return ((f"[{key!r:.40}]", it) for key, it in part.items() if type(it) not in SCALARS)
     if isinstance(part, _SEQUENCES):
         return ((f"[{index}]", it) for index, it in enumerate(part) if type(it) not in SCALARS)
-    return ((f".{name}", getattr(part, name, None)) for name in _field_names(type(part))) if is_record(part) else ()
-
-
-def _field_names(kind: Any) -> Any:
-    if issubclass(kind, msgspec.Struct):
-        return kind.__struct_fields__
-    return [it.name for it in dataclasses.fields(kind)] if dataclasses.is_dataclass(kind) else kind.model_fields
+    kind: Any = type(part)
+    return ((f".{name}", getattr(part, name, None)) for name in _traits(kind)[1] or ())
 
 
 def _is_mutable(value: Any) -> bool:
-    if isinstance(value, _MUTABLE):
-        return True
-    if isinstance(value, msgspec.Struct):
-        return not value.__struct_config__.frozen
-    if is_model_instance(value):
-        return not value.model_config.get("frozen")
-    return not value.__dataclass_params__.frozen if is_record(value) else is_array(value)
+    kind: Any = type(value)
+    return _traits(kind)[0]
+
+
+@functools.lru_cache(maxsize=1024)
+def _traits(kind: Any) -> tuple[bool, Collection[str] | None]:
+    """Return whether the values of a class are mutable parts, and the names of their fields if they are records."""
+    if issubclass(kind, msgspec.Struct):
+        return not kind.__struct_config__.frozen, kind.__struct_fields__
+    if hasattr(kind, "__dataclass_params__"):
+        return not kind.__dataclass_params__.frozen, [it.name for it in dataclasses.fields(kind)]
+    if hasattr(kind, "__pydantic_fields__"):
+        # An excluded field may lead back to its model.
+        return not kind.model_config.get("frozen"), [name for name, it in kind.model_fields.items() if not it.exclude]
+    return issubclass(kind, _MUTABLE) or any(map(is_array_type, kind.__mro__)), None
