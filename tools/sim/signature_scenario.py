@@ -207,7 +207,7 @@ class _Deployments:
         self._stored[work] = dict([*names.items()][: self._rng.randint(1, len(names))])
         try:
             await self._cluster["n1"].actor(former_class, work).tell(work, *self._stored[work].values())
-        except fdn.BadRequest as error:
+        except fdn.VersionMismatch as error:
             self._refusals[work] = error.message
 
     async def _judge_work(self, names: _Names) -> None:

@@ -74,8 +74,10 @@ def contracts_of(app: AppContents, injectables: Mapping[type, object]) -> Iterat
     for actor in app.actors:
         for key, method in actor.methods.items():
             function = getattr(actor.target, key)
-            names = [it for it in [*annotations.signature(function).parameters][1:] if it not in method.injected]
-            yield _stored_call("actor", method.target, actor.name, app.name, function, names, actor.target), actor
+            yield (
+                _stored_call("actor", method.target, actor.name, app.name, function, method.names, actor.target),
+                actor,
+            )
     for model in app.models:
         first, *others = (_input_shape(it.target) for it in app.models if it.name == model.name)
         # True is `is_required`; versions of a model with different inputs give `ANY`

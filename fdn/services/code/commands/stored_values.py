@@ -21,7 +21,7 @@ from fdn.cli.connection import send_request
 from fdn.errors import BadRequest, Conflict, Denied, Error, NotFound
 from fdn.messages.binding import signature_of
 from fdn.messages.encoding import encode_inline
-from fdn.messages.payloads import PLAIN, decode
+from fdn.messages.payloads import decode
 from fdn.services.actors.requests import ReadActorStates, SavedStates
 from fdn.services.code.breaks.findings import BuildBreak, BuildReport
 from fdn.services.code.breaks.handler_contracts import moved_argument, payload_mismatches, renamed_field
@@ -34,8 +34,6 @@ from fdn.services.supervision.requests import ListChildren
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, CountTasks, ListTasks, TaskInfo
 from fdn.values.exception_reports import summary_of
 from fdn.values.type_notes import never_note
-from fdn.warnings.kinds import WarningKind
-from fdn.warnings.work import NAME_CHANGED
 
 if TYPE_CHECKING:
     from fdn.sync import Client
@@ -198,15 +196,9 @@ class StoredValueCheck:
                     yield key, _decode_error(functools.partial(self._read_state, name, declared, state, version))
 
     def _read_state(self, name: str, declared: Any, state: bytes, version: int) -> None:
-        """Raise if a state cannot be read, or if it would lose the value of a field that seems renamed."""
-        # `unknown` has the stored fields that the new class does not declare
-        value, unknown = declared.read_state(name, state, version)
-        if unknown:
-            fields = getattr(value, "__struct_encode_fields__", None) or PLAIN.decode(encode_inline(value))
+        """Raise if a state cannot be read, or if it would lose a stored value."""
+        if unknown := declared.read_state(name, state, version)[1]:
             text = f"the stored field {min(map(str, unknown))} is neither declared nor migrated"
-            # the class also has a field that the state lacks, which suggests a rename
-            if not set(fields) <= set(PLAIN.decode(state)):
-                raise BadRequest(text)
             self._report.notes.append(f"in the states of {name}, {text}; it is carried along")
 
     def _check_events(self) -> None:
@@ -286,16 +278,7 @@ def _task_decode_error(task: TaskInfo, contract: Contract, declared: Any, runnin
 def _alarm_decode_error(declared: Any, name: str, args: list[bytes], parameters: str) -> str:
     if declared is None or (method := declared.methods.get(name)) is None:
         return f"the new build does not have the method {name}"
-    renamings: list[str] = []
-
-    def warn(kind: WarningKind, place: str, detail: str) -> None:
-        renamings.extend([detail] if kind is NAME_CHANGED else ())
-
-    def read() -> None:
-        arguments = method.name_arguments(args, {}, parameters, warn)
-        method.report_renamed_fields(warn, arguments, method.decode(arguments))
-
-    return _decode_error(read) or next(iter(renamings), "")
+    return _decode_error(lambda: method.decode(method.name_arguments(args, {}, parameters), is_stored=True))
 
 
 def _decode_error(read: Callable[[], object]) -> str:
