@@ -13,6 +13,7 @@ from typing import Any
 from fdn.declarations import AppContents
 from fdn.errors import Error
 from fdn.scopes.background import start_task, stop_task
+from fdn.scopes.submissions import confirmed
 from fdn.values.exception_reports import exc_info, summary_of
 
 __all__ = ("Lifespans",)
@@ -98,8 +99,15 @@ class Lifespans:
 
 
 async def _enter(stack: contextlib.AsyncExitStack, app: AppContents, lifespan: Any) -> None:
+    async def leave(*error: Any) -> Any:
+        return await confirmed(lifespan.__aexit__(*error))
+
+    async def enter() -> None:
+        await lifespan.__aenter__()
+        stack.push_async_exit(leave)
+
     try:
-        await stack.enter_async_context(lifespan)
+        await confirmed(enter())
     except Error:
         raise
     except Exception as error:

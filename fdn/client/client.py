@@ -36,7 +36,7 @@ from fdn.client.connection import Phase
 from fdn.client.core import CancelJob, StartJob
 from fdn.client.decoded import UNTYPED, Decoded
 from fdn.client.driver import decode_as
-from fdn.client.handler_coroutines import feed
+from fdn.client.handler_coroutines import feed, snapshot
 from fdn.client.pending import Pending
 from fdn.client.scopes import enter, meta_of, replied, within_deadline
 from fdn.client.serving import ClientJob
@@ -46,6 +46,7 @@ from fdn.client.wait_timeouts import WaitTimeouts, delay_s
 from fdn.errors import Error, raised_by_handler
 from fdn.scopes.child_exit import run_at_child_exit
 from fdn.scopes.interruptions import start_daemon
+from fdn.scopes.submissions import UNAWAITED, Submissions, set_submissions
 from fdn.values.argument_notes import payload_of
 from fdn.values.durations import Duration
 
@@ -706,14 +707,27 @@ class Client(ClientMethods):
             job.service.context.copy().run(self._run_inline, job)
 
     def _run_inline(self, job: ClientJob) -> None:
+        set_submissions(submissions := Submissions() if job.number else UNAWAITED)
+        result, failure = None, None
         try:
             enter(job.meta, job.deadline_at, self._cluster)
             result = job.service.handler.call(job, None)
             replied()
+            if submissions.unstored:
+                result = snapshot(self, result)
         except BaseException as error:
-            self._core.fail(job, self._failure(error), self._clock())
+            failure = self._failure(error)
+        submissions.has_ended = True
+        if submissions.unstored:
+            submissions.then(lambda it: self._run_now(self._end_job, job, result, self._failure(it) if it else failure))
         else:
+            self._end_job(job, result, failure)
+
+    def _end_job(self, job: ClientJob, result: Any, failure: BaseException | None) -> None:
+        if failure is None:
             self._core.reply(job, result, self._clock())
+        else:
+            self._core.fail(job, failure, self._clock())
 
     def _runners(self) -> dict[ClientJob, Any]:
         return {} if self._jobs is None else self._jobs.running

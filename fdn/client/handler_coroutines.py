@@ -12,13 +12,16 @@ from typing import Any, TypeAlias
 
 from fdn.client.awaitables import resolved
 from fdn.client.client_operations import Steps
+from fdn.client.codec import Encoded, encode
 from fdn.client.driver import Driver
 from fdn.client.pending import Pending
 from fdn.client.scopes import replied
 from fdn.client.serving import ClientJob
-from fdn.errors import Error, may_have_run
+from fdn.errors import BadRequest, Error, may_have_run
+from fdn.metrics.error_share import blame_handler
+from fdn.scopes.submissions import UNAWAITED, Submissions, get_submissions
 
-__all__ = ("Items", "feed", "send_items", "serve_job")
+__all__ = ("Items", "feed", "send_items", "serve_job", "snapshot")
 
 Items: TypeAlias = Iterable[Any] | AsyncIterable[Any]
 
@@ -29,22 +32,45 @@ async def serve_job(client: Driver, job: ClientJob) -> None:
     if job.deadline_at and job.is_expired(client._clock()):
         client._run_now(core.expire, job, client._clock())
         return
+    submissions = UNAWAITED if client._BLOCKS else get_submissions(UNAWAITED)
     try:
         result = handler.call(job, client._request_items(job) if handler.takes_items else None)
         if handler.is_generator or (handler.wraps_generator and _is_iterable_generator(client, result)):
             try:
-                await _put_all(client, result, functools.partial(client._operations.put_reply, job))
+                await _put_all(client, result, functools.partial(client._operations.put_reply, job), submissions)
             finally:
                 await resolved(result.aclose() if hasattr(result, "aclose") else result.close())
+            submissions.has_ended = True
+            await submissions.confirm()
             client._run_now(core.end_reply, job, client._clock())
         else:
             if not client._BLOCKS and hasattr(result, "__await__"):
                 result = await result
+            submissions.has_ended = True
+            if submissions.unstored:
+                result = snapshot(client, result)
+                await submissions.confirm()
             client._run_now(core.reply, job, result, client._clock())
             if job.deadline_at:
                 replied()
     except BaseException as error:  # SystemExit, too: the caller needs a reply
-        client._run_now(core.fail, job, client._failure(error), client._clock())
+        submissions.has_ended = True
+        failure = error
+        if isinstance(error, Exception):
+            try:
+                await submissions.confirm()
+            except Exception as unstored:
+                failure = unstored
+        client._run_now(core.fail, job, client._failure(failure), client._clock())
+
+
+def snapshot(client: Driver, result: Any) -> Encoded:
+    """Encode a result whose reply must wait, because the next handler may change the object."""
+    try:
+        return Encoded(encode(result, client._core.may_note, is_result=True))
+    except BadRequest as error:
+        blame_handler(error)
+        raise
 
 
 def _is_iterable_generator(client: Driver, result: object) -> bool:
@@ -81,7 +107,9 @@ async def feed(client: Driver, pending: Pending, items: Items) -> None:
         client._run_now(pending.fail, failure)
 
 
-async def _put_all(client: Driver, items: Items, put: Callable[[Any], Steps[bool]]) -> bool:
+async def _put_all(
+    client: Driver, items: Items, put: Callable[[Any], Steps[bool]], submissions: Submissions = UNAWAITED
+) -> bool:
     """Send each item. Return False as soon as the receiver wants no more."""
     time_slice = None
     if not client._BLOCKS:
@@ -90,6 +118,8 @@ async def _put_all(client: Driver, items: Items, put: Callable[[Any], Steps[bool
         time_slice = TimeSlice()
     async with contextlib.aclosing(_each(items, client._BLOCKS)) as each:
         async for item in each:
+            if submissions.unstored:
+                await submissions.confirm()
             if not await client._await_steps(put(item)):
                 return False
             if time_slice is not None and time_slice.is_used_up():

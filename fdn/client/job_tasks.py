@@ -22,6 +22,7 @@ from fdn.client.serving import ClientJob, own_service_var
 from fdn.errors import Cancelled, Error
 from fdn.scopes.background import start_task
 from fdn.scopes.context import client_scope, set_scope
+from fdn.scopes.submissions import UNAWAITED, Submissions, set_submissions
 
 if TYPE_CHECKING:
     from fdn.client.client import Client
@@ -156,4 +157,5 @@ def _differ(one: contextvars.Context, other: contextvars.Context) -> bool:
 def _enter_scope(job: ClientJob, source: object) -> None:
     if own_service_var.get() is not job.service.title:
         own_service_var.set(job.service.title)
+    set_submissions(Submissions() if job.number else UNAWAITED)
     set_scope(client_scope(job.meta, job.deadline_at, source) if needs_scope(job.meta, job.deadline_at) else None)

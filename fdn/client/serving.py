@@ -19,6 +19,7 @@ from fdn.client.stream_windows import StreamReceiveWindow, StreamSendWindow
 from fdn.errors import BadRequest, Cancelled, ConfigError, Conflict, Denied, Error, NotFound, Overloaded
 from fdn.messages.conflation import LATEST, Series, series_of
 from fdn.receiving.source import own_subscription_var
+from fdn.scopes.submissions import UNAWAITED, set_submissions
 from fdn.values.unfit_arguments import mark_unfit
 
 if TYPE_CHECKING:
@@ -185,6 +186,7 @@ class ServedName:
         # run.
         self.context.run(enter, {})
         self.context.run(own_subscription_var.set, None)
+        self.context.run(set_submissions, UNAWAITED)
         self.confirmed = False
         self.error: Error | None = None
         self.withdrawn = False

@@ -4,6 +4,7 @@ A plain `def` handles the run where it arrives. For an `async def`, the run wait
 and counts towards the limits of the subscription's queue. Each event begins in a clean context.
 """
 
+import contextvars
 import functools
 import itertools
 from collections.abc import Callable, Coroutine, Iterable, Iterator
@@ -51,6 +52,7 @@ class HandlerRuns:
     """The runs of one subscription, whose handler takes only the payload.
 
     Attributes:
+        fresh_context: Makes the context of a plain `def`.
         make_job: Makes the job of an event whose handler has suspended or failed, from its subject, its origin and the
             time at which it began.
         on_failed: Called with the subject and the error of a plain `def`.
@@ -58,6 +60,7 @@ class HandlerRuns:
         on_exhausted: Called when the last event of a queued run has begun.
     """
 
+    fresh_context: Callable[[], contextvars.Context]
     make_job: Callable[[str, str, float], WorkItem]
     on_failed: Callable[[str, BaseException], None]
     on_coroutine: Callable[[str, str, Coroutine[Any, Any, Any]], None]
@@ -99,7 +102,9 @@ class HandlerRuns:
                 self.on_coroutine(run.subject, run.origin, result)
 
         self._served = {run.subject}
-        begun = run_inline(self._function, payloads, run.subject, self._served, on_failed, on_result=on_result)
+        begun = run_inline(
+            self._function, payloads, run.subject, self._served, on_failed, self.fresh_context, on_result=on_result
+        )
         meters[run.subject].ran(meters.now() - began, begun - uncounted)
         return begun
 

@@ -37,7 +37,7 @@ from fdn.errors import (
 from fdn.handlers.holdup_watch import WatchedReceiver
 from fdn.handlers.inline_runs import run_inline, run_observed
 from fdn.handlers.job_runner import JobRunner
-from fdn.handlers.jobs import FailedCast, Job, scope_of
+from fdn.handlers.jobs import BegunCast, CallJob, Job, scope_of
 from fdn.handlers.queued_jobs import QueuedJobs
 from fdn.handlers.request_stream import WITHDRAWN, deliver_item
 from fdn.handlers.result_encoder import ResultEncoder
@@ -58,6 +58,7 @@ from fdn.runtime.data.data_plane import Handler, NoTicket, Origin, Ticket
 from fdn.scopes.background import start_task
 from fdn.scopes.context import Scope, end_deadline, get_callees, lift_callbacks, new_span, new_trace, set_scope
 from fdn.scopes.process_exits import from_signal
+from fdn.scopes.submissions import UNAWAITED, Submissions, set_submissions
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.runs import bodies_of, run_length, split_run
 from fdn.values.unfit_arguments import REFUSED_BY, is_own_refusal, mark_unfit, refusers_of, returned_meta
@@ -276,7 +277,7 @@ class Dispatcher(QueuedJobs):
         return {name: tuple(service.callees) for name, service in tuple(self._services.items()) if not service.system}
 
     def runs_inline(self, target: str) -> bool:
-        """Return whether a call of this method has ended when `on_call` returns."""
+        """Return whether the handler of this method has ended when `on_call` returns."""
         return target in self._methods and self._methods[target].inline
 
     def is_handling(self, target: str) -> bool:
@@ -523,14 +524,12 @@ class Dispatcher(QueuedJobs):
             detail = "a cast with delivery= counts as handled when it leaves for the client or the other cluster"
             self.recorder.warnings.warn(DELIVERY_ENDS_EARLY, f"service {method.target}", detail)
         if method.inline and not service.is_retrying:
-            failure = self._cast_inline(method, origin, envelope, is_retried=service.retries is None)
-            if failure is not None and not is_own_refusal(failure, method.target):
+            submissions = UNAWAITED if receipt is None else Submissions()
+            failure = self._cast_inline(method, origin, envelope, submissions, is_retried=service.retries is None)
+            if submissions.unstored or (failure is not None and not is_own_refusal(failure, method.target)):
                 service.is_retrying = True
-                self._put(
-                    FailedCast(
-                        method, origin, envelope, ticket, deadline_at, receipt=receipt, arguments=(), error=failure
-                    )
-                )
+                rest: dict[str, Any] = {"arguments": (), "error": failure, "submissions": submissions}
+                self._put(BegunCast(method, origin, envelope, ticket, deadline_at, receipt=receipt, **rest))
                 return DispatchOutcome.ACCEPTED
         else:
             job = Job(method, origin, envelope, ticket, deadline_at, receipt=receipt)
@@ -634,22 +633,31 @@ class Dispatcher(QueuedJobs):
             scope = Scope(new_trace(), new_span(), deadline_at, None, 0.0, b"", 0, "", envelope.id)
         else:
             scope = scope_of(envelope, deadline_at)
+        run = fresh_context().run
+        run(set_submissions, submissions := Submissions())
         try:
             if method.fast_decode is None or self.observer is not None or type(envelope.body) is not Raw:
-                body = fresh_context().run(self._run_inline, method, peer, envelope, scope, "call.in")
+                body = run(self._run_inline, method, peer, envelope, scope, "call.in")
             else:  # the hot path: `JobRunner.run_inline`, without its other cases
-                run = fresh_context().run
                 run(set_scope, scope)
                 body = run(method.function, run(method.signature.only_argument, envelope.body))
                 if type(body) is not bytes or len(body) >= self._plain_bytes:
                     body = run(self.results.body_of, body)
         except BaseException as error:
+            submissions.has_ended = True
+            if submissions.unstored and not from_signal(error):
+                self._end_when_stored(self._late_job(method, origin, envelope, began, scope), submissions, None, error)
+                return
             if meters is not None:
                 meters[method.target].failed(began, scope, peer, error)
             self._reply_error(origin, envelope.id, method.failure(error), envelope.to)
             end_deadline(scope)
             if from_signal(error):
                 raise
+            return
+        submissions.has_ended = True
+        if submissions.unstored:
+            self._end_when_stored(self._late_job(method, origin, envelope, began, scope), submissions, body, None)
             return
         if meters is not None:
             (meters.known.get(method.target) or meters[method.target]).done(began, scope, peer)
@@ -660,17 +668,35 @@ class Dispatcher(QueuedJobs):
         else:  # `end_deadline`, inlined for the common case
             force_setattr(scope, "deadline_at", 0.0)
 
+    def _late_job(self, method: Method, origin: Origin, envelope: Envelope, began: float, scope: Scope) -> CallJob:
+        """Register an inline call whose reply must wait, and return its job."""
+        self.adopt(job := CallJob(method, origin, envelope, _NO_TICKET, scope.deadline_at, began=began, scope=scope))
+        return job
+
     def _cast_inline(
-        self, method: Method, origin: Origin, envelope: Envelope, *, is_retried: bool = False
+        self,
+        method: Method,
+        origin: Origin,
+        envelope: Envelope,
+        submissions: Submissions = UNAWAITED,
+        *,
+        is_retried: bool = False,
     ) -> BaseException | None:
         """Run a plain `def` handler for a cast. Return its parameters' refusal, or any error if it `is_retried`."""
         meter, began = self._cast_meters.known.get(method.target) or self._cast_meters[method.target], self._now()
         scope = scope_of(envelope, began + envelope.deadline_ms / 1000 if envelope.deadline_ms else 0.0)
+        run = method.fresh_context().run
+        run(set_submissions, submissions)
         try:
-            method.fresh_context().run(self._run_inline, method, origin.peer, envelope, scope, "cast.in")
-            meter.done(began, scope, origin.peer)
+            run(self._run_inline, method, origin.peer, envelope, scope, "cast.in")
+            if not submissions.unstored:  # otherwise a worker ends the run
+                meter.done(began, scope, origin.peer)
         except BaseException as error:
-            if is_retried and not from_signal(error) and not is_own_refusal(error, method.target):
+            if (
+                (is_retried or submissions.unstored)
+                and not from_signal(error)
+                and not is_own_refusal(error, method.target)
+            ):
                 return error
             meter.failed(began, scope, origin.peer, error)
             self.results.report_failed_cast(envelope.to, error)
@@ -678,6 +704,8 @@ class Dispatcher(QueuedJobs):
                 raise
             if is_own_refusal(error, method.target):
                 return error
+        finally:
+            submissions.has_ended = True
         return None
 
     # -- refused casts

@@ -10,6 +10,7 @@ import msgspec
 from fdn.messages.delivery_receipt import Receipt, attempt_of
 from fdn.messages.retries_argument import DRAINED_PAUSE_S_MAX, overdue_thread, retry_pause_s
 from fdn.scopes.process_exits import ends_task
+from fdn.scopes.submissions import confirmed
 from fdn.transports.wire.envelope import Envelope, MetaKey
 from fdn.values.exception_reports import release_frames
 
@@ -46,7 +47,7 @@ class Retrier:
         """Await a handler's first `run`. After each failure, await `again` with a higher attempt number."""
         for failures in range(1, retries + 1):
             try:
-                return await run
+                return await confirmed(run)
             except BaseException as error:
                 if ends_task(error):
                     raise
@@ -61,7 +62,7 @@ class Retrier:
                     raise
             meta = {**(envelope.meta or {}), int(MetaKey.ATTEMPT): attempt_of(envelope.meta)}
             run = again(envelope := msgspec.structs.replace(envelope, meta=meta))
-        return await run
+        return await confirmed(run)
 
     async def _pause(self, pause_s: float, receipt: Receipt | None) -> bool:
         """Wait before a retry. Return False if a drain has ended the pause."""

@@ -10,8 +10,8 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any
 
 from fdn.errors import Error, may_have_run
-from fdn.handlers.handler_retries import Retrier, raise_again
-from fdn.handlers.jobs import STREAMED, CallJob, FailedCast, Job
+from fdn.handlers.handler_retries import Retrier
+from fdn.handlers.jobs import STREAMED, BegunCast, CallJob, Job
 from fdn.handlers.request_stream import RequestItems
 from fdn.handlers.result_encoder import ResultEncoder
 from fdn.handlers.services import Method, Relay
@@ -30,6 +30,7 @@ from fdn.runtime.data.send_options import key_of
 from fdn.scopes.background import TimeSlice
 from fdn.scopes.context import Context, Scope, context_of, set_scope
 from fdn.scopes.process_exits import ends_task
+from fdn.scopes.submissions import Submissions, confirmed
 from fdn.transports.wire.envelope import Envelope
 
 __all__ = ("JobRunner",)
@@ -89,7 +90,7 @@ class JobRunner:
                 await self._retried(job, scope, retries)
 
     def _retried(self, job: Job, scope: Scope, retries: int) -> Coroutine[Any, Any, Any]:
-        first = raise_again(job.error) if type(job) is FailedCast else self._run_once(job, job.envelope, scope)
+        first = job.finish() if type(job) is BegunCast else self._run_once(job, job.envelope, scope)
         job.arguments = None  # a retry gets a fresh decoding
         return self.retrier.run(first, lambda it: self._run_once(job, it, scope), job.envelope, retries, job.receipt)
 
@@ -226,12 +227,15 @@ class JobRunner:
     ) -> object:
         """Run an async generator, and send its items as the streamed reply."""
         function, body_of, try_send = job.method.function, self._results.body_of, sender.try_send
+        submissions = Submissions()
 
         async def handler(*values: Any) -> None:
             time_slice = TimeSlice()
             async with contextlib.aclosing(function(*values, **keywords)) as items:
                 async for item in items:
                     body = body_of(item)
+                    if submissions.unstored:
+                        await submissions.confirm()
                     if not try_send(body):
                         await sender.send(body)
                     if time_slice.is_used_up():
@@ -240,7 +244,7 @@ class JobRunner:
         # True is `is_call`: only a call can have a streamed reply.
         incoming = Incoming(job.envelope.to, arguments, True, context, handler)
         try:
-            await (_invoke if self._intercept is None else self._intercept)(incoming)
+            await confirmed((_invoke if self._intercept is None else self._intercept)(incoming), submissions)
         except BaseException as error:
             # Before the first item, the error is an ordinary reply. After it, the error travels in the stream's END.
             if not sender.items or job.cancelled or ends_task(error):

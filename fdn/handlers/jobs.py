@@ -15,10 +15,11 @@ from fdn.messages.delivery_receipt import Receipt
 from fdn.messages.observers import Activity, Observer, observe_instant
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.scopes.context import Scope, new_span, new_trace, received_scope, scope_var, unpack_trace
+from fdn.scopes.submissions import Submissions
 from fdn.transports.wire.batch_trace import BatchTrace
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
-__all__ = ("SMALL_JOB_BYTES_MAX", "STREAMED", "CallJob", "FailedCast", "Job", "scope_of")
+__all__ = ("SMALL_JOB_BYTES_MAX", "STREAMED", "BegunCast", "CallJob", "Job", "scope_of")
 
 SMALL_JOB_BYTES_MAX: Final = 4096  # the largest job that may wait for a client without holding its sender's credit
 STREAMED: Final[Any] = object()  # the result of a job that has sent its reply itself, as a stream
@@ -72,10 +73,20 @@ class Job(msgspec.Struct, eq=False):  # made for every message: a plain class co
         context.run(observe_instant, observer, self.activity, self.envelope.to, self.envelope, self.origin.peer, error)
 
 
-class FailedCast(Job, eq=False, kw_only=True):
-    """An at-least-once cast whose first run, inline, has raised `error`. A worker runs its retries."""
+class BegunCast(Job, eq=False, kw_only=True):
+    """An at-least-once cast whose first run, inline, has raised `error` or has left `submissions` unstored.
 
-    error: BaseException
+    A worker waits for those, and runs the retries.
+    """
+
+    error: BaseException | None
+    submissions: Submissions
+
+    async def finish(self) -> None:
+        """End the first run."""
+        await self.submissions.confirm()
+        if self.error is not None:
+            raise self.error
 
 
 class CallJob(Job, eq=False):
@@ -87,6 +98,7 @@ class CallJob(Job, eq=False):
         admitted_at: The loop time at which a call that has queued got its worker, or 0.0.
         is_passed_on: Whether the call was forwarded to another node, which has run and counted it.
         is_withdrawn: Whether its CANCEL had the body `WITHDRAWN`.
+        submissions: The tasks that its handler has submitted with `delay`, from the handler's start until its reply.
     """
 
     is_call: ClassVar[bool] = True
@@ -97,6 +109,7 @@ class CallJob(Job, eq=False):
     admitted_at: float = 0.0
     is_passed_on: bool = False
     is_withdrawn: bool = False
+    submissions: Submissions | None = None
 
     def admits(self, now: float) -> bool:
         """Apply admission control to a call that is about to begin.

@@ -47,6 +47,7 @@ from fdn.runner.call_admission import WAITED_SHARE, admission_refusal
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.send_options import key_of, reply_ms_of
 from fdn.scopes.context import end_deadline, get_scope, set_scope
+from fdn.scopes.submissions import Submissions, set_submissions
 from fdn.settings import CallSettings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.values.unfit_arguments import mark_unfit
@@ -353,6 +354,9 @@ class QueuedJobs:
                 return None
         scope = job.scope = scope_of(envelope, job.deadline_at)
         set_scope(scope)
+        if type(job) is CallJob:
+            set_submissions(submissions := Submissions())
+            job.submissions = submissions
         try:
             # A method with streams or a relay has no fast decoder.
             if fast_decode is not None and arguments is None:
@@ -408,6 +412,11 @@ class QueuedJobs:
         if job.receipt is not None:
             job.receipt.end(error)
         is_call = type(job) is CallJob
+        if type(job) is CallJob and (submissions := job.submissions) is not None:
+            submissions.has_ended = True
+            if submissions.unstored and not (job.cancelled or expired):
+                self._end_when_stored(job, submissions, result, error)
+                return
         meters = self._call_meters if is_call else self._cast_meters
         if meters is not None:
             target = _FORWARDED_TARGET if type(job) is CallJob and job.is_passed_on else job.method.target
@@ -479,6 +488,18 @@ class QueuedJobs:
             end_deadline(job.scope)
         else:
             self.results.report_failed_cast(job.envelope.to, error)
+
+    def _end_when_stored(
+        self, job: CallJob, submissions: Submissions, result: Any, error: BaseException | None
+    ) -> None:
+        """End a call once the tasks of its handler are stored, or with the error of one that is not."""
+        job.submissions = None
+        if error is None and result is not STREAMED:
+            try:
+                result = self.results.body_of(result)  # at once, because the next handler may change the object
+            except Exception as unsendable:
+                error = unsendable
+        submissions.then(lambda failure: self.end_job(job, result, failure or error, False))
 
     def _finish(self, job: Job) -> None:
         """Unregister a job, and end its request stream."""

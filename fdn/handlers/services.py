@@ -36,6 +36,7 @@ from fdn.messages.retries_argument import valid_retries
 from fdn.runner.call_admission import CallAdmission
 from fdn.runner.function_runner import Runner
 from fdn.scopes.context import scope_var
+from fdn.scopes.submissions import UNAWAITED, set_submissions
 from fdn.values.imported_modules import after_autoreload
 
 if TYPE_CHECKING:
@@ -297,6 +298,7 @@ class Service:
         context = contextvars.copy_context()
         context.run(callees_var.set, self.callees)
         context.run(scope_var.set, None)
+        context.run(set_submissions, UNAWAITED)
         self.fresh_context = context.copy
         self.methods: dict[str, Method] = {}
         if inspect.isroutine(target) or isinstance(target, functools.partial):

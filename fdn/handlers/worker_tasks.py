@@ -34,6 +34,7 @@ from fdn.scopes.background import start_task
 from fdn.scopes.context import get_scope, scope_var, set_scope
 from fdn.scopes.process_exits import from_signal
 from fdn.scopes.stepped_coroutine import SteppedCoroutine
+from fdn.scopes.submissions import UNAWAITED, set_submissions
 from fdn.values.exception_reports import release_frames
 
 if TYPE_CHECKING:
@@ -190,6 +191,7 @@ class WorkerTasks:
         self._context = contextvars.copy_context()
         self._context.run(scope_var.set, None)
         self._context.run(callees_var.set, callees)
+        self._context.run(set_submissions, UNAWAITED)
 
     @property
     def queued(self) -> int:
@@ -479,9 +481,10 @@ class WorkerTasks:
                         break
                 except Exception:  # an incomparable value, so a variable has changed
                     break
-            # Clear the scope that `begin` has set, so that the next job can reuse the context.
+            # Clear the variables that `begin` has set, so that the next job can reuse the context.
             if scope() is not None:
                 set_scope(None)
+                set_submissions(UNAWAITED)
                 if self._must_yield:
                     self._must_yield, left = False, 0
         series.left = left

@@ -27,6 +27,7 @@ from fdn.receiving.delivery import UNHELD, Outcome, current_runner, mark
 from fdn.receiving.key_order import KeyOrder
 from fdn.receiving.source import POLL_S, EventSource, locator, own_subscription_var
 from fdn.scopes.stepped_coroutine import SteppedCoroutine
+from fdn.scopes.submissions import UNAWAITED, call_confirmed, set_submissions
 
 if TYPE_CHECKING:
 
@@ -129,6 +130,7 @@ class Consumer:
     async def _read_all(self) -> None:
         source = self._source
         own_subscription_var.set(source)
+        set_submissions(UNAWAITED)
         self._reader = current_runner()
         source._enter_scope(None)  # drops the trace and the deadline of the code that has subscribed
         try:
@@ -164,6 +166,7 @@ class Consumer:
     async def _run_key(self, key: Hashable, event: Any) -> None:
         """Handle an event, and then each event that was held back for its key."""
         own_subscription_var.set(self._source)
+        set_submissions(UNAWAITED)
         runner = current_runner()
         try:
             while event is not None:
@@ -203,7 +206,8 @@ class Consumer:
                 if deliveries:
                     vars(run)["_deliveries"] = UNHELD
                 try:
-                    if (result := handler(run)) is not None:
+                    result = call_confirmed(handler, run) if deliveries and not thread else handler(run)
+                    if result is not None:
                         await (result if type(result) is CoroutineType and not thread else self._finish(result))
                 except BaseException as error:  # `sys.exit()` would end the reader, and the subscription with it
                     failures += 1

@@ -4,6 +4,7 @@ A *read* is one request for an event or a batch. The reader's context keeps its 
 subscription's marks find the caller's event, and a helper that has inherited the context never marks a later one.
 """
 
+import contextlib
 import math
 import weakref
 from collections.abc import Coroutine
@@ -13,6 +14,7 @@ from typing import Any, Final, Generic, Self, TypeVar
 from fdn.errors import BadRequest
 from fdn.receiving.delivery import UNHELD, Delivery, EventBatch, Outcome, current_runner, mark, outcome_of
 from fdn.receiving.source import HELD_MAX, POLL_S, EventSource
+from fdn.scopes.submissions import UNAWAITED, Submissions
 from fdn.values.durations import Duration, to_seconds
 
 __all__ = (
@@ -23,6 +25,7 @@ __all__ = (
     "holds_event",
     "mark_last",
     "read_next",
+    "reader_submissions",
     "return_own",
     "untouched_error",
     "valid_batch",
@@ -36,10 +39,12 @@ _FINISH_POLL_S: Final = 0.005
 class _Request:
     """One read. At-most-once events leave it empty, and the next read uses it again."""
 
-    __slots__ = ("deliveries", "is_of_loop", "passed_on", "reader", "unread")
+    __slots__ = ("deliveries", "is_left", "is_of_loop", "passed_on", "reader", "submissions", "unread")
 
     def __init__(self, is_of_loop: bool, deliveries: tuple[Delivery, ...]) -> None:
         self.is_of_loop = is_of_loop
+        self.is_left = False  # whether its loop has ended
+        self.submissions = UNAWAITED  # the tasks that the reader submits with `delay` while it has the deliveries
         self.deliveries = deliveries  # those of the previous read, until the read has dealt with them
         self.reader = weakref.ref(current_runner())
         self.unread: tuple[Delivery, ...] = ()  # those of the incomplete batch of an interrupted read
@@ -47,8 +52,10 @@ class _Request:
 
     def hold(self, deliveries: tuple[Delivery, ...]) -> None:
         self.deliveries = deliveries
+        self.submissions = Submissions()
         for delivery in deliveries:
             delivery.holder = self.reader
+            delivery.submissions = (self.submissions,)
 
     def untouched(self) -> list[Delivery]:
         return [it for it in self.deliveries if it.is_untouched]
@@ -109,10 +116,20 @@ async def _let_tasks_enter(front: EventSource[Any], request: _Request) -> None:
         await front._sleep(0)
 
 
+async def _wait_confirmed(front: EventSource[Any], deliveries: tuple[Delivery, ...]) -> None:
+    """Wait for settled events whose submissions are not stored yet. No later event may overtake one that fails."""
+    for delivery in deliveries:
+        while (submissions := delivery.confirming) is not None and not front._BLOCKS:
+            with contextlib.suppress(Exception):  # the failure is the event's
+                await submissions.confirm()
+            await front._sleep(0)
+
+
 async def _check_previous(front: EventSource[Any], request: _Request) -> None:
     """Raise `BadRequest` unless the program has entered or marked the previous event."""
     await _let_tasks_enter(front, request)
     _refuse_untouched(front, request)
+    await _wait_confirmed(front, request.deliveries)
     request.deliveries = ()
 
 
@@ -193,6 +210,16 @@ def _own_deliveries() -> list[Delivery]:
     return [it for request in _requests.get().values() for it in (*request.deliveries, *request.unread)]
 
 
+def reader_submissions() -> list[Submissions]:
+    """Return the submissions of each read whose events the caller works on. A loop's body counts as a handler."""
+    return [
+        it.submissions if it.deliveries else UNAWAITED
+        for it in _requests.get().values()
+        if any(each.token is not None and each.confirming is None for each in reversed(it.deliveries))
+        or (it.is_of_loop and not it.is_left and not it.deliveries)
+    ]
+
+
 def holds_event() -> bool:
     """Return whether the caller works on an unsettled event of any subscription."""
     return any(it.token is not None for it in _own_deliveries())
@@ -211,7 +238,8 @@ async def finish_readers(*fronts: EventSource[Any], stops: bool = True) -> None:
     for front, until in zip(fronts, deadlines, strict=True):
         while front._clock() < until:
             others = set(front._source._held()) - own - {it for it in front._source._left[:] if it.is_untouched}
-            if all(it.holder is not None and it.holder() is runner for it in others):
+            is_confirming = any(it.confirming is not None for it in front._source._held())
+            if not is_confirming and all(it.holder is not None and it.holder() is runner for it in others):
                 break
             await front._sleep(_FINISH_POLL_S)
 
@@ -267,8 +295,10 @@ class Cursor(Generic[T]):
 
     @staticmethod
     def _leave(request: _Request | None) -> None:
-        for delivery in () if request is None else request.untouched():
-            delivery.leave()
+        if request is not None:
+            request.is_left = True
+            for delivery in request.untouched():
+                delivery.leave()
 
     async def _step(self, request: _Request) -> T:
         front = self._front
@@ -276,6 +306,7 @@ class Cursor(Generic[T]):
             await self._acknowledge(request)
         event: Any = front._take_ready() or await front._next(math.inf)
         if event is None:
+            request.is_left = True
             self._refuse_late_use()
             raise StopAsyncIteration
         if event._deliveries:
@@ -299,7 +330,9 @@ class Cursor(Generic[T]):
                 if delivery.settle(Outcome.HANDLED):
                     delivery.late_uses = self._late_uses
                     delivery.looped = weakref.ref(self._front._source)
-            request.deliveries = ()
+            settled, request.deliveries = request.deliveries, ()
+        if settled[0].confirming is not None:
+            await _wait_confirmed(self._front, settled)
 
 
 class BatchCursor(Cursor[EventBatch[T]]):

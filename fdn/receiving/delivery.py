@@ -4,11 +4,13 @@ The first outcome counts, from any thread. Only the holder's word acknowledges, 
 """
 
 import enum
+import functools
 import threading
 import weakref
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar
 
 from fdn.errors import BadRequest
+from fdn.scopes.submissions import Submissions, begin_block, open_submissions
 from fdn.values.imported_modules import imported
 
 if TYPE_CHECKING:
@@ -73,10 +75,14 @@ class Delivery:
         late_uses: Set when a loop has acknowledged the event. The loop raises once this list has an entry.
         looped: Returns the source of such an event, which counts and logs a late failure.
         is_copy: Whether this is a held event's copy, as in a process pool. It can settle nothing.
+        submissions: The tasks of `delay` that must be stored before the event counts as handled or failed.
+        confirming: Those for which the event waits, after it has got its outcome.
     """
 
     repeats = failures = 0
     is_entered = is_unread = is_copy = was_refused = False
+    confirming: Submissions | None = None
+    submissions: tuple[Submissions, ...] = ()
     holder: "weakref.ref[Any] | None" = None
     looped: "weakref.ref[EventSource[Any]] | None" = None
     late_uses: list[None] | None = None
@@ -101,6 +107,15 @@ class Delivery:
 
     def settle(self, outcome: Outcome, error: BaseException | None = None) -> bool:
         """End the delivery. Return False if it has ended before."""
+        if self.confirming is not None:
+            return False
+        for submissions in self.submissions:
+            if submissions.unstored and self._sources and outcome in (Outcome.HANDLED, Outcome.FAILED):
+                self.confirming = submissions
+                self.is_entered = True
+                self.submissions = tuple(it for it in self.submissions if it is not submissions)
+                submissions.then(functools.partial(self._on_stored, outcome, error))
+                return True
         try:
             source = self._sources.pop()
         except IndexError:
@@ -108,6 +123,10 @@ class Delivery:
         token, self.token = self.token, None
         source._on_settled(self, token, Outcome.UNREAD if self.is_unread else outcome, error)
         return True
+
+    def _on_stored(self, outcome: Outcome, error: BaseException | None, failure: BaseException | None) -> None:
+        self.confirming = None
+        self.settle(outcome if failure is None else Outcome.FAILED, failure or error)
 
     def note_use(self, error: BaseException | None = None) -> None:
         """Note that the program enters, marks or fails the event. Raise `BadRequest` for a copy."""
@@ -140,7 +159,10 @@ def mark(deliveries: tuple[Delivery, ...], error: BaseException | None) -> None:
     """Settle deliveries as handled, or as failed with `error`. Raise `BadRequest` if a failure can have no effect."""
     if error is not None and deliveries is UNHELD:
         raise BadRequest("no reader holds this event", hint="in a handler, raise the error") from error
+    own = tuple(it for it in open_submissions() if it.unstored) if deliveries else ()
     for delivery in deliveries:
+        if own and delivery.token is not None:
+            delivery.submissions += own
         delivery.note_use(error)
         delivery.settle(Outcome.HANDLED if error is None else Outcome.FAILED, error)
         if error is not None and delivery.late_uses is not None:
@@ -153,8 +175,14 @@ class Marks:
 
     __slots__ = ()
     _deliveries: ClassVar[tuple[Delivery, ...]] = ()  # an instance's `__dict__` overrides it
+    _blocks: ClassVar[tuple[Submissions, ...]] = ()  # of its `with` blocks; overridden likewise
 
     def __enter__(self) -> Self:
+        if self._deliveries and self._deliveries is not UNHELD:
+            block = (begin_block(),)
+            vars(self)["_blocks"] = self._blocks + block
+            for delivery in self._deliveries:
+                delivery.submissions += block
         for delivery in self._deliveries:
             delivery.is_entered = True
             delivery.holder = weakref.ref(current_runner())
@@ -162,6 +190,9 @@ class Marks:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if self._blocks:
+            for block in vars(self).pop("_blocks"):
+                block.has_ended = True
         for delivery in self._deliveries:
             delivery.note_use(error)
             delivery.settle(outcome_of(error), error)
@@ -170,6 +201,12 @@ class Marks:
         return self.__enter__()
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        try:
+            for block in self._blocks if outcome_of(error) is not Outcome.RETURNED else ():
+                await block.confirm()
+        except BaseException as failure:
+            self.__exit__(type(failure), failure, None)
+            raise
         self.__exit__(kind, error, traceback)
 
     def mark_handled(self) -> None:

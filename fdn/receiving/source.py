@@ -195,6 +195,7 @@ class EventSource(Generic[E_co]):
         self._resume_at = 0.0
         self._return_waiting()
         for delivery in self._held():
+            delivery.confirming = None
             delivery.settle(Outcome.RETURNED)
         self._return_left()
 

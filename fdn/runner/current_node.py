@@ -32,13 +32,11 @@ class CurrentRun(NamedTuple):
 
     Attributes:
         node: Its node, or None on a client.
-        unstored: The tasks that it has submitted from the loop, and whose storing is in flight or has failed.
         threads: The calls of `asyncio.to_thread` that still run although their await was cancelled.
         task: The name and the id of the task or workflow.
     """
 
     node: CurrentNode | None
-    unstored: set[asyncio.Task[None]]
     threads: "set[ThreadRun]"
     task: tuple[str, str] = ("", "")
 

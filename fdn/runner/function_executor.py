@@ -29,6 +29,7 @@ from fdn.runner.thread_run import GRACE_S, ThreadRun
 from fdn.runner.virtual_time import hold_virtual_clock
 from fdn.scopes.background import start_task
 from fdn.scopes.process_exits import contain_exits
+from fdn.scopes.submissions import confirmed
 from fdn.values.units import format_duration
 
 if TYPE_CHECKING:
@@ -40,6 +41,7 @@ _log = logging.getLogger(__name__)
 _NO_KEYWORDS: Final[Mapping[str, Any]] = {}
 _NO_LIMITS: Final = RunLimits()
 _DURABLE_KINDS: Final = ("task", "step")
+_CONFIRMED_KINDS: Final = (*_DURABLE_KINDS, "model")  # a service or a subscription confirms its runs itself
 
 
 class FunctionExecutor:
@@ -109,19 +111,20 @@ class FunctionExecutor:
         if run is not None and self._runner.hooks:
             # Record the call in a copy of the description, so that `_report_to_hooks` can show it to the hooks.
             run = run._copy()._note(call=(function, args, kwargs))
-        current = None
-        if run is not None and run.kind in _DURABLE_KINDS:
-            current_run_var.set(current := CurrentRun(self._runner.node, set(), set(), (run.name, run.id)))
+        if run is None or run.kind not in _CONFIRMED_KINDS:
+            return await self._begin(run, function, args, kwargs, limits)
+
+        async def work() -> Any:
+            return await self._begin(run, function, args, kwargs, limits)
+
+        if run.kind not in _DURABLE_KINDS:
+            return await confirmed(work())
+        current_run_var.set(current := CurrentRun(self._runner.node, set(), (run.name, run.id)))
         try:
-            result = await self._begin(run, function, args, kwargs, limits)
+            return await confirmed(work())
         finally:
-            if current is not None and current.threads and (task := asyncio.current_task()) and task.cancelling():
+            if current.threads and (task := asyncio.current_task()) and task.cancelling():
                 self._abandon_threads(limits)
-        if (
-            current is not None and current.unstored
-        ):  # a run succeeds only after the tasks that it has submitted are stored
-            await asyncio.gather(*map(asyncio.shield, current.unstored))
-        return result
 
     def _begin(
         self,
@@ -205,9 +208,8 @@ class FunctionExecutor:
             timer.cancel()
             if limit.expired():
                 self._abandon_threads(limits)
-        # Only the function knows whether it has finished its work since, so its result stands.
-        if limit.expired():
-            _log.warning("%s has caught the cancellation at its timeout, so its result may be partial", self.name)
+        if limit.expired():  # the function has caught its cancellation, so its result may be partial
+            raise self._report_to_hooks(run, self._timeout_error(limits))
         return result
 
     async def _in_process(

@@ -11,6 +11,7 @@ from fdn.messages.payloads import is_async_handler
 from fdn.metrics.interpreter_pauses import GIL
 from fdn.runner.run_hooks import bad_hook, call_with_hooks, enter_hooks, wraps_async
 from fdn.scopes.background import TaskSet
+from fdn.scopes.submissions import call_confirmed
 from fdn.values.monotonic_clock import monotonic
 
 if TYPE_CHECKING:
@@ -67,7 +68,7 @@ class Runner:
         is_direct = is_async_handler(function) or inspect.isasyncgenfunction(function)
         if inspect.isgeneratorfunction(function) or not callable(function):
             return function  # the feature that serves it raises the error
-        if not hooks and (is_direct or not (has_node or is_stream or wraps_async(function))):
+        if kind != "timer" and not hooks and (is_direct or not (has_node or is_stream or wraps_async(function))):
             return function
 
         def plain(*args: Any, **kwargs: Any) -> Any:
@@ -83,8 +84,11 @@ class Runner:
                     async for item in items:
                         yield item
 
+        def timed(*args: Any, **kwargs: Any) -> Any:  # a timer's scheduler awaits what its function returns
+            return call_confirmed(plain, *args, **kwargs)
+
         is_function = inspect.isroutine(function) or isinstance(function, functools.partial)
-        wrapper = streamed if is_stream else awaited if wraps_async(function) else plain
+        wrapper = streamed if is_stream else timed if kind == "timer" else awaited if wraps_async(function) else plain
         return functools.update_wrapper(wrapper, function if is_function else function.__call__)  # type: ignore[operator]
 
     def problems(self, node: str) -> "Iterator[Problem]":

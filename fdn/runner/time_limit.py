@@ -80,9 +80,13 @@ def with_time_limit(what: str, handler: Callable[..., Any], seconds: float | Non
             raise handler_timeout_error(what, seconds) from error  # the cause shows where the handler waited
 
     async def awaited(*args: Any, **kwargs: Any) -> Any:
-        async with until(asyncio.get_running_loop().time() + seconds):
+        async with until(asyncio.get_running_loop().time() + seconds) as limit:
             result = handler(*args, **kwargs)
-            return await result if inspect.isawaitable(result) else result
+            if inspect.isawaitable(result):
+                result = await result
+        if limit.expired():  # the handler has caught its cancellation, so its result may be partial
+            raise handler_timeout_error(what, seconds)
+        return result
 
     async def streamed(*args: Any, **kwargs: Any) -> AsyncIterator[Any]:
         loop = asyncio.get_running_loop()
@@ -91,9 +95,9 @@ def with_time_limit(what: str, handler: Callable[..., Any], seconds: float | Non
             while loop.time() < ends_at:
                 async with until(ends_at) as limit:
                     item = await anext(items, _END)
+                if limit.expired():  # the generator has swallowed its cancellation
+                    break
                 if item is _END:
-                    if limit.expired():  # the generator has swallowed its cancellation
-                        break
                     return
                 yield item
         raise handler_timeout_error(what, seconds)

@@ -1,7 +1,8 @@
 """Holds a handler's reply or acknowledgement until the tasks that it has submitted with `delay` are stored.
 
 `delay` cannot block on the loop of its own node, because that loop does the storing. It stores in the background, and
-enters that work in the `Submissions` of the running handler. Where no handler would wait for it, `delay` raises.
+enters that work in the `Submissions` of the running handler, and of each *block* that works on an event or a queue's
+item. Where nothing would wait for it, `delay` raises.
 
 The module imports nothing heavy, so clients use it too.
 """
@@ -14,7 +15,18 @@ from typing import TYPE_CHECKING, Any, Final
 if TYPE_CHECKING:
     import asyncio
 
-__all__ = ("UNAWAITED", "Submissions", "call_confirmed", "confirmed", "get_submissions", "set_submissions")
+__all__ = (
+    "UNAWAITED",
+    "Submissions",
+    "begin_block",
+    "call_confirmed",
+    "confirmed",
+    "get_submissions",
+    "open_submissions",
+    "set_submissions",
+)
+
+type _Finish = Callable[[BaseException | None], object]
 
 
 class Submissions:
@@ -27,83 +39,118 @@ class Submissions:
 
     unstored: "dict[asyncio.Task[None], None] | None" = None
     has_ended = False
+    _in_flight = 0
 
     def add(self, storing: "asyncio.Task[None]") -> None:
         """Let the run wait for a submission, and fail with it."""
         if self.unstored is None:
             self.unstored = {}
+            self._waiters: list[_Finish] = []
+            self._loop = storing.get_loop()
         self.unstored[storing] = None
-        storing.add_done_callback(lambda _: _failure_of(storing) or self.discard(storing))
+        self._in_flight += 1
+        storing.add_done_callback(self._on_done)
 
     def discard(self, storing: "asyncio.Task[None]") -> None:
         """Forget a submission that is stored, or whose error the program has seen."""
         if self.unstored:
             self.unstored.pop(storing, None)
 
-    def then(self, finish: Callable[[BaseException | None], object]) -> None:
-        """Call `finish` with the first failure or None, once no submission is in flight. Thread-safe."""
-        unstored = tuple(self.unstored or ())
-        if last := next((it for it in reversed(unstored) if not it.done()), None):
-            last.get_loop().call_soon_threadsafe(last.add_done_callback, lambda _: self.then(finish))
-        else:
-            finish(next(filter(None, map(_failure_of, unstored)), None))
-
-    async def wait(self) -> BaseException | None:
-        """Return the first failure or None, once no submission is in flight. A cancellation stops none of them."""
+    @property
+    def is_on_this_loop(self) -> bool:
+        """Whether the running code can await `confirm`. Read it only while a submission is unstored."""
         import asyncio
 
-        ended: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
-        self.then(lambda failure: ended.done() or ended.set_result(failure))
-        return await ended
+        return asyncio._get_running_loop() is self._loop
+
+    def then(self, finish: _Finish) -> None:
+        """Call `finish` on the loop once no submission is in flight, with the first failure or None. Thread-safe."""
+        self._loop.call_soon_threadsafe(self._notify, finish)
 
     async def confirm(self) -> None:
-        """Return when all submissions are stored, or raise the error of the first that has failed."""
-        while self.unstored:  # a task of the run may add further ones meanwhile
-            if failure := await self.wait():
-                self.unstored.clear()
+        """Wait for the submissions so far, and raise the error of the first that fails. A cancellation stops none."""
+        if unstored := tuple(self.unstored or ()):
+            import asyncio
+
+            await asyncio.wait(unstored)
+            if failure := next(filter(None, map(_failure_of, unstored)), None):
                 raise failure
-            self.unstored = {it: None for it in self.unstored if not it.done() or _failure_of(it)}
+
+    def _on_done(self, storing: "asyncio.Task[None]") -> None:
+        if _failure_of(storing) is None:
+            self.discard(storing)
+        self._in_flight -= 1
+        if not self._in_flight:
+            waiters, self._waiters = self._waiters, []
+            for finish in waiters:
+                self._notify(finish)
+
+    def _notify(self, finish: _Finish) -> None:
+        if self._in_flight:
+            self._waiters.append(finish)
+        else:
+            finish(next(map(_failure_of, self.unstored or ()), None))
 
 
-# The submissions of the handlers of at-most-once casts and events. No sender waits for those, so nothing is held.
-UNAWAITED: Final = Submissions()
-_submissions_var: Final = ContextVar[Submissions | None]("fdn_submissions", default=None)
-get_submissions: Final = _submissions_var.get
-set_submissions: Final = _submissions_var.set
+class _Unawaited(Submissions):
+    has_ended = property(lambda _: False, lambda _, has_ended: None)  # type: ignore[assignment]
+
+    def add(self, storing: "asyncio.Task[None]") -> None:
+        pass
+
+
+# All handlers of at-most-once casts and events share this object. No sender waits for them, so it holds nothing.
+UNAWAITED: Final[Submissions] = _Unawaited()
+_handler_var: Final = ContextVar[Submissions]("fdn_submissions")
+_blocks_var: Final = ContextVar[tuple[Submissions, ...]]("fdn_blocks", default=())
+get_submissions: Final = _handler_var.get
+set_submissions: Final = _handler_var.set
+
+
+def begin_block() -> Submissions:
+    """Collect the running code's submissions, beside those of its handler, until the caller sets `has_ended`."""
+    block = Submissions()
+    _blocks_var.set((*(it for it in _blocks_var.get() if not it.has_ended), block))
+    return block
+
+
+def open_submissions() -> tuple[Submissions, ...]:
+    """Return the submissions of the running handler and of its blocks."""
+    return tuple(it for it in (get_submissions(None), *_blocks_var.get()) if it is not None and not it.has_ended)
 
 
 async def confirmed[T](work: Awaitable[T], submissions: Submissions | None = None) -> T:
     """Await a handler's run, and then its submissions. The error of a submission replaces the run's outcome."""
-    outer = get_submissions()
-    set_submissions(submissions := submissions or Submissions())
+    token = set_submissions(submissions := submissions or Submissions())
     try:
-        try:
-            result = await work
-        except Exception:
-            await submissions.confirm()
-            raise
-        if submissions.unstored:
-            await submissions.confirm()
-        return result
+        result = await work
+    except Exception:
+        submissions.has_ended = True
+        await submissions.confirm()
+        raise
     finally:
         submissions.has_ended = True
-        if get_submissions() is submissions:  # the garbage collector closes a coroutine in any context
-            set_submissions(outer)
+        try:  # faster than `suppress`
+            _handler_var.reset(token)
+        except ValueError:  # the garbage collector closes a coroutine in any context
+            pass
+    if submissions.unstored:
+        await submissions.confirm()
+    return result
 
 
 def call_confirmed(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Do `confirmed` for a plain `def`. Return its result, or else a coroutine for the part that must wait."""
-    outer = get_submissions()
-    set_submissions(submissions := Submissions())
+    token = set_submissions(submissions := Submissions())
     try:
         result = function(*args, **kwargs)
     except Exception as error:
+        submissions.has_ended = True
         if submissions.unstored:
             return _finished(submissions, None, error)
-        submissions.has_ended = True
         raise
     finally:
-        set_submissions(outer)
+        _handler_var.reset(token)
     if type(result) is CoroutineType:
         return confirmed(result, submissions)
     submissions.has_ended = True
@@ -111,7 +158,6 @@ def call_confirmed(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -
 
 
 async def _finished(submissions: Submissions, result: Any, error: Exception | None) -> Any:
-    submissions.has_ended = True
     await submissions.confirm()
     if error is not None:
         raise error

@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Self
 
 from fdn.coordination.locks.claims import Hold
+from fdn.scopes.submissions import begin_block
 from fdn.system_requests.handle import Handle
 
 __all__ = ("ItemBatch",)
@@ -27,14 +28,17 @@ class ItemBatch(list[Hold], Handle):
         try:
             for hold in self._holds:
                 if self._has_ended or hold._ender != "worker":
-                    await hold.__aenter__()
+                    hold._enter()
         except BaseException:  # the loop has given items back, perhaps just now on another thread
             await self._abandon()
             raise
+        self._block = begin_block()
+        for hold in self._holds:
+            hold._submissions += (self._block,)
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        self._has_ended = True
+        self._has_ended = self._block.has_ended = True
         if holds := [hold for hold in self._holds if not hold._ticket.is_released]:
             await self._end(holds, error)
 

@@ -34,6 +34,7 @@ from fdn.coordination.locks.claims import ClaimService, Hold
 from fdn.coordination.locks.lease import LeaseState
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Denied, Error, NoQuorum, NotFound
 from fdn.receiving.cursor import untouched_error, valid_batch
+from fdn.scopes.submissions import begin_block
 from fdn.system_requests.retry import with_retries
 from fdn.system_requests.watch_iterator import WatchIterator
 from fdn.values.durations import Duration, to_seconds
@@ -85,6 +86,9 @@ class Queue(Claimable):
         """
         return WatchIterator(lambda: self._iterate(self._wait_for_item), self._claim_service.port.is_closed)
 
+    async def __aenter__(self) -> Hold:
+        return await (await super().__aenter__()).__aenter__()
+
     def batches(self, size: int, within: Duration = 0.1) -> AsyncIterator[ItemBatch]:
         """Yield lists of items, which `async with batch` settles as one. The rules of `async for item` apply.
 
@@ -103,11 +107,15 @@ class Queue(Claimable):
         closes = service.closes()
         while service.closes() == closes and (taken := await take(closes)) is not None:
             holds = taken._holds if isinstance(taken, ItemBatch) else [taken]
+            body = begin_block()
+            for hold in holds:
+                hold._submissions = (body,)
             try:
                 yield taken
                 if not service.port.blocks and not all(hold._ender for hold in holds):
                     await asyncio.sleep(0)  # lets a task that was just created for the item begin its block
             finally:
+                body.has_ended = True
                 # The program's own holds refuse a release from here on, so the loop releases copies.
                 if untouched := [Hold(hold._ticket) for hold in holds if hold._propose_ender("loop")]:
                     await self._end(untouched, GeneratorExit())
@@ -205,6 +213,17 @@ class Queue(Claimable):
         return hold
 
     async def _end(self, holds: Sequence[Hold], error: BaseException | None) -> None:
+        try:
+            for hold in holds:
+                hold._block.has_ended = True
+                if error is None or isinstance(error, Exception):
+                    await hold._confirm_submissions()
+        except BaseException as failure:
+            await self._settle(holds, failure)
+            raise
+        await self._settle(holds, error)
+
+    async def _settle(self, holds: Sequence[Hold], error: BaseException | None) -> None:
         with holds[0]._ticket.ending():
             try:
                 if isinstance(error, Exception) and not isinstance(error, NoQuorum):
@@ -325,5 +344,5 @@ class Queue(Claimable):
         text = describe_dead_letter(name, hold.value, reason, refusal, is_retried)
         _log.log(logging.ERROR if refusal else logging.WARNING, "%s", text, extra={"queue": name})
         if refusal is None:
-            await hold.release()
+            await hold._release(True)
         return refusal is None

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Self
 from fdn.coordination.locks.claim_ticket import ClaimSpec, ClaimTicket, lost_hold_error
 from fdn.coordination.locks.lease import LeaseState
 from fdn.errors import BadRequest, DeadlineExceeded, Error, NoQuorum
+from fdn.scopes.submissions import UNAWAITED, Submissions, begin_block, open_submissions
 from fdn.system_requests.handle import Handle
 from fdn.system_requests.watch_iterator import WatchIterator
 from fdn.values.raw_values import bytes_of
@@ -52,6 +53,9 @@ class Hold(Handle):
     _on_exit: "Callable[[Hold, BaseException | None], Awaitable[None]]"  # set by the `Claimable` that acquired it
     _drop_guard: object = None  # a queue sets it: its finalizer returns an unreleased item
     _ender = ""  # "worker" after a `with` or a release; "loop" if a queue's loop has returned the item first
+    # Of a queue's item: those of its loop and its blocks, whose tasks must be stored before the item is finished.
+    _submissions: tuple[Submissions, ...] = ()
+    _block = UNAWAITED  # those of its own `with` block
 
     def __init__(self, ticket: ClaimTicket) -> None:
         self.name: str = ticket.spec.name
@@ -61,6 +65,13 @@ class Hold(Handle):
         self._ticket = ticket
 
     async def __aenter__(self) -> Self:
+        self._enter()
+        if self._drop_guard is not None:
+            self._block = begin_block()
+            self._submissions += (self._block,)
+        return self
+
+    def _enter(self) -> None:
         if not self._propose_ender("worker"):
             raise BadRequest(
                 f"the loop over {self._ticket.spec} has returned this item to the queue",
@@ -69,7 +80,6 @@ class Hold(Handle):
         if self._ticket.is_released:
             raise BadRequest(f"{self._ticket.spec} was released already", hint="acquire it again")
         self._ticket.note_worker()
-        return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         await self._on_exit(self, error)
@@ -147,7 +157,18 @@ class Hold(Handle):
             DeadlineExceeded: No answer came in time.
             Conflict: The session expired, so the outcome is unknown.
         """
+        if done and self._drop_guard is not None:
+            await self._confirm_submissions()
+        return await self._release(done)
+
+    async def _release(self, done: bool) -> bool:
         return await self._ticket.release(done) if self._propose_ender("worker") else not done
+
+    async def _confirm_submissions(self) -> None:
+        """Wait for the tasks that the holder has submitted with `delay` on a loop. Elsewhere, `delay` has waited."""
+        for submissions in (*self._submissions, *open_submissions()):
+            if submissions.unstored and submissions.is_on_this_loop:
+                await submissions.confirm()
 
     async def proclaim(self, value: bytes | str) -> None:
         """Change the value that this holder publishes.

@@ -14,28 +14,6 @@ def warned(caplog) -> list[str]:
     return re.findall(r"\[fdn warning (\w+)\]", caplog.text)
 
 
-@pytest.mark.parametrize(("how", "expected"), [("service", ["delay_unconfirmed"]), ("awaited", []), ("task", [])])
-@virtual
-async def test_a_delay_whose_commit_no_code_awaits_warns(how, expected, caplog):
-    app, sent = fdn.App(), []
-
-    @app.task
-    async def mail() -> None:
-        sent.append(how)
-
-    @app.service("order")
-    @app.task
-    async def order() -> None:
-        handle = mail.delay()
-        if how == "awaited":
-            await handle.aget()
-
-    async with Cluster(1, app=app) as cluster:
-        await (cluster[0].submit if how == "task" else cluster[0].call)("order")
-        await cluster.advance(5)
-    assert (sent, warned(caplog)) == ([how], expected)
-
-
 @pytest.mark.parametrize(
     ("has_context", "added", "expected"), [(False, ["x"], ["late_change_in_doubt"]), (False, [], []), (True, ["x"], [])]
 )

@@ -1,11 +1,8 @@
 """The Celery-compatible API: `delay`, `apply_async` and `AsyncResult`, with Celery's meaning of each option.
 
 A call checks and encodes its arguments at once, and blocks until the task is stored. But it cannot block on the event
-loop of the process's own node, because that loop does the storing. There, the submission continues in the background:
-
-- A calling task or step succeeds only after its submissions are stored, and fails if one is refused.
-- Any other caller gets a warning, unless it awaits the handle. Its reply or acknowledgement may precede the commit.
-- A stopping node waits for the background submissions, and each failure is logged.
+loop of the process's own node, because that loop does the storing. There, the submission continues in the background,
+and the handler's reply or acknowledgement waits for it (`fdn.scopes.submissions`). Outside a handler, the call raises.
 """
 
 import asyncio
@@ -18,9 +15,11 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, cast, o
 
 from fdn.errors import BadRequest, Error, Overloaded
 from fdn.parts import resolve
+from fdn.receiving.cursor import reader_submissions
 from fdn.receiving.on_threads import run_at_once
-from fdn.runner.current_node import current_node, current_run_var, transaction_var
+from fdn.runner.current_node import current_node, transaction_var
 from fdn.runner.virtual_time import hold_virtual_clock
+from fdn.scopes.submissions import Submissions, open_submissions
 from fdn.services.tasks.face.api import eager_ports, store_task
 from fdn.services.tasks.face.celery_options import CELERY_HINTS
 from fdn.services.tasks.face.definition import TaskDefinition, define_task, definition_of
@@ -35,7 +34,6 @@ from fdn.transports.offload import OnDemandExecutor
 from fdn.values.durations import Duration, refuse_months, to_seconds
 from fdn.values.entropy import random_bytes, wall_ms
 from fdn.values.imported_modules import imported
-from fdn.warnings.work import DELAY_UNCONFIRMED
 
 if TYPE_CHECKING:
     from fdn.node import Node
@@ -77,7 +75,7 @@ class AsyncResult(Generic[_R]):
         self._eager_run: TaskRun[_R] | None = None
         # The submission that continues in the background on the node's loop, if there is one.
         self._storing: asyncio.Task[None] | None = None
-        self._is_awaited = False
+        self._waiting: Sequence[Submissions] = ()  # the runs that fail with that submission
         self._is_stored = False  # whether this handle's own submission has stored the task
 
     def __repr__(self) -> str:
@@ -127,8 +125,12 @@ class AsyncResult(Generic[_R]):
         if self._eager_run is not None or (node := _node_of_loop(self._node_id)) is None:
             return await asyncio.get_running_loop().run_in_executor(_WAITERS, lambda: self.get(timeout))
         if self._storing is not None:
-            self._is_awaited = True
-            await asyncio.shield(self._storing)
+            try:
+                await asyncio.shield(self._storing)
+            except Exception:  # the program sees the error, so it decides the outcome of its run
+                for submissions in self._waiting:
+                    submissions.discard(self._storing)
+                raise
         return await (await self._run_at(node._port)).result(timeout)
 
     def revoke(
@@ -220,7 +222,8 @@ def apply_async(
     """Submit a task through the running node, or through the process's client.
 
     Raises:
-        BadRequest: An option is unknown or invalid, the arguments do not fit, or a workflow's own code calls.
+        BadRequest: An option is unknown or invalid, the arguments do not fit, or the caller is a workflow's own
+            code, or runs on the node's loop outside a handler.
     """
     # Reject unknown options, and then calls from a workflow's own code, where `owner_var` is set.
     if unknown := sorted(options.keys() - ApplyOptions.__optional_keys__):
@@ -299,27 +302,26 @@ def _in_utc(moment: Any) -> Any:
 
 
 def _store_in_background(node: "Node", handle: AsyncResult[Any], name: str, new: NewTask) -> None:
-    """Start a submission on the node's own loop, and attach it to the calling task or step if there is one."""
+    """Start a submission on the node's own loop, and let the calling handler's outcome wait for it."""
+    handle._waiting = (*open_submissions(), *reader_submissions())
+    if not handle._waiting:
+        raise BadRequest(
+            f"{name}.delay cannot wait for the commit on its node's loop, and no handler's reply would wait for it",
+            hint=f"write `await node.submit({name}, ...)`",
+        )
     if len(node._runner.submissions) >= (limit := node.settings.section("tasks").unfinished_max):
         hint = "use `await node.tasks.submit_many(...)`, or raise tasks.unfinished_max"
         raise Overloaded(f"{limit} submissions from the node's loop are not stored yet", hint=hint)
-    # The calling task or step awaits its `unstored` before it succeeds. A failed submission stays there, and so fails
-    # it.
-    unstored = set() if (run := current_run_var.get()) is None else run.unstored
 
     def on_ended(storing: asyncio.Task[None]) -> None:
-        if run is None and not handle._is_awaited:
-            detail = "delay or apply_async returns before the commit on a node's loop, so a crash can lose the task"
-            node._port.warnings.warn(DELAY_UNCONFIRMED, f"task {name}", detail)
         if failure := "its node has stopped" if storing.cancelled() else storing.exception():
             _log.error("the submission of task %s %s has failed: %s", name, new.id, failure, extra={"task": name})
-        else:
-            unstored.discard(storing)
 
     queued = TaskSender.of(node._port).enqueue(name, new)  # at once, so that no later submission overtakes it
     handle._storing = node._runner.submissions.spawn(handle._store(node._port, name, new, queued))
     handle._storing.add_done_callback(on_ended)
-    unstored.add(handle._storing)
+    for submissions in handle._waiting:
+        submissions.add(handle._storing)
 
 
 async def _wait_for(storing: asyncio.Task[None]) -> None:
