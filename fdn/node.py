@@ -48,7 +48,7 @@ from fdn.messages.failure_log import flush_failure_logs
 from fdn.messages.interceptors import Interceptor
 from fdn.messages.observers import Observer, combined
 from fdn.messages.payloads import PLAIN
-from fdn.runner.django_imports import web_imports
+from fdn.runner.django_imports import check_web_imports
 from fdn.runtime.diagnostics.call_site import raise_site
 from fdn.runtime.links.address_watch import AddressWatch
 from fdn.runtime.links.binding import advertised, bind_all
@@ -73,7 +73,6 @@ from fdn.verbs.members import NodeMembershipMethods
 from fdn.verbs.notebook_handlers import note_apps
 from fdn.verbs.options import WhenFull
 from fdn.verbs.services import NodeServiceMethods
-from fdn.warnings.work import DJANGO_IMPORT_FAILED
 
 if TYPE_CHECKING:
     from fdn.app import App
@@ -157,6 +156,7 @@ class Node(
         import_declarations(apps)
         settings = _override(settings or Settings(), overrides)
         self._app_streams = streams_of(apps, settings)
+        check_web_imports()
         super().__init__(
             with_streams(settings, apps),
             (*interceptors, *(one for app in apps for one in app.interceptors)),
@@ -168,10 +168,6 @@ class Node(
             injected=NodeInjectables(self),
         )
         self._runner.node = self
-        # `web_imports` has the error text of each earlier import of Django's web modules; empty after a success.
-        for place, failure in web_imports.items():
-            if failure:
-                self._warnings.warn(DJANGO_IMPORT_FAILED, place, failure)
         self._load_stored_config()
         self._apps = apps
         self._temporary_folder = ""

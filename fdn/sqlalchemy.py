@@ -9,7 +9,8 @@ import sqlalchemy as sql
 from sqlalchemy.dialects import mysql
 
 from fdn.errors import BadRequest, ConfigError
-from fdn.services.outbox.outbox_table import TABLE, OutboxTable, address_of, new_row
+from fdn.services.outbox.outbox_table import TABLE, OutboxTable, new_row, read_task
+from fdn.values.imported_modules import imported
 
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session, scoped_session
@@ -20,14 +21,14 @@ __all__ = ("TaskOutbox",)
 
 
 class TaskOutbox:
-    """Adds the table `fdn_outbox` to a schema. `docs/how-to/django-tasks.md` describes its use.
+    """Adds the tables `fdn_outbox` and `fdn_outbox_id` to a schema. `docs/how-to/django-tasks.md` describes its use.
 
     Args:
         metadata: The schema, from which `create_all` or Alembic creates the table.
         schema: The database schema of the table. The default is that of the connection, also if `metadata` names one.
 
     Attributes:
-        table: The table.
+        table: The table `fdn_outbox`.
     """
 
     def __init__(self, metadata: sql.MetaData, *, schema: str | None = None) -> None:
@@ -42,6 +43,13 @@ class TaskOutbox:
             sql.Column("created_at", sql.Double, nullable=False),
             sql.Column("error", sql.String(500), nullable=False, default=""),
             sql.Index(f"{TABLE}_order", "name", "seq"),
+            schema=schema or sql.schema.BLANK_SCHEMA,
+        )
+        sql.Table(
+            f"{TABLE}_id",
+            metadata,
+            sql.Column("place", sql.String(190), primary_key=True),
+            sql.Column("id", sql.String(32), nullable=False),
             schema=schema or sql.schema.BLANK_SCHEMA,
         )
         self._relays: list[sql.Engine] = []
@@ -76,12 +84,16 @@ class TaskOutbox:
         task_id, columns = new_row(task, args, options)
         insert = self.table.insert().values(columns)
         if isinstance(session, sql.Connection):
-            session.execute(insert, execution_options=self._schema_options(session))
+            own, connection = None, session
+            connection.execute(insert, execution_options=self._schema_options(connection))
         else:
             # A `scoped_session` is callable, and returns the current session.
             own = session() if callable(session) else session
-            bind = self._bind_arguments(own, insert)
-            own.execute(insert, execution_options=self._schema_options(own.connection(dict(bind))), bind_arguments=bind)
+            connection = own.connection(dict(bind := self._bind_arguments(own, insert)))
+            own.execute(insert, execution_options=self._schema_options(connection), bind_arguments=bind)
+        if ports := getattr(imported("fdn.services.tasks.face.api"), "eager_ports", None):
+            run = functools.partial(ports[-1].store, task, read_task(columns["task"]))
+            self._run_at_commit(connection, own, columns["token"], run)
         return task_id
 
     def relay(self, app: "App", engine: sql.Engine, *, name: str = "") -> None:
@@ -90,8 +102,7 @@ class TaskOutbox:
         Args:
             app: The app of the nodes.
             engine: A blocking engine of the database. The relay follows its `schema_translate_map`.
-            name: The name of the outbox, by default that of the database and its mapped schema. Give each outbox of
-                a cluster its own.
+            name: The name of the outbox in problems, by default that of the database and its mapped schema.
 
         Raises:
             ConfigError: The engine is asynchronous, or a node already runs with the app.
@@ -105,8 +116,25 @@ class TaskOutbox:
             own_name = f"{own_name}.{schema}"
             table = f"{engine.dialect.identifier_preparer.quote_schema(schema)}.{TABLE}"
         execute = functools.partial(_execute, engine)
-        address = address_of(engine.url.host, engine.url.port, own_name)
-        app.outboxes.append(OutboxTable(name or own_name, execute, engine.dialect.name, table, address))
+        app.outboxes.append(OutboxTable(name or own_name, execute, engine.dialect.name, table))
+
+    def _run_at_commit(
+        self, connection: sql.Connection, session: "Session | None", token: str, run: Callable[[], object]
+    ) -> None:
+        """Take the place of the relay under `eager_tasks`: delete a row at its commit, and then run its task."""
+        delete, options = self.table.delete().where(self.table.c.token == token), self._schema_options(connection)
+
+        def on_commit(_: object) -> None:
+            if not connection.execute(delete, execution_options=options).rowcount:  # it was rolled back
+                return
+            if session is None:  # a connection has no event after its commit
+                connection.dialect.do_commit(connection.connection)
+                run()
+            else:  # the task may use the session again only after the transaction's end
+                after_end = functools.partial(sql.event.listen, session, "after_transaction_end", once=True)
+                sql.event.listen(session, "after_commit", lambda _: after_end(lambda *_: run()), once=True)
+
+        sql.event.listen(connection, "commit", on_commit, once=True)
 
     def _bind_arguments(self, session: "Session", insert: sql.Insert) -> dict[str, Any]:
         """Return the arguments that select the session's engine for the insert.

@@ -1,5 +1,6 @@
 """The task backend of the web process: it stores Django's tasks in the cluster or the outbox, and reads results."""
 
+import functools
 import os
 import secrets
 import threading
@@ -9,16 +10,26 @@ from typing import Any, Final, cast
 
 import msgspec
 from django.core.exceptions import ImproperlyConfigured
-from django.db import DEFAULT_DB_ALIAS, connection, transaction
+from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.utils import timezone
 
 import fdn
 import fdn.sync
 from fdn.django import outbox
 from fdn.django.project import declared, find_task, listed, name_of, queue_of, split_name
-from fdn.django.results import BaseBackend, change, error_of, errors, new_result, signals, submitted, tasks
+from fdn.django.results import (
+    BaseBackend,
+    TasksPackage,
+    change,
+    error_of,
+    imported_packages,
+    new_result,
+    package_of,
+    submitted,
+    tasks,
+)
 from fdn.django.running import define
-from fdn.django.transactions import note_other_transactions
+from fdn.django.transactions import open_database, outboxes_of
 from fdn.parts import resolve
 from fdn.receiving.on_threads import run_at_once
 from fdn.services.outbox.outbox_table import columns_of, read_task
@@ -53,11 +64,7 @@ def client(backend: str = "default") -> "fdn.sync.Client":
 
 
 class TaskBackend(BaseBackend):  # type: ignore[misc]
-    """Stores Django's tasks in an fdn cluster. `docs/how-to/django-tasks.md` describes the `OPTIONS`.
-
-    Attributes:
-        outbox: The alias of the database whose outbox takes the tasks, or empty.
-    """
+    """Stores Django's tasks in an fdn cluster. `docs/how-to/django-tasks.md` describes the `OPTIONS`."""
 
     supports_defer = supports_async_task = supports_get_result = supports_priority = True
 
@@ -67,17 +74,36 @@ class TaskBackend(BaseBackend):  # type: ignore[misc]
             raise ImproperlyConfigured(
                 f"TASKS[{alias!r}] has the option {unknown[0]!r}; expected {', '.join(_OPTIONS)}"
             )
-        database = self.options.get("OUTBOX")
-        self.outbox: str = DEFAULT_DB_ALIAS if database is True else database or ""
         self._definitions: dict[str, TaskDefinition] = {}
+
+    @property
+    def outboxes(self) -> list[str]:
+        """The aliases of the databases whose outboxes take tasks."""
+        return outboxes_of(self.options)
+
+    @property
+    def task_class(self) -> Any:
+        """The class that `@task` instantiates."""
+        return self._package.base.Task
+
+    @functools.cached_property
+    def _package(self) -> TasksPackage:
+        """The package that has created this backend. Each creates its own."""
+        packages = imported_packages()
+        return next((it for it in packages if self in it.backends.all(initialized_only=True)), packages[0])
 
     def validate_task(self, task: Any) -> None:
         """Check a task, and remember it. Django calls this method for each `@task`."""
-        super().validate_task(task)
+        package_of(task).base_backend.validate_task(self, task)
         declared.setdefault(task.module_path, task)
 
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Store a task. Inside `atomic`, the task is stored when the transaction commits."""
+        """Store a task. Inside a transaction, the task is a row of that database's outbox.
+
+        Raises:
+            ImproperlyConfigured: The transaction's database has no outbox, and `ENQUEUE_ON_COMMIT` is not set.
+            BadRequest: Several databases have a transaction.
+        """
         self.validate_task(task)
         result = new_result(task, secrets.token_hex(16), "READY", args, kwargs)
         name, definition = self._destination(result)
@@ -87,29 +113,39 @@ class TaskBackend(BaseBackend):  # type: ignore[misc]
         # The call is encoded here, so that it has this moment's headers, and bad arguments raise before the commit.
         new = new_task(name, definition, result.args, result.kwargs, time.time, **options)
         function = name if definition is None else definition.function
-        if waits_for_commit := self.options.get("ENQUEUE_ON_COMMIT", True):
-            note_other_transactions(name, self.outbox or DEFAULT_DB_ALIAS)
+        waits_for_commit = self.options.get("ENQUEUE_ON_COMMIT", True)
+        database = open_database(name) if waits_for_commit else ""
+        outboxes, is_always = self.outboxes, bool(self.options.get("OUTBOX"))
+        if database and database not in outboxes and "ENQUEUE_ON_COMMIT" not in self.options:
+            raise _no_outbox(self.alias, name, database)
 
         # `change` sets fields of the `TaskResult`, which is frozen.
         def announce() -> None:
             change(result, enqueued_at=timezone.now())
-            signals.task_enqueued.send(type(self), task_result=result)
+            package_of(task).signals.task_enqueued.send(type(self), task_result=result)
+
+        def insert(using: str) -> None:
+            outbox._insert(function, columns_of(name, new, result.id), using)
+            if connections[using].in_atomic_block:
+                transaction.on_commit(announce, using)
+            else:
+                announce()
 
         def store() -> None:
+            if is_always:
+                return insert(outboxes[0])
             port = eager_ports[-1] if eager_ports else self._client._port
             # The result takes the id that the cluster returns, because `unique` or `debounce` may merge the call into
             # another.
             change(result, id=run_at_once(lambda: store_task(port, function, name, new, has_id=True)).id)
-            announce()
+            return announce()
 
-        if self.outbox:
-            outbox._insert(function, columns_of(name, new, result.id), self.outbox)
-            if transaction.get_connection(self.outbox).in_atomic_block:
-                transaction.on_commit(announce, self.outbox)
-            else:
-                announce()
-        elif waits_for_commit and connection.in_atomic_block:
-            transaction.on_commit(store)
+        using = database or DEFAULT_DB_ALIAS
+        if database in outboxes:
+            insert(database)
+        # Without a transaction of the program, the block is that of a `TestCase`.
+        elif waits_for_commit and (database or not is_always) and connections[using].in_atomic_block:
+            transaction.on_commit(store, using)
         else:
             store()
         return result
@@ -117,12 +153,13 @@ class TaskBackend(BaseBackend):  # type: ignore[misc]
     def get_result(self, result_id: str) -> Any:
         """Return the `TaskResult` of an id, or raise `TaskResultDoesNotExist`."""
         # The outbox comes first, because a row is deleted only after the cluster has its task.
-        if self.outbox and (row := outbox.rows(self.outbox).filter(token=str(result_id)).first()) is not None:
-            return self._result_of_row(row)
+        for using in self.outboxes:
+            if (row := outbox.rows(using).filter(token=str(result_id)).first()) is not None:
+                return self._result_of_row(row)
         try:
             info = self._client.tasks.get(str(result_id))
         except fdn.NotFound, fdn.BadRequest:
-            missing = errors.TaskResultDoesNotExist(result_id)
+            missing = self._package.errors.TaskResultDoesNotExist(result_id)
             missing.add_note("an id from a transaction or an outbox ends if unique or debounce merges its call")
             raise missing from None
         task = self._task_of(info.name, info.id, info.priority, info.start_at)
@@ -137,9 +174,9 @@ class TaskBackend(BaseBackend):  # type: ignore[misc]
             value = self._client.tasks.run(info.name, info.id).result() if is_large else info.result
             change(result, _return_value=value)
         elif info.state == "cancelled":
-            result.errors.append(error_of("Cancelled", info.traceback or info.error))
+            result.errors.append(error_of(task, "Cancelled", info.traceback or info.error))
         elif info.error:
-            result.errors.append(error_of(info.error, info.traceback))
+            result.errors.append(error_of(task, info.error, info.traceback))
         return result
 
     def _destination(self, result: Any) -> tuple[str, TaskDefinition | None]:
@@ -163,18 +200,30 @@ class TaskBackend(BaseBackend):  # type: ignore[misc]
         args, kwargs = msgspec.msgpack.decode(new.packed)
         result = new_result(task, new.id, "FAILED" if row.error else "READY", args, kwargs, enqueued_at=row.created_at)
         if row.error:
-            result.errors.append(error_of(row.error))
+            result.errors.append(error_of(task, row.error))
         return result
 
     def _task_of(self, name: str, result_id: str, priority: int, start_at: float) -> Any:
         path, queue = split_name(name)
         if (task := find_task(path)) is None:
-            raise errors.TaskResultDoesNotExist(f"{result_id} belongs to {path}, which is no task of this project")
+            raise self._package.errors.TaskResultDoesNotExist(
+                f"{result_id} belongs to {path}, which is no task of this project"
+            )
         return submitted(task, self.alias, queue, priority, start_at)
 
     @property
     def _client(self) -> "fdn.sync.Client":
         return _client_of(self.options)
+
+
+def _no_outbox(backend: str, name: str, database: str) -> Exception:
+    step = 'add "fdn.django.outbox" to INSTALLED_APPS'
+    if database != DEFAULT_DB_ALIAS:
+        step += f', list "{database}" in the option OUTBOX'
+    return ImproperlyConfigured(  # type: ignore[no-any-return]
+        f"task {name} is enqueued in a transaction of {database!r}, and would be lost if the cluster were away at the "
+        f'commit; {step}, and migrate, or accept that with the option "ENQUEUE_ON_COMMIT": True of TASKS[{backend!r}]'
+    )
 
 
 def _client_of(options: Mapping[str, Any]) -> "fdn.sync.Client":

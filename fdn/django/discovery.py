@@ -19,7 +19,7 @@ def autodiscover_tasks(app: fdn.App) -> None:
 
     The call itself imports nothing, so models and settings may import the app's module. The node runs the tasks of this
     app and those of `fdn.shared_task`. At its start, it reports the tasks of other apps. It also relays each outbox
-    that the option `OUTBOX` in `TASKS` names.
+    that a backend in `TASKS` uses.
     """
     app._importers.append(functools.partial(_discover, app))
 
@@ -39,15 +39,13 @@ def _discover(app: fdn.App) -> list[AppContents]:
 
 
 def _relay_outboxes(app: fdn.App) -> None:
-    """Declare the missing relays. The settings are read directly, because the project may lack Django's tasks."""
+    """Declare the missing relays."""
     if not importlib.import_module("django.apps").apps.is_installed("fdn.django.outbox"):
         return
     outbox = importlib.import_module("fdn.django.outbox")
-    for backend in getattr(importlib.import_module("django.conf").settings, "TASKS", {}).values():
-        if chosen := backend.get("OPTIONS", {}).get("OUTBOX"):
-            using = "default" if chosen is True else chosen
-            if not any(outbox._reads(it, using) for it in app.outboxes):
-                outbox.relay(app, using)
+    for using in outbox._configured():
+        if not any(outbox._reads(it, using) for it in app.outboxes):
+            outbox.relay(app, using)
 
 
 @functools.cache

@@ -19,7 +19,7 @@ from django.apps import apps
 from django.utils.module_loading import autodiscover_modules
 
 import fdn.django
-from fdn.django.results import base, tasks
+from fdn.django.results import imported_packages, tasks
 from fdn.runner.django_imports import import_web_modules
 
 __all__ = (
@@ -59,9 +59,10 @@ def import_tasks() -> None:
         for name in listed(backend.options.get("MODULES", ())):
             importlib.import_module(name)
     import_web_modules()
+    kinds = tuple(it.base.Task for it in imported_packages())
     for module in list(sys.modules.values()):
         for value in list(getattr(module, "__dict__", {}).values()):
-            if issubclass(type(value), base.Task):  # `isinstance` would evaluate a lazy object
+            if issubclass(type(value), kinds):  # `isinstance` would evaluate a lazy object
                 declared.setdefault(value.module_path, value)
 
 

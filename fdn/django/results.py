@@ -1,15 +1,17 @@
-"""Imports Django's tasks package under either of its names, and builds its `TaskResult` from fdn's data.
+"""Finds Django's tasks package under either of its names, and builds its `TaskResult` from fdn's data.
 
-The package is `django.tasks` in Django 6, and the backport `django_tasks` otherwise.
+The package is `django.tasks` in Django 6, and the backport is `django_tasks`. A project can use both. Each has its own
+classes, signals and errors, so a task gets those of the package that has declared it.
 """
 
 import builtins
 import dataclasses
 import datetime
+import functools
 import importlib
 import importlib.util
-import os
 import re
+import sys
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
@@ -21,32 +23,51 @@ import fdn
 __all__ = (
     "CLASS_NOTE",
     "BaseBackend",
-    "as_json",
-    "base",
+    "TasksPackage",
     "change",
     "error_of",
-    "errors",
+    "imported_packages",
     "moment_of",
     "new_result",
-    "signals",
+    "package_of",
     "submitted",
     "tasks",
 )
 
-_HAS_SETTINGS: Final = settings.configured or bool(os.environ.get("DJANGO_SETTINGS_MODULE"))
-_IS_BACKPORT: Final = importlib.util.find_spec("django.tasks") is None or (
-    _HAS_SETTINGS and "django_tasks" in settings.INSTALLED_APPS
-)
-_PACKAGE: Final = "django_tasks" if _IS_BACKPORT else "django.tasks"
-tasks: Any = importlib.import_module(_PACKAGE)
-base: Any = importlib.import_module(f"{_PACKAGE}.base")
-errors: Any = importlib.import_module(f"{_PACKAGE}.exceptions")
-signals: Any = importlib.import_module(f"{_PACKAGE}.signals")
-BaseBackend: Any = importlib.import_module(f"{_PACKAGE}.backends.base").BaseTaskBackend
-as_json: Final = importlib.import_module("django_tasks.utils" if _IS_BACKPORT else "django.utils.json").normalize_json
+_NAMES: Final = ("django.tasks", "django_tasks")
+# Either package reads the setting `TASKS`, and has a base for backends.
+tasks: Any = importlib.import_module(_NAMES[importlib.util.find_spec("django.tasks") is None])
+BaseBackend: Any = importlib.import_module(f"{tasks.__name__}.backends.base").BaseTaskBackend
 
 CLASS_NOTE: Final = "exception class: "  # the note on a task's exception from which `TaskError` takes the class
 _PRIORITY_MAX: Final = 100  # Django's
+
+
+class TasksPackage:
+    """The modules of one of the two packages."""
+
+    def __init__(self, name: str) -> None:
+        self.backends: Any = importlib.import_module(name).task_backends
+        self.base: Any = importlib.import_module(f"{name}.base")
+        self.base_backend: Any = importlib.import_module(f"{name}.backends.base").BaseTaskBackend
+        self.errors: Any = importlib.import_module(f"{name}.exceptions")
+        self.signals: Any = importlib.import_module(f"{name}.signals")
+        self.as_json: Any = importlib.import_module(
+            "django_tasks.utils" if name == "django_tasks" else "django.utils.json"
+        ).normalize_json
+
+
+_package: Final = functools.cache(TasksPackage)
+
+
+def imported_packages() -> list[TasksPackage]:
+    """Return the packages that this process has imported. Only those can have tasks."""
+    return [_package(name) for name in _NAMES if name in sys.modules]
+
+
+def package_of(task: Any) -> TasksPackage:
+    """Return the package of a task's class."""
+    return next(it for it in imported_packages() if isinstance(task, it.base.Task))
 
 
 def submitted(task: Any, backend: str, queue: str, priority: int, start_at: float) -> Any:
@@ -60,10 +81,11 @@ def submitted(task: Any, backend: str, queue: str, priority: int, start_at: floa
 def new_result(task: Any, id: str, status: str, args: Sequence[Any], kwargs: Mapping[str, Any], **times: float) -> Any:
     """Return a `TaskResult`. `times` holds `enqueued_at`, `started_at` and `finished_at`, in seconds since 1970."""
     started_at = moment_of(times.get("started_at", 0.0))
-    return tasks.TaskResult(
+    base = package_of(task).base
+    return base.TaskResult(
         task=task,
         id=id,
-        status=tasks.TaskResultStatus[status],
+        status=base.TaskResultStatus[status],
         backend=task.backend,
         args=args,
         kwargs=kwargs,
@@ -82,7 +104,7 @@ def change(result: Any, **fields: Any) -> None:
         object.__setattr__(result, name, value)
 
 
-def error_of(error: str, traceback: str = "") -> Any:
+def error_of(task: Any, error: str, traceback: str = "") -> Any:
     """Return the `TaskError` of a stored error.
 
     The exception class comes from the `CLASS_NOTE` in the traceback. An error that the task's function did not raise
@@ -95,7 +117,7 @@ def error_of(error: str, traceback: str = "") -> Any:
         path = f"fdn.{kind}"
     else:
         path = f"builtins.{kind}" if hasattr(builtins, kind) else "fdn.Error"
-    return base.TaskError(exception_class_path=path, traceback=traceback or error)
+    return package_of(task).base.TaskError(exception_class_path=path, traceback=traceback or error)
 
 
 def moment_of(at: float) -> Any:

@@ -23,7 +23,7 @@ from django.utils import timezone
 import fdn
 import fdn.django
 from fdn.django.project import find_task, home_of, name_of, options_of, own_backends, queue_of
-from fdn.django.results import CLASS_NOTE, as_json, base, change, new_result, signals, submitted, tasks
+from fdn.django.results import CLASS_NOTE, change, new_result, package_of, submitted
 from fdn.errors import BadRequest
 from fdn.messages.payloads import PLAIN
 from fdn.services.tasks.face.celery_options import CELERY_HINTS
@@ -149,13 +149,15 @@ def _call(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
 
 def _run(result: Any, own: fdn.TaskContext) -> Any:
     """Call the task between Django's signals. `task_finished` is not sent for an attempt that will be retried."""
-    statuses = tasks.TaskResultStatus
+    package = package_of(result.task)
+    base, signals = package.base, package.signals
+    statuses = base.TaskResultStatus
     sender = fdn.django.TaskBackend
-    context = [tasks.TaskContext(task_result=result)] if result.task.takes_context else []
+    context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
     _current.set(own)
     signals.task_started.send(sender, task_result=result)
     try:
-        value = as_json(_call(result.task, [*context, *result.args], result.kwargs))
+        value = package.as_json(_call(result.task, [*context, *result.args], result.kwargs))
     except (Exception, SystemExit) as error:
         path = f"{type(error).__module__}.{type(error).__qualname__}"
         # `_rule` is the task's retry rule. Only a final failure finishes the task.

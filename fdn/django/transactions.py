@@ -1,23 +1,22 @@
 """Ties a submission to Django's transactions. It needs no package for Django's tasks."""
 
 import contextlib
-import functools
-import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from typing import Any
 
-from django.db import DEFAULT_DB_ALIAS, connections, transaction
+from django.apps import apps
+from django.db import DEFAULT_DB_ALIAS, connections, router, transaction
 from django.utils import translation
 
+from fdn.errors import BadRequest
 from fdn.scopes.context import nested, scope_var
 
-__all__ = ("note_other_transactions", "submit_on_commit")
-
-_log = logging.getLogger(__name__)
+__all__ = ("open_database", "outboxes_of", "submit_on_commit")
 
 
 def submit_on_commit(name: str, submit: Callable[[], object]) -> None:
-    """Call `submit` when the default database commits, with the headers, the trace and the language of this moment."""
-    note_other_transactions(name, DEFAULT_DB_ALIAS)
+    """Call `submit` when the open transaction commits, with the headers, the trace and the language of this moment."""
+    using = open_database(name) or DEFAULT_DB_ALIAS
     scope, language = scope_var.get(), translation.get_language()
     # The deadline of a block that has ended must not fail the commit, so it is not carried.
     carried = {key: getattr(scope or nested(None), key) for key in ("headers", "trace_id", "span_id")}
@@ -30,22 +29,34 @@ def submit_on_commit(name: str, submit: Callable[[], object]) -> None:
                 stack.callback(scope_var.reset, scope_var.set(nested(scope_var.get(), **carried)))
             submit()
 
-    transaction.on_commit(on_commit)
+    transaction.on_commit(on_commit, using)
 
 
-def note_other_transactions(name: str, using: str) -> None:
-    """Log if a task follows a database without a transaction, while another database has one."""
-    if not connections[using].in_atomic_block:
-        for it in connections.all(initialized_only=True):
-            # The block that `TestCase` opens is no transaction of the program.
-            if any(not block._from_testcase for block in it.atomic_blocks):
-                _note_once(name, using, it.alias)
+def open_database(name: str) -> str:
+    """Return the alias of the database whose transaction a task must follow, or an empty text without a transaction.
+
+    Raises:
+        BadRequest: Several databases have a transaction.
+    """
+    aliases: list[str] = [it.alias for it in connections.all(initialized_only=True) if _has_transaction(it)]
+    if len(aliases) > 1:
+        raise BadRequest(
+            f"task {name} cannot follow the open transactions of both {aliases[0]!r} and {aliases[1]!r}",
+            hint="submit it in transaction.on_commit(..., using=ALIAS) of the inner transaction",
+        )
+    return aliases[0] if aliases else ""
 
 
-@functools.lru_cache(1000)
-def _note_once(name: str, using: str, other: str) -> None:
-    _log.warning(
-        "note: task %s is stored at once, and a rollback of the database %r does not undo it, because the task follows "
-        "the database %r; submit it in transaction.on_commit(..., using=%r), or through that database's outbox",
-        *(name, other, using, other),
-    )
+def outboxes_of(options: Mapping[str, Any]) -> list[str]:
+    """Return the aliases of the databases whose outboxes take the tasks of a backend with these options."""
+    if (chosen := options.get("OUTBOX")) and chosen is not True:
+        return [chosen] if isinstance(chosen, str) else list(chosen)
+    is_default = "ENQUEUE_ON_COMMIT" not in options and apps.is_installed("fdn.django.outbox")
+    has_table = is_default and router.allow_migrate(DEFAULT_DB_ALIAS, "fdn_outbox", model_name="outboxtask")
+    return [DEFAULT_DB_ALIAS] if chosen or has_table else []
+
+
+def _has_transaction(connection: Any) -> bool:
+    if connection.in_atomic_block:  # the block that `TestCase` opens is no transaction of the program
+        return any(not block._from_testcase for block in connection.atomic_blocks)
+    return connection.connection is not None and not connection.autocommit

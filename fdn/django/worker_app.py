@@ -1,8 +1,7 @@
 """The app that runs a Django project's tasks, and relays its outboxes."""
 
 import contextlib
-import logging
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import Iterable
 from typing import Any, Final
 
 from django.conf import settings
@@ -18,7 +17,6 @@ from fdn.services.tasks.worker.task_runner import TaskRunner
 
 __all__ = ("worker",)
 
-_log = logging.getLogger(__name__)
 _QUEUE_SCAN_INTERVAL_S: Final = 2.0  # the interval of the scan for queues that no setting names
 
 
@@ -28,18 +26,19 @@ def worker() -> fdn.App:
     It imports the module `tasks` of each installed app, the option `MODULES`, and the views. No other code can be run.
 
     Raises:
-        ConfigError: The project has no task for fdn, or the options name a task or queue that it lacks.
+        ConfigError: The project has no task for fdn, the options name a task or queue that it lacks, or a `cron`
+            needs a time zone.
     """
     import_tasks()
     backends, app = own_backends(), fdn.App("django")
     app._importers.append(installed_task_apps)
-    databases = sorted({it.outbox for it in backends} - {""})
+    databases = sorted({alias for it in backends for alias in it.outboxes})
     if not backends or not (declared or databases):
         hint = 'set BACKEND to "fdn.django.TaskBackend" in TASKS, and put the tasks into APP/tasks.py or MODULES'
         raise fdn.ConfigError("the Django project has no task for fdn", hint=hint)
     for backend in backends:
         _check(backend)
-    app.lifespan(_log_schedules_in_utc)
+    _check_time_zones()
     placements = [
         (path, backend.alias, queue)
         for backend in backends
@@ -67,13 +66,14 @@ def _check(backend: Any) -> None:
         raise fdn.ConfigError(f"WORKER_QUEUES names {unknown[0]!r}, which is not in QUEUES", hint="add it there")
 
 
-async def _log_schedules_in_utc(node: fdn.Node) -> AsyncIterator[None]:
-    """Name the schedules that a reader of the settings would expect to follow `TIME_ZONE`."""
-    paths = [path for path in declared if (options := options_of(path)).get("cron") and "timezone" not in options]
-    if paths and settings.TIME_ZONE != "UTC":
-        text = 'the cron of %s follows UTC; for the project\'s time zone, add "timezone": "%s" to its options'
-        _log.info(text, ", ".join(paths), settings.TIME_ZONE)
-    yield
+def _check_time_zones() -> None:
+    """Refuse a `cron` that could mean either UTC or `TIME_ZONE`."""
+    paths = [path for path in declared if (options := options_of(path)).get("cron") and not options.get("timezone")]
+    if paths and settings.TIME_ZONE not in ("UTC", "Etc/UTC"):
+        raise fdn.ConfigError(
+            f"the cron of {', '.join(paths)} has no time zone, and TIME_ZONE is {settings.TIME_ZONE}",
+            hint=f'add "timezone": "{settings.TIME_ZONE}" to its options, or "timezone": "UTC"',
+        )
 
 
 def _queues_of(backend: Any, path: str) -> Iterable[str]:

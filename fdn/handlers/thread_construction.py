@@ -8,20 +8,15 @@ import asyncio
 import contextlib
 import contextvars
 import inspect
-import logging
-import re
 import threading
 from collections.abc import Callable, Iterator
-from typing import Any, Final
+from typing import Any
 
 from fdn.messages.payloads import is_async_handler
 from fdn.runner.thread_pool import WorkerThreads
 
 __all__ = ("blocks_loop", "build_on_thread", "has_only_plain_methods")
 
-_log = logging.getLogger(__name__)
-# the errors of `asyncio.run`, `run_until_complete`, Django's ORM and Playwright's blocking API
-_REFUSES_LOOP: Final = re.compile(r"from a running event loop|loop is (already )?running|async context|asyncio loop")
 _building = threading.local()
 
 
@@ -38,19 +33,7 @@ def blocks_loop(thread: int) -> bool:
 
 
 def build_on_thread(name: str, threads: WorkerThreads, build: Callable[[], Any]) -> Any:
-    """Call `build` on the service's thread. Call it again only if it refuses a running loop."""
-    try:
-        return _call_on_thread(name, threads, build, lends_loop=True)
-    except Exception as error:
-        if not any(_REFUSES_LOOP.search(str(it)) for it in _causes(error)):
-            raise
-        _log.warning(
-            "the constructor of service %s has failed, and runs again without the event loop: %s", name, repr(error)
-        )
-    return _call_on_thread(name, threads, build, lends_loop=False)
-
-
-def _call_on_thread(name: str, threads: WorkerThreads, build: Callable[[], Any], *, lends_loop: bool) -> Any:
+    """Call `build` on the service's thread."""
     loop, context = asyncio.get_running_loop(), contextvars.copy_context()
     waiter = threading.get_ident()
     results: list[Any] = []
@@ -59,7 +42,7 @@ def _call_on_thread(name: str, threads: WorkerThreads, build: Callable[[], Any],
 
     def run() -> None:
         _building.waiter = waiter
-        asyncio._set_running_loop(loop if lends_loop else None)
+        asyncio._set_running_loop(loop)
         try:
             results.append(context.run(build))
         except BaseException as error:
@@ -72,23 +55,17 @@ def _call_on_thread(name: str, threads: WorkerThreads, build: Callable[[], Any],
         threads.submit(run, ended.set)
         ended.wait()
     if errors:
-        # Python has no exception class for "only works in main thread", so each failure gets the note.
+        # No exception class means "wrong thread" or "a loop runs", so each failure gets the note.
         with contextlib.suppress(AttributeError):  # the exception is frozen
             errors[0].add_note(
-                f"service {name!r} has threads=1, so its constructor runs on that thread; if the constructor needs the "
-                "main thread, for example to set a signal handler, serve an instance instead of the class"
+                f"service {name!r} has threads=1, so its constructor runs on that thread, with the event loop; if it "
+                "needs the main thread, serve an instance, or use a lifespan; move work that refuses a loop, such as "
+                "asyncio.run or Django's ORM, to the first call of a method"
             )
         raise errors.pop()
     for variable, value in context.items():  # as if the constructor had run here
         variable.set(value)
     return results.pop()
-
-
-def _causes(error: BaseException) -> list[BaseException]:
-    chain = [error]
-    for each in chain:
-        chain += [it for it in (each.__cause__, each.__context__) if it is not None and it not in chain]
-    return chain
 
 
 @contextlib.contextmanager

@@ -101,8 +101,16 @@ def run_node(
     restarter = RESTARTERS[node] = restarter or ProcessRestarter(may_exec=False)
     RELEASE.pin(_UNTIL_EXIT)  # the steps after the node's stop may import too
     restarter.is_loop_closed.clear()
+
+    async def main() -> int:
+        status = await _NodeMain(node, on_ready, on_hangup, notify).run()
+        # The loop's close would wait for ever for a task that ignores its cancellations, such as a supervised child.
+        if names := sorted(it.get_name() for it in asyncio.all_tasks() if it.cancelling() > 1):
+            restarter.on_failure(Error(f"{', '.join(names)} ignores its cancellation"))
+        return status
+
     try:
-        status = run_loop(_NodeMain(node, on_ready, on_hangup, notify).run())
+        status = run_loop(main())
     finally:
         restarter.is_loop_closed.set()
     if not restarter.is_wanted:

@@ -134,7 +134,7 @@ class ProcessRestarter:
         timer.start()
 
     def on_failure(self, error: Exception) -> None:
-        """End the process if a thread blocks the loop's close or the interpreter's shutdown for 30 s.
+        """End the process if a thread or task blocks the loop's close or the interpreter's shutdown for 30 s.
 
         A supervisor restarts only a process that has ended. A program that catches the error may run on between the
         close and the shutdown.
@@ -148,7 +148,7 @@ class ProcessRestarter:
             if self.is_loop_closed.wait(_EXIT_TIMEOUT_S):
                 is_exiting.wait()
                 time.sleep(_EXIT_TIMEOUT_S)
-            text = f"error: a thread blocks the exit of the failed node, so the process ends now: {error}\n"
+            text = f"error: a thread or task blocks the exit of the stopped node, so the process ends now: {error}\n"
             with contextlib.suppress(OSError):
                 os.write(2, text.encode(errors="replace"))
             os._exit(exit_status(error) if isinstance(error, Error) else Error.code)

@@ -8,11 +8,13 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from django.apps import apps as installed  # `apps` is a module of this package
+from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
-from fdn.django.transactions import note_other_transactions
-from fdn.services.outbox.outbox_table import OutboxTable, address_of, new_row, read_task
+from fdn.django.transactions import open_database, outboxes_of
+from fdn.errors import BadRequest
+from fdn.services.outbox.outbox_table import OutboxTable, new_row, read_task
 from fdn.values.imported_modules import imported
 
 if TYPE_CHECKING:
@@ -21,42 +23,46 @@ if TYPE_CHECKING:
 __all__ = ("relay", "rows", "submit")
 
 
-def submit(task: Callable[..., Any] | str, /, *args: Any, using: str = DEFAULT_DB_ALIAS, **options: Any) -> str:
+def submit(task: Callable[..., Any] | str, /, *args: Any, using: str | None = None, **options: Any) -> str:
     """Insert a task in the current transaction, and return its id. Nothing connects to the cluster.
 
     Args:
         task: A function with `@app.task` or `@app.workflow`, or its name.
         *args: The function's positional arguments.
-        using: The alias of the database.
+        using: The alias of the database, by default that of the open transaction.
         **options: The function's keyword arguments, and the options of `node.submit`.
 
     Raises:
-        BadRequest: An option is invalid, or the arguments do not fit the function.
+        BadRequest: An option is invalid, the arguments do not fit the function, or the call needs `using`.
     """
     task_id, columns = new_row(task, args, options)
-    note_other_transactions(columns["name"], using)
+    if using is None:
+        using = open_database(columns["name"]) or DEFAULT_DB_ALIAS
+        if using != DEFAULT_DB_ALIAS and using not in _configured():
+            raise BadRequest(
+                f"task {columns['name']} is submitted in a transaction of {using!r}, which may have no relay",
+                hint=f"pass using={using!r} if a node relays its outbox, or else using={DEFAULT_DB_ALIAS!r}",
+            )
     _insert(task, columns, using)
     return task_id
 
 
 def relay(app: "App", using: str = DEFAULT_DB_ALIAS, *, name: str = "") -> None:
-    """Let each node with `app` hand the rows to the cluster. `fdn.django.worker` does so for the option `OUTBOX`.
+    """Let each node with `app` hand the rows to the cluster. `fdn.django.worker` does so for its backends.
 
     Args:
         app: The app of the nodes.
         using: The alias of the database. A later call replaces the app's relay of this database.
-        name: The name of the outbox, by default that of the database. Give each outbox of a cluster its own.
+        name: The name of the outbox in problems, by default that of the database.
 
     Raises:
         ConfigError: A node already runs with the app.
     """
     app._check_unused("the relay of an outbox")
-    database = connections.settings[using]
-    own_name = str(database["NAME"])
-    address = address_of(database["HOST"], database["PORT"], own_name)
+    name = name or str(connections.settings[using]["NAME"])
     execute = functools.partial(_execute, using)
     app.outboxes[:] = [it for it in app.outboxes if not _reads(it, using)]
-    app.outboxes.append(OutboxTable(name or own_name, execute, connections[using].vendor, address=address))
+    app.outboxes.append(OutboxTable(name, execute, connections[using].vendor))
 
 
 def rows(using: str = DEFAULT_DB_ALIAS) -> Any:
@@ -64,6 +70,16 @@ def rows(using: str = DEFAULT_DB_ALIAS) -> Any:
     if not installed.is_installed(__name__):
         raise ImproperlyConfigured(f'the outbox needs "{__name__}" in INSTALLED_APPS, and a migration')
     return installed.get_model("fdn_outbox", "OutboxTask").objects.using(using)
+
+
+def _configured() -> list[str]:
+    """Return the databases that `TASKS` gives an outbox. It is read directly, because Django's tasks may be absent."""
+    entries = [it for it in getattr(settings, "TASKS", {}).values() if _is_own(it)]
+    return sorted({alias for it in entries for alias in outboxes_of(it.get("OPTIONS", {}))})
+
+
+def _is_own(entry: dict[str, Any]) -> bool:
+    return entry.get("BACKEND", "").startswith("fdn.django.") or "OUTBOX" in entry.get("OPTIONS", {})
 
 
 def _insert(task: Callable[..., Any] | str, columns: dict[str, Any], using: str) -> None:

@@ -13,7 +13,6 @@ import msgspec
 
 from fdn.coordination.key_value.metadata_store import MetadataStore, StoredEntry
 from fdn.warnings.problems import Problem
-from fdn.warnings.state import OUTBOX_NAME_SHARED
 
 if TYPE_CHECKING:
     from fdn.assembly.kernel import Kernel
@@ -33,21 +32,11 @@ class _RelayRun(msgspec.Struct):
     generation: int
     name: str
     outboxes: list[str]
-    addresses: list[tuple[str, str]] = []  # pairs of outbox and database
-    identities: dict[str, str] = {}  # by address, what the database has said about itself; empty if unknown
 
 
-async def keep_relays_registered(
-    kernel: "Kernel", addresses: Collection[tuple[str, str]], identities: dict[str, str]
-) -> None:
-    """Keep this node's relays registered, even across a restore. Runs on the control plane until cancelled.
-
-    Args:
-        addresses: The name and the database of each outbox that this node relays.
-        identities: By address, a text that is equal for all addresses of one database, or empty.
-    """
+async def keep_relays_registered(kernel: "Kernel", outboxes: list[str]) -> None:
+    """Keep this node's relays registered, even across a restore. Runs on the control plane until cancelled."""
     identity, store = kernel.identity, MetadataStore(kernel.consensus.request_store)
-    outboxes = sorted({outbox for outbox, _ in addresses})
     # Only the first registration removes other nodes. Otherwise two nodes that see each other as dead would overwrite
     # each other forever.
     is_new = True
@@ -55,17 +44,9 @@ async def keep_relays_registered(
     async def register(entry: StoredEntry) -> None:
         nonlocal is_new
         generation, _ = kernel.control.last_view.members[identity.node].incarnation
-        mine = _RelayRun(
-            node=identity.node,
-            generation=generation,
-            name=identity.name,
-            outboxes=outboxes,
-            addresses=sorted(addresses),
-            identities=identities,
-        )
+        mine = _RelayRun(node=identity.node, generation=generation, name=identity.name, outboxes=outboxes)
         if mine not in (runs := _decode(entry.value)):
             runs = [run for run in runs if (run.node, run.generation) != (mine.node, generation)]
-            _warn_of_name_clash(kernel, mine, [mine, *(run for run in runs if _is_running(kernel, run))])
             for run in runs:
                 if is_new and not _is_running(kernel, run):
                     run.outboxes = [it for it in run.outboxes if it not in outboxes]
@@ -114,17 +95,6 @@ def outboxes_without_relay(kernel: "Kernel") -> Iterator[Problem]:
             look=f"fdn journal {names[0]}",
             causes=tuple(f"node_gone:{name}" for name in names),
         )
-
-
-def _warn_of_name_clash(kernel: "Kernel", mine: _RelayRun, running: list[_RelayRun]) -> None:
-    """Warn if running relays use one of this node's outbox names for different databases."""
-    # The newest run has the current identity of an address.
-    identities = {address: it for run in [*running, mine] for address, it in run.identities.items() if it}
-    for outbox in mine.outboxes:
-        nodes = {address: run.name for run in running for name, address in run.addresses if name == outbox}
-        if len({identities.get(address, address) for address in nodes}) > 1:
-            found = " and ".join(f"{address} on {node}" for address, node in nodes.items())
-            kernel.warnings.warn(OUTBOX_NAME_SHARED, f"outbox {outbox}", f"the name stands for the databases {found}")
 
 
 def _is_running(kernel: "Kernel", run: _RelayRun) -> bool:

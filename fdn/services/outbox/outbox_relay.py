@@ -2,14 +2,13 @@
 
 A batch's *receipt* is the list of its rows' unique tokens. The leader of a task name stores a batch together with its
 receipt, by compare-and-swap: the relay must name the receipt that is currently stored. Either way the leader replies
-with the stored receipt, and the relay deletes those rows.
+with the stored receipt, and the relay deletes those rows. Each database has its own receipts, under a random id.
 
 Invariant: a relay names a receipt only after it has verified that the receipt's rows are deleted. So no row is stored
 twice, however many relays run, and however long one of them was dead or frozen.
 """
 
 import asyncio
-import contextlib
 import logging
 import math
 from collections.abc import Awaitable, Callable, Iterator
@@ -85,12 +84,6 @@ class OutboxRelay:
                 for name in sorted(names - self._sending.keys()):
                     self._sending[name] = group.create_task(self._relay(name), name=f"fdn-outbox-{name}")
                 await asyncio.sleep(max(self._settings.interval_s, delay_s))
-
-    async def identity(self) -> str:
-        """Return `OutboxTable.identity`, or an empty text if the database does not tell it."""
-        with contextlib.suppress(Exception):  # the count reports a database that cannot be read
-            return await self._run_sql(self._table.identity)
-        return ""
 
     def problems(self, node: str) -> Iterator[Problem]:
         """Yield the outbox's problems, as of the last count of its rows."""
@@ -178,12 +171,13 @@ class OutboxRelay:
         A refused batch is halved until the row that causes the refusal is found. That row is marked with the error.
         """
         limit = self._settings.batch_max
+        database = await self._run_sql(self._table.identity)  # each time, because the database may have been replaced
         while rows := await self._run_sql(self._table.oldest, name, limit):
             tokens = [row.token for row in rows]
             try:
                 tasks: list[NewTask] = [read_task(row.task) for row in rows]
-                # The last two fields are the receipt that this relay expects to be stored, and the batch's own receipt.
-                batch = AddTasksOnce(name, tasks, self._table.name, self._receipts.get(name, []), tokens)
+                expected = self._receipts.get(name, [])
+                batch = AddTasksOnce(name, tasks, self._table.name, expected, receipt=tokens, database=database)
                 receipt = await self._send(batch)
             except (BadRequest, Conflict, Overloaded, msgspec.DecodeError) as error:
                 if len(rows) > 1:

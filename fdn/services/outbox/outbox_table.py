@@ -7,6 +7,9 @@
 | `name`, `task` | the task's name, and the MessagePack of its `EncodedTask` |
 | `created_at` | seconds since 1970 |
 | `error` | empty, or why the cluster has refused the row |
+
+The table `fdn_outbox_id` beside it holds the random `id` under which the cluster keeps the outbox's receipts. Its key
+`place` is the database's own name, so that a copy under another name gets an id of its own.
 """
 
 import dataclasses
@@ -22,9 +25,12 @@ from fdn.errors import Error
 from fdn.services.tasks.face.submission import read_call
 from fdn.services.tasks.value_encoding import EncodedTask
 
-__all__ = ("TABLE", "OutboxRow", "OutboxTable", "RowCount", "address_of", "columns_of", "new_row", "read_task")
+__all__ = ("CREATE_IDS", "TABLE", "OutboxRow", "OutboxTable", "RowCount", "columns_of", "new_row", "read_task")
 
 TABLE: Final = "fdn_outbox"
+CREATE_IDS: Final = (
+    "CREATE TABLE IF NOT EXISTS {}_id (place VARCHAR(190) NOT NULL PRIMARY KEY, id VARCHAR(32) NOT NULL)"
+)
 _BATCH_BYTES_MAX: Final = 512 * 1024
 _ERROR_CHARACTERS_MAX: Final = 500
 _EXPIRES_AT_MAX: Final = 1e10  # that of `NewTask`
@@ -58,11 +64,6 @@ def columns_of(name: str, new: EncodedTask, token: str) -> dict[str, Any]:
     return {"token": token, "name": name, "task": msgspec.msgpack.encode(new), "created_at": now}
 
 
-def address_of(host: str | None, port: int | str | None, database: str) -> str:
-    """Return a database's address for `OutboxTable.address`, in the same form for Django and SQLAlchemy."""
-    return f"{host or ''}{f':{port}' if port else ''}/{database}"
-
-
 class RowCount(NamedTuple):
     """The count of one task name's waiting rows, or of its refused rows. For those, `error` is one of the refusals."""
 
@@ -84,18 +85,16 @@ class OutboxTable:
     """The outbox table of one database. Each method blocks.
 
     Attributes:
-        name: The name of the outbox in problems and receipts.
+        name: The name of the outbox in problems.
         execute: Runs and commits a statement with `%s` for each value, and returns its rows.
         dialect: `postgresql`, `mysql` or `mariadb` for the statements that differ.
         table: The table's name in SQL, with its schema if that is not the connection's.
-        address: The database's host, port and name, which distinguish outboxes with one name. It holds no password.
     """
 
     name: str
     execute: Callable[[str, Sequence[Any]], Sequence[Sequence[Any]]]
     dialect: str = ""
     table: str = TABLE
-    address: str = ""
 
     def backlogs(self) -> list[RowCount]:
         """Count the rows of each name."""
@@ -119,15 +118,28 @@ class OutboxTable:
         return {it: at for it in schemas for (at,) in self.execute(oldest.format(it, TABLE), ())}
 
     def identity(self) -> str:
-        """Return a text that is equal for all addresses of one running database, on PostgreSQL. Otherwise it is empty.
+        """Return the outbox's id, which is the same at each address of its database. The first call creates it.
 
-        The server's start time tells two copies of one image apart, which its system identifier does not.
+        Raises:
+            Error: The id is missing, and this role cannot create it.
         """
-        if self.dialect != "postgresql":
-            return ""
-        query = "SELECT EXTRACT(EPOCH FROM pg_postmaster_start_time()), current_database()"
-        ((started_at, database),) = self.execute(query, ())
-        return f"{started_at}/{database}/{self.table}"
+        table, place = self.table, "DATABASE()" if self.dialect in _MYSQL else "''"
+        if self.dialect == "postgresql":  # relays with different search paths must agree on the schema
+            query = "SELECT CAST(CAST(relnamespace AS regnamespace) AS text) FROM pg_class WHERE oid = to_regclass(%s)"
+            table, place = f"{self.execute(query, (table,))[0][0]}.{TABLE}", "current_database()"
+        select = f"SELECT id FROM {table}_id WHERE place = {place}"
+        try:
+            found = self.execute(select, ())
+        except Exception:
+            try:
+                self.execute(CREATE_IDS.format(table), ())
+            except Exception as error:
+                raise Error(f"{table}_id cannot be read or created: run the migrations, and grant access") from error
+            found = self.execute(select, ())
+        if not found:  # of two relays that insert at once, one fails, and tries again
+            self.execute(f"INSERT INTO {table}_id (place, id) VALUES ({place}, %s)", (secrets.token_hex(16),))
+            found = self.execute(select, ())
+        return str(found[0][0])
 
     def oldest(self, name: str, limit: int) -> list[OutboxRow]:
         """Return the first waiting rows of a name, as far as they fit one request."""

@@ -12,6 +12,7 @@ from fdn.scopes.background import cancel_all, start_task
 from fdn.services.alerts.outbox_relays import keep_relays_registered
 from fdn.services.outbox.outbox_relay import OutboxRelay
 from fdn.services.outbox.outbox_table import OutboxTable
+from fdn.services.tasks.messages import AddTasksOnce
 from fdn.services.tasks.part import TasksPart
 from fdn.warnings.problems import Problem
 
@@ -29,19 +30,23 @@ class OutboxPart(Part):
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
         self._relays: list[OutboxRelay] = []
-        self._tables: list[OutboxTable] = []
+        self._names: set[str] = set()
         self._places: list[FunctionExecutor] = []
         self._running: list[asyncio.Task[None]] = []
 
     async def declare(self, declarations: Sequence[OutboxTable]) -> tuple[()]:
         kernel = self.kernel
         tasks = await kernel.load(TasksPart)
+
+        async def send(batch: AddTasksOnce) -> list[str]:
+            # Before the confirmation, a relay of the last release may read the table. It knows only the outbox's name.
+            batch.may_use_id = kernel.identity.may_write("task_rules")
+            return await tasks.add_once(batch)
+
         for table in declarations:
-            self._tables.append(table)
+            self._names.add(table.name)
             self._places.append(executor := FunctionExecutor(kernel.runner, "outbox", threads=_THREADS_MAX))
-            self._relays.append(
-                OutboxRelay(table, executor, tasks.add_once, kernel.settings.section("outbox"), kernel.wall)
-            )
+            self._relays.append(OutboxRelay(table, executor, send, kernel.settings.section("outbox"), kernel.wall))
         return ()
 
     def on_ready(self) -> None:
@@ -50,9 +55,7 @@ class OutboxPart(Part):
 
     async def _stay_recorded(self) -> None:
         """Keep this node listed in the cluster's metadata record of outbox relays, until cancelled."""
-        addresses = {(it.name, it.address) for it in self._tables}
-        identities = {it.address: await relay.identity() for it, relay in zip(self._tables, self._relays, strict=True)}
-        await self.kernel.host.run(keep_relays_registered(self.kernel, addresses, identities))
+        await self.kernel.host.run(keep_relays_registered(self.kernel, sorted(self._names)))
 
     async def leave(self) -> None:
         await cancel_all(*self._running)

@@ -253,8 +253,7 @@ def check_results(node_pid):
     later = add.using(run_after=timezone.now() + datetime.timedelta(hours=1)).enqueue(1)
     with transaction.atomic():
         committed = add.enqueue(1)
-        with pytest.raises(missing):
-            committed.refresh()
+        assert add.get_result(committed.id).status == "READY"
     with contextlib.suppress(KeyError), transaction.atomic():
         undone = add.enqueue(1)
         raise KeyError

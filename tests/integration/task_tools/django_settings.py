@@ -10,6 +10,7 @@ _PACKAGE = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
 _CLUSTER = {"JOIN": os.environ.get("PROJECT_NODE"), "CLUSTER": "test"}
 
 USE_TZ = True
+TIME_ZONE = "UTC"
 INSTALLED_APPS = ["fdn.django.outbox"]
 DATABASES = {"default": json.loads(os.environ["TEST_DATABASE"])}
 TASKS = {

@@ -101,17 +101,21 @@ def test_the_moved_project_runs_under_preloading_gunicorn(moved):
     assert "does not run" not in Path("log").read_text()
 
 
-def test_a_worker_names_the_views_and_the_tasks_that_it_lacks_and_goes_on(moved):
+def test_a_worker_that_cannot_import_the_views_refuses_to_start(moved):
+    Path("shop/views.py").write_text("import only_on_web_machines\n")
+    with start_worker(moved) as worker:
+        assert worker.wait(100) == fdn.ConfigError.code
+    assert "only_on_web_machines" in Path("log").read_text()
+
+
+def test_a_worker_names_the_tasks_that_it_lacks_and_goes_on(moved):
     pytest.importorskip("celery")
     with Path("mails/tasks.py").open("a") as tasks:
         tasks.write("import fdn\nown = fdn.App('mails')\n@own.task\ndef bounce(): ...\n")
         tasks.write("from celery import current_app, shared_task as old\n@old\ndef forgotten(): ...\n")
-    Path("shop/views.py").write_text("import only_on_web_machines\n")
     with start_worker(moved) as worker:
         wait_until_ready(worker)
         with fdn.sync.Client(moved, cluster="shop", timeout=60) as client:
             assert client.submit("greeting", "Ann").result(60) == "Hello, Ann"
-    (warning,) = (it for it in Path("log").read_text().splitlines() if "django_import_failed" in it)
-    assert "only_on_web_machines" in warning
     assert Path("log").read_text().count("does not run mails.tasks.bounce, because") == 1
     assert Path("log").read_text().count("does not run mails.tasks.forgotten, because they are Celery's") == 1

@@ -3,13 +3,11 @@
 import json
 import subprocess
 import sys
-import threading
 
 import pytest
 import sqlalchemy as sql
 
 import fdn.sync
-from fdn.services.alerts import outbox_relays
 from fdn.services.outbox.settings import OutboxSettings
 from fdn.sqlalchemy import TaskOutbox
 from fdn.testing import eventually
@@ -70,17 +68,21 @@ def test_an_outbox_with_a_schema_leaves_the_shared_table_alone(postgres_url):
         assert connection.exec_driver_sql("SELECT COUNT(*) FROM public.fdn_outbox").scalar() == 1
 
 
-@pytest.mark.parametrize("same", [True, False])
-def test_only_another_database_makes_a_name_shared(postgres, same, caplog, monkeypatch):
-    registered, write = threading.Event(), outbox_relays._write
-    monkeypatch.setattr(outbox_relays, "_write", lambda *args: registered.set() or write(*args))
-    app, outbox = fdn.App(), TaskOutbox(sql.MetaData())
-    for host, database in (("127.0.0.1", "postgres"), ("localhost", "postgres" if same else "template1")):
-        url = f"postgresql+psycopg://test@{host}:{postgres.port}/{database}"
-        outbox.relay(app, sql.create_engine(url, poolclass=sql.NullPool), name="shop")
-    with fdn.sync.Node(app, data_dir=":temp:"):
-        assert registered.wait(60)
-    assert ("outbox_name_shared" in caplog.text) != same
+def test_an_outbox_has_one_id_under_each_search_path_and_its_copy_has_another(postgres, postgres_url):
+    def id_at(url, path="public"):
+        app = fdn.App()
+        engine = sql.create_engine(url, poolclass=sql.NullPool, connect_args={"options": f"-csearch_path={path}"})
+        TaskOutbox(sql.MetaData()).relay(app, engine)
+        return app.outboxes[0].identity()
+
+    with sql.create_engine(postgres_url, poolclass=sql.NullPool).begin() as connection:
+        connection.exec_driver_sql("CREATE SCHEMA acme")
+        TaskOutbox(sql.MetaData()).table.create(connection)
+    own = id_at(postgres_url, "acme,public")
+    assert id_at(postgres_url) == own
+    server, _, name = postgres_url.rpartition("/")
+    postgres.ask(f"CREATE DATABASE copied_outbox TEMPLATE {name}")
+    assert id_at(f"{server}/copied_outbox") != own
 
 
 def test_rows_in_a_schema_without_a_relay_are_a_problem(postgres_url):

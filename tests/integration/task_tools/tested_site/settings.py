@@ -19,7 +19,10 @@ TASKS = {
         "OPTIONS": {
             "JOIN": f"ipc://{HERE}/none",
             "MODULES": ["jobs"],
-            "TASK_OPTIONS": {"jobs.nightly": {"cron": "@yearly"}, "jobs.in_process": {"processes": 1}},
+            "TASK_OPTIONS": {
+                "jobs.nightly": {"cron": "@yearly", "timezone": TIME_ZONE},
+                "jobs.in_process": {"processes": 1},
+            },
         },
     },
     "outbox": {"BACKEND": "fdn.django.TaskBackend", "OPTIONS": {"OUTBOX": "default"}},

@@ -1,8 +1,10 @@
 import contextlib
+import importlib
 from unittest import mock
 
 import jobs
 import pytest
+from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
 from django.test import TransactionTestCase
 from django.utils import translation
@@ -11,8 +13,6 @@ import fdn
 from fdn.django import outbox
 from fdn.services.tasks.face.eager import EagerPort
 from fdn.testing import ProcessCluster, eager_tasks, eventually
-
-NOTES = "fdn.django.transactions"
 
 
 class ClusterTests(TransactionTestCase):
@@ -26,7 +26,13 @@ class ClusterTests(TransactionTestCase):
                     assert client.tasks.run("jobs.echo", inner).result(60) == 1
                 client.submit("jobs.nightly")
             eventually("the failure is logged", lambda: "no night" in node.log_file.read_text(), 60)
-            assert "the cron of jobs.nightly follows UTC" in node.log_file.read_text()
+
+    def test_a_worker_refuses_a_cron_without_a_time_zone(self):
+        with (
+            mock.patch.dict(jobs.echo.get_backend().options["TASK_OPTIONS"]["jobs.nightly"], timezone=None),
+            pytest.raises(fdn.ConfigError, match="TIME_ZONE is America/New_York"),
+        ):
+            fdn.django.worker()
 
     def test_an_app_that_discovers_tasks_relays_the_outbox(self):
         task_id = outbox.submit(jobs.greet, "hello")
@@ -67,15 +73,53 @@ class CommitTests(TransactionTestCase):
         jobs.echo.using(backend="outbox").enqueue(1)
         assert ([it.result for it in self.tasks], outbox.rows().count()) == (["kept", 1], 0)
 
-    def test_a_transaction_that_holds_no_task_back_is_named(self):
-        with self.assertNoLogs(NOTES), transaction.atomic(using="orders"):
-            outbox.submit(jobs.greet, "own", using="orders")
-            transaction.on_commit(lambda: jobs.echo.enqueue(1), using="orders")
-        with self.assertLogs(NOTES) as logs, transaction.atomic(using="orders"):
-            for _ in range(2):
+    def options(self, **options):
+        return mock.patch.dict(jobs.echo.get_backend().options, options)
+
+    def test_a_transaction_uses_the_outbox_unless_the_project_has_chosen_otherwise(self):
+        for options, rows in (({}, 1), ({"ENQUEUE_ON_COMMIT": True}, 0)):
+            self.tasks.clear()
+            with self.options(**options), transaction.atomic():
                 jobs.echo.enqueue(1)
-                jobs.greet.delay_on_commit("early")
-        assert ["a rollback of the database 'orders'" in it for it in logs.output] == [True, True]
+                assert (outbox.rows().count(), self.tasks) == (rows, [])
+            assert len(self.tasks) == 1
+        with self.modify_settings(INSTALLED_APPS={"remove": ["fdn.django.outbox"]}):
+            jobs.echo.enqueue(2)
+            with transaction.atomic(), pytest.raises(ImproperlyConfigured, match="INSTALLED_APPS"):
+                jobs.echo.enqueue(3)
+        assert [it.result for it in self.tasks] == [1, 2]
+
+    def test_a_task_follows_the_one_open_transaction(self):
+        for options in ({"OUTBOX": ["default", "orders"]}, {"ENQUEUE_ON_COMMIT": True}):
+            for is_undone in (True, False):
+                self.tasks.clear()
+                with self.options(**options), transaction.atomic(using="orders"):
+                    jobs.echo.enqueue(1)
+                    jobs.greet.delay_on_commit("on commit")
+                    outbox.submit(jobs.greet, "row", using=None if "OUTBOX" in options else "orders")
+                    transaction.set_rollback(is_undone, "orders")
+                assert [it.result for it in self.tasks] == ([] if is_undone else [1, "on commit", "row"])
+
+    def test_a_task_that_cannot_follow_its_transaction_is_refused(self):
+        with transaction.atomic(using="orders"):
+            with pytest.raises(ImproperlyConfigured, match='list "orders" in the option OUTBOX'):
+                jobs.echo.enqueue(1)
+            with pytest.raises(fdn.BadRequest, match="no relay"):
+                outbox.submit(jobs.greet, "row")
+            with transaction.atomic():
+                for submit in (jobs.echo.enqueue, jobs.greet.delay_on_commit, lambda it: outbox.submit(jobs.greet, it)):
+                    with pytest.raises(fdn.BadRequest, match="both"):
+                        submit("ambiguous")
+            transaction.on_commit(lambda: jobs.echo.enqueue(2), using="orders")
+        assert [it.result for it in self.tasks] == [2]
+
+    def test_a_task_gets_the_signals_and_the_classes_of_its_package(self):
+        for name in ("django_tasks", jobs.task.__module__.removesuffix(".base")):
+            package, signals, seen = importlib.import_module(name), importlib.import_module(f"{name}.signals"), []
+            signals.task_enqueued.connect(note := lambda task_result, seen=seen, **_: seen.append(task_result))
+            result = package.task(jobs.echo.func).enqueue(1)
+            signals.task_enqueued.disconnect(note)
+            assert (seen, type(result)) == ([result], package.TaskResult)
 
     def test_a_second_call_of_relay_renames_the_outbox(self):
         app = fdn.App()

@@ -266,7 +266,36 @@ def test_a_thread_does_not_keep_a_failed_nodes_process_alive(blocker: str) -> No
     command = [sys.executable, "-c", FAILING_APP.format(blocker=blocker)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=50, check=False)
     assert done.returncode == Error.code
-    assert "a thread blocks the exit" in done.stderr
+    assert "blocks the exit" in done.stderr
+
+
+DEAF_APP = """
+import asyncio, contextlib, os, signal, fdn
+from fdn.hosting import restarts
+restarts._EXIT_TIMEOUT_S = 0.1
+app = fdn.App("a")
+
+@app.child
+async def deaf():
+    os.kill(os.getpid(), signal.SIGTERM)
+    while True:
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.sleep(1)
+
+@app.lifespan
+async def spawning(node):
+    await node.spawn(deaf)
+    yield
+
+app.run(bind="tcp://127.0.0.1:0", stop_timeout_s=0.5, parts={"supervision": {"stop_timeout_s": 0.1}})
+"""
+
+
+@pytest.mark.long
+def test_a_child_that_ignores_its_cancellation_does_not_keep_the_process_alive() -> None:
+    done = subprocess.run([sys.executable, "-c", DEAF_APP], capture_output=True, text=True, timeout=100, check=False)
+    assert done.returncode == Error.code
+    assert "ignores its cancellation" in done.stderr.splitlines()[-1]
 
 
 def test_pid_1_handles_sigterm_before_it_imports_the_commands() -> None:

@@ -113,14 +113,18 @@ def test_a_constructor_that_needs_the_main_thread_fails_once_and_its_remedy_work
     asyncio.run(main())
 
 
-def test_a_constructor_that_refuses_a_running_loop_runs_on_its_thread_without_it():
+def test_a_constructor_that_refuses_a_running_loop_fails_once():
+    runs = []
+
     class Blocking(Device):
         def __init__(self) -> None:
+            runs.append(None)
             with contextlib.closing(asyncio.sleep(0)) as coroutine:
                 asyncio.run(coroutine)
-            super().__init__()
 
-    assert read(Blocking) == 7
+    with pytest.raises(RuntimeError, match="first call of a method"):
+        read(Blocking)
+    assert len(runs) == 1
 
 
 def test_a_constructor_that_fails_for_another_reason_runs_once():

@@ -229,10 +229,64 @@ async def test_an_outbox_without_its_last_relay_is_a_problem_until_a_relay_start
 
 
 @virtual
-async def test_two_databases_under_one_name_cause_a_warning(shop, tmp_path, caplog):
+async def test_two_databases_under_one_name_keep_their_own_receipts(shop, tmp_path):
     (tmp_path / "other").mkdir()
-    async with Cluster(1) as cluster:
-        for each in (shop, shop, Shop(tmp_path / "other")):
-            await cluster.start("", each.relay)
-            await asyncio.sleep(2)
-            assert ("outbox_name_shared" in caplog.text) == (each is not shop)
+    other = Shop(tmp_path / "other")
+    shop.execute("CREATE TRIGGER stays BEFORE DELETE ON fdn_outbox BEGIN SELECT RAISE(FAIL, 'no'); END")
+    shop.commit("first")
+    async with Cluster(1, app=[shop.worker, shop.relay]) as cluster:
+        await asyncio.sleep(5)
+        other.commit("other")
+        await cluster.start("other", other.relay, stateless=True)
+        await asyncio.sleep(30)
+        shop.execute("DROP TRIGGER stays")
+        await asyncio.sleep(5)
+        assert (shop.runs, shop.left(), other.left()) == (["first", "other"], 0, 0)
+
+
+@pytest.mark.parametrize("confirmations", [[False, True, True], [True, False, True]])
+@virtual
+async def test_a_receipt_follows_its_outbox_from_the_name_to_the_id(shop, monkeypatch, confirmations):
+    """A relay may learn of the confirmation later than another relay."""
+    add_once = TasksPart.add_once
+
+    async def as_known(part, batch):
+        batch.may_use_id = is_confirmed
+        return await add_once(part, batch)
+
+    monkeypatch.setattr(TasksPart, "add_once", as_known)
+    async with Cluster(1, app=[shop.worker]) as cluster:
+        for number, is_confirmed in enumerate(confirmations):  # noqa: B007
+            shop.execute(f"CREATE TABLE kept{number} AS SELECT token FROM fdn_outbox")
+            keeps = f"WHEN old.token NOT IN (SELECT token FROM kept{number})"
+            shop.execute(f"CREATE TRIGGER stays BEFORE DELETE ON fdn_outbox {keeps} BEGIN SELECT RAISE(IGNORE); END")
+            shop.commit(str(number))
+            await cluster.start(f"relay{number}", shop.relay, stateless=True)
+            await asyncio.sleep(5)
+            cluster.kill(f"relay{number}")
+            await asyncio.sleep(30)
+            shop.execute("DROP TRIGGER stays")
+        assert (shop.runs, shop.left()) == (["0", "1", "2"], 1)
+
+
+@pytest.mark.parametrize("has_session", [False, True])
+def test_under_eager_tasks_a_row_runs_after_its_commit(shop, eager_tasks, has_session):
+    shop.execute("CREATE TABLE orders (id INTEGER)")
+
+    @shop.worker.task
+    def count(text: str) -> int:
+        return shop.execute("SELECT COUNT(*) FROM orders")[0][0]
+
+    with Session(shop.engine) if has_session else shop.engine.connect() as session:
+        shop.outbox.submit(session, count, "rolled back")
+        session.rollback()
+        session.execute(sql.text("INSERT INTO orders VALUES (1)"))
+        for text in ("first", "second"):
+            shop.outbox.submit(session, count, text)
+        savepoint = session.begin_nested()
+        shop.outbox.submit(session, count, "undone")
+        savepoint.rollback()
+        assert not eager_tasks
+        session.commit()
+        assert [(*it.args, it.result) for it in eager_tasks] == [("first", 1), ("second", 1)]
+    assert shop.left() == 0

@@ -13,9 +13,20 @@ import pytest
 import fdn
 import fdn.sync
 import fdn.testing
+from fdn.scopes.submissions import confirmed
 from fdn.testing import Cluster, virtual
 
 app = fdn.App("delay")
+
+
+def in_handler(test):
+    """Run a test as a handler, because `delay` raises elsewhere on the node's loop."""
+
+    @functools.wraps(test)
+    async def run(*args, **kwargs):
+        await confirmed(test(*args, **kwargs))
+
+    return run
 
 
 @app.task
@@ -73,6 +84,7 @@ def test_a_wrapper_gets_its_own_delay_and_a_programs_attribute_stays(eager_tasks
 
 @pytest.mark.usefixtures("agreeing")  # a node of another cluster in this process
 @virtual
+@in_handler
 async def test_delay_uses_the_running_node_from_every_place(caplog):
     async with Cluster(1, app=app) as cluster:
         for handle in (from_thread.delay(), from_loop.delay(), flowing.delay(True)):
@@ -109,6 +121,7 @@ async def test_a_node_stores_the_submissions_of_its_lifespan_before_it_stops():
 
 
 @virtual
+@in_handler
 async def test_expires_counts_from_the_call():
     async with Cluster(1, app=app):
         assert await add.apply_async([1], countdown=5, expires=8).aget() == 1
@@ -167,6 +180,7 @@ def test_eager_tasks_run_at_once_through_the_encoding(eager_tasks):
 
 @pytest.mark.parametrize("place", ["eager", "thread", "loop", "step"])
 @virtual
+@in_handler
 async def test_a_hook_reads_the_arguments_the_result_and_the_last_attempt(place):
     seen = []
 

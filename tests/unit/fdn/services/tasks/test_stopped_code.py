@@ -1,6 +1,7 @@
 """What a drain, a cancellation, a revocation or a timeout does to the running code of tasks, steps and actors."""
 
 import asyncio
+import contextlib
 import subprocess
 import threading
 from typing import Any
@@ -168,7 +169,7 @@ async def test_a_task_that_catches_the_cancellation_of_a_stop_runs_again():
 
 
 @virtual
-async def test_a_task_that_finishes_despite_its_timeout_succeeds_with_a_warning(caplog):
+async def test_a_task_that_catches_the_cancellation_at_its_timeout_fails():
     app = fdn.App()
 
     @app.task(timeout=1)
@@ -180,8 +181,25 @@ async def test_a_task_that_finishes_despite_its_timeout_succeeds_with_a_warning(
             return await work
 
     async with Cluster(1, app=app) as cluster:
-        assert await (await cluster[0].submit(upload)).result(10) == "whole"
-    assert "upload has caught the cancellation at its timeout" in caplog.text
+        with pytest.raises(fdn.DeadlineExceeded, match="has passed its timeout"):
+            await (await cluster[0].submit(upload)).result(10)
+
+
+@pytest.mark.parametrize("is_stream", [False, True])
+@virtual
+async def test_a_handler_that_catches_the_cancellation_at_its_timeout_fails(is_stream):
+    async def total() -> int:
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.sleep(2)
+        return 0
+
+    async def totals():
+        yield await total()
+
+    async with Cluster(1) as cluster:
+        cluster[0].serve("total", totals if is_stream else total, handler_timeout=1)
+        with pytest.raises(fdn.WorkerTimeout):
+            await (anext(cluster[0].stream("total")) if is_stream else cluster[0].call("total"))
 
 
 @virtual
