@@ -4,7 +4,6 @@ A *read* is one request for an event or a batch. The reader's context keeps its 
 subscription's marks find the caller's event, and a helper that has inherited the context never marks a later one.
 """
 
-import contextlib
 import math
 import weakref
 from collections.abc import Coroutine
@@ -120,8 +119,7 @@ async def _wait_confirmed(front: EventSource[Any], deliveries: tuple[Delivery, .
     """Wait for settled events whose submissions are not stored yet. No later event may overtake one that fails."""
     for delivery in deliveries:
         while (submissions := delivery.confirming) is not None and not front._BLOCKS:
-            with contextlib.suppress(Exception):  # the failure is the event's
-                await submissions.confirm()
+            await submissions.wait()
             await front._sleep(0)
 
 

@@ -41,6 +41,9 @@ class Submissions:
     has_ended = False
     _in_flight = 0
 
+    def __reduce__(self) -> tuple[type, tuple[()]]:
+        return Submissions, ()  # an entered event may be copied to another process
+
     def add(self, storing: "asyncio.Task[None]") -> None:
         """Let the run wait for a submission, and fail with it."""
         if self.unstored is None:
@@ -67,14 +70,18 @@ class Submissions:
         """Call `finish` on the loop once no submission is in flight, with the first failure or None. Thread-safe."""
         self._loop.call_soon_threadsafe(self._notify, finish)
 
-    async def confirm(self) -> None:
-        """Wait for the submissions so far, and raise the error of the first that fails. A cancellation stops none."""
+    async def wait(self) -> BaseException | None:
+        """Wait for the submissions so far, and return the first failure or None. A cancellation stops none of them."""
         if unstored := tuple(self.unstored or ()):
             import asyncio
 
             await asyncio.wait(unstored)
-            if failure := next(filter(None, map(_failure_of, unstored)), None):
-                raise failure
+        return next(filter(None, map(_failure_of, unstored)), None)
+
+    async def confirm(self) -> None:
+        """Do `wait`, and raise the failure."""
+        if failure := await self.wait():
+            raise failure
 
     def _on_done(self, storing: "asyncio.Task[None]") -> None:
         if _failure_of(storing) is None:
@@ -93,7 +100,7 @@ class Submissions:
 
 
 class _Unawaited(Submissions):
-    has_ended = property(lambda _: False, lambda _, has_ended: None)  # type: ignore[assignment]
+    has_ended = property(lambda _: False, lambda _, has_ended: None)
 
     def add(self, storing: "asyncio.Task[None]") -> None:
         pass

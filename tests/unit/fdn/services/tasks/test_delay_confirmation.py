@@ -172,7 +172,7 @@ async def read_in_batches(shop, subscription):
 
 
 @pytest.mark.parametrize("host", HOSTS)
-@pytest.mark.parametrize("delivery", ["at_least_once", "durable"])
+@pytest.mark.parametrize("delivery", ["at_least_once", "group", "durable"])
 @pytest.mark.parametrize(
     "form", [*FORMS, read_in_loop, read_with_mark, read_in_block, read_in_other_task, read_in_batches]
 )
@@ -183,12 +183,12 @@ async def test_an_event_comes_again_before_its_successor_if_its_task_is_refused(
         if is_durable:
             await cluster[0].streams.create("orders", ["order"])
         handler = shop.handler(form) if isinstance(form, str) else None
-        options = {"durable": "shop"} if is_durable else {"queue": "shop"}
+        options = {"durable": "shop"} if is_durable else {"queue": "shop"} if delivery == "group" else {}
         subscription = await host_of(cluster, host).subscribe("order", handler, **options)
         if handler is None:
             stack.callback(asyncio.create_task(form(shop, subscription)).cancel)
         for number in (1, 2):
-            options = {"durable": True} if is_durable else {"delivery": delivery}
+            options = {"durable": True} if is_durable else {"delivery": "at_least_once"}
             await cluster[0].publish("order", number, key="ann", **options)
         await cluster.advance(30)
     assert (shop.orders, shop.mails) == ([1, 1, 2], [0, 1, 2])
