@@ -114,7 +114,7 @@ class Claimable(Handle):
         was_held = all(hold.state is not LeaseState.EXPIRED for hold in holds)  # known without a majority, too
         try:
             if not isinstance(error, NoQuorum):  # waiting for a reply would delay that error past the caller's deadline
-                was_held = all([await hold._release(error is None) for hold in holds])
+                was_held = all([await hold.release(done=error is None) for hold in holds])
         except Error as late:
             _log.warning("%s will be released later: %s", self._spec, late)
         finally:
