@@ -77,6 +77,11 @@ class TaskBackend(BaseBackend):  # type: ignore[misc]
         self._definitions: dict[str, TaskDefinition] = {}
 
     @property
+    def outbox(self) -> str:
+        """The alias of the database whose outbox takes the tasks outside a transaction, or empty."""
+        return self.outboxes[0] if self.options.get("OUTBOX") else ""
+
+    @property
     def outboxes(self) -> list[str]:
         """The aliases of the databases whose outboxes take tasks."""
         return outboxes_of(self.options)
@@ -115,7 +120,7 @@ class TaskBackend(BaseBackend):  # type: ignore[misc]
         function = name if definition is None else definition.function
         waits_for_commit = self.options.get("ENQUEUE_ON_COMMIT", True)
         database = open_database(name) if waits_for_commit else ""
-        outboxes, is_always = self.outboxes, bool(self.options.get("OUTBOX"))
+        outboxes = self.outboxes
         if database and database not in outboxes and "ENQUEUE_ON_COMMIT" not in self.options:
             raise _no_outbox(self.alias, name, database)
 
@@ -132,19 +137,20 @@ class TaskBackend(BaseBackend):  # type: ignore[misc]
                 announce()
 
         def store() -> None:
-            if is_always:
-                return insert(outboxes[0])
+            if self.outbox:
+                insert(self.outbox)
+                return
             port = eager_ports[-1] if eager_ports else self._client._port
             # The result takes the id that the cluster returns, because `unique` or `debounce` may merge the call into
             # another.
             change(result, id=run_at_once(lambda: store_task(port, function, name, new, has_id=True)).id)
-            return announce()
+            announce()
 
         using = database or DEFAULT_DB_ALIAS
         if database in outboxes:
             insert(database)
         # Without a transaction of the program, the block is that of a `TestCase`.
-        elif waits_for_commit and (database or not is_always) and connections[using].in_atomic_block:
+        elif waits_for_commit and (database or not self.outbox) and connections[using].in_atomic_block:
             transaction.on_commit(store, using)
         else:
             store()

@@ -42,6 +42,7 @@ def mysql_url(pytestconfig):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("database", ["sqlite", "postgres", "mysql"])
 def test_each_committed_row_runs_once_and_no_other(request, database):
     command = [sys.executable, "-m", outbox_ways.__name__, request.getfixturevalue(f"{database}_url")]
     output = subprocess.run(

@@ -287,7 +287,7 @@ async def spawning(node):
     await node.spawn(deaf)
     yield
 
-app.run(bind="tcp://127.0.0.1:0", stop_timeout_s=0.5, parts={"supervision": {"stop_timeout_s": 0.1}})
+app.run(bind="tcp://127.0.0.1:0", data_dir=":temp:", stop_timeout_s=0.5, parts={"supervision": {"stop_timeout_s": 0.1}})
 """
 
 
