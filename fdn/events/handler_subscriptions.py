@@ -53,6 +53,7 @@ from fdn.runtime.data.send_options import Key, key_of
 from fdn.scopes.background import start_task, wait_woken, wake
 from fdn.scopes.context import Context, Scope, context_of, scope_var
 from fdn.scopes.process_exits import ends_task, from_signal
+from fdn.scopes.submissions import UNAWAITED, call_confirmed, set_submissions
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.values.imported_modules import after_autoreload
 
@@ -112,6 +113,7 @@ class HandledSubscription(Subscription[Any]):
         "_concurrency",
         "_empty_jobs",
         "_fast_decode",
+        "_fresh_context",
         "_function",
         "_idle_waiters",
         "_is_inline",
@@ -171,6 +173,10 @@ class HandledSubscription(Subscription[Any]):
         self._order: KeyOrder[_EventJob] | None = None
         if self._key_of is not None and concurrency > 1:
             self._order = KeyOrder(events_max, bytes_max)
+        inline_context = _copy_context()
+        inline_context.run(scope_var.set, None)
+        inline_context.run(set_submissions, UNAWAITED)
+        self._fresh_context = inline_context.copy
         context = _copy_context()  # the workers keep a copy
         # This lets `drain` notice that the subscription's own handler calls it.
         context.run(own_subscription_var.set, self)
@@ -202,6 +208,7 @@ class HandledSubscription(Subscription[Any]):
             self._runs = handler_runs.HandlerRuns(
                 self._function, self._signature, self._meters, self._queue, self._workers
             )
+            self._runs.fresh_context = self._fresh_context
             self._runs.make_job = self._job_of_run
             self._runs.on_failed = self._fail
             self._runs.on_coroutine = lambda subject, origin, coroutine: self._move_to_workers(
@@ -348,7 +355,10 @@ class HandledSubscription(Subscription[Any]):
         try:
             if fast_decode is None or envelope.meta is not None or delivery.deadline_at:
                 began, scope = began or self._now(), scope_of(envelope, delivery.deadline_at)
-                result = _copy_context().run(self._run_in_scope, delivery, scope)
+                if delivery.is_acknowledged:
+                    result = self._fresh_context().run(call_confirmed, self._run_in_scope, delivery, scope)
+                else:
+                    result = self._fresh_context().run(self._run_in_scope, delivery, scope)
                 if type(result) is CoroutineType:
                     self._move_to_workers(delivery, result, scope)
                     return
@@ -356,7 +366,7 @@ class HandledSubscription(Subscription[Any]):
                 delivery.handled()
                 return
             if self._observer is not None:
-                run = _copy_context().run
+                run = self._fresh_context().run
                 result = run(
                     run_observed, self._observer, "event.in", envelope, delivery.origin, self._function, fast_decode
                 )
@@ -365,7 +375,7 @@ class HandledSubscription(Subscription[Any]):
                     argument = fast_decode(envelope.body)
                 except DECODE_ERRORS as invalid:
                     raise validation_error(invalid) from invalid
-                result = _copy_context().run(self._function, argument)
+                result = self._fresh_context().run(self._function, argument)
             if result is not None and type(result) is CoroutineType:
                 self._move_to_workers(delivery, result, None)
                 return
@@ -620,7 +630,7 @@ class HandledSubscription(Subscription[Any]):
         self._fail(envelope.to, error)
         self._meters[envelope.to].failed(self._now(), scope_of(envelope, 0.0), delivery.origin, error)
         if self._observer is not None:
-            _copy_context().run(
+            self._fresh_context().run(
                 observe_instant, self._observer, "event.in", envelope.to, envelope, delivery.origin, error
             )
 

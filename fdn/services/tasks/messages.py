@@ -92,6 +92,8 @@ class AddTasksOnce(_Message, tag="once"):
     outbox: str
     expected: list[str]
     receipt: list[str]
+    database: str = ""  # the outbox's random id, which replaces its name as the key of the receipt
+    may_use_id: bool = False  # whether every relay sends `database`; once a receipt has moved, it stays there
 
 
 class StoreTaskChunk(_Message, tag="store"):

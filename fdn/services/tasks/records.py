@@ -24,6 +24,7 @@ To stay compatible, add a field only at the end of a struct, and give it a defau
 | `order/ NUMBER` | the reply to an idempotent request; see `fdn.services.log.reply_cache` |
 | `limit/LIMIT` | the names that share a limit, with their credits |
 | `receipt/NAME OUTBOX` | the tokens of the last rows that a database's outbox has handed over |
+| `receipt/NAME  ID` | replaces that row once the upgrade is confirmed; `ID` is the outbox's random id |
 
 A space stands for `SEPARATOR`. A stamp is a time in microseconds since 1970, as 14 hex digits.
 `fdn.services.tasks.decisions.workflow_store` lists the rows of workflows.

@@ -262,7 +262,10 @@ class TaskLeader:
             case messages.AddTasksOnce():
                 self._authorize(sender, "call", f"fdn.task.{name}")
                 key = f"receipt/{name}{SEPARATOR}{message.outbox}"
-                if (receipt := msgspec.msgpack.decode(self._rows.get(key) or _encode([]))) != message.expected:
+                id_key = f"receipt/{name}{SEPARATOR}{SEPARATOR}{message.database}"
+                stored = self._rows.get(id_key) or self._rows.get(key)
+                key = id_key if message.may_use_id or self._rows.get(id_key) else key
+                if (receipt := msgspec.msgpack.decode(stored or _encode([]))) != message.expected:
                     return receipt
                 self._apply(sender, messages.AddTasks(name, message.tasks), reply)
                 self._rows.put(key, _encode(message.receipt))

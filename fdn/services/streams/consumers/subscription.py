@@ -41,6 +41,7 @@ from fdn.receiving.on_loop import OnLoop
 from fdn.scopes.background import cancel, cancel_all, done_within, start_task
 from fdn.scopes.context import scope_var
 from fdn.scopes.process_exits import ends_task
+from fdn.scopes.submissions import confirmed
 from fdn.services.log.records import StoredEvent
 from fdn.services.streams.consumers.event import DurableEvent, decode_event, payload_decoder
 from fdn.services.streams.consumers.feed import UNSTARTED_S, ConsumerIdentity, EventRun, GroupFeed
@@ -528,7 +529,7 @@ class DurableSubscription(OnLoop[DurableEvent[T]]):
                 continue
             began[task] = started[3]
             try:
-                await handler(started[0].feed.stream, started[1], started[2])
+                await confirmed(handler(started[0].feed.stream, started[1], started[2]))
             except DeliveryInterrupted as end:
                 self._end(started, end.kind)
             except BaseException as error:

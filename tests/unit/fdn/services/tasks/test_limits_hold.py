@@ -30,8 +30,8 @@ async def test_submissions_keep_their_order_whatever_their_size_and_method():
         abandoned.cancel()
         await last.aget()
 
-    async with Cluster(1, app=app):
-        await fan_out.delay().aget(60)
+    async with Cluster(1, app=app) as cluster:
+        await (await cluster[0].submit(fan_out)).result(60)
     assert seen == [0, 1, 2, 3, 4, 5]
 
 
