@@ -7,6 +7,7 @@ import collections
 import contextlib
 import functools
 import math
+import re
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
@@ -26,9 +27,14 @@ from fdn.values.arrays import plain_scalar
 from fdn.values.imported_modules import clear_after_autoreload
 from fdn.values.raw_values import bytes_of
 
-__all__ = ("encode_kv_value", "json_of", "kv_value_decoder", "type_of")
+__all__ = ("encode_kv_value", "json_of", "kv_value_decoder", "type_of", "without_marks")
 
 _CODEC_ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError)
+# A model's unset None is a null behind a tab. Any JSON parser reads a null, and no JSON string holds a raw tab.
+# An omitted field would not do, because a reader could not tell it from a field that has been renamed.
+_UNSET: Final = b"\tnull"
+_UNSET_MEMBER: Final = rb'"(?:[^"\\]|\\.)*+":\tnull'
+_UNSET_MEMBERS: Final = re.compile(rb"(?<=\{)(?:%s,?)+|,%s" % (_UNSET_MEMBER, _UNSET_MEMBER))
 _DEPTH_MAX: Final = 32  # of the path in a refusal
 
 
@@ -36,7 +42,7 @@ def encode_kv_value(value: Any, kind: Any, may_omit: bool = False) -> bytes:
     """Return bytes from which `kind` decodes a value that equals `value`.
 
     Args:
-        may_omit: Whether a model's unset fields may be left out, which needs a confirmed upgrade.
+        may_omit: Whether a model's unset fields may be marked, which needs a confirmed upgrade.
 
     Raises:
         BadRequest: The value cannot be stored as `kind`, or would read back changed.
@@ -74,6 +80,11 @@ def json_of(value: Any) -> bytes:
         return _encode(value)
     except _CODEC_ERRORS as error:
         raise _unstorable(value, type(value), _unencodable(value, error)) from error
+
+
+def without_marks(data: bytes) -> bytes:
+    """Return a value's JSON without the marks of its unset fields."""
+    return data.replace(_UNSET, b"null")
 
 
 def _unstorable(value: Any, kind: Any, error: Exception | None) -> BadRequest:
@@ -121,7 +132,7 @@ def _fails(encode: Callable[[Any], Any], value: Any) -> bool:
 def _spellings(value: Any, may_omit: bool) -> Iterator[bytes]:
     """Yield the JSON texts that may stand for a value, the preferred one first.
 
-    1. Without the unset fields that are None, so that a partial update erases nothing.
+    1. With a mark on each unset field that is None, so that a partial update erases nothing.
     2. With all fields, because a union may need them to choose its member.
     3. Without all unset fields, because a validator may change a default that it gets as input.
     """
@@ -129,7 +140,7 @@ def _spellings(value: Any, may_omit: bool) -> Iterator[bytes]:
         plain = _encode_without_models(value)
     except TypeError:
         if may_omit:
-            yield _encode_without_unset_none(value)
+            yield _encode_with_marks(value)
         yield _encode(value)
         yield _encode_without_unset(value)
     else:
@@ -155,7 +166,7 @@ def kv_value_decoder(kind: Any) -> Callable[[str, bytes], Any]:
                 hint="read it without a type, or give new fields a default",
             ) from error
         if may_lose and not _encodes_as(value, data):
-            for _, sentence in renamed_fields(msgspec.json.decode(data), value, omits_none=True):
+            for sentence in renamed_fields(msgspec.json.decode(data), value, kind):
                 raise VersionMismatch(f"the value of {key!r} does not fit: {sentence}", hint=FIELD_HINT)
         return value
 
@@ -164,7 +175,7 @@ def kv_value_decoder(kind: Any) -> Callable[[str, bytes], Any]:
 
 def _encodes_as(value: Any, data: bytes) -> bool:
     with contextlib.suppress(Exception):  # a model's serializer may raise anything
-        return _encode(value) == data
+        return _encode(value) == without_marks(data)
     return False
 
 
@@ -182,7 +193,10 @@ def _cached_decoder(kind: Any) -> Callable[[bytes], Any]:
         return bytes if kind is bytes else bytes.decode
     if (foreign := undecodable_class(kind)) is not None:
         raise TypeError(f"fdn cannot decode {foreign!r}")
-    return completing(msgspec.json.Decoder(decodable(kind), dec_hook=load_stored)).decode
+    decode = completing(msgspec.json.Decoder(decodable(kind), dec_hook=load_stored)).decode
+    if not has_defaults(kind):
+        return decode
+    return lambda data: decode(_UNSET_MEMBERS.sub(b"", data) if _UNSET in data else data)
 
 
 def _to_encodable(value: Any) -> Any:
@@ -197,11 +211,11 @@ def _to_scalar(value: Any) -> Any:
     return scalar
 
 
-def _encoder_without(is_omitted: Callable[[Any], bool]) -> Callable[[Any], bytes]:
-    """Return an encoder that leaves out each unset field of a model whose `FieldInfo` passes `is_omitted`."""
+def _unset_encoder(*, marks: bool) -> Callable[[Any], bytes]:
+    """Return an encoder that marks each unset None of a model, or else omits each unset field without a factory."""
 
     def omit(dump: Any, source: Any) -> Any:
-        """Remove these fields from the dump of `source`, in place."""
+        """Mark or remove these fields in the dump of `source`, in place."""
         parts: Any = ()
         if getattr(type(source), "__pydantic_root_model__", False):
             parts = [(dump, source.root)]
@@ -210,7 +224,10 @@ def _encoder_without(is_omitted: Callable[[Any], bool]) -> Callable[[Any], bytes
             given = getattr(source, "__pydantic_fields_set__", None)  # a row from a database may lack it
             for key in dump.keys() & fields.keys():
                 name, info = fields[key]
-                if given is not None and name not in given and is_omitted(info):
+                is_unset = given is not None and name not in given
+                if is_unset and marks and info.default is None:
+                    dump[key] = msgspec.Raw(_UNSET)
+                elif is_unset and not marks and info.default_factory is None:
                     del dump[key]
                 else:
                     omit(dump[key], vars(source).get(name))
@@ -233,5 +250,5 @@ def _name(kind: Any) -> str:
 
 _encode: Final = msgspec.json.Encoder(enc_hook=_to_encodable).encode
 _encode_without_models: Final = msgspec.json.Encoder(enc_hook=_to_scalar).encode
-_encode_without_unset_none: Final = _encoder_without(lambda info: info.default is None)
-_encode_without_unset: Final = _encoder_without(lambda info: info.default_factory is None)
+_encode_with_marks: Final = _unset_encoder(marks=True)
+_encode_without_unset: Final = _unset_encoder(marks=False)

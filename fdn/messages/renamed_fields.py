@@ -8,7 +8,7 @@ import collections
 import contextlib
 import dataclasses
 import functools
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -17,7 +17,6 @@ from fdn.errors import VersionMismatch
 from fdn.messages.encoding import encode_inline
 from fdn.messages.payloads import PLAIN
 from fdn.messages.type_descriptions import describe, types_in
-from fdn.messages.unset_fields import is_model_instance
 from fdn.values.type_notes import without_notes
 from fdn.warnings.kinds import Warn
 from fdn.warnings.work import NAME_CHANGED
@@ -25,9 +24,7 @@ from fdn.warnings.work import NAME_CHANGED
 __all__ = (
     "HINT",
     "check_fields",
-    "defaulted_fields",
     "has_defaults",
-    "refuse_renamed_field",
     "renamed_fields",
     "report_renamed_field",
 )
@@ -59,62 +56,59 @@ def report_renamed_field(warn: Warn, place: str, packed: bytes, value: Any) -> N
     """Warn if `value`, which was just decoded from the MessagePack `packed`, has lost a renamed field."""
     with contextlib.suppress(Exception):  # a model's serializer may raise anything, and the read has succeeded
         if encode_inline(value) != packed and (found := next(renamed_fields(PLAIN.decode(packed), value), None)):
-            warn(NAME_CHANGED, place, found[1])
+            warn(NAME_CHANGED, place, found)
 
 
-def check_fields(packed: bytes, value: Any) -> None:
-    """Raise `VersionMismatch` if `value`, which was just decoded from the MessagePack `packed`, has lost a field."""
+def check_fields(packed: bytes, value: Any, kind: Any = Any) -> None:
+    """Raise `VersionMismatch` if `value`, which was just decoded as `kind` from MessagePack, has lost a field."""
     with contextlib.suppress(Exception):  # a model's serializer may raise anything
         if encode_inline(value) == packed:
             return
-    refuse_renamed_field(PLAIN.decode(without_notes(packed)), value)
-
-
-def refuse_renamed_field(stored: Any, value: Any, *, omits_none: bool = False) -> None:
-    """Raise `VersionMismatch` if `value`, which was just decoded from the plain value `stored`, has lost a field."""
-    for _, sentence in renamed_fields(stored, value, omits_none=omits_none):
+    for sentence in renamed_fields(PLAIN.decode(without_notes(packed)), value, kind):
         raise VersionMismatch(sentence, hint=HINT)
 
 
-def defaulted_fields(stored: Mapping[str, Any], value: Any) -> list[str]:
-    """Return the fields of a decoded record that have their default because the plain value `stored` lacks them."""
-    given = getattr(value, "model_fields_set", ())  # a model's alias or validator may have read a former name
-    given = {*given, *(attribute for key, attribute in _aliases_of(value).items() if key in stored)}
-    return [key for key, attribute in _fields_of(value).items() if key not in stored and attribute not in given]
-
-
-def renamed_fields(stored: Any, value: Any, *, omits_none: bool = False) -> Iterator[tuple[type, str]]:
-    """Yield the class of each such record in `value`, at any depth, and a sentence that names the two fields.
-
-    `omits_none` says that the writer leaves out a model's None, so that such a default is the stored value.
-    """
+def renamed_fields(stored: Any, value: Any, kind: Any = Any) -> Iterator[str]:
+    """Yield a sentence for each such record in `value`, which was decoded as `kind` from the plain value `stored`."""
     pairs: Any = ()
-    if hasattr(type(value), "__pydantic_root_model__") and value.__pydantic_root_model__:
+    if getattr(type(value), "__pydantic_root_model__", False):
         pairs = [(stored, value.root)]
+    elif isinstance(stored, list) and isinstance(value, msgspec.Struct):
+        pairs = zip(stored[value.__struct_config__.tag is not None :], msgspec.structs.astuple(value), strict=False)
     elif isinstance(stored, list) and isinstance(value, list | tuple | collections.deque):
         pairs = zip(stored, value, strict=False)
     elif isinstance(stored, dict) and isinstance(value, dict):
+        # A TypedDict's value does not know its class, so each one in `kind` that has these keys is a candidate.
+        for it in types_in(describe(kind)) if len(value) < len(stored) else ():
+            if isinstance(it, msgspec.inspect.TypedDictType):
+                names = [field.name for field in it.fields]
+                if value.keys() == stored.keys() & names:
+                    yield from _loss(it.cls, stored.keys() - names, [name for name in names if name not in stored])
         pairs = ((stored.get(key, stored.get(str(key))), it) for key, it in value.items())
     elif isinstance(stored, dict) and (fields := _fields_of(value)):
-        tag = value.__struct_config__.tag_field if isinstance(value, msgspec.Struct) else None
-        # A computed field, or an extra field of a model, is an attribute without a declaration.
-        unknown = [key for key in stored if key not in fields and key != tag and not _is_kept(value, key)]
-        defaulted = defaulted_fields(stored, value) if unknown and not getattr(value, "__fdn_partial__", False) else []
-        if omits_none and is_model_instance(value):
-            defaulted = [it for it in defaulted if getattr(value, fields[it]) is not None]
-        if defaulted:
-            name = type(value).__name__
-            yield type(value), f"{name} lacks the stored field {unknown[0]}, and {defaulted[0]} would get its default"
         keys = _aliases_of(value) | fields
+        # A model's validator may have read a former name.
+        given = {*getattr(value, "model_fields_set", ()), *(keys[it] for it in stored if it in keys)}
+        defaulted = [key for key, attribute in fields.items() if attribute not in given]
+        yield from _loss(type(value), stored.keys() - keys.keys() - _other_keys(value), defaulted)
         pairs = ((stored.get(key), getattr(value, attribute, None)) for key, attribute in keys.items())
     for plain, typed in pairs:
         if isinstance(plain, dict | list):
-            yield from renamed_fields(plain, typed, omits_none=omits_none)
+            yield from renamed_fields(plain, typed, kind)
 
 
-def _is_kept(value: Any, key: str) -> bool:
-    kept = (*getattr(value, "model_fields_set", ()), *getattr(type(value), "model_computed_fields", ()))
-    return key in kept or key in _aliases_of(value)
+def _loss(record: type, unknown: Collection[Any], defaulted: Sequence[str]) -> Iterator[str]:
+    if unknown and defaulted and not getattr(record, "__fdn_partial__", False):
+        lost = min(map(str, unknown))
+        yield f"{record.__name__} lacks the stored field {lost}, and {defaulted[0]} would get its default"
+
+
+def _other_keys(value: Any) -> set[str | None]:
+    """Return the keys that a record's class knows beside those of its stored fields."""
+    if isinstance(value, msgspec.Struct):
+        return {value.__struct_config__.tag_field}
+    computed = getattr(type(value), "model_computed_fields", {})
+    return {*getattr(type(value), "model_fields", ()), *computed, *(it.alias for it in computed.values())}
 
 
 def _aliases_of(value: Any) -> dict[str, str]:
@@ -132,5 +126,7 @@ def _fields_of(value: Any) -> dict[str, str]:
         return dict(zip(value.__struct_encode_fields__, value.__struct_fields__, strict=True))
     if dataclasses.is_dataclass(value):
         return {it.name: it.name for it in dataclasses.fields(value)}
+    if attributes := getattr(type(value), "__attrs_attrs__", None):
+        return {it.name: it.name for it in attributes}
     declared = getattr(type(value), "model_fields", {}).items()
     return {it.serialization_alias or name: name for name, it in declared if not it.exclude}

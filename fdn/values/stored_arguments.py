@@ -85,11 +85,12 @@ def rebind(args: Sequence[_V], kwargs: Mapping[str, _V], stored: str, current: s
     """Return a call of the function `stored` as a call of the function `current`.
 
     Raises:
-        BadRequest: A positional argument has lost its parameter.
+        BadRequest: An argument has lost its parameter.
     """
     if stored == current or stored in NAMELESS:
         return [*args], {**kwargs}
     old, new = _parse(stored), _parse(current)
+    refuse_lost([it for it in kwargs if it in old.names and new.names - old.names], stored, current)
     named, surplus = dict[str, _V](), list[_V]()
     for position, value in enumerate(args):
         name = old.positional[position] if position < len(old.positional) else old.variadic or f"#{position + 1}"

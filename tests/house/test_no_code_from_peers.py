@@ -53,6 +53,8 @@ BY_NAME = {
 # A node pickles only for its own worker processes, over a socket pair.
 MAY_IMPORT = {
     "fdn/workers/pickling.py": {"pickle", "cloudpickle", "marshal"},
+    "fdn/workers/call_copies.py": {"pickle"},
+    "fdn/workers/random_streams.py": {"pickle"},
     "fdn/workers/joblib_backend.py": {"joblib"},
 }
 SOURCES = [path for package in PACKAGES for path in sorted((ROOT / package).rglob("*.py"))]

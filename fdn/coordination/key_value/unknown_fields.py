@@ -19,7 +19,7 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import BadRequest, VersionMismatch
-from fdn.messages.kv_codec import json_of, kv_value_decoder, type_of
+from fdn.messages.kv_codec import json_of, kv_value_decoder, type_of, without_marks
 from fdn.messages.read_back import ChangedValue, check_read_back
 
 __all__ = ("is_stored_form", "with_unknown_fields")
@@ -35,9 +35,11 @@ def with_unknown_fields(stored: bytes, new: bytes, kind: Any, on_loss: Callable[
     decode = kv_value_decoder(kind)
     unplaced: list[Any] = []
     try:
-        if (known := json_of(decode("", stored))) == stored:
+        if (known := json_of(decode("", stored))) == without_marks(stored):
             return new
         merged = _encode(_merged(_parse(stored), _parse(known), _parse(new), unplaced))
+        if merged == without_marks(new):
+            merged = new
         is_equivalent = json_of(decode("", merged)) == json_of(decode("", new))
     except BadRequest, VersionMismatch, RecursionError:
         is_equivalent = False

@@ -483,7 +483,7 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
         return KvUpdater(self)
 
     async def _may_omit(self, timeout: Duration | None) -> bool:
-        """Return whether a write may omit a model's unset fields. An older member's `cas` expects them."""
+        """Return whether a write may mark a model's unset fields. An older member's `cas` compares bytes."""
         return imported("pydantic") is not None and await self._port.may_note(timeout)
 
     async def _encoded_operation(self, operation: dict[str, Any], timeout: Duration | None) -> dict[str, Any]:

@@ -135,7 +135,7 @@ class ActorMethod:
                 hint = "compare it with the method's annotations"
                 raise BadRequest(f"the argument {name} of {self.target} does not fit: {error}", hint=hint) from None
             if is_stored and has_defaults(self._types[name]):
-                check_fields(encoded, values[name])
+                check_fields(encoded, values[name], self._types[name])
         return values
 
 

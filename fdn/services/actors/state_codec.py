@@ -175,7 +175,7 @@ class StateCodec:
             plain = PLAIN.decode(stored)
             if state.unknown:  # a field that was undeclared at the last save is not the source of a new one
                 plain = {key: it for key, it in plain.items() if not (key in state.unknown and key in notes.undeclared)}
-            for _, sentence in renamed_fields(plain, state.value):
+            for sentence in renamed_fields(plain, state.value, self._kind):
                 hint = f'{remedy} rename or remove the field: `lambda old: {{"new": old.pop("former", 0), **old}}`'
                 raise VersionMismatch(f"the state of actor {actor} does not fit: {sentence}", hint=hint, actor=actor)
         if erased and not is_older:

@@ -130,7 +130,9 @@ class TaskSignature:
             hint = error.hint
             if renamed_in_place(parameters, self.parameter_list) != parameters:
                 hint += "; after a renaming, `fdn task resume --force ID` passes its value by position"
-            raise BadRequest(f"the arguments do not fit {self.title}: {error.message}", hint=hint) from None
+            raise BadRequest(
+                f"the arguments do not fit {self.title}: {error.message}", hint=hint, lost_name=True
+            ) from None
 
     def read_stored(self, packed: bytes, parameters: str = "") -> dict[str, Any]:
         """Return what `read` does for arguments that were stored for the parameter list `parameters`.
@@ -140,17 +142,17 @@ class TaskSignature:
         """
         values = self.read(packed := self.rebind(packed, parameters))
         if self._with_defaults and not self._with_defaults.isdisjoint(values):
-            self.check_fields(self.bind(*split_arguments(packed)), values)
+            self._check_fields(self.bind(*split_arguments(packed)), values)
         return values
 
-    def check_fields(self, encoded: Mapping[str, Any], values: Mapping[str, Any]) -> None:
+    def _check_fields(self, encoded: Mapping[str, Any], values: Mapping[str, Any]) -> None:
         """Raise `BadRequest` if a default replaces a stored field in `values`, which were decoded from `encoded`."""
         for key in self._with_defaults.intersection(encoded):
             try:
-                check_fields(msgspec.msgpack.encode(encoded[key]), values[key])
+                check_fields(msgspec.msgpack.encode(encoded[key]), values[key], self.inputs[key].type)
             except VersionMismatch as error:
                 text = f"the arguments do not fit {self.title}: {key}: {error.message}"
-                raise BadRequest(text, hint=error.hint) from None
+                raise BadRequest(text, hint=error.hint, lost_name=True) from None
 
     def validated(self, packed: bytes) -> bytes:
         """Return new arguments with the results of pydantic's validators, or `packed` itself if it lacks none.
@@ -240,7 +242,7 @@ class TaskSignature:
         try:
             result = self._result.decode(packed)
             if "return" in self._with_defaults:
-                check_fields(packed, result)
+                check_fields(packed, result, self._result.type)
         except VersionMismatch as error:
             raise BadRequest(f"the result of {self.title} does not fit: {error.message}", hint=error.hint) from None
         except DECODE_ERRORS as error:
@@ -272,7 +274,7 @@ class TaskSignature:
             # A dict with further keys is stored as the annotated record. Its readers would take it for a renaming.
             with contextlib.suppress(*DECODE_ERRORS):
                 try:
-                    check_fields(packed, declared := self._result.decode(packed))
+                    check_fields(packed, declared := self._result.decode(packed), self._result.type)
                 except VersionMismatch:
                     return pack_value(what, declared, may_note, kind, not refuses)
         return packed

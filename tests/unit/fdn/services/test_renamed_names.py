@@ -1,6 +1,7 @@
 """A default never replaces a stored value, and each remedy for a lost field is one line."""
 
 import dataclasses
+import typing
 
 import msgspec
 import pydantic
@@ -22,6 +23,14 @@ class RenamedData:
 
 class RenamedModel(pydantic.BaseModel):
     cents: int = 0
+
+
+class RenamedOpenModel(pydantic.BaseModel, extra="allow"):
+    cents: int = 0
+
+
+class RenamedDict(typing.TypedDict, total=False):
+    cents: int
 
 
 class Aliased(msgspec.Struct):
@@ -54,7 +63,7 @@ def read(kind, stored):
     return signature_for(kind).read_stored(msgspec.msgpack.encode(([stored], {})))["money"]
 
 
-@pytest.mark.parametrize("record", [Renamed, RenamedData, RenamedModel])
+@pytest.mark.parametrize("record", [Renamed, RenamedData, RenamedModel, RenamedOpenModel, RenamedDict])
 @pytest.mark.parametrize(
     ("wrap_type", "wrap"),
     [
@@ -107,3 +116,57 @@ async def test_the_former_model_reads_a_key_that_has_gained_a_field():
     async with Cluster(1) as cluster:
         await cluster[0].kv.update("order", Newer, lambda _: Newer(id=1, coupon="A"))
         assert await cluster[0].kv.get("order", returns=Order) == Order(id=1)
+
+
+@virtual
+async def test_a_key_tells_an_unset_none_from_a_renamed_field():
+    class Patch(pydantic.BaseModel):
+        first: str | None = None
+        text: str = ""
+        second: str | None = None
+        erased: str | None = None
+        last: str | None = None
+
+    class Renamed(pydantic.BaseModel):
+        id: int
+        remark: str | None = None
+
+    async with Cluster(1) as cluster:
+        kv = cluster[0].kv
+        for patch in (Patch(text=',"x":\tnull{', erased=None), Patch(text="")):
+            await kv.put("patch", patch)
+            await kv.update("patch", Patch, lambda it: it)
+            assert (await kv.get("patch", returns=Patch)).model_dump(exclude_unset=True) == patch.model_dump(
+                exclude_unset=True
+            )
+            assert await kv.get("patch", returns=dict) == patch.model_dump()
+            assert msgspec.json.decode((await kv.get("patch")).value) == patch.model_dump()
+        await kv.put("order", Order(id=1, note="fragile"))
+        with pytest.raises(fdn.VersionMismatch, match="lacks the stored field note"):
+            await kv.get("order", returns=Renamed)
+
+
+@pytest.mark.parametrize("how", ["position", "keyword"])
+@pytest.mark.parametrize("has_function", [True, False])
+@virtual
+async def test_a_task_waits_through_a_renaming_and_its_rollback(how, has_function):
+    old, new = fdn.App("bank"), fdn.App("bank")
+
+    @old.task(name="refund")
+    async def refund(amount: int = 0, **more: str) -> int:
+        return amount
+
+    @new.task(name="refund")
+    async def renamed(cents: int = 0, **more: int) -> int:
+        return cents
+
+    async with Cluster(1, app=old) as cluster:
+        await cluster.advance(2)
+        args, kwargs = ((500,), {}) if how == "position" else ((), {"amount": 500})
+        await cluster[0].submit(refund if has_function else "refund", *args, **kwargs, id="r", after=60)
+        for app, outcome in ((new, ("scheduled", None)), (old, ("succeeded", 500))):
+            await cluster.stop(0)
+            await cluster.start(0, app)
+            await cluster.advance(100)
+            info = await cluster[0].tasks.get("r")
+            assert (info.state, info.result) == outcome

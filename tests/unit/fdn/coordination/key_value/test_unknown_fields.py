@@ -36,7 +36,7 @@ A, B, C = {"id": "a", "n": 0, "x": 1.5}, {"id": "b", "n": 0, "x": [2]}, {"id": "
 CASES = [
     (Line, A, Line("a", 1), A | {"n": 1}),
     (Order, {"line": A, "x": 3}, Order(line=Line("a", 1)), {"line": A | {"n": 1}, "x": 3}),
-    (Order, {"line": A}, Order(), {}),
+    (Order, {"line": A}, Order(), {"line": None}),
     (dict[str, Line], {"a": A, "b": B}, {"b": Line("b", 1)}, {"b": B | {"n": 1}}),
     (dict, A, {"n": 1}, {"n": 1}),
     (list[Line], [A, B], [Line("c"), Line("b"), Line("a", 1)], [C, B, A | {"n": 1}]),
