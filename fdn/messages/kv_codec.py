@@ -147,15 +147,15 @@ def _spellings(value: Any, may_omit: bool) -> Iterator[bytes]:
         yield plain
 
 
-def kv_value_decoder(kind: Any) -> Callable[[str, bytes], Any]:
+def kv_value_decoder(kind: Any, *, checks_fields: bool = True) -> Callable[[str, bytes], Any]:
     """Return the function that decodes a key's value as `kind`.
 
     Raises:
         BadRequest: `kind` cannot be decoded. The returned function raises it for a value that does not match `kind`.
-        VersionMismatch: The returned function raises it if a default would replace a stored field.
+        VersionMismatch: With `checks_fields`, the returned function raises it if a default would replace a stored field.
     """
     decode = _decoder(kind)
-    may_lose = has_defaults(kind)
+    may_lose = checks_fields and has_defaults(kind)
 
     def decode_row(key: str, data: bytes) -> Any:
         try:

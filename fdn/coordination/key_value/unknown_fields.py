@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.errors import BadRequest, VersionMismatch
+from fdn.errors import BadRequest
 from fdn.messages.kv_codec import json_of, kv_value_decoder, type_of, without_marks
 from fdn.messages.read_back import ChangedValue, check_read_back
 
@@ -32,7 +32,7 @@ def with_unknown_fields(stored: bytes, new: bytes, kind: Any, on_loss: Callable[
     """Return `new` with the fields of `stored` that `kind` lacks. Call `on_loss` if some of them cannot be kept."""
     if kind in (bytes, str) or not new.startswith((b"{", b"[")):
         return new
-    decode = kv_value_decoder(kind)
+    decode = kv_value_decoder(kind, checks_fields=False)
     unplaced: list[Any] = []
     try:
         if (known := json_of(decode("", stored))) == without_marks(stored):
@@ -41,7 +41,7 @@ def with_unknown_fields(stored: bytes, new: bytes, kind: Any, on_loss: Callable[
         if merged == without_marks(new):
             merged = new
         is_equivalent = json_of(decode("", merged)) == json_of(decode("", new))
-    except BadRequest, VersionMismatch, RecursionError:
+    except BadRequest, RecursionError:
         is_equivalent = False
     if unplaced or not is_equivalent:
         on_loss()
@@ -51,11 +51,11 @@ def with_unknown_fields(stored: bytes, new: bytes, kind: Any, on_loss: Callable[
 def is_stored_form(stored: bytes, value: Any) -> bool:
     """Return whether `stored` decodes to `value`, and has no field that the class of `value` lacks."""
     try:
-        decoded = kv_value_decoder(type_of(value))("", stored)
+        decoded = kv_value_decoder(type_of(value), checks_fields=False)("", stored)
         check_read_back(value, decoded)
         known = _parse(json_of(decoded))
         return bool(_merged(_parse(stored), known, known, []) == known)
-    except BadRequest, VersionMismatch, ChangedValue, RecursionError:
+    except BadRequest, ChangedValue, RecursionError:
         return False
 
 
