@@ -152,7 +152,7 @@ def kv_value_decoder(kind: Any, *, checks_fields: bool = True) -> Callable[[str,
 
     Raises:
         BadRequest: `kind` cannot be decoded. The returned function raises it for a value that does not match `kind`.
-        VersionMismatch: With `checks_fields`, the returned function raises it if a default would replace a stored field.
+        VersionMismatch: With `checks_fields`, that function raises it if a default would replace a stored field.
     """
     decode = _decoder(kind)
     may_lose = checks_fields and has_defaults(kind)
