@@ -20,6 +20,7 @@ class BlockingPort(Port):
         super().__init__(port.warnings)
         self._run, self._port = run, port
         self._may_note = False
+        self.is_local = port.is_local
 
     async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
         return self._run(lambda: self._port.send(name, payload, timeout_s))

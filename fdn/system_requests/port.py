@@ -52,10 +52,12 @@ class Port(RetryClock):
     Attributes:
         blocks: Whether the API variant is blocking. If it is not, a handle may also use the running event loop.
         reconnects: Whether the API variant fails over to another node after it has lost its node.
+        is_local: Whether the requests go to this process's own node, which has the same version of fdn.
     """
 
     blocks = True
     reconnects = False
+    is_local = False
 
     def __init__(self, warnings: "WarningLog | None" = None) -> None:
         if warnings is not None:

@@ -28,6 +28,7 @@ class NodePort(Port):
     """
 
     blocks = False
+    is_local = True
 
     def __init__(self, node: "Assembly") -> None:
         super().__init__(node._warnings)

@@ -36,15 +36,23 @@ _FIELDS: Final = ((7, "week"), (12, "year"), (31, "month"), (24, "day"), (60, "h
 
 
 @functools.lru_cache(maxsize=1024)  # so each warning is logged once
-def plain_cron(expression: str) -> str:
+def plain_cron(expression: str, *, is_stored: bool = False) -> str:
     """Expand nicknames such as `@daily` and wrapping ranges such as `sat-sun`, which `cronsim` cannot read.
 
-    Log a warning for a step that gives uneven or unexpected intervals, such as `*/90` for the minute.
+    Log a warning for a step that gives uneven intervals, such as `*/7` for the minute.
+
+    Raises:
+        ConfigError: A step exceeds its field, such as `*/90` for the minute, and the expression is not `is_stored`.
     """
     if nickname := _NICKNAMES.get(expression.strip().lower()):
         return nickname
     fields = expression.split()
     for field, (size, period) in zip(reversed(fields), _FIELDS, strict=False):
+        if not is_stored and (long := [it for it in re.findall(r"/([0-9]{1,9})\b", field) if int(it) > size]):
+            raise ConfigError(
+                f"cron={expression!r}: {field} starts again each {period}, so its runs cannot be {long[0]} apart",
+                hint='write a period, such as "90m", in place of cron=',
+            )
         step = int(found[1]) if (found := re.fullmatch(r"\*/([0-9]{1,9})", field)) else 0
         if step > size or (step and size % step and period in ("day", "hour", "minute")):
             text = "cron=%r: %s starts again each %s, so its runs are not %d apart; use a period for even intervals"
@@ -75,6 +83,7 @@ class Cron:
     Args:
         expression: Such as `*/5 * * * *` or `@daily`.
         timezone: A name of the IANA database, such as `Europe/Berlin`.
+        is_stored: Whether the cluster has stored the expression. It then continues, even with too long a step.
 
     Raises:
         ConfigError: The expression is invalid or never due, or the time zone is unknown.
@@ -82,8 +91,8 @@ class Cron:
 
     by_wall_clock = True
 
-    def __init__(self, expression: str, timezone: str = "UTC") -> None:
-        self._expression = plain_cron(expression)
+    def __init__(self, expression: str, timezone: str = "UTC", *, is_stored: bool = False) -> None:
+        self._expression = plain_cron(expression, is_stored=is_stored)
         minute_and_hour = self._expression.split()[-5:-3]
         # whether both minute and hour are fixed; only such a job follows the local time through a daylight saving
         # change

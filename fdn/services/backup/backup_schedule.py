@@ -85,7 +85,7 @@ class BackupSchedule:
         begin: Callable[[], Awaitable[BackupExport]],
     ) -> None:
         self._kernel, self._settings, self._record, self._begin = kernel, settings, record, begin
-        self._cron = Cron(settings.cron, settings.timezone) if settings.cron else None
+        self._cron = Cron(settings.cron, settings.timezone, is_stored=True) if settings.cron else None
         self._name = kernel.identity.name
         self._changed = asyncio.Event()
         # wall time at which the running backup last wrote a block, or began

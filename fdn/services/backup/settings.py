@@ -46,7 +46,7 @@ class BackupSettings:
         if self.cron:
             from fdn.runtime.clocks.cron import Cron
 
-            Cron(str(self.cron), str(self.timezone))  # the types are checked later
+            Cron(str(self.cron), str(self.timezone), is_stored=True)  # the types are checked later
 
     def path_faults(self) -> dict[str, str]:
         """Return why the folder or the passphrase file is unusable, by setting. This does blocking file I/O."""

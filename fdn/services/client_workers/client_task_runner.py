@@ -27,6 +27,7 @@ from fdn.messages.payloads import decode, decoder_for
 from fdn.scopes.context import Scope
 from fdn.services.tasks.arguments import split_arguments
 from fdn.services.tasks.context import TaskContext
+from fdn.services.tasks.decisions.declarations import Declaration, combine
 from fdn.services.tasks.face.definition import TaskDefinition, define_task
 from fdn.services.tasks.face.retries import within_limit
 from fdn.services.tasks.messages import RunReport, TaskGrant
@@ -37,7 +38,6 @@ from fdn.services.tasks.worker.task_runner import HeldRun, RunInterrupted, Runne
 from fdn.transports.parcel import Body
 from fdn.values.stored_arguments import parameter_list, rebind
 from fdn.values.type_notes import without_notes
-from fdn.warnings.work import SCHEDULE_STOPPED
 
 __all__ = ("LOCAL_OPTIONS", "ClientTaskRunner", "WorkerOffer", "read_offer", "refuse_unknown")
 
@@ -57,6 +57,7 @@ class _WireOptions(msgspec.Struct):
     packed: bool = False
     retry_timeouts: bool = True
     slots: Annotated[int, msgspec.Meta(ge=1, le=10_000)] = _SLOTS
+    origin: Annotated[str, msgspec.Meta(max_length=1000)] = ""
 
 
 class _ForeignParameter(inspect.Parameter):
@@ -81,6 +82,7 @@ class WorkerOffer(NamedTuple):
     slots: int
     is_packed: bool
     began_at: float
+    origin: str  # see `fdn.runner.origins`
 
 
 def refuse_unknown(what: str, options: Mapping[str, Any], known: set[str]) -> None:
@@ -124,7 +126,7 @@ def read_offer(name: str, options: Mapping[str, Any], now: float) -> WorkerOffer
         msgspec.msgpack.decode(_encode(policy := definition.policy()), type=type(policy))
     except (TypeError, ValueError, AttributeError, OverflowError) as error:
         raise BadRequest(f"the options of task {name} cannot be read: {error}") from None
-    return WorkerOffer(definition, wire.slots, wire.packed, now)
+    return WorkerOffer(definition, wire.slots, wire.packed, now, wire.origin)
 
 
 def _positional_call(packed: bytes, stored: str, declared: str) -> tuple[list[msgspec.Raw], dict[str, msgspec.Raw]]:
@@ -144,7 +146,7 @@ def _positional_call(packed: bytes, stored: str, declared: str) -> tuple[list[ms
 
 
 class ClientTaskRunner(TaskRunner):
-    """A runner that executes tasks on connected clients. The newest worker sets the options, and each adds slots.
+    """A runner that executes tasks on connected clients. Their options combine, and each adds slots.
 
     Args:
         pull_number: A number above that of every earlier pull of this name from this node.
@@ -157,7 +159,7 @@ class ClientTaskRunner(TaskRunner):
         super().__init__(offer.definition, host)
         self.offers: dict[RemoteWorker, WorkerOffer] = {}
         self._pull_number = max(self._pull_number, pull_number)
-        self._build = self._origin = ""  # this node does not have the workers' functions
+        self._build = ""  # this node does not have the workers' functions
         self._node_slots = None  # `tasks.concurrency` protects the node's own processor
         self._takes_more = False
 
@@ -174,13 +176,14 @@ class ClientTaskRunner(TaskRunner):
         if self._is_closed or not (staying and is_ready):
             self.stop_pulling()
             return
-        newest = self.offers[staying[-1]]
-        if self._policy.has_schedule and not newest.definition.limits.has_schedule and self._takes_more:
-            detail = f"the schedule stops, because worker {staying[-1].peer} declares none"
-            self._host.warnings.warn(SCHEDULE_STOPPED, f"task {self._name}", detail)
-        self._definition = newest.definition
-        self._policy = msgspec.structs.replace(self._definition.policy(), takes=None)
-        self._host = dataclasses.replace(self._host, started_at=newest.began_at, worker=staying[-1].peer)
+        offers = [(it.peer, self.offers[it]) for it in staying]
+        started_at, author, policy = combine(
+            [Declaration(it.began_at, by, it.definition.policy()) for by, it in offers]
+        )
+        self._definition = offers[-1][1].definition
+        self._policy = msgspec.structs.replace(policy, takes=None)
+        self._host = dataclasses.replace(self._host, started_at=started_at, worker=author)
+        self.name_origin = next((it.origin for _, it in offers if it.origin), "")
         self._takes_more = True
         self._renew_pull()
 

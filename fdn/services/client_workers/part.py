@@ -17,6 +17,7 @@ from fdn.handlers.jobs import STREAMED
 from fdn.handlers.stream_flow_control import StreamReceiver, StreamSender
 from fdn.messages.payloads import DECODE_ERRORS, encode
 from fdn.parts import DURABLE_PREFIX, TASK_PREFIX, PartOf
+from fdn.runner.origins import are_in_conflict, name_conflict_error
 from fdn.runtime.links.sessions import Session
 from fdn.runtime.parts.part import Part
 from fdn.runtime.parts.trends import counted
@@ -71,6 +72,11 @@ class ClientWorkersPart(Part):
             hint = "connect the worker to a node without that app, or to one with tasks.runs = false"
             raise Conflict(f"node {kernel.identity.name} runs task {name} itself", hint=hint)
         tasks = await kernel.load(TasksPart)
+        if offer.origin:
+            await tasks.check_origins({name: offer.origin})
+        for other, its in self._runners[name].offers.items() if name in self._runners else ():
+            if not other.is_leaving and are_in_conflict(offer.origin, its.origin):
+                raise name_conflict_error(f"the task {name!r}", offer.origin, its.origin, other.peer)
         if name not in self._runners:
             self._evict_idle_runners(tasks)
             self._runners[name] = tasks.attach(name, functools.partial(ClientTaskRunner, offer, self._pull_number))

@@ -22,12 +22,14 @@ from fdn.client.awaitables import resolved
 from fdn.client.bodies import plain
 from fdn.client.client_operations import END
 from fdn.client.serving import ClientJob, ServedName
+from fdn.declarations import shared_tasks
 from fdn.errors import Cancelled, ConfigError, DeadlineExceeded, Error, from_wire, to_wire
 from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import is_async_handler
 from fdn.parts import TASK_PREFIX
 from fdn.runner.function_executor import FunctionExecutor
 from fdn.runner.function_runner import Runner
+from fdn.runner.origins import origin_of
 from fdn.runner.run_hooks import call_off_loop
 from fdn.runner.run_limits import RunLimits
 from fdn.runner.slots import HeldSlots
@@ -39,6 +41,7 @@ from fdn.services.tasks.face.decorator import options_of
 from fdn.services.tasks.face.definition import definition_of
 from fdn.services.tasks.face.retries import next_arguments
 from fdn.services.tasks.settings import TaskSettings
+from fdn.services.tasks.submitting_run import running_task_var
 from fdn.services.tasks.value_encoding import chunks_of
 from fdn.services.tasks.worker.execution import function_of, slots_of
 from fdn.sync.blocking import at_once
@@ -79,13 +82,15 @@ class TaskWorker(ServedName):
         super().__init__("task", client._core.new_number(), concurrency=2**31, handler=self)
         self.name = TASK_PREFIX + name
         # the options of the SUBSCRIBE, which the node checks in `read_offer`
-        self.offer_body = {key: _plain(it) for key, it in options_of(function).items() if key not in LOCAL_OPTIONS}
-        self.offer_body["slots"] = slots_of(definition, TaskSettings())[0]
-        self.offer_body["parameters"] = definition.policy().parameters
-        self.offer_body["packed"] = True
+        self._options = {key: _plain(it) for key, it in options_of(function).items() if key not in LOCAL_OPTIONS}
+        self._options["slots"] = slots_of(definition, TaskSettings())[0]
+        self._options["parameters"] = definition.policy().parameters
+        self._options["packed"] = True
+        app_name = "app" if definition.app == shared_tasks.name else definition.app  # a client has no app of its own
+        self._origin = "" if definition.is_named else origin_of(function, app_name)
         if definition.pool.timeout is not None and not issubclass(DeadlineExceeded, definition.retry_on):
             # the node enforces the timeout, and cannot evaluate `retry_on`, whose classes live in this process
-            self.offer_body["retry_timeouts"] = False
+            self._options["retry_timeouts"] = False
         self._client = client
         # when the last successful ping was sent
         self._confirmed_at = -math.inf
@@ -93,6 +98,16 @@ class TaskWorker(ServedName):
         self._function = function_of(definition)
         # runs the function for the asyncio client; the blocking client calls it directly
         self._place = FunctionExecutor(Runner(), name, function=self._function)
+
+    @property
+    def offer_body(self) -> dict[str, Any]:
+        """The body of the SUBSCRIBE. It lacks the origin while the node may be one of 0.6.0, which refuses that."""
+        has_origin = self._origin and self._client._core.connection.known_cluster.takes_notes
+        return self._options | {"origin": self._origin} if has_origin else self._options
+
+    @offer_body.setter
+    def offer_body(self, options: dict[str, Any]) -> None:
+        self._options = options
 
     def validate(self, job: ClientJob) -> None:
         """Accept a job with or without a request stream, because large arguments arrive as one."""
@@ -129,6 +144,7 @@ class TaskWorker(ServedName):
             client._run_now(client._core.report_begun, job)
             if not client._BLOCKS:
                 client._pump(client._sockets.push)  # at once, because the function may block the loop
+        token = running_task_var.set((about.name, about.id, (current_scope() or Scope()).trace_id))
         try:
             if reports is None:
                 result = call_off_loop((), about, self._function, args, kwargs)
@@ -145,6 +161,8 @@ class TaskWorker(ServedName):
             if isinstance(error, RetryAfter):
                 raise await self._retry_request(job, error, body) from None
             raise
+        finally:
+            running_task_var.reset(token)
         try:
             packed = definition.signature.pack_result(result, client._core.may_note)
         except Error as error:

@@ -72,8 +72,7 @@ class LogReplyCache:
         try:
             yield
         except (Conflict, NotFound) as error:
-            # After an `objection`, the sender accepts a warning, and retries under the same id.
-            if request_id and "objection" not in error.facts:
+            if request_id:
                 write(self.store(_REFUSED + request_id, msgspec.msgpack.encode(to_wire(error))))
             raise
 

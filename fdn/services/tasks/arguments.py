@@ -43,6 +43,7 @@ __all__ = (
     "key_digests",
     "legacy_encodings",
     "needs_file",
+    "priority_refusal",
     "rebind_packed",
     "split_arguments",
     "unique_key",
@@ -164,6 +165,12 @@ def apply_declared_times(task: NewTask, policy: QueuePolicy) -> None:
         task.expires_s = policy.expires_s
 
 
+def priority_refusal(name: str, priority: int | None) -> BadRequest:
+    """Return the refusal of a submission's priority for a task with `ordered=True`."""
+    hint = "omit priority=, or replace ordered=True with concurrency=1"
+    return BadRequest(f"priority={priority} cannot hold, because task {name} has ordered=True", hint=hint)
+
+
 def needs_file(task: TaskRecord | NewTask, policy: QueuePolicy, parameters: tuple[str, ...]) -> bool:
     """Return whether a key over `parameters` needs the arguments' file, because the outline may lack a value.
 
@@ -190,7 +197,7 @@ def key_digests(record: TaskRecord, packed: bytes, policy: QueuePolicy) -> tuple
     return digest, digest if normalised is value else _digest(normalised, 12)
 
 
-def unique_key(task: NewTask, packed: bytes, policy: QueuePolicy, parameters: tuple[str, ...]) -> str:
+def unique_key(task: TaskRecord | NewTask, packed: bytes, policy: QueuePolicy, parameters: tuple[str, ...]) -> str:
     """Return the unique key in the form that every version stores: a digest of the arguments as they were encoded.
 
     `packed` must hold the values of `parameters`. Empty `parameters` selects all parameters.
@@ -201,7 +208,7 @@ def unique_key(task: NewTask, packed: bytes, policy: QueuePolicy, parameters: tu
     return _with_headers(_digest(sorted((key, _sorted(it)) for key, it in values.items()), 16), task, policy)
 
 
-def canonical_key(task: NewTask, packed: bytes, policy: QueuePolicy, parameters: tuple[str, ...]) -> str:
+def canonical_key(task: TaskRecord | NewTask, packed: bytes, policy: QueuePolicy, parameters: tuple[str, ...]) -> str:
     """Return a unique key that is equal for all encodings that give the function the same values."""
     return _with_headers(arguments_digest(task, packed, policy, parameters, keeps_types=True), task, policy)
 
@@ -256,7 +263,7 @@ def _size_of(task: TaskRecord | NewTask) -> int:
     return len(without_notes(task.packed)) if task.file is None else task.file.plain_size or task.file.size
 
 
-def _with_headers(key: str, task: NewTask, policy: QueuePolicy) -> str:
+def _with_headers(key: str, task: TaskRecord | NewTask, policy: QueuePolicy) -> str:
     headers = [(it, (task.headers or {}).get(it)) for it in policy.unique_headers]
     return _digest((key, headers), 16) if headers else key
 

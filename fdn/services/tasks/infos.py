@@ -102,6 +102,7 @@ class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
         start_at: The earliest start that the submitter gave as `at`.
         scheduled_at: When a scheduled task entered that state.
         due_at: When a scheduled task becomes ready.
+        expires_at: The time from which no run begins; 0 for none.
         started_at: When the last run began.
         finished_at: When the task ended.
         progress: The last reported progress, or None.
@@ -131,6 +132,7 @@ class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
     start_at: float = 0.0
     scheduled_at: float = 0.0
     due_at: float = 0.0
+    expires_at: float = 0.0
     started_at: float = 0.0
     finished_at: float = 0.0
     progress: TaskProgress | None = None

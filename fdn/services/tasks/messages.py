@@ -5,7 +5,7 @@ A message may arrive twice, or late. `name` is the task name, which selects the 
 - `order` is a request id, which makes the request idempotent: a duplicate gets the first reply. See
   `fdn.services.log.reply_cache`. The leader stores the id with the message's class name, so keep the names of these
   classes.
-- `accepts` lists the warnings that the sender accepts. See `fdn.services.tasks.warning_rejections`.
+- `accepts` has no effect. A node of 0.6.0 sends it.
 """
 
 from typing import Final, Literal, TypeAlias
@@ -26,6 +26,7 @@ __all__ = (
     "AwaitWorkflowReply",
     "CancelChild",
     "ChangeSchedule",
+    "CheckOrigin",
     "CountQueues",
     "DeliverSignal",
     "DropQueue",
@@ -155,7 +156,7 @@ class PullTasks(_Message, tag="pull"):
 
     Attributes:
         generation: The boot generation of the node.
-        started_at: When the node started. The policy of the node that started last applies.
+        started_at: When the node started. Most options of the node that started last apply.
         policy: The options that the node declares.
         number: Grows with each pull. If the node does not list a grant of an earlier pull, it never received that
             grant.
@@ -163,12 +164,13 @@ class PullTasks(_Message, tag="pull"):
         running: The fencing tokens of the runs in progress.
         ending: The fencing tokens of the runs that are being stopped or reported.
         build: The digest of a workflow's code, or of a task's signature. It is empty for a client worker.
-        origin: Where the node's function is defined; empty for a client worker.
+        origin: Has no effect. A node of 0.6.0 sends it.
         room: The number of further tasks that the node can begin now, or None if only `slots` limits them.
         stands: Whether the node is idle. The pull then stays open far longer, and one heartbeat renews it together with
             the node's other long polls.
         worker: The client worker that has declared `policy`, as the access rules name it; empty for the node's own
             options.
+        name_origin: The origin of a function with a default name, or empty; see `fdn.runner.origins`.
     """
 
     node_name: str
@@ -184,6 +186,13 @@ class PullTasks(_Message, tag="pull"):
     origin: str = ""
     stands: bool = False
     worker: str = ""
+    name_origin: str = ""
+
+
+class CheckOrigin(_Message, tag="origin"):
+    """Fails with `ConfigError` if a running node has another function under this default name."""
+
+    name_origin: str
 
 
 class TaskGrant(msgspec.Struct, array_like=True, gc=False):
@@ -348,6 +357,7 @@ class RequestCredits(_Message, tag="ask"):
     policy: QueuePolicy
     policy_at: float
     policy_by: str = ""
+    has_nodes: bool = False  # whether a node runs the name
 
 
 class IssueCredits(_Message, tag="give"):
@@ -512,6 +522,7 @@ ToTaskLeader: TypeAlias = (
     | SteerTasks
     | DropQueue
     | PullTasks
+    | CheckOrigin
     | ReportRuns
     | ReportWaits
     | TraceWaits

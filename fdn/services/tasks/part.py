@@ -6,6 +6,7 @@
 """
 
 import asyncio
+import contextlib
 import dataclasses
 import itertools
 import logging
@@ -16,8 +17,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
-from fdn.errors import BadRequest, ConfigError, Conflict, NotFound
+from fdn.errors import BadRequest, ConfigError, Conflict, DeadlineExceeded, NotFound, Unreachable
 from fdn.parts import PartOf
+from fdn.runner.origins import origin_of
 from fdn.runtime.control.request_dispatch import responds_to
 from fdn.runtime.membership.disks import no_disk_error, sees_disk
 from fdn.runtime.membership.view import View
@@ -37,10 +39,10 @@ from fdn.services.tasks.problems import deadlock_problem, queue_problems, refusa
 from fdn.services.tasks.records import UPDATE
 from fdn.services.tasks.requests import STATES, NewTask, TaskCounts, TaskEnd, TaskInfo, TaskPage
 from fdn.services.tasks.settings import TaskSettings
+from fdn.services.tasks.submitting_run import mark_submitter, running_task_var
 from fdn.services.tasks.task_leader import TaskLeader
 from fdn.services.tasks.time_filter import TaskTimeFilter
 from fdn.services.tasks.value_encoding import chunks_of, move_to_file, noted_arguments, too_large
-from fdn.services.tasks.warning_rejections import KINDS, accept_warning, warning_kind_of
 from fdn.services.tasks.worker.run_state import RunnerHost
 from fdn.services.tasks.worker.task_runner import TaskRunner
 from fdn.system_requests.typed import Request
@@ -58,6 +60,7 @@ _T = TypeVar("_T")
 _Runner = TypeVar("_Runner", bound=TaskRunner)
 # The time limit of each runner's `leave`.
 _LEAVE_S: Final = 2.0
+_ORIGIN_CHECK_S: Final = 2.0
 _SCHEDULE_ID_MAX: Final = 220  # characters; a run's id appends the due time to the schedule's id
 _CATCH_UP_S: Final = 1.0  # time for which a query with an outdated value waits for the workflow to read its signals
 _LIST_ROUNDS: Final = 64  # the most pages that one list request reads; `_LIST_S` also limits its time
@@ -139,10 +142,31 @@ class TasksPart(Part):
             raise no_disk_error(f"the schedule of task {definition.name!r}")
         if self._settings.runs and definition.name not in self._runners:
             self._runners[definition.name] = runner(definition, self._host)
+            if not definition.is_named:
+                apps = (it.name for it in self.kernel.node._apps if it.tasks.get(definition.name) is definition)
+                self._runners[definition.name].name_origin = origin_of(definition.function, next(apps, definition.app))
             if self._is_ready:
                 self._runners[definition.name].start()
         # Start the service `fdn.map`, through which other nodes' `node.map` runs this node's tasks.
         self.kernel.node._serve_map()
+
+    async def on_declared(self) -> None:
+        await self.check_origins({name: it.name_origin for name, it in self._runners.items() if it.name_origin})
+
+    async def check_origins(self, origins: dict[str, str]) -> None:
+        """Raise `ConfigError` if another node runs a different function under one of these default names.
+
+        A leader that does not reply soon delays no start. It refuses the pulls of a conflicting node instead.
+        """
+        if not origins or len(self.kernel.view().members) < 2:
+            return
+        with contextlib.suppress(DeadlineExceeded, Unreachable, TimeoutError):
+            async with asyncio.timeout(_ORIGIN_CHECK_S):
+                checks = origins.items() if await self._partitions.exists() else ()
+                sent = (self._send(messages.CheckOrigin(name, origin)) for name, origin in checks)
+                for reply in await asyncio.gather(*sent, return_exceptions=True):
+                    if isinstance(reply, ConfigError):
+                        raise reply
 
     def attach(self, name: str, make: Callable[[RunnerHost], _Runner]) -> _Runner:
         """Create another part's runner with `make`, and count and drain it with this node's. That part starts it."""
@@ -262,12 +286,11 @@ class TasksPart(Part):
     async def _submit(self, request: requests.SubmitTasks) -> list[str]:
         name = valid_task_name(request.name)
         tasks = [await self._normalised(name, task) for task in request.tasks]
-        merged = (
-            await self._send_with_warnings(
-                messages.AddTasks(name, tasks, order=self._request_id(request)), request.accepts
-            )
-            or {}
-        )
+        # A worker process does not know its run, but its requests are handled in that run's context.
+        for task in (it for it in tasks if not it.run) if running_task_var.get() else ():
+            mark_submitter(name, task)
+        reply = await self._send(messages.AddTasks(name, tasks, order=self._request_id(request)))
+        merged = msgspec.msgpack.decode(reply) or {}
         return [merged.get(task.id, task.id) for task in tasks]
 
     @responds_to(requests.PauseTasks)
@@ -389,8 +412,6 @@ class TasksPart(Part):
         )
         if isinstance(request, requests.CancelTasks) and request.after_run:
             message.action = "cancel_after_run"
-        if isinstance(request, requests.RetryTasks) and await self._exists():
-            return list(await self._send_with_warnings(message, request.accepts))
         return await self._collect(message, list[str])
 
     @responds_to(requests.ListSteps)
@@ -409,7 +430,7 @@ class TasksPart(Part):
         name, signal = valid_task_name(request.name), valid_task_name(request.signal)
         task_id, signal_id = valid_task_id(request.id), valid_task_id(request.signal_id)
         message = messages.DeliverSignal(name, task_id, signal, signal_id, request.packed, reopens=request.reopen)
-        await self._deliver(message, request)
+        await self._deliver(message, request.start)
 
     @responds_to(requests.UpdateWorkflow)
     async def _update(self, request: requests.UpdateWorkflow) -> requests.WorkflowReply:
@@ -417,9 +438,8 @@ class TasksPart(Part):
         task_id, update_id = valid_task_id(request.id), UPDATE + valid_task_id(request.update_id)
         # An update travels as a signal whose value is the pair of its id and its argument.
         packed = _encode((update_id, msgspec.Raw(request.packed)))
-        is_id_reused = await self._deliver(messages.DeliverSignal(name, task_id, signal, update_id, packed), request)
-        reply = await self._await_workflow_reply(messages.AwaitWorkflowReply(name, task_id, update_id), request.wait_s)
-        return msgspec.structs.replace(reply, is_of_other_update=is_id_reused)
+        await self._deliver(messages.DeliverSignal(name, task_id, signal, update_id, packed), request.start)
+        return await self._await_workflow_reply(messages.AwaitWorkflowReply(name, task_id, update_id), request.wait_s)
 
     @responds_to(requests.QueryWorkflow)
     async def _query(self, request: requests.QueryWorkflow) -> requests.WorkflowReply:
@@ -460,32 +480,12 @@ class TasksPart(Part):
         # `order` is the request id that the sender has chosen, or empty.
         return request.order or self._partitions.new_request_id()
 
-    async def _deliver(
-        self, message: messages.DeliverSignal, request: requests.SignalWorkflow | requests.UpdateWorkflow
-    ) -> bool:
-        """Store a signal or an update. Return whether a different one has already used its id."""
-        if (start := request.start) is not None:
+    async def _deliver(self, message: messages.DeliverSignal, start: NewTask | None) -> None:
+        """Store a signal or an update."""
+        if start is not None:
             start.id = message.id
             message.start = await self._normalised(message.name, start)
-        return await self._send_with_warnings(message, request.accepts) is True
-
-    async def _send_with_warnings(
-        self, message: messages.AddTasks | messages.SteerTasks | messages.DeliverSignal, accepts: list[str] | None
-    ) -> Any:
-        """Send a message that the leader may reject with a warning, and return the decoded reply.
-
-        The rejection is passed on to a requester that handles it, which is one with `accepts`. Otherwise, or if this
-        node is `strict` about the warning, this node logs it and retries, or refuses the request.
-        """
-        warnings = self.kernel.warnings
-        message.accepts = [it for it in accepts or () if it not in KINDS or not warnings.refuses(KINDS[it])]
-        while True:
-            try:
-                return msgspec.msgpack.decode(await self._send(message))
-            except Conflict as error:
-                if (kind := warning_kind_of(error)) is None or (accepts is not None and not warnings.refuses(kind)):
-                    raise
-                accept_warning(error, message.accepts, warnings)
+        await self._send(message)
 
     async def _await_workflow_reply(
         self, message: messages.AwaitWorkflowReply, wait_s: float

@@ -190,19 +190,8 @@ def _run_problems(queue: TaskQueue, settings: TaskSettings, now: float) -> Itera
 
 
 def _declaration_conflicts(queue: TaskQueue) -> Iterator[Problem]:
-    """Report running nodes that declare one task name with different functions, or with different options."""
+    """Report running nodes that declare one task name with different options."""
     name, pulls = queue.store.name, sorted(queue.granter.pulls(), key=lambda it: it.started_at)
-    origins = {it.origin: it.node_name for it in pulls if it.origin}
-    if len(origins) > 1:
-        yield Problem(
-            kind="task_name_conflict",
-            subject=name,
-            sentence=f"{len(origins)} different functions run as task {name}, and any of them gets its tasks",
-            reason="; ".join([*(f"{node} has {it}" for it, node in [*origins.items()][:3]), "give each a name="]),
-            look=f"fdn task stats {name}",
-            hold_s=None,
-        )
-        return
     # Leave out the fields that describe the function's signature. The last pull is that of the youngest node.
     options = [
         (msgspec.structs.replace(it.policy, parameters=(), defaults=(), texts=(), takes=None), it.node_name)
@@ -214,7 +203,7 @@ def _declaration_conflicts(queue: TaskQueue) -> Iterator[Problem]:
             subject=name,
             level="notice",
             sentence=f"the options of task {name} on {others[0]} differ from those on {pulls[-1].node_name}",
-            reason=f"the limits and the schedule of {pulls[-1].node_name} hold while it is the youngest node",
+            reason=f"the strictest limits hold, the youngest schedule, and the other options of {pulls[-1].node_name}",
             look=f"fdn task stats {name} -o wide",
         )
 

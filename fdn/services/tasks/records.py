@@ -16,6 +16,7 @@ To stay compatible, add a field only at the end of a struct, and give it a defau
 | `unique/NAME KEY` | the ids of the unfinished tasks with a unique key |
 | `spelt-KIND/NAME KEY` | the `per` or `unique` key in use for a canonical digest, if the two differ |
 | `canonical-KIND/NAME KEY` | the reverse: the canonical digest of such a key |
+| `merged/ID NAME`, `merged-review/NAME STAMP ID` | the task into which a submission has merged; that row's timer |
 | `tie/NAME STAMP` | the number of submissions with this start time |
 | `schedule/NAME ID`, `last/NAME ID` | a `StoredSchedule`; the id of a deleted schedule's unfinished task |
 | `timer/NAME STAMP KIND SUBJECT` | none; the timers of expiries, cooldowns and stored schedules |
@@ -51,6 +52,7 @@ __all__ = (
     "STAMP_DIGITS",
     "UNDO",
     "UPDATE",
+    "WHOLE_NAME",
     "LapsedRun",
     "ParentLink",
     "QueuePolicy",
@@ -72,6 +74,7 @@ STAMP_DIGITS: Final = 14
 # The due time of a task that is parked or waits for its unique key, and of a workflow that waits without a timeout.
 NEVER: Final = 2e10
 HEADER: Final = "header:"  # the prefix of a header's name in `per` and `unique`
+WHOLE_NAME: Final = "*"  # as `per`: no parameter has this name, so all tasks have one key
 _RATE_SLACK_S: Final = 0.02  # a late timer may catch up by this much
 # `BEFORE`, `FORMER` and `MARKER` are prefixes of keys in a history.
 BEFORE: Final = "before/"  # an entry that holds the undo that was registered before its step ran
@@ -139,6 +142,16 @@ class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
         # The declared priority matters only under `ordered`. Its tuple keeps a priority of 0 unequal to False.
         limits = self.concurrency, self.key_gap_s, self.is_ordered and (self.priority,), self.is_fair
         return (self.per, self.per_default, self.parameters, self.shape, *limits) if self.per else ()
+
+    @property
+    def key_parts(self) -> tuple[object, ...]:
+        """The options from which unique keys are derived. A change requires new keys."""
+        return self.unique, self.unique_headers, self.parameters, self.defaults, self.shape
+
+    @property
+    def timing(self) -> "QueuePolicy":
+        """A policy that has only this one's schedule."""
+        return QueuePolicy(cron=self.cron, timezone=self.timezone, every_s=self.every_s)
 
     @property
     def parameter_list(self) -> str:
@@ -231,6 +244,9 @@ class QueueRow(msgspec.Struct, omit_defaults=True):
         is_listed: Whether each scheduled task has its `entered/` row.
         failed_runs: The id and the end of a schedule's last task if that has failed, by the stored schedule's id or an
             empty string.
+        former_keys: The earlier policies from which unfinished tasks may still have their unique keys.
+        stopped_schedule: The times of the declared schedule that has stopped last, and when it was due.
+        origin: The `name_origin` of the running nodes, for a new leader that they have not reached yet.
     """
 
     policy: QueuePolicy = QueuePolicy()
@@ -249,6 +265,9 @@ class QueueRow(msgspec.Struct, omit_defaults=True):
     is_listed: bool = False
     policy_by: str = ""
     failed_runs: dict[str, tuple[str, float]] = {}
+    former_keys: tuple[QueuePolicy, ...] = ()
+    stopped_schedule: tuple[QueuePolicy, float] | None = None
+    origin: str = ""
 
 
 class LapsedRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -310,6 +329,8 @@ class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
         is_last_run: Whether the task is cancelled if its present run does not end it.
         paused_until: The end of a pause that `RetryAfter` has requested, or 0. Debounced submissions wait for it.
         submitter: The `submitter` of the submission.
+        request: The digest of the id of the request that has submitted the task, which identifies its repetition.
+        run: The `run` of the submission.
     """
 
     id: str
@@ -366,6 +387,13 @@ class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
     paused_until: float = 0.0
     submitter: str = ""
     is_input: bool = False
+    request: bytes = b""
+    run: str = ""
+
+    @property
+    def ready_at(self) -> float:
+        """When a task without a holder is due or has become ready, even while it waits for its unique key."""
+        return self.due_at if self.stamp >= stamp_of(NEVER) else self.stamp / 1e6
 
     @property
     def entered_position(self) -> str:

@@ -84,7 +84,7 @@ _WRITE: Final = Permission("write", "fdn.task/{name}")
 _Seconds: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=1e10)]
 _Parameters: TypeAlias = Annotated[str, msgspec.Meta(max_length=INLINE_BYTES_MAX)]
 _Ids: TypeAlias = Annotated[list[str], msgspec.Meta(max_length=PAGE_MAX)]
-# the ids of the warnings that the sender accepts; see `fdn.services.tasks.warning_rejections`
+# The type of the field `accepts`, which a client of 0.6.0 sends, and which has no effect.
 _Warnings: TypeAlias = Annotated[list[str], msgspec.Meta(max_length=64)] | None
 
 
@@ -143,6 +143,9 @@ class NewTask(msgspec.Struct, omit_defaults=True):
         filled: The defaults that the submitter has filled into received dataclasses. An equal task may lack them.
         parameters: The names for the positional arguments, or empty; see `fdn.values.stored_arguments`.
         submitter: The name of the gateway's token that has chosen `id`, or empty. Another token cannot reuse the id.
+        run: Identifies the run of a task or a step that submits this; see `fdn.services.tasks.submitting_run`.
+        parent: The id of the submitting task, if it has the same name. The submission does not merge into that task.
+        keeps_id: Whether `id` must find the task into which the submission merges.
     """
 
     id: str = ""
@@ -164,6 +167,9 @@ class NewTask(msgspec.Struct, omit_defaults=True):
     filled: Annotated[list[FilledDefault], msgspec.Meta(max_length=FILLED_MAX)] = []
     parameters: _Parameters = ""
     submitter: Annotated[str, msgspec.Meta(max_length=256)] = ""
+    run: Annotated[str, msgspec.Meta(max_length=64)] = ""
+    parent: Annotated[str, msgspec.Meta(max_length=256)] = ""
+    keeps_id: bool = False
 
     @property
     def has_merge_or_expiry(self) -> bool:
@@ -206,7 +212,7 @@ class WorkflowReply(msgspec.Struct, frozen=True):
     Attributes:
         state: `pending` until the workflow has replied. A pending query may already have an older value.
         packed: The MessagePack of the value, or of the body of an ERROR.
-        is_of_other_update: Whether this is the reply to an earlier update with the same id, and another name or value.
+        is_of_other_update: Set only by 0.6.0, which answers an update whose id is taken.
     """
 
     state: Literal["pending", "succeeded", "failed"] = "pending"
@@ -249,7 +255,7 @@ class IdempotentTaskRequest(Request[A], kw_only=True):
 # `@request` takes the name on the wire, the required permission, and the reason why a retry is safe.
 @request("fdn.task.submit", _SUBMIT, "deduplicated")
 class SubmitTasks(IdempotentTaskRequest[list[str]]):
-    """Stores tasks of one name, all or none, and returns their ids. A known id with equal arguments changes nothing.
+    """Stores tasks of one name, all or none, and returns their ids. A duplicate of a stored task changes nothing.
 
     For a submission that has merged into an unfinished task, the returned id is that task's.
     """
@@ -417,7 +423,7 @@ class ListSteps(Request[list[StepInfo]]):
 
 @request("fdn.task.signal", _SUBMIT, "deduplicated")
 class SignalWorkflow(Request[None]):
-    """Stores a signal for an unfinished workflow. `packed` is MessagePack. A known `signal_id` changes nothing.
+    """Stores a signal for an unfinished workflow. `packed` is MessagePack. A duplicate changes nothing.
 
     `start` is submitted in the same commit if no workflow has the id. With `reopen`, it also begins a new run of a
     workflow that has ended, or ends, without reading the signal.

@@ -11,7 +11,6 @@ __all__ = (
     "clamp_due",
     "first_due",
     "last_due",
-    "misses_run",
     "next_due",
     "run_id",
     "skip_due",
@@ -20,8 +19,6 @@ __all__ = (
 
 # a stored time further ahead than this counts as wrong; a smaller step back of the clock is waited out
 CLOCK_AHEAD_S: Final = 5.0
-# a schedule is only moved if it runs twice within this many former periods after an overdue run
-_TWO_RUNS_PERIODS_MAX: Final = 3
 
 
 def first_due(policy: QueuePolicy, now: float) -> float:
@@ -58,21 +55,6 @@ def last_due(policy: QueuePolicy, due_at: float, now: float) -> float:
     return due_at
 
 
-def misses_run(old: QueuePolicy, due_at: float, new: QueuePolicy, now: float) -> bool:
-    """Return whether a change of schedule would leave the overdue run at `due_at` without a substitute.
-
-    The new schedule's first run is a substitute if it lies nearer to the overdue run than to the one after it.
-    A much rarer schedule misses no run, because its owner may have meant to switch the task off.
-    """
-    if (old.cron, old.timezone, old.every_s) == (new.cron, new.timezone, new.every_s):
-        return False
-    overdue_at = last_due(old, due_at, now)
-    period_s = next_due(old, due_at, now) - overdue_at
-    first_at = first_due(new, now)
-    is_rarer = next_due(new, first_at, first_at) > overdue_at + _TWO_RUNS_PERIODS_MAX * period_s
-    return first_at > overdue_at + period_s / 2 and not is_rarer
-
-
 def clamp_due(policy: QueuePolicy, due_at: float, now: float) -> float:
     """Return a stored due time, or the first due time after `now` if a clock that was ahead has stored a later one."""
     first = first_due(policy, now)
@@ -95,4 +77,4 @@ def _schedule(policy: QueuePolicy) -> Schedule:
         return Interval(policy.every_s)
     from fdn.runtime.clocks.cron import Cron  # here, because few apps need what it imports
 
-    return Cron(policy.cron, policy.timezone)
+    return Cron(policy.cron, policy.timezone, is_stored=True)

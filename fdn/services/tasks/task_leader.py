@@ -13,6 +13,7 @@ changes a queue must add its name there.
 import asyncio
 import contextvars
 import functools
+import hashlib
 import logging
 import math
 from collections.abc import Callable
@@ -24,6 +25,7 @@ from fdn.errors import BadRequest, Conflict, Denied, Error, NotFound, NotLeader,
 from fdn.scopes.background import cancel
 from fdn.services.tasks import messages
 from fdn.services.tasks.decisions.child_tasks import keep_merged_child, may_be_retried, release_child
+from fdn.services.tasks.decisions.merged_ids import merged_key
 from fdn.services.tasks.decisions.shared_limits import SharedLimits, take_credits
 from fdn.services.tasks.decisions.task_queue import TaskQueue
 from fdn.services.tasks.decisions.task_store import SCHEDULE_TIMER
@@ -32,16 +34,13 @@ from fdn.services.tasks.decisions.write_buffer import PendingRows
 from fdn.services.tasks.group_commit import GroupCommit, PendingReply
 from fdn.services.tasks.maintenance_pacer import MaintenancePacer
 from fdn.services.tasks.messages import PullReply
-from fdn.services.tasks.records import HEADER, NEVER, SEPARATOR, prefix_end, record_key
-from fdn.services.tasks.requests import ENDED, PAGE_MAX, GroupPage
+from fdn.services.tasks.records import HEADER, NEVER, SEPARATOR, UPDATE, prefix_end, record_key
+from fdn.services.tasks.requests import ENDED, PAGE_MAX, GroupPage, TaskInfo
 from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.task_polls import LATER, TaskPolls
 from fdn.services.tasks.value_encoding import too_large
-from fdn.services.tasks.warning_rejections import reused_id, warning_rejection
 from fdn.services.tasks.worker.deadlocks import trace_waits
-from fdn.warnings import WarningKind
 from fdn.warnings.log import WarningLog
-from fdn.warnings.work import EXPIRED_TASK_RETRIED, SIGNAL_ID_REUSED
 
 if TYPE_CHECKING:
     from fdn.services.partitions.tenant import Table
@@ -69,6 +68,7 @@ _CHANGES: Final[dict[str, Callable[[TaskQueue, str, float], bool]]] = {
     "cancel_after_run": TaskQueue.cancel_after_run,
     "retry": TaskQueue.retry,
 }
+_ABOUT_ONE_TASK: Final = messages.AwaitWorkflowReply, messages.DeliverSignal, messages.LoadSteps, messages.RewindFlow
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(messages.ToTaskLeader).decode
 
@@ -116,7 +116,7 @@ class TaskLeader:
         # Each task name has the row `n/NAME`; `fdn.services.tasks.records` lists all rows. `2**31` means no limit.
         names = [key.removeprefix("n/") for key in self._rows.scan("n/", prefix_end("n/"), 2**31)]
         self.queues = {name: self._open(name) for name in names}
-        self._limits = SharedLimits(self._rows, self._may_serve, self._warnings.warn)
+        self._limits = SharedLimits(self._rows, self._may_serve)
         self._alive: frozenset[str] = frozenset()
         self._boots = self._known_boots()
         self._touched = dict.fromkeys(names)  # the names that the next tick steps
@@ -244,21 +244,14 @@ class TaskLeader:
         name, now = message.name, self._wall()
         queue = self.queues.get(name)
         selected = ([queue] if queue else []) if name else list(self.queues.values())
+        if queue is not None and isinstance(message, _ABOUT_ONE_TASK):
+            message.id = queue.merged_ids.resolve(message.id)
         match message:
             case messages.AddTasks():
                 self._authorize(sender, "call", f"fdn.task.{name}")
-                is_promised = message.is_promised
-                queue, refusal = self._queue(name, is_promised), self._table.refusal
-                merged = queue.admission.add(
-                    message.tasks,
-                    now,
-                    refusal,
-                    is_promised=is_promised,
-                    may_merge=True,
-                    is_constrained=message.is_constrained,
-                    on_warning=functools.partial(self._reject_or_warn, message.accepts, f"task {name}"),
-                )
-                return merged or None
+                if queue is not None and not message.is_promised:
+                    queue.admission.refuse_priorities(message.tasks)
+                return self._add(message, [message.order], now, keeps_ids=message.is_promised)
             case messages.AddTasksOnce():
                 self._authorize(sender, "call", f"fdn.task.{name}")
                 key = f"receipt/{name}{SEPARATOR}{message.outbox}"
@@ -267,7 +260,8 @@ class TaskLeader:
                 key = id_key if message.may_use_id or self._rows.get(id_key) else key
                 if (receipt := msgspec.msgpack.decode(stored or _encode([]))) != message.expected:
                     return receipt
-                self._apply(sender, messages.AddTasks(name, message.tasks), reply)
+                # A row's token identifies its submission, in whichever batch a relay sends it.
+                self._add(messages.AddTasks(name, message.tasks), message.receipt, now, keeps_ids=True)
                 self._rows.put(key, _encode(message.receipt))
                 return message.receipt
             case messages.ReportRuns():
@@ -275,6 +269,10 @@ class TaskLeader:
             case messages.PullTasks():
                 self._authorize(sender, "serve", f"fdn.task.{name}")
                 return self._pull(sender, message, reply, now)
+            case messages.CheckOrigin():
+                self._authorize(sender, "serve", f"fdn.task.{name}")
+                if queue is not None:
+                    queue.granter.check_origin(sender, message.name_origin)
             case messages.AwaitEnds():
                 return self._polls.await_outcomes(queue, message, reply)
             case messages.StoreTaskChunk():
@@ -289,31 +287,22 @@ class TaskLeader:
                     raise NotFound(f"no task is named {name!r}")
                 return queue.store.files.read(message.file, message.index)
             case messages.FindTask():
-                # The scan below sees only saved records. It finds up to 8 names that have a task with this id.
-                prefix = record_key(message.id, "")
-                self._save()
-                names = (
-                    [name] if name else [key[len(prefix) :] for key in self._rows.scan(prefix, prefix_end(prefix), 8)]
-                )
-                found = [(it, self.queues[it].store.get(message.id)) for it in names if it in self.queues]
-                return [
-                    info_of(self.queues[it].store, record, is_full=True) for it, record in found if record is not None
-                ]
+                self._save()  # a scan sees only saved records
+                return self._find(name, message.id)
             case messages.ScanTasks():
                 return scan_tasks((each.store for each in selected), message.query, now)
             case messages.CountQueues():
                 return [counts_of(each, now) for each in selected]
             case messages.SteerTasks():
                 self._authorize(sender, "write", f"fdn.task/{name}")
+                if queue is None:
+                    return []
+                ids = [(it, queue.merged_ids.resolve(it)) for it in message.ids]
                 is_early = message.action != "retry" and self._loop.time() < self._pulls_known_at
-                if is_early and queue is not None and any(map(queue.lifecycle.may_skip_undos, message.ids)):
+                if is_early and any(queue.lifecycle.may_skip_undos(stored) for _, stored in ids):
                     # The requester retries after `NotLeader`, and by then the nodes may have pulled.
                     raise NotLeader(f"the new leader of {name} does not know yet whether a node runs it")
-                if message.action == "retry" and queue and any(queue.is_expired(it, now) for it in message.ids):
-                    detail = "a retry runs a task after its expires="
-                    self._reject_or_warn(message.accepts, f"task {name}", EXPIRED_TASK_RETRIED, detail)
-                change = _CHANGES[message.action]
-                return [task_id for task_id in message.ids if queue is not None and change(queue, task_id, now)]
+                return [given for given, stored in ids if _CHANGES[message.action](queue, stored, now)]
             case messages.DropQueue():
                 self._authorize(sender, "write", f"fdn.task/{name}")
                 return queue is None or self._drop(queue)
@@ -348,6 +337,34 @@ class TaskLeader:
             case messages.DeliverSignal() | messages.RewindFlow() | messages.LoadSteps():
                 raise NotFound(f"no workflow is named {name!r}")
         return None
+
+    def _add(
+        self, message: messages.AddTasks, request_ids: list[str], now: float, *, keeps_ids: bool
+    ) -> dict[str, str] | None:
+        """Store submissions, and return the merged ones. `request_ids` has one id for all tasks, or one for each."""
+        for task in message.tasks if keeps_ids else ():  # their submitters get no reply
+            task.keeps_id = True
+        digests = (hashlib.blake2b(it.encode(), digest_size=8).digest() if it else b"" for it in request_ids)
+        merged = self._queue(message.name, message.is_promised).admission.add(
+            message.tasks,
+            now,
+            self._table.refusal,
+            is_promised=message.is_promised,
+            may_merge=True,
+            is_constrained=message.is_constrained,
+            requests=[*digests],
+        )
+        return merged or None
+
+    def _find(self, name: str, task_id: str) -> list[TaskInfo]:
+        """Describe the tasks with an id. Without a name, search up to 8 names."""
+        names = [name]
+        if not name:
+            prefixes = record_key(task_id, ""), merged_key(task_id, "")
+            names = [key[len(it) :] for it in prefixes for key in self._rows.scan(it, prefix_end(it), 8)]
+        queues = [self.queues[it] for it in dict.fromkeys(names) if it in self.queues]
+        found = [(it.store, it.store.get(it.merged_ids.resolve(task_id))) for it in queues]
+        return [info_of(store, record, is_full=True) for store, record in found if record is not None]
 
     def _apply_to_name(self, sender: str, queue: TaskQueue | None, message: messages.ToTaskLeader, now: float) -> Any:
         """Apply a request about a name's pause, stored schedules or groups."""
@@ -388,11 +405,10 @@ class TaskLeader:
             numbers = (key[len(prefix) :].partition(SEPARATOR)[0] for key in keys)
             ids = [f"{message.group}/{it}" for it in numbers if it.isdecimal()]
             following = keys[-1][len(prefix) :] if len(keys) == PAGE_MAX else ""
-        records = [it for it in map(queue.store.get, ids) if it is not None]
-        size = max((it.group_size for it in records), default=0)
-        return GroupPage(
-            {it.id: it.state for it in records}, following, size, {it.id: it.merges for it in records if it.merges}
-        )
+        records = {key: it for key in ids if (it := queue.store.get(queue.merged_ids.resolve(key))) is not None}
+        size = max((it.group_size for it in records.values()), default=0)
+        merges = {key: it.merges for key, it in records.items() if it.merges}
+        return GroupPage({key: it.state for key, it in records.items()}, following, size, merges)
 
     def _apply_to_workflow(self, sender: str, queue: TaskQueue, message: messages.ToTaskLeader, now: float) -> Any:
         """Apply a request about one workflow, or about one of its children."""
@@ -437,11 +453,13 @@ class TaskLeader:
                 self._authorize(sender, "call", f"fdn.task.{name}")
                 if (refusal := self._table.refusal) is not None:
                     raise refusal
-                if is_id_reused := workflows.inbox.is_id_reused(message):
-                    place, detail = reused_id(name, message.signal)
-                    self._reject_or_warn(message.accepts, place, SIGNAL_ID_REUSED, detail)
+                if workflows.inbox.is_id_reused(message):
+                    kind = "update" if message.signal.startswith(UPDATE) else "signal"
+                    text = f"the {kind} id {message.signal_id.removeprefix(UPDATE)!r}, with another name or value"
+                    raise Conflict(f"workflow {name} {message.id} has had {text}", hint=f"give each {kind} its own id=")
+                if message.start is not None:
+                    message.start.id = message.id
                 queue.lifecycle.signal(message, now)
-                return is_id_reused or None
             case messages.RewindFlow():
                 self._authorize(sender, "write", f"fdn.task/{name}")
                 return queue.retry(message.id, now, message)
@@ -468,16 +486,6 @@ class TaskLeader:
 
     def _may_serve(self, peer: str, name: str) -> bool:
         return self._allows is None or self._allows(peer, "serve", f"fdn.task.{name}")
-
-    def _reject_or_warn(self, accepts: list[str] | None, place: str, kind: WarningKind, detail: str) -> None:
-        """Reject a request because of a warning, unless its sender accepts that warning. Call it before any effect.
-
-        If `accepts` is None, the sender cannot handle such a rejection, so the leader logs the warning itself.
-        """
-        if accepts is None:
-            self._warnings.warn(kind, place, detail)
-        elif kind.id not in accepts:
-            raise warning_rejection(kind, place, detail)
 
     def _queue(self, name: str, is_promised: bool = False) -> TaskQueue:
         if name not in self.queues:
@@ -508,6 +516,9 @@ class TaskLeader:
             if gone := [token for token in pull.running if token not in queue.store.held]:
                 return PullReply(revoked=gone)
             raise Unreachable(f"the leader of task {pull.name} takes node {node} for dead")
+        # A node that runs the name has passed this check.
+        if pull.slots and pull.name_origin and queue.store.runners.get(node) != pull.generation:
+            queue.granter.check_origin(node, pull.name_origin)
         if not queue.pull(node, pull, now):
             return PullReply()
         self._boots.add((node, pull.generation))
@@ -534,7 +545,7 @@ class TaskLeader:
         # timers.
         for _, subject in (timers := store.timers.first(_DROP_MAX)):
             (queue.scheduler.remove if subject[0] == SCHEDULE_TIMER else queue.granter.keys.end_cooldown)(subject[1:])
-        if timers or any(store.count(state) for state in ENDED):
+        if timers or any(store.count(state) for state in ENDED) or queue.merged_ids.review(NEVER, _DROP_MAX):
             return False
         store.files.sweep(math.inf)
         store.forget_ties(NEVER, 2**31)

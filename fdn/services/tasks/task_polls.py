@@ -39,6 +39,7 @@ class _OpenWait(msgspec.Struct):
     ids: list[str]
     opened_at: float
     ends: dict[str, TaskEnd] = {}
+    given_ids: dict[str, list[str]] = {}  # the ids by which the requester knows a task, if any has merged into it
 
 
 class TaskPolls:
@@ -89,20 +90,24 @@ class TaskPolls:
         ends: list[TaskEnd] = []
         is_final = True
         final_from = math.inf if queue is None else self._wall() - min(queue.policy.keep_s, _FINAL_S)
-        for task_id in message.ids:
-            record = None if queue is None else queue.store.get(task_id)
+        stored_ids = {it: it if queue is None else queue.merged_ids.resolve(it) for it in message.ids}
+        for task_id, stored_id in stored_ids.items():
+            record = None if queue is None else queue.store.get(stored_id)
             if record is None or record.state in ENDED:
                 ends.append(TaskEnd(task_id, "unknown") if record is None else outcome_of(record))
+                ends[-1].id = task_id
                 is_final &= record is not None and record.state == "succeeded" and record.finished_at > final_from
         if ends and is_final:
             self._commits.stable_replies.append((reply, _encode(_bounded(ends))))
             return LATER
         if ends or not message.wait_s:
             return _bounded(ends)
-        ids = list(dict.fromkeys(message.ids))
+        ids = list(dict.fromkeys(stored_ids.values()))
         for task_id in ids:
             self._watchers.setdefault((message.name, task_id), []).append(reply)
         self._wait(reply, message.wait_s, message.name, ids, functools.partial(self._end_wait, reply, []))
+        for task_id, stored_id in stored_ids.items() if ids != [*stored_ids] else ():
+            self._waits[reply].given_ids.setdefault(stored_id, []).append(task_id)
         return LATER
 
     def await_workflow_reply(
@@ -128,7 +133,9 @@ class TaskPolls:
         for record in queue.ended:
             if record.state in ENDED:
                 for reply in self._watchers.get((name, record.id), ()):
-                    ends.setdefault(reply, []).append(outcome_of(record))
+                    for task_id in self._waits[reply].given_ids.get(record.id) or (record.id,):
+                        ends.setdefault(reply, []).append(end := outcome_of(record))
+                        end.id = task_id
         queue.ended.clear()
         for reply, found in ends.items():
             self._gather(reply, found)
@@ -176,7 +183,7 @@ class TaskPolls:
         def send_reply() -> None:  # the commits of these outcomes began during the poll, which proves the leadership
             self._end_wait(reply, _bounded([*wait.ends.values()]), is_stable=True)
 
-        if len(wait.ends) == len(wait.ids) or len(wait.ids) < _GATHERED_IDS_MIN:
+        if len(wait.ends) >= len(wait.ids) or len(wait.ids) < _GATHERED_IDS_MIN:
             self._end_wait(reply, _bounded([*wait.ends.values()]))
         elif is_first:
             wait.timer.cancel()

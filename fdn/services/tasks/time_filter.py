@@ -11,13 +11,20 @@ only the tasks that a bulk change may affect. To list the others too, request at
 """
 
 import math
-from typing import Final, NamedTuple
+from collections.abc import Mapping
+from typing import Final, Literal, NamedTuple, TypeAlias
 
 from fdn.services.tasks.records import NEVER
 from fdn.services.tasks.requests import PAGE_MAX, TaskInfo
 
-__all__ = ("TIME_FILTER_PAGE_MAX", "TaskTimeFilter", "skipped_text")
+__all__ = ("TIME_FILTER_PAGE_MAX", "SkipReason", "TaskTimeFilter", "skipped_text")
 
+SkipReason: TypeAlias = Literal["expired", "scheduled"]
+_REMEDIES: Final[dict[SkipReason, str]] = {
+    "expired": "; a retry by id runs such a task",
+    "scheduled": ", because the time filter must match both the due time and the time of scheduling; "
+    "select such tasks by id, or without a time",
+}
 TIME_FILTER_PAGE_MAX: Final = PAGE_MAX - 1
 _SKEW_S: Final = 1.0  # tolerated clock skew: another machine's present time must not count as the future
 
@@ -44,9 +51,11 @@ class TaskTimeFilter(NamedTuple):
         """
         return info.state != "scheduled" or (all if page_size == PAGE_MAX else any)(self._matches(info))
 
-    def skips(self, info: TaskInfo) -> bool:
-        """Return whether a bulk cancellation or retry skips a listed task."""
-        return info.state == "scheduled" and not all(self._matches(info))
+    def skips(self, info: TaskInfo, *, is_retry: bool) -> SkipReason | None:
+        """Return why a bulk cancellation or retry skips a listed task, or None."""
+        if is_retry and info.finished_at and 0 < info.expires_at <= self.now:
+            return "expired"
+        return "scheduled" if info.state == "scheduled" and not all(self._matches(info)) else None
 
     def _matches(self, info: TaskInfo) -> tuple[bool, bool]:
         """Return whether a scheduled task matches by its due time, and by the time at which it became scheduled."""
@@ -62,9 +71,6 @@ class TaskTimeFilter(NamedTuple):
         return bound > self.now + _SKEW_S
 
 
-def skipped_text(count: int) -> str:
+def skipped_text(counts: Mapping[SkipReason, int]) -> str:
     """Return the message about the listed tasks that a bulk change has skipped."""
-    return (
-        f"spared {count:,} scheduled task{'s' * (count != 1)}, because the time filter must match "
-        "both the due time and the time of scheduling; select such tasks by id, or without a time"
-    )
+    return "; ".join(f"spared {count:,} {it} task{'s' * (count != 1)}{_REMEDIES[it]}" for it, count in counts.items())

@@ -7,6 +7,7 @@ import math
 import re
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeVar
 
@@ -24,7 +25,7 @@ from fdn.cli.output import Column, jsonable, note, printable
 from fdn.cli.time_options import time_option, wall_time
 from fdn.errors import Conflict, Denied, Error, NotFound
 from fdn.services.tasks.requests import STATES, StepInfo, TaskInfo
-from fdn.services.tasks.time_filter import TaskTimeFilter, skipped_text
+from fdn.services.tasks.time_filter import SkipReason, TaskTimeFilter, skipped_text
 from fdn.system_requests.typed import plain
 from fdn.values.units import format_duration, format_size
 
@@ -557,7 +558,7 @@ def _change(
             count = len(runs) - len(refused)
         else:
             filters, refused = {"state": usual} | _filters(client, options), []
-            sample, skipped = _sample(client, options["name"], filters)
+            sample, skipped = _sample(client, options["name"], filters, is_retry=verb == "retry")
             if skipped and (dry_run or not sample):  # otherwise `retry_all` or `cancel_all` logs this note
                 note(f"note: {skipped_text(skipped)}")
             if dry_run:
@@ -575,16 +576,21 @@ def _change(
         raise Conflict(f"not {done}: {states}", hint=f"a task can be {done} while it is {' or '.join(possible)}")
 
 
-def _sample(client: "Client", name: str, filters: dict[str, Any]) -> tuple[list[TaskInfo], int]:
-    """Return the newest tasks that a bulk change would affect, and the number that its time filter skips."""
+def _sample(
+    client: "Client", name: str, filters: dict[str, Any], *, is_retry: bool
+) -> tuple[list[TaskInfo], Counter[SkipReason]]:
+    """Return the newest tasks that a bulk change would affect, and the numbers of those that it skips."""
     time_filter = TaskTimeFilter(filters.get("since", 0.0), filters.get("until", 0.0), time.time())
     may_skip = (time_filter.since or time_filter.until) and "scheduled" in filters["state"]
     # One more than `_SAMPLE_MAX` shows that there are more. Counting the skipped tasks needs the whole list.
     limit = None if may_skip else _SAMPLE_MAX + 1
     queues = [name, *_other_queues(client, name)]
     listed = [it for each in queues for it in client.tasks.list(limit=limit, **{**filters, "name": each})]
-    sample = [it for it in listed if not time_filter.skips(it)]
-    return sample, len(listed) - len(sample)
+    reasons = [time_filter.skips(it, is_retry=is_retry) for it in listed]
+    if "expired" in reasons and limit:  # tasks to retry may lie behind the expired ones
+        listed = [it for each in queues for it in client.tasks.list(limit=None, **{**filters, "name": each})]
+        reasons = [time_filter.skips(it, is_retry=is_retry) for it in listed]
+    return [it for it, reason in zip(listed, reasons, strict=True) if not reason], Counter(filter(None, reasons))
 
 
 @examples("fdn task forget old_report")

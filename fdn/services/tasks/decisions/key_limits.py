@@ -26,6 +26,7 @@ from fdn.services.tasks.arguments import key_digests
 from fdn.services.tasks.decisions.key_aliases import KeyAliases
 from fdn.services.tasks.decisions.task_store import KEY_TIMER, TaskStore
 from fdn.services.tasks.records import HEADER, TaskRecord
+from fdn.services.tasks.requests import ENDED
 
 __all__ = ("KeyLimits",)
 
@@ -61,7 +62,8 @@ class KeyLimits:
         store, policy, old_key = self._store, self._store.row.policy, record.key
         # `head` is the task's `WorkflowRow`, which records the key that the task owns.
         head = store.workflows.find(record.id)
-        if head is not None and (owned_key := head.key):
+        if head is not None and (head.key or (head.is_workflow and record.started_at and record.state not in ENDED)):
+            owned_key = head.key
             store.workflows.set_owned_key(
                 record.id, head, self.key_of(record) if policy.is_ordered or head.is_workflow else ""
             )

@@ -26,13 +26,11 @@ from fdn.services.tasks.schedules import (
     clamp_due,
     first_due,
     last_due,
-    misses_run,
     next_due,
     run_id,
     skip_due,
 )
 from fdn.services.tasks.settings import TaskSettings
-from fdn.warnings.work import DUE_RUN_DROPPED
 
 __all__ = ("PeriodicScheduler", "StoredSchedule", "timing_of")
 
@@ -103,11 +101,22 @@ class PeriodicScheduler:
         row.schedule_at = self._advance(row.policy, row.schedule_at, row.scheduled_id, now, is_new=is_new)
         store.is_changed = True
 
-    def run_before_change(self, new: QueuePolicy, now: float) -> None:
-        """Submit the declared schedule's overdue run before `new` applies, unless a run of `new` takes its place."""
+    def change_declared(self, new: QueuePolicy, now: float) -> None:
+        """Give the declared schedule the times of `new`, which is about to apply. An overdue run is made up first.
+
+        A schedule that stops, and returns before it has missed two runs, continues: its only node may have restarted.
+        """
         row = self._store.row
-        if new.has_schedule and misses_run(row.policy, row.schedule_at, new, now):
-            self.run_declared(now)
+        stopped, row.stopped_schedule = row.stopped_schedule, None
+        if not new.has_schedule:
+            row.stopped_schedule, row.schedule_at = (row.policy.timing, row.schedule_at), 0.0
+        elif stopped is not None and stopped[0] == new.timing and now < next_due(new, stopped[1], stopped[1]):
+            row.schedule_at = clamp_due(new, stopped[1], now)
+        else:
+            if 0 < row.schedule_at <= now:
+                self.run_declared(now)
+            if not 0 < row.schedule_at <= now:  # otherwise the run still waits for the schedule's last task
+                row.schedule_at = first_due(new, now)
 
     def clamp_declared(self, now: float) -> None:
         """Reschedule the declared schedule if a clock that was ahead has put its next run too far in the future."""
@@ -139,7 +148,7 @@ class PeriodicScheduler:
         return [it for it in map(self.get, self._store.row_ids(_ROWS, after, limit)) if it is not None]
 
     def put(self, given: NewSchedule, now: float) -> None:
-        """Add or replace a schedule. With unchanged times, it keeps its due time.
+        """Add or replace a schedule. It keeps its due time if its times are unchanged, or if that run is overdue.
 
         Raises:
             Overloaded: The name has too many schedules.
@@ -148,10 +157,8 @@ class PeriodicScheduler:
         if former is None and self._store.row.schedules >= limit:
             hint = "remove schedules, or raise the setting"
             raise Overloaded(f"task {self._store.name} has tasks.schedules_max={limit} schedules", hint=hint)
-        is_unchanged = former is not None and timing_of(former.given) == timing_of(given)
-        due_at = former.due_at if former and is_unchanged else first_due(timing_of(given), now)
-        if former is not None and not is_unchanged and former.due_at < now:
-            self._store.warnings[DUE_RUN_DROPPED] = "a stored schedule gets other times, and drops an overdue run"
+        keeps_due = former is not None and (timing_of(former.given) == timing_of(given) or former.due_at <= now)
+        due_at = former.due_at if former and keeps_due else first_due(timing_of(given), now)
         self.remove(given.id)
         last_id = former.last_id if former else (self._store.get_row(_LAST, given.id) or b"").decode()
         self._store.put_row(_LAST, given.id, None)

@@ -1,7 +1,8 @@
 """Incremental reindexing of one name's stored tasks, after its per-key limits change. Pure.
 
-A pass recomputes each unfinished task's `per` key and queue position, and clamps the keys' cooldowns. It works in small
-batches, so that the leader stays responsive. A name's first pass also runs the migration of its `entered/` index.
+A pass recomputes each unfinished task's `per` key and queue position, and clamps the keys' cooldowns. It also derives
+changed unique keys anew. It works in small batches, so that the leader stays responsive. A name's first pass
+also runs the migration of its `entered/` index.
 """
 
 import itertools
@@ -11,6 +12,7 @@ from typing import Final
 from fdn.migrations.tasks import rebuild_entered_index
 from fdn.services.tasks.decisions.key_limits import KeyLimits
 from fdn.services.tasks.decisions.task_store import TaskStore
+from fdn.services.tasks.decisions.unique_keys import UniqueKeys
 from fdn.services.tasks.records import TaskRecord, position_of
 from fdn.services.tasks.requests import TaskState
 
@@ -26,9 +28,11 @@ class Reindexer:
     is complete.
     """
 
-    def __init__(self, store: TaskStore, keys: KeyLimits) -> None:
+    def __init__(self, store: TaskStore, keys: KeyLimits, unique: UniqueKeys) -> None:
         self._store = store
         self._keys = keys
+        self._unique = unique
+        self._now = 0.0  # of the present step
         self._work: Iterator[None] | None = None
 
     def restart(self) -> None:
@@ -41,6 +45,7 @@ class Reindexer:
         row = self._store.row
         if row.is_lined_up:
             return False
+        self._now = now
         self._work = self._work or self._reindex(now)
         if len(list(itertools.islice(self._work, _BATCH_MAX))) == _BATCH_MAX:
             return True
@@ -52,6 +57,7 @@ class Reindexer:
         store = self._store
         for record in list(store.held.values()):
             self._keys.apply_policy(record)
+        yield from self._unique.rekey(lambda: self._now)
         if not store.row.is_listed:
             yield from rebuild_entered_index(store, self._each("scheduled"))
         for record in self._each("scheduled"):

@@ -9,8 +9,8 @@ for each start, and in `settle_share` for each credit that it returns. Unused cr
 towards the concurrency.
 
 The names may declare different values. An *author* is the node or client worker that has declared a name's options. The
-youngest author, which is the one that started last, sets the common limit. If its names differ, the strictest rate and
-the lowest concurrency apply.
+strictest rate and the lowest concurrency apply. They are chosen among the names that a node runs, and the names of the
+youngest author, which is the one that started last. So a retired name limits no other.
 
 Invariant: an author cannot change the limit of a name that the access rules forbid it to serve. So if the values
 differ, only authors that may serve all names set the common limit. The values of any other, *restricted* author form an
@@ -27,8 +27,6 @@ from fdn.services.tasks.decisions.task_store import TaskStore
 from fdn.services.tasks.decisions.write_buffer import PendingRows
 from fdn.services.tasks.messages import IssueCredits, RequestCredits, ToTaskLeader
 from fdn.services.tasks.records import QueuePolicy, ShareRow, prefix_end
-from fdn.warnings import WarningKind
-from fdn.warnings.work import SHARED_LIMIT_DIFFERS
 
 __all__ = ("SharedLimits", "settle_share", "take_credits")
 
@@ -106,7 +104,7 @@ class _LimitRow(msgspec.Struct):
         return [it.asked for it in self.members.values() if not it.foreign]
 
     def partial_limits(self) -> list[_PartialLimit]:
-        """Return the limits of restricted authors, unless a younger author with at least their rights exists.
+        """Return the limits of restricted authors, unless one has stopped and a younger one has all its rights.
 
         Each limit covers the names that its author may serve. It also covers each name whose own restricted author has
         declared an equal or stricter value.
@@ -134,10 +132,10 @@ class _LimitRow(msgspec.Struct):
 
     @property
     def _policies(self) -> list[QueuePolicy]:
-        """The options that the youngest node has declared for the names that still share the limit."""
+        """The options of the names that share the limit, and that a node runs or the youngest node has declared."""
         requests = self._unrestricted_requests
         youngest_at = max((it.policy_at for it in requests), default=0.0)
-        return [it.policy for it in requests if it.policy_at == youngest_at]
+        return [it.policy for it in requests if it.has_nodes or it.policy_at == youngest_at]
 
     @property
     def policy(self) -> QueuePolicy:
@@ -160,8 +158,9 @@ def _values_of(sharer: _LimitAccount) -> tuple[float, int]:
 
 
 def _replaces(younger: _LimitAccount, older: _LimitAccount) -> bool:
-    """Return whether the author of `younger` started later, and may serve every name that the author of `older` may."""
-    return younger.asked.policy_at > older.asked.policy_at and {*younger.foreign} <= {*older.foreign}
+    """Return whether `older` has stopped, and the author of `younger` started later and has all its rights."""
+    is_later = younger.asked.policy_at > older.asked.policy_at and not older.asked.has_nodes
+    return is_later and {*younger.foreign} <= {*older.foreign}
 
 
 def _unused_max(policy: QueuePolicy) -> float:
@@ -185,7 +184,8 @@ def settle_share(store: TaskStore, wanted: int, now: float) -> None:
         share = row.share = row.share or ShareRow(row.policy.shared, store.next_stamp(now))
         # Return the surplus credits by counting them as used. `told` is the state that was last reported.
         share.used = max(share.used, share.granted - wanted)
-        if share.told != (state := (share.granted, share.used, len(store.held), wanted, row.policy_at)):
+        state = share.granted, share.used, len(store.held), wanted, row.policy_at, int(bool(store.runners))
+        if share.told != state:
             share.told = state
             _request_credits(store, share, len(store.held), wanted, now)
 
@@ -208,6 +208,7 @@ def _request_credits(store: TaskStore, share: ShareRow, running: int, wanted: in
         policy=store.row.policy,
         policy_at=store.row.policy_at,
         policy_by=store.row.policy_by,
+        has_nodes=bool(store.runners),
     )
     store.workflows.outbox.append(message)
     store.is_changed = True
@@ -218,18 +219,14 @@ class SharedLimits:
 
     Args:
         may_serve: Returns whether the access rules let a node or a worker run the tasks of a name.
-        warn: Takes the kind, the place and the detail of a warning.
 
     Attributes:
         outbox: The messages for the task names' leaders. The driver commits them with the rows.
         step_at: When `step` has work.
     """
 
-    def __init__(
-        self, rows: PendingRows, may_serve: Callable[[str, str], bool], warn: Callable[[WarningKind, str, str], None]
-    ) -> None:
+    def __init__(self, rows: PendingRows, may_serve: Callable[[str, str], bool]) -> None:
         self._may_serve = may_serve
-        self._warn = warn
         self._rows = rows
         # `2**31` makes the scan unlimited. `_due_at` below has the time of each limit's next check, with 0 for at once.
         self._limits = {
@@ -314,9 +311,6 @@ class SharedLimits:
             author = sharer.asked.policy_by
             others = [it for it in members if it != name] if differs and author else []
             sharer.foreign = [it for it in others if not self._may_serve(author, it)]
-            if sharer.foreign:
-                detail = f"its values for shared={sharer.asked.name} do not hold for task {sharer.foreign[0]}"
-                self._warn(SHARED_LIMIT_DIFFERS, f"task {name}", f"{detail}, which {author} may not serve")
 
     def _issue_credits(self, name: str, now: float) -> float:
         """Issue a limit's credits to its task names in round robin, and return when the next credit may be due."""

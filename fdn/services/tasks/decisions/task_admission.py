@@ -4,7 +4,8 @@ A *promised* task is one that its submitter has already committed to, such as a 
 Nobody could handle its refusal, so no limit refuses it.
 """
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+import itertools
+from collections.abc import Collection, Iterable, Sequence
 from typing import Protocol
 
 import msgspec
@@ -17,18 +18,19 @@ from fdn.services.tasks.arguments import (
     has_equal_arguments,
     has_equal_files,
     has_moved_arguments,
+    priority_refusal,
 )
 from fdn.services.tasks.decisions.declared_names import name_arguments
-from fdn.services.tasks.decisions.ignored_options import ignored_for_known_id, ignored_for_new_ids, submitted_options
+from fdn.services.tasks.decisions.merged_ids import MergedIds
+from fdn.services.tasks.decisions.submitted_options import differing_options, submitted_options
 from fdn.services.tasks.decisions.task_assignment import Granter
 from fdn.services.tasks.decisions.task_store import TaskStore
 from fdn.services.tasks.decisions.unique_keys import QUEUED_MAX, UniqueKeys, debounced_until, expiry_of
 from fdn.services.tasks.records import TaskRecord
 from fdn.services.tasks.requests import NewSchedule, NewTask, TaskState
 from fdn.services.tasks.settings import TaskSettings
+from fdn.services.tasks.submitting_run import is_rerun
 from fdn.services.tasks.value_encoding import is_inline, outline_of
-from fdn.warnings import WarningKind
-from fdn.warnings.work import TASK_ID_REUSED
 
 __all__ = ("TaskAdmission",)
 
@@ -41,6 +43,7 @@ class _Queue(Protocol):
     store: TaskStore
     granter: Granter
     unique: UniqueKeys
+    merged_ids: MergedIds
 
     @property
     def unfinished(self) -> int: ...
@@ -68,7 +71,7 @@ class TaskAdmission:
         is_promised: bool = False,
         may_merge: bool = False,
         is_constrained: bool = True,
-        on_warning: Callable[[WarningKind, str], None] | None = None,
+        requests: Sequence[bytes] = (),
     ) -> dict[str, str]:
         """Store the tasks whose ids are new: all of them, or none.
 
@@ -76,7 +79,7 @@ class TaskAdmission:
             refusal: The error with which the partition refuses new work, such as a full disk; or None.
             may_merge: Whether a submission may merge into an unfinished task with the same unique key.
             is_constrained: The value for `TaskRecord.is_constrained`.
-            on_warning: Called with each warning before any task is stored. It may raise, unless the tasks are promised.
+            requests: The value for `TaskRecord.request`: one for all tasks, or one for each.
 
         Returns:
             For each merged submission, the id of the task into which it has merged, by submitted id.
@@ -89,28 +92,32 @@ class TaskAdmission:
         """
         self.name_arguments(tasks)
         store, new = self._store, dict[str, NewTask]()
-        for task in tasks:
+        request_of = dict[str, bytes]()
+        for task, request in zip(tasks, itertools.cycle(requests or (b"",))):
             known = new.get(task.id) or store.get(task.id)
             if known is None:
-                new[task.id] = task
-            elif conflict := self._conflict(known, task):
+                new[task.id], request_of[task.id] = task, request
+            elif conflict := self._conflict(known, task) or self._reuse(known, task, request, now):
                 if not is_promised:
                     raise conflict
                 if store.get(own_id := conflicting_id(task)) is None:
                     error = Conflict(conflict.message, hint="this task has not run; a retry runs it")
                     self.store_task(msgspec.structs.replace(task, id=own_id), now, error=error)
-            elif on_warning and (detail := ignored_for_known_id(known, task, self._store.row.policy, now)):
-                on_warning(TASK_ID_REUSED, detail)
-        if on_warning:
-            for kind, detail in ignored_for_new_ids(store, self._unique, new.values(), now):
-                on_warning(kind, detail)
         if new and not is_promised:
             self._admit(new.values(), refusal)
         stored = {
-            key: self.store_task(task, now, may_merge=may_merge, is_constrained=is_constrained)
+            key: self.store_task(task, now, may_merge=may_merge, is_constrained=is_constrained, request=request_of[key])
             for key, task in new.items()
         }
         return {key: task_id for key, task_id in stored.items() if task_id != key}
+
+    def refuse_priorities(self, tasks: Iterable[NewTask]) -> None:
+        """Raise `BadRequest` for a new task with a priority that `ordered` overrides on all running nodes."""
+        policy = self._store.row.policy
+        if policy.is_ordered and all(it.pull.policy.is_ordered for it in self._pullers.values()):
+            for task in tasks:
+                if task.priority not in (None, policy.priority) and self._store.get(task.id) is None:
+                    raise priority_refusal(self._store.name, task.priority)
 
     def name_arguments(self, work: Iterable[NewTask | NewSchedule]) -> None:
         """Give the declared parameter names to new work whose submitter lacks the function."""
@@ -129,6 +136,7 @@ class TaskAdmission:
         is_constrained: bool = True,
         schedule: str = "",
         error: Error | None = None,
+        request: bytes = b"",
     ) -> str:
         """Store a new task, or merge it into an unfinished one. Return the id of the resulting task.
 
@@ -146,16 +154,20 @@ class TaskAdmission:
         record.start_at = task.at
         record.group_size = task.group_size
         record.options = submitted_options(task)
+        record.request = request
+        record.run = task.run
         task.at = store.break_tie(task.at, now)
         due_at, target = max(now + task.after_s, task.at), None
         if policy.has_unique_or_expiry or task.has_merge_or_expiry:
             record.canonical = self._unique.resolve_key(task)
             target = self._unique.merge_target(task) if task.unique and may_merge else None
+            if target is not None and task.keeps_id and target.merges >= self._settings.unfinished_max:
+                target = None  # this bounds the ids that one task keeps
             # Give a whole batch the same expiry. Otherwise each task's expiry would let the next start, with
             # microseconds left.
             record.expires_at = expiry_of(msgspec.structs.replace(task, at=record.start_at), target, received_at)
             if target is not None:
-                self._merge(task, target, record.expires_at, now)
+                self._merge(task, target, record, due_at, now)
                 if task.debounce_s is None:
                     return target.id
                 record = target
@@ -177,6 +189,8 @@ class TaskAdmission:
         self._queue.transition(record, "waiting" if error is None else "failed", now, due_at)
         if target is None:
             store.tally("submitted")
+            if record.unique and may_merge:
+                self._unique.overtake(record, now)
             if policy.per:
                 self._keys.block_early(record)
         if record.debounced_at:
@@ -245,6 +259,27 @@ class TaskAdmission:
             return Conflict(f"{taken}, with another header {headers[0]!r:.100}", hint=hint)
         return None
 
+    def _reuse(self, known: TaskRecord | NewTask, task: NewTask, request: bytes, now: float) -> Conflict | None:
+        """Return the error for a submission that the task with its id would not fulfil, despite equal arguments.
+
+        The repetition of a request is no reuse, and neither is that of a task's or a step's run.
+        """
+        taken = f"task {self._store.name} has the id {task.id!r} already"
+        if isinstance(known, TaskRecord):
+            if request and request == known.request:
+                return None
+            # A record of 0.6.0 has no `request`, and does not say which run has submitted it.
+            if task.run and (is_rerun(task.run, known.run) or not known.request):
+                known.request, known.run = request, task.run
+                self._store.touch(known)
+                return None
+            if known.state == "cancelled" and not 0 < known.expires_at <= known.finished_at:
+                return Conflict(f"{taken}, and that task is cancelled", hint="use a new id, or run it with retry()")
+        if lost := differing_options(known, task, self._store.row.policy, now):
+            hint = "use a new id, or repeat the first options; retry() runs a scheduled task now"
+            return Conflict(f"{taken}, with another {' and '.join(lost)}", hint=hint)
+        return None
+
     def _is_duplicate(self, known: TaskRecord | NewTask, task: NewTask) -> bool:
         """Return whether a submission is a duplicate of the task with its id.
 
@@ -261,8 +296,8 @@ class TaskAdmission:
             return True
         return has_equal_files(known, task, self._store.row.policy, self._store.files.content)
 
-    def _merge(self, task: NewTask, target: TaskRecord, expires_at: float, now: float) -> None:
-        """Merge a submission into the unfinished task `target`.
+    def _merge(self, task: NewTask, target: TaskRecord, own: TaskRecord, due_at: float, now: float) -> None:
+        """Merge a submission into the unfinished task `target`. `own` is the record that it would have had.
 
         Under `debounce`, this leaves `target` unindexed and without its file. The caller then stores the new arguments.
         """
@@ -273,12 +308,28 @@ class TaskAdmission:
         if not (task.group_size and task.id.rpartition("/")[0] == target.id.rpartition("/")[0]):
             target.merges += 1
             store.touch(target)
-        if task.debounce_s is None and expires_at == target.expires_at:
+        if task.keeps_id:
+            self._queue.merged_ids.add(task.id, target, now)
+        priority = target.priority if store.row.policy.is_ordered else max(own.priority, target.priority)
+        # A task that has begun keeps its due time, which is a backoff or the end of a workflow's wait.
+        is_earlier = target.state == "scheduled" and not target.started_at and due_at < target.ready_at
+        is_raised = priority > target.priority
+        if task.debounce_s is None and own.expires_at == target.expires_at and not (is_earlier or is_raised):
             return
         store.unindex(target)
-        target.expires_at = expires_at
+        target.expires_at = own.expires_at
+        if is_raised:
+            target.priority, target.own_priority = priority, None
         if task.debounce_s is None:
-            store.index(target)
+            if is_earlier:
+                target.start_at = own.start_at
+                self._queue.transition(target, "waiting", now, due_at)
+                self._unique.overtake(target, now)
+            elif is_raised and target.state == "waiting" and not target.holder:
+                target.is_blocked = False
+                self._keys.enqueue(target)
+            else:
+                store.index(target)
             return
         target.first_arguments = target.first_arguments or self.digest_of(target)
         target.errors = 0

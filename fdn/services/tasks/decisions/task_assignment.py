@@ -3,8 +3,8 @@
 Each node that runs the name keeps a *pull* open at the leader: a long poll that states its slots and its declared
 options. `Granter` adds *grants* to the replies of those pulls, in priority order, each for the least loaded node.
 
-Nodes may declare different options, as during a rollout. The options of the youngest node, which is the one that
-started last, apply to the whole name. They are its *policy*.
+Nodes may declare different options, as during a rollout. Their combination is the name's *policy*; see
+`fdn.services.tasks.decisions.declarations`.
 
 A task's *holder* is the node that it is granted to. A *parked* task did not fit its holder's code, and waits for a node
 with other code. A *credit* permits one start under a limit that several names share; `row.share` is this name's account
@@ -17,18 +17,19 @@ import math
 from collections.abc import Callable
 from typing import Final
 
+from fdn.runner.origins import are_in_conflict, name_conflict_error
 from fdn.services.tasks.decisions.crashes import grant_of
+from fdn.services.tasks.decisions.declarations import Declaration, combine
 from fdn.services.tasks.decisions.key_limits import KeyLimits
 from fdn.services.tasks.decisions.parked_tasks import ParkedTaskRouter
 from fdn.services.tasks.decisions.reindexing import Reindexer
 from fdn.services.tasks.decisions.shared_limits import settle_share
 from fdn.services.tasks.decisions.task_store import TaskStore
+from fdn.services.tasks.decisions.unique_keys import UniqueKeys
 from fdn.services.tasks.messages import PullReply, PullTasks
 from fdn.services.tasks.records import QueuePolicy, TaskRecord
-from fdn.services.tasks.requests import ENDED, STATES
-from fdn.services.tasks.schedules import first_due, time_text
+from fdn.services.tasks.schedules import time_text
 from fdn.services.tasks.settings import TaskSettings
-from fdn.warnings.work import DUE_RUN_DROPPED, SCHEDULE_STOPPED, UNIQUE_KEY_CHANGED, WORKFLOW_CONCURRENCY
 
 __all__ = ("STEP_MAX", "Granter", "Puller")
 
@@ -38,6 +39,7 @@ _GRANT_BYTES_MAX: Final = 1024 * 1024
 _LONG_HISTORY: Final = 50  # history entries from which a replay on another node costs more than an uneven load
 _REINDEX_WAIT_S: Final = 0.25  # time for which no task starts while the waiting tasks are reindexed
 _PULLS_WAIT_S: Final = 5.0  # time within which the pulls of all running nodes reach a new leader
+_FORMER_KEYS_MAX: Final = 4
 # The fraction of a node's slots in use, whether the node is not the leader, and its id. The lowest is served first.
 _Load = tuple[float, bool, str]
 
@@ -58,12 +60,13 @@ class Puller:
 
 
 class Granter:
-    """Tracks the nodes of one task name, adopts the youngest node's options, and adds grants to the open pulls.
+    """Tracks the nodes of one task name, adopts their options, and adds grants to the open pulls.
 
     Args:
         requeue: Makes a parked task an ordinary waiting task.
         leader: The id of this node.
         may_serve: Returns whether the access rules let a node id run the tasks. None without keys.
+        change_schedule: Called with a new policy whose schedule differs, before it applies.
 
     Attributes:
         parked: Routes parked tasks to nodes whose code may fit them.
@@ -71,7 +74,6 @@ class Granter:
         pullers: The nodes that run the tasks, by node id.
         reply_ready: The nodes whose pull is ready for its reply. The driver sends the replies, and empties this set.
         step_at: When `step` has work even if no request arrives.
-        suspended: The ids of workflows that have freed their share of `concurrency` for a wait, under this leader.
     """
 
     def __init__(
@@ -81,7 +83,10 @@ class Granter:
         requeue: Callable[[TaskRecord, float], None],
         leader: str,
         may_serve: Callable[[str], bool] | None,
+        unique: UniqueKeys,
+        change_schedule: Callable[[QueuePolicy, float], None],
     ) -> None:
+        self._change_schedule = change_schedule
         self._may_serve = may_serve
         self._leader = leader
         self._store = store
@@ -90,10 +95,8 @@ class Granter:
         # a heap of the open pulls with free slots; `_least_loaded` drops outdated entries
         self._loads: list[_Load] = []
         self._ids_by_name: dict[str, str] = {}  # node ids by name
-        # Whether the last review of the options has found a node that takes tasks.
-        self._has_youngest = False
         self._is_parked_first = False
-        # When the pulls of all running nodes should have reached this leader; 0 until the first review is scheduled.
+        # When the pulls of all running nodes should have reached this leader; 0 until the first review.
         self._pulls_known_at = 0.0
         # Until this time, an unfinished reindexing stops all grants.
         self._reindex_wait_until = 0.0
@@ -103,23 +106,27 @@ class Granter:
         # The router calls `pulls` for the current nodes. `reply_ready` below is a dict used as an ordered set.
         self.parked = ParkedTaskRouter(store, self.pulls)
         self.keys = KeyLimits(store)
-        self._reindexer = Reindexer(store, self.keys)
+        self._reindexer = Reindexer(store, self.keys, unique)
         self.pullers: dict[str, Puller] = {}
         self.reply_ready: dict[str, None] = {}
-        self.suspended: set[str] = set()
         self.step_at = math.inf
 
     def pulls(self) -> list[PullTasks]:
         """Return the last pull of each node that takes tasks."""
         return [it.pull for it in self.pullers.values() if it.pull.slots]
 
+    def check_origin(self, node: str, origin: str) -> None:
+        """Raise `ConfigError` if another running node has a different function under this default name."""
+        running = [(it.pull.name_origin, key) for key, it in self.pullers.items() if it.pull.slots]
+        running += [(self._store.row.origin, it) for it in self._store.runners.keys() - self.pullers.keys()]
+        for other, key in sorted(running):
+            if key != node and are_in_conflict(origin, other):
+                # A node's id is its name, a hyphen and a suffix.
+                raise name_conflict_error(f"the task {self._store.name!r}", origin, other, key.rpartition("-")[0])
+
     def open(self, node: str, puller: Puller, now: float) -> None:
         """Register a node's pull, which replaces its previous pull."""
-        pull, row = puller.pull, self._store.row
-        former = self.pullers.get(node)
-        # A pull with 0 `slots` comes from a draining node, which may have been the youngest.
-        if not pull.slots or (former is None and not self._has_youngest):
-            self._review_options(now)
+        pull, former = puller.pull, self.pullers.get(node)
         if former is None or not (former.pull.slots and pull.slots) or former.pull.started_at != pull.started_at:
             self.parked.on_nodes_changed()
         self.pullers[node] = puller
@@ -128,33 +135,24 @@ class Granter:
         if puller.reply is not None and (puller.reply.grants or puller.reply.revoked):
             self.reply_ready[node] = None
         self._store.set_runner(node, pull.generation if pull.slots else None)
-        # `policy_at` is the start time of the node that declared the current policy.
-        if pull.slots and pull.started_at >= row.policy_at:
-            self._adopt_policy(node, now)
+        if former is None or _declared(former.pull) != _declared(pull):
+            self._review_options(now)
 
     def on_members(self, is_alive: Callable[[str, int], bool], now: float) -> None:
         """Forget the nodes that have died, left or restarted."""
-        for node in [node for node, generation in self._store.runners.items() if not is_alive(node, generation)]:
+        for node in (gone := [it for it, generation in self._store.runners.items() if not is_alive(it, generation)]):
             self._store.set_runner(node, None)
         for node in [node for node, it in self.pullers.items() if not is_alive(node, it.pull.generation)]:
             self._ids_by_name.pop(self.pullers.pop(node).pull.node_name, None)
             self.reply_ready[node] = None
             self.parked.on_nodes_changed()
+        if gone:
             self._review_options(now)
 
     def on_release(self, record: TaskRecord) -> None:
         """Update the key's count and the holder's load when a grant ends."""
         self.keys.on_stop(record)
         self._push_load(record.holder)
-
-    def on_suspended(self, task_id: str) -> None:
-        """Record a suspended workflow, for the warning about `concurrency`.
-
-        Keeping `concurrency` ids is enough to show that a start exceeds the limit.
-        """
-        policy = self._store.row.policy
-        if not policy.per and len(self.suspended) < policy.concurrency:
-            self.suspended.add(task_id)
 
     def refund_start(self, record: TaskRecord) -> None:
         """Refund a start to `rate` and `key_rate`, because the task's function was not called.
@@ -185,13 +183,8 @@ class Granter:
     def step(self, now: float) -> None:
         """Grant a bounded number of tasks."""
         store, row = self._store, self._store.row
-        # A review looks for the youngest node, and adopts its options.
         if self._review_at <= now:
-            self._review_at = math.inf
-            nodes = (node for node, it in self.pullers.items() if it.pull.slots)
-            if youngest := max(nodes, key=lambda node: self.pullers[node].pull.started_at, default=None):
-                self._adopt_policy(youngest, now)
-            self._has_youngest = youngest is not None
+            self._review_options(now)
         self.step_at = self._review_at
         # True means that the reindexing has work left.
         if self._reindexer.step(now):
@@ -221,52 +214,48 @@ class Granter:
             settle_share(store, self._credits_wanted(), now)
 
     def _review_options(self, now: float) -> None:
-        """Schedule a check for the youngest node.
+        """Adopt the combined options of the running nodes. Without any, the last options stay.
 
-        A new leader first waits for the pulls of all nodes. Otherwise an older node's options would apply briefly.
+        For a new leader, the stored policy stands for the nodes whose pulls have not arrived yet.
         """
-        self._pulls_known_at = self._pulls_known_at or now + _PULLS_WAIT_S
-        self._review_at = max(now, self._pulls_known_at)
-
-    def _adopt_policy(self, node: str, now: float) -> None:
-        """Make a node's declared options the name's policy, and reset the state that depends on changed options."""
-        pull = self.pullers[node].pull
-        row, old, new = self._store.row, self._store.row.policy, pull.policy
-        if (pull.started_at, new) == (row.policy_at, old):
+        row, pulls = self._store.row, {node: it.pull for node, it in self.pullers.items() if it.pull.slots}
+        self._review_at = math.inf
+        if not pulls:
             return
-        if (new.cron, new.timezone, new.every_s) != (old.cron, old.timezone, old.every_s):
-            self._warn_of_schedule(pull, now)
-            former_at, row.schedule_at = row.schedule_at, first_due(new, now)
-            if former_at and row.schedule_at:
+        self._pulls_known_at = self._pulls_known_at or now + _PULLS_WAIT_S
+        declarations = [Declaration(it.started_at, it.worker or node, it.policy) for node, it in pulls.items()]
+        origin = max(it.name_origin for it in pulls.values())
+        if now < self._pulls_known_at and self._store.runners.keys() - pulls.keys():
+            declarations.insert(0, Declaration(row.policy_at, row.policy_by, row.policy))
+            origin = origin or row.origin
+            self._review_at = self._pulls_known_at
+        combined = combine(declarations)
+        if (combined, origin) != ((row.policy_at, row.policy_by, row.policy), row.origin):
+            self._adopt(combined, now)
+            row.origin = origin
+
+    def _adopt(self, declared: Declaration, now: float) -> None:
+        """Make options the name's policy, and reset the state that depends on changed options."""
+        row, old, new = self._store.row, self._store.row.policy, declared.policy
+        if new.timing != old.timing:
+            former_at = row.schedule_at
+            self._change_schedule(new, now)
+            if former_at and row.schedule_at not in (0.0, former_at):
                 # The return to an older node's schedule is no deployment, so the operator may not expect it.
-                is_older = pull.started_at < row.policy_at
+                is_older = declared.started_at < row.policy_at
                 move = f"its next run moves from {time_text(former_at)} to {time_text(row.schedule_at)}"
-                self._store.log_lines.append((is_older, f"takes the schedule of node {pull.node_name}, so {move}"))
-        is_rekeyed = old.unique is not None and new.unique is not None and _has_other_key(old, new)
-        if is_rekeyed and any(self._store.count(it) for it in STATES if it not in ENDED):
-            detail = f"node {pull.node_name} changes the key of unique=, so new tasks miss the unfinished ones"
-            self._store.warnings[UNIQUE_KEY_CHANGED] = detail
+                self._store.log_lines.append((is_older, f"takes the schedule of another node, so {move}"))
+        if is_rekeyed := new.key_parts != old.key_parts and bool(self._store.row_ids("unique", "", 1)):
+            row.former_keys = (old, *row.former_keys)[:_FORMER_KEYS_MAX]
         if new.rate != old.rate:
             row.next_start_at = 0.0
-        if new.key_limits != old.key_limits:
+        if is_rekeyed or new.key_limits != old.key_limits:
             self._reindexer.restart()
             self._reindex_wait_until = now + _REINDEX_WAIT_S
-        row.policy = new
-        row.policy_at = pull.started_at
-        row.policy_by = pull.worker or node
+        row.policy_at, row.policy_by, row.policy = declared
+        if row.share is not None:
+            row.share.told = ()
         self._store.is_changed = True
-
-    def _warn_of_schedule(self, pull: PullTasks, now: float) -> None:
-        """Warn if adopting a node's options drops an overdue run, or stops the schedule.
-
-        No warning is due if a younger node removes the schedule and no running node declares one: that is intended.
-        """
-        row, warnings = self._store.row, self._store.warnings
-        if pull.policy.has_schedule:
-            if 0 < row.schedule_at < now:
-                warnings[DUE_RUN_DROPPED] = f"node {pull.node_name} changes the schedule, and drops an overdue run"
-        elif pull.started_at < row.policy_at or any(it.policy.has_schedule for it in self.pulls()):
-            warnings[SCHEDULE_STOPPED] = f"the schedule stops, because node {pull.node_name} declares none"
 
     def _starts_allowed(self, now: float) -> int:
         """Return the number of tasks that the limits of the whole name let start now."""
@@ -411,11 +400,6 @@ class Granter:
         record.turn = 0
         store.index(record)
         self.keys.on_start(record, now)
-        if self.suspended:
-            self.suspended.discard(record.id)
-            if not row.policy.per and 0 < row.policy.concurrency < len(store.held) + len(self.suspended):
-                detail = f"a workflow starts beyond concurrency={row.policy.concurrency}, while another one waits"
-                store.warnings[WORKFLOW_CONCURRENCY] = detail
         if row.policy.shared and row.share is not None:
             row.share.used += 1
         elif row.policy.rate_starts:
@@ -430,15 +414,6 @@ class Granter:
         self._push_load(node)
 
 
-def _has_other_key(old: QueuePolicy, new: QueuePolicy) -> bool:
-    """Return whether the new options give equal submissions another unique key than the old options.
-
-    A client worker reports only its positional parameters, so only those are compared if one side is a client.
-    """
-
-    def parts(policy: QueuePolicy) -> tuple[set[str], tuple[str, ...]]:
-        every = policy.takes if old.takes and new.takes else policy.parameters
-        # Strip the `*` and `=` with which `takes` marks parameters, to compare only their names.
-        return {it.strip("*=") for it in policy.unique or every or ()} - {""}, policy.unique_headers
-
-    return parts(old) != parts(new)
+def _declared(pull: PullTasks) -> tuple[object, ...]:
+    """Return the fields of a pull that decide the name's policy. A pull with 0 `slots` comes from a draining node."""
+    return bool(pull.slots), pull.started_at, pull.worker, pull.name_origin, pull.policy

@@ -33,6 +33,7 @@ from fdn.services.tasks.decisions.clock_correction import FutureTimeCorrector
 from fdn.services.tasks.decisions.crashes import SUSPECT_FROM_STRIKES, count_crash, grant_of, reset_crashes
 from fdn.services.tasks.decisions.declared_names import name_early_work
 from fdn.services.tasks.decisions.false_deaths import HolderGracePeriods, record_lapsed_run, refute_death
+from fdn.services.tasks.decisions.merged_ids import MergedIds
 from fdn.services.tasks.decisions.periodic_scheduler import PeriodicScheduler
 from fdn.services.tasks.decisions.task_admission import TaskAdmission
 from fdn.services.tasks.decisions.task_assignment import STEP_MAX, Granter, Puller
@@ -91,9 +92,12 @@ class TaskQueue:
         may_note: Callable[[], bool] = always_note,
     ) -> None:
         self.store = TaskStore(name, rows, settings, may_note)
-        self.granter = Granter(self.store, settings, self._requeue, leader, may_serve)
+        self.unique = UniqueKeys(self.store, self._reorder)
+        self.merged_ids = MergedIds(self.store, rows)
+        self.granter = Granter(
+            self.store, settings, self._requeue, leader, may_serve, self.unique, self._change_schedule
+        )
         self.pullers = self.granter.pullers
-        self.unique = UniqueKeys(self.store)
         self.admission = TaskAdmission(self, settings)
         self.lifecycle = WorkflowLifecycle(self)
         self.scheduler = PeriodicScheduler(self.store, settings, self.admission.submit_scheduled)
@@ -171,11 +175,6 @@ class TaskQueue:
             self.cancel(outdated.id, now, error=Cancelled(text, hint="the schedule makes up the run"))
             self.scheduler.make_up(schedule_id, now)
 
-    def is_expired(self, task_id: str, now: float) -> bool:
-        """Return whether a retry would run an ended task after its expiry."""
-        record = self.store.get(task_id)
-        return record is not None and record.state in ("failed", "cancelled") and 0 < record.expires_at <= now
-
     def pause(self, is_paused: bool, now: float) -> bool:
         """Pause or resume the granting of tasks, and return whether that has changed anything."""
         if is_paused == bool(self.store.row.paused_at):
@@ -237,8 +236,6 @@ class TaskQueue:
             elif record.stamp not in listed:
                 self.release(record, "waiting", now)
         reply.revoked += [token for token in pull.running if not self._is_valid(node, token)]
-        if 0 < self.store.row.schedule_at <= now and pull.slots and pull.started_at >= self.store.row.policy_at:
-            self.scheduler.run_before_change(pull.policy, now)
         is_undeclared = not self.store.row.policy_at
         self.granter.open(node, Puller(pull, reply, now), now)
         if is_undeclared and self.store.row.policy_at:
@@ -360,6 +357,8 @@ class TaskQueue:
             store.files.sweep(now)
         if store.timers.earliest <= now:
             self._run_timers(now, budget)
+        if self.merged_ids.reviews.earliest <= now:
+            self.merged_ids.review(now, budget)
         if self.scheduler.skipped.step_at <= now:
             self.scheduler.skipped.step(now)
         if not self._awaits_ties:
@@ -377,6 +376,7 @@ class TaskQueue:
             ended_at + store.row.policy.keep_s + _EXPIRY_BATCH_S,
             store.files.sweep_at,
             store.timers.earliest,
+            self.merged_ids.reviews.earliest,
             self.scheduler.declared_due_at(),
             self.scheduler.skipped.step_at,
         )
@@ -404,6 +404,16 @@ class TaskQueue:
     def _requeue(self, record: TaskRecord, now: float, due_at: float = 0.0) -> None:
         self.store.unindex(record)
         self.transition(record, "waiting", now, due_at)
+
+    def _reorder(self, record: TaskRecord, now: float, due_at: float) -> None:
+        """Requeue a task that has become the first of its unique key, or has lost that place."""
+        was_ready = record.state == "waiting" and not record.is_blocked
+        self._requeue(record, now, due_at)
+        if was_ready:
+            self._keys.unblock(record.key)
+
+    def _change_schedule(self, new: QueuePolicy, now: float) -> None:
+        self.scheduler.change_declared(new, now)
 
     def transition(self, record: TaskRecord, state: TaskState, now: float, due_at: float = 0.0) -> None:
         """Move an unindexed record into a state, index it, and do the bookkeeping for a task that ends.

@@ -21,6 +21,7 @@ from fdn.services.tasks.decisions.write_buffer import PendingRows
 from fdn.services.tasks.records import (
     SEPARATOR,
     STAMP_DIGITS,
+    QueuePolicy,
     QueueRow,
     TaskRecord,
     position_of,
@@ -153,12 +154,14 @@ class TaskStore:
         for key in self._rows.scan(prefix, prefix + position_of(stamp_of(until)), limit):
             self._rows.put(key, None)
 
-    def arguments(self, task: TaskRecord | NewTask, parameters: tuple[str, ...] = ()) -> bytes:
+    def arguments(
+        self, task: TaskRecord | NewTask, parameters: tuple[str, ...] = (), policy: QueuePolicy | None = None
+    ) -> bytes:
         """Return encoded arguments that include the values of `parameters`, or of all parameters if it is empty.
 
-        The arguments' file is read only if the record's outline may lack a value.
+        The arguments' file is read only if the record's outline may lack a value. `policy` replaces the present one.
         """
-        policy = self.row.policy
+        policy = policy or self.row.policy
         if task.file and needs_file(task, policy, parameters):
             return as_declared(task, policy, self.files.content(task.file))
         return as_declared(task, policy)

@@ -14,9 +14,11 @@ Invariant: only the first task of that queue may run, so two tasks with one key 
 - A string: the submitter may have derived it. If the leader can derive the same string, it counts as derived. Any other
   string is a literal key, and stays unchanged.
 
-A derived key gives way to the key under which equal arguments are already queued in another encoding.
+A derived key gives way to the key under which equal arguments are already queued in another encoding. When the
+declared parameters change, `rekey` derives the keys of the unfinished tasks anew.
 """
 
+from collections.abc import Callable, Iterator
 from typing import Final
 
 import msgspec
@@ -41,6 +43,7 @@ _POSTPONED_MAX: Final = 10
 DIGEST_CHARACTERS: Final = 32
 # The tasks that may queue behind one key. Each submission of that key reads them.
 QUEUED_MAX: Final = 1000
+_SAME_START_S: Final = 0.01  # the tasks of one batch are due microseconds apart
 _decode = msgspec.msgpack.Decoder(list[str]).decode
 
 
@@ -58,10 +61,15 @@ def expiry_of(task: NewTask, target: TaskRecord | None, now: float) -> float:
 
 
 class UniqueKeys:
-    """The stored queue of unfinished tasks for each unique key of one task name."""
+    """The stored queue of unfinished tasks for each unique key of one task name.
 
-    def __init__(self, store: TaskStore) -> None:
+    Args:
+        requeue: Lets a task wait for a due time, and for the tasks before it. It takes the task, now and that time.
+    """
+
+    def __init__(self, store: TaskStore, requeue: Callable[[TaskRecord, float, float], None]) -> None:
         self._store = store
+        self._requeue = requeue
         self._aliases = KeyAliases(store, "unique", lambda key: bool(self._queued_ids(key)))
 
     def resolve_key(self, task: NewTask) -> str:
@@ -115,11 +123,11 @@ class UniqueKeys:
         """Return the unfinished task into which a submission merges, or None.
 
         That is the key's last task with the submission's headers. Under `debounce`, it must be able to take new
-        arguments.
+        arguments. It is never the task that makes the submission.
         """
         queued = filter(None, map(self._store.get, reversed(self._queued_ids(str(task.unique)))))
         last = next((it for it in queued if not differing_headers(it, task, self._store.row.policy)), None)
-        if last is None or last.state in ENDED:
+        if last is None or last.state in ENDED or last.id == task.parent:
             return None
         if last.is_last_run or self._store.workflows.head(last.id).is_cancelling:  # the submission would end with it
             return None
@@ -165,6 +173,74 @@ class UniqueKeys:
         self._save(record.unique, [it for it in ids if it != record.id])
         self._aliases.release(record.unique)
         return self._store.get(ids[1]) if ids[1:] and ids[0] == record.id else None
+
+    def overtake(self, record: TaskRecord, now: float) -> None:
+        """Move a task ahead of the delayed tasks of its key that start later. Debounced tasks keep their order."""
+        ids = self._queued_ids(record.unique)
+        place = start = ids.index(record.id) if record.id in ids else 0
+        first = None
+        while place and not record.debounced_at and (other := self._store.get(ids[place - 1])) is not None:
+            if other.started_at or other.debounced_at or other.ready_at <= max(record.ready_at, now + _SAME_START_S):
+                break
+            place, first = place - 1, other
+        if first is not None:
+            ids.insert(place, ids.pop(start))
+            self._save(record.unique, ids)
+            for each in () if place else (first, record):
+                self._requeue(each, now, each.ready_at)
+
+    def rekey(self, clock: Callable[[], float]) -> Iterator[None]:
+        """Give the unfinished tasks the keys of the present policy. Each `yield` ends one unit of work."""
+        key = ""
+        while self._store.row.former_keys and (keys := self._store.row_ids("unique", key, 1)):
+            key = keys[0]
+            records = [*filter(None, map(self._store.get, self._queued_ids(key)))]
+            moved: dict[str, list[TaskRecord]] = {}
+            for record in records:
+                if (new := self._new_key(record)) != key:
+                    moved.setdefault(new, []).append(record)
+            for new, each in moved.items():
+                self._move(each, key, new, clock())
+            yield from [None] * (len(records) or 1)
+        self._store.row.former_keys = ()
+
+    def _new_key(self, record: TaskRecord) -> str:
+        """Return a task's key under the present policy. A key that no former policy has derived stays."""
+        policy, stored = self._store.row.policy, (record.unique, record.canonical)
+        for former in self._store.row.former_keys:
+            # The key is that of the declared parameters, or that of all arguments for a submission's `unique=True`.
+            for old, new in ((former.unique or (), policy.unique or ()), ((), ())):
+                packed = self._store.arguments(record, old, former)
+                if any(derive(record, packed, former, old) in stored for derive in (unique_key, canonical_key)):
+                    canonical = canonical_key(record, self._store.arguments(record, new), policy, new)
+                    return record.unique if canonical in stored else self._aliases.key_for(canonical, canonical)
+        return record.unique
+
+    def _move(self, records: list[TaskRecord], old: str, new: str, now: float) -> None:
+        """Move tasks into another key's queue, which is then sorted by start.
+
+        A first task that has begun stays first. So it keeps its key if the other queue has such a task too.
+        """
+        left, queued = self._queued_ids(old), [*filter(None, map(self._store.get, self._queued_ids(new)))]
+        firsts = [it for it in (*queued[:1], records[0]) if it.unique != old or it.id == left[0]]
+        begun = [it for it in firsts if it.started_at]
+        records = [it for it in records if it not in begun[1:]][: max(0, QUEUED_MAX - len(queued))]
+        if not records:
+            return
+        canonical = queued[0].canonical if queued else ""
+        for record in records:
+            record.unique, record.canonical = new, canonical
+            self._store.touch(record)
+        queued += records
+        queued.sort(key=lambda it: (it not in begun, max(it.ready_at, now), it.submitted_at))
+        self._save(new, [it.id for it in queued])
+        moved = {it.id for it in records}
+        self._save(old, staying := [it for it in left if it not in moved])
+        self._aliases.release(old)
+        before, after = {it.id for it in firsts} | {left[0]}, {queued[0].id, *staying[:1]}
+        for task_id in sorted(before ^ after):
+            if (changed := self._store.get(task_id)) is not None:
+                self._requeue(changed, now, changed.ready_at)
 
     def _is_replaceable(self, record: TaskRecord) -> bool:
         """Return whether a task's arguments can be replaced: no run, history or parent may depend on them."""

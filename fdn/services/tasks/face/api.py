@@ -2,6 +2,7 @@
 """The public methods `submit` and `tasks` of nodes and clients."""
 
 import builtins
+import collections
 import contextlib
 import datetime
 import difflib
@@ -13,10 +14,7 @@ import uuid
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence, Sized
 from typing import TYPE_CHECKING, Any, ParamSpec, TypedDict, TypeVar, TypeVarTuple, Unpack, overload
 
-import msgspec
-
 from fdn.errors import BadRequest, Denied, Error
-from fdn.runner.current_node import current_run_var
 from fdn.services.tasks.face.bulk_changes import cancel_or_retry_all
 from fdn.services.tasks.face.call_types import Keyword, KeywordCall, Option, Supplied
 from fdn.services.tasks.face.definition import definition_of
@@ -39,13 +37,11 @@ from fdn.services.tasks.requests import (
     TaskInfo,
     TaskState,
 )
-from fdn.services.tasks.time_filter import TIME_FILTER_PAGE_MAX, skipped_text
+from fdn.services.tasks.time_filter import TIME_FILTER_PAGE_MAX, SkipReason, skipped_text
 from fdn.system_requests.typed import Port
 from fdn.values.durations import Duration
 from fdn.values.raw_values import refuse_empty
 from fdn.values.time_parsing import Moment, read_moment
-from fdn.values.type_notes import without_notes
-from fdn.warnings.work import TASK_MERGED_INTO_ITSELF
 
 if TYPE_CHECKING:
     from fdn.services.tasks.face.eager import EagerPort
@@ -178,13 +174,14 @@ async def submit(  # type: ignore[misc]  # mypy matches no implementation with a
             `tasks.submit` if `task` is a function that cannot take them as arguments.
 
     Raises:
-        BadRequest: The arguments do not fit the function, or exceed `tasks.value_bytes_max`.
-        Conflict: A task has this `id` and other arguments.
+        BadRequest: The arguments do not fit the function, or exceed `tasks.value_bytes_max`. An option is ambiguous,
+            or cannot hold.
+        Conflict: A task has this `id`, and is cancelled or has other arguments or options.
         Overloaded: The name has `tasks.unfinished_max` unfinished tasks, or a disk is full.
     """
     # Read this first, because `read_call` removes the options of `submit` from `options`.
     has_id = "id" in options
-    name, new = read_call(task, args, options, port.wall, port.warnings.warn_or_refuse)
+    name, new = read_call(task, args, options, port.wall)
     return await store_task(port, task, name, new, has_id)
 
 
@@ -207,31 +204,7 @@ async def store_task(
     stored_id = await (queued or TaskSender.of(port).submit(name, new, has_generated_id=not has_id))
     run: TaskRun[Any] = TaskRun(port, task, stored_id)
     run.is_merged = run.id != new.id
-    if run.is_merged and (current := current_run_var.get()) is not None and current.task == (name, run.id):
-        await _warn_of_lost_successor(port, task, run.id, new)
     return run
-
-
-async def _warn_of_lost_successor(port: Port, task: Callable[..., Any] | str, own_id: str, new: NewTask) -> None:
-    """Warn if a submission that has merged into its own submitter asks for more than that run does."""
-    name, definition = definition_of(task)
-
-    def by_parameter(packed: bytes) -> object:
-        args, kwargs = msgspec.msgpack.decode(without_notes(packed))
-        if definition is None:
-            return args, kwargs
-        call = definition.signature.stored.bind(*args, **kwargs)
-        call.apply_defaults()
-        return call.arguments
-
-    with contextlib.suppress(Error, TypeError, ValueError):  # the submission has succeeded
-        own = await TaskSender.of(port).send_request(GetTask(own_id, name))
-        if (
-            new.after_s
-            or new.at
-            or by_parameter(new.packed) != by_parameter(msgspec.msgpack.encode((own.args, own.kwargs)))
-        ):
-            port.warnings.warn(TASK_MERGED_INTO_ITSELF, f"task {name}", "its submission merges into its own run")
 
 
 class Tasks(TaskNameMethods):
@@ -287,8 +260,9 @@ class Tasks(TaskNameMethods):
             kwargs: The keyword arguments.
             id: Makes the submission idempotent.
             **options: `after`, `at` and `priority` are those of `node.submit`. `unique` is a key, or True for the
-                arguments: the submission merges into an unfinished task with that key. With `debounce`, a task that has
-                not begun takes the new arguments and waits again, and a running task is followed by a new one.
+                arguments: the submission merges into an unfinished task with that key, and brings its earlier start and
+                higher priority. With `debounce`, a task that has not begun takes the new arguments and waits again,
+                and a running task is followed by a new one.
                 `expires` is a duration from the first due time, or a `datetime`; no run begins later.
         """
         name, definition = definition_of(task)
@@ -407,6 +381,7 @@ class Tasks(TaskNameMethods):
         """Retry the tasks that the filters of `list` select, by default the failed ones, and return their number.
 
         The tasks become ready in the order of their submission. `since` and `until` skip tasks as in `cancel_all`.
+        An ended task whose `expires` has passed is skipped too; `retry` runs it.
         """
         refuse_empty(name=name, **filters)
         return await self._change_all(RetryTasks, name, [filters])
@@ -427,7 +402,7 @@ class Tasks(TaskNameMethods):
         name: Callable[..., Any] | str | None,
         filters: Sequence[_TaskFilters],
     ) -> int:
-        changed, skipped = set[tuple[str, str]](), 0
+        changed, skipped = set[tuple[str, str]](), collections.Counter[SkipReason]()
         for each, selection in itertools.product(await self._queue_names(name) if name else [""], filters):
             # `failed` applies only if the filters name no state, which happens only in `retry_all`.
             query = self._query(each, selection, ("failed",), PAGE_MAX)

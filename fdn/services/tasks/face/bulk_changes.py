@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from fdn.services.tasks.requests import CancelTasks, ListTasks, RetryTasks
-from fdn.services.tasks.time_filter import TaskTimeFilter
+from fdn.services.tasks.time_filter import SkipReason, TaskTimeFilter
 from fdn.system_requests.typed import Request
 
 __all__ = ("cancel_or_retry_all",)
@@ -19,7 +19,7 @@ async def cancel_or_retry_all(
     now: float,
     pages_max: float = math.inf,
     changed: set[tuple[str, str]] | None = None,
-) -> tuple[int, int]:
+) -> tuple[int, collections.Counter[SkipReason]]:
     """Cancel or retry each task that `query` lists.
 
     A cancellation proceeds page by page. A retry first reads all pages, because the tasks must become ready in the
@@ -29,19 +29,20 @@ async def cancel_or_retry_all(
     unfinished during its undos, so a later query lists it again, and a second cancellation could skip those undos.
 
     Returns:
-        The number of changed tasks, and the number of listed tasks that were skipped by `TaskTimeFilter.skips`.
+        The number of changed tasks, and that of the skipped ones for each reason.
     """
     found = collections.defaultdict[str, list[tuple[float, int, str]]](list)
     time_filter = TaskTimeFilter(query.since, query.until, now)
     changed = set() if changed is None else changed
-    count = skipped = pages = 0
+    count = pages = 0
+    skipped = collections.Counter[SkipReason]()
     while True:
         page = await send_request(query)
         pages += 1
         query.before = page.next
         for info in page.tasks:
-            if time_filter.skips(info):
-                skipped += 1
+            if reason := time_filter.skips(info, is_retry=kind is RetryTasks):
+                skipped[reason] += 1
             elif (info.name, info.id) not in changed:
                 found[info.name].append((info.submitted_at, -len(found[info.name]), info.id))
         is_last = not page.next or pages >= pages_max

@@ -6,7 +6,7 @@ from typing import Annotated, Any, Final, TypeVar, overload
 
 from fdn.declarations import AppContents, is_redefinition, shared_tasks
 from fdn.errors import ConfigError
-from fdn.services.tasks.face.definition import TaskDefinition, define_task, refuse_unknown_options
+from fdn.services.tasks.face.definition import TaskDefinition, define_task, refuse_method, refuse_unknown_options
 from fdn.services.tasks.face.task_function import TaskFunction
 from fdn.services.tasks.face.task_methods import add_delay, declaring_apps
 
@@ -84,6 +84,7 @@ def declare_with(
 
     def declare(function: H) -> H:
         task = define(function, **options)
+        refuse_method(function)
         app._check_unused(f"the task {task.name}")
         known = app.tasks.get(task.name)
         if known is not None and not is_redefinition(known.function, function):

@@ -23,7 +23,7 @@ from fdn.errors import BadRequest, ConfigError, Error
 from fdn.services.tasks.face.celery_options import CELERY_HINTS
 from fdn.services.tasks.face.parameter_outline import outline_parameters
 from fdn.services.tasks.face.retries import RetryRule
-from fdn.services.tasks.records import HEADER, QueuePolicy
+from fdn.services.tasks.records import HEADER, WHOLE_NAME, QueuePolicy
 from fdn.services.tasks.schedules import first_due
 from fdn.services.tasks.value_encoding import pack_value
 from fdn.values import annotations
@@ -44,6 +44,7 @@ __all__ = (
     "is_limited_task",
     "parse_duration_option",
     "read_timing",
+    "refuse_method",
     "refuse_unknown_options",
     "valid_priority",
     "valid_task_name",
@@ -53,6 +54,7 @@ __all__ = (
 _log = logging.getLogger(__name__)
 _ATTRIBUTE: Final = "__fdn_task__"
 _NAME: Final = re.compile(r"[\w-]+(\.[\w-]+)*")
+_METHOD_HINT: Final = "declare a function or a @staticmethod, and pass it the data that it needs"
 _NAME_CHARACTERS_MAX: Final = 200
 _PRIORITY_MAX: Final = 1000
 _DATE: Final = re.compile(r"20\d\d(0[1-9]|1[0-2])(0[1-9]|[12]\d|3[01])")
@@ -71,6 +73,7 @@ class TaskDefinition:
         soft_timeout_s: The time after which the function gets `fdn.SoftTimeout`; 0 for none.
         app: The name of the declaring app.
         limit_s: The time limit of a whole workflow; 0 for none.
+        is_named: Whether the program has chosen `name`.
     """
 
     name: str
@@ -87,6 +90,7 @@ class TaskDefinition:
     app: str = ""
     limit_s: float = 0.0
     retry_on: tuple[type[BaseException], ...] = (BaseException,)
+    is_named: bool = False
 
     @functools.cached_property
     def signature(self) -> "TaskSignature":
@@ -97,7 +101,7 @@ class TaskDefinition:
 
     @property
     def origin(self) -> str:
-        """The function's qualified name. Nodes with different origins use one task name for different functions."""
+        """The function's qualified name, for messages."""
         module, place = self.function.__module__ or "", self.function.__qualname__
         if module == "__main__":
             module = PurePath(getattr(sys.modules[module], "__file__", None) or module).stem
@@ -136,6 +140,13 @@ class TaskDefinition:
             raise _no_parameter(self.name, limits.per, list(stored))
         if limits.per in stored and (default := stored[limits.per].default) is not inspect.Parameter.empty:
             limits = msgspec.structs.replace(limits, per_default=pack_value(f"the default of {limits.per}", default))
+        if self.is_workflow and limits.concurrency and not limits.per:
+            if limits.shared:
+                raise ConfigError(
+                    f"workflow {self.name} has shared= with concurrency=, which cannot count a waiting workflow",
+                    hint="remove shared=, or move the shared limit to a task that flow.child runs",
+                )
+            limits = msgspec.structs.replace(limits, per=WHOLE_NAME)  # a waiting workflow keeps its key
         if missing := [it for it in limits.unique or () if it not in stored]:
             raise _no_parameter(self.name, missing[0], list(stored), "unique")
         defaults = []
@@ -204,6 +215,7 @@ def define_task(
         raise ConfigError(f"App.task({function!r}): expected a function", hint=hint)
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise ConfigError(f"task {function.__name__} is a generator", hint="return a list, or report progress")
+    is_named = bool(name)
     name = valid_task_name(name or function.__name__, ConfigError)
     pool = pool_limits(f"task {name}", processes, threads, timeout, memory, recycle_after)
     for key, count in {"retries": retries, "concurrency": concurrency, "slots": slots}.items():
@@ -271,6 +283,7 @@ def define_task(
         slots=slots,
         pool=pool,
         soft_timeout_s=soft_timeout_s,
+        is_named=is_named,
     ).attach()
 
 
@@ -282,6 +295,14 @@ def refuse_unknown_options(owner: str, options: Iterable[str]) -> None:
         near = difflib.get_close_matches(unknown[0], known, n=1)
         hint = f"did you mean {near[0]}=?" if near else f"it takes {', '.join(known)}"
         raise ConfigError(f"{owner} has no option {unknown[0]}=", hint=CELERY_HINTS.get(unknown[0], hint))
+
+
+def refuse_method(function: Callable[..., Any]) -> None:
+    """Raise `ConfigError` for a function in a class that takes an instance or a class, which no node could supply."""
+    owner = function.__qualname__.rpartition(".")[0]
+    first = next(iter(annotations.signature(function).parameters), "") if owner and owner[-1] != ">" else ""
+    if first in ("self", "cls"):
+        raise ConfigError(f"{function.__qualname__} is a method, and a task gets no {first}", hint=_METHOD_HINT)
 
 
 def read_timing(cron: str, timezone: str, every: Duration | None, owner: str = "the schedule") -> QueuePolicy:
@@ -335,6 +356,8 @@ def definition_of(task: Callable[..., Any] | str) -> tuple[str, TaskDefinition |
             raise BadRequest(f"{path} is a task of Django", hint="pass its name as text, as `fdn task stats` shows it")
         hint = "decorate the function with @app.task, and pass it without calling it; or pass the task's name"
         raise BadRequest(f"{getattr(task, '__qualname__', None) or repr(task)[:80]} is not a task", hint=hint)
+    if inspect.ismethod(task):
+        raise BadRequest(f"task {definition.name} is a bound method, whose object is not stored", hint=_METHOD_HINT)
     return definition.name, definition
 
 

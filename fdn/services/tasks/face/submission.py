@@ -10,8 +10,7 @@ from fdn.errors import BadRequest
 from fdn.messages.post_decode import FILLED
 from fdn.migrations.dataclass_defaults import classes_in, filled_defaults
 from fdn.scopes.context import scope_var
-from fdn.scopes.scope_blocks import warn_in_process
-from fdn.services.tasks.arguments import apply_declared_times, unique_key
+from fdn.services.tasks.arguments import apply_declared_times, priority_refusal, unique_key
 from fdn.services.tasks.canonical_values import COMPARED_BYTES_MAX
 from fdn.services.tasks.face.definition import (
     TaskDefinition,
@@ -21,13 +20,12 @@ from fdn.services.tasks.face.definition import (
     warn_if_date,
 )
 from fdn.services.tasks.requests import FILLED_MAX, INLINE_BYTES_MAX, NewTask
+from fdn.services.tasks.submitting_run import mark_submitter
 from fdn.services.tasks.value_encoding import EncodedTask, noted_arguments
 from fdn.values.durations import Duration, refuse_months, to_seconds
 from fdn.values.entropy import random_bytes, wall_ms
 from fdn.values.type_notes import without_notes
 from fdn.values.unset_marks import without_marks
-from fdn.warnings.kinds import Warn
-from fdn.warnings.work import KEYWORD_WITHHELD
 
 __all__ = ("StartTime", "new_task", "new_task_id", "read_call", "valid_arguments", "valid_task_id")
 
@@ -49,7 +47,6 @@ def read_call(
     args: Sequence[Any],
     options: dict[str, Any],
     wall: Callable[[], float],
-    warn: Warn = warn_in_process,
 ) -> tuple[str, EncodedTask]:
     """Return the task's name and the submission for the arguments of `submit`.
 
@@ -73,7 +70,10 @@ def read_call(
         for position, it in enumerate(parameters):
             is_given = it.name in kwargs or (position < len(args) and it.kind <= it.POSITIONAL_OR_KEYWORD)
             if it.kind is it.VAR_KEYWORD and not has_kwargs:
-                warn(KEYWORD_WITHHELD, f"task {name}", f"submit keeps {'=, '.join(chosen)}= from **{it.name}")
+                raise BadRequest(
+                    f"{next(iter(chosen))}= may be an option of submit, or a keyword for **{it.name} of task {name}",
+                    hint="pass the function's keywords as kwargs={...}, which may be empty",
+                )
             if it.name in chosen and not is_given:
                 raise BadRequest(
                     f"{it.name}= is both an option of submit and a parameter of task {name}",
@@ -123,6 +123,7 @@ def new_task(
     if (scope := scope_var.get()) is not None:
         task.trace = scope.trace_id + scope.span_id
         task.headers = dict(scope.headers) if scope.headers else None
+        mark_submitter(name, task)
     if unique is not False or debounce is not None or expires is not None:
         _set_merge_and_expiry(task, unique, debounce, expires)
     if definition is not None and (definition.limits.has_unique_or_expiry or task.has_merge_or_expiry):
@@ -142,7 +143,9 @@ def new_task(
         task.at = _read_start(name, at, wall())
     if priority is not None:
         task.priority = valid_priority(priority)
-    elif definition is not None and definition.limits.priority:
+        if definition is not None and definition.limits.is_ordered and task.priority != definition.limits.priority:
+            raise priority_refusal(name, task.priority)
+    elif definition is not None and definition.limits.priority and not definition.limits.is_ordered:
         task.priority = definition.limits.priority
     return task
 

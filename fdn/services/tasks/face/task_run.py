@@ -162,14 +162,13 @@ class TaskRun(Handle, Generic[_R]):
         start: Sequence[Any] | None = None,
         reopen: bool = False,
     ) -> None:
-        """Store a signal for the workflow's `flow.signal`. A signal with a known `id` changes nothing.
+        """Store a signal for the workflow's `flow.signal`. A repetition with the same `id` changes nothing.
 
-        If its name or value differs from the first, fdn warns with `signal_id_reused`.
         `start` holds the arguments with which the workflow is submitted, in the same commit, if it does not exist.
         With `reopen`, these arguments also begin a new run if the last one has ended, or ends without the signal.
 
         Raises:
-            Conflict: The workflow has ended.
+            Conflict: The workflow has ended, or `id` belongs to a signal with another name or value.
             NotFound: No such workflow is stored.
         """
         signal_id = new_task_id() if id is None else valid_task_id(id)
@@ -213,14 +212,14 @@ class TaskRun(Handle, Generic[_R]):
         Args:
             name: The update's name.
             value: The handler's argument.
-            id: An update with a known id changes nothing, and gets the first answer. Another value logs a warning.
+            id: A repetition with the same id changes nothing, and gets the first answer.
             start: The arguments with which the workflow is submitted if it does not exist.
             returns: The type of the result.
             timeout: The longest wait. The default is the timeout of calls.
 
         Raises:
             RemoteError: The handler has refused the update. An `fdn.Error` arrives as itself.
-            Conflict: The workflow has ended without an answer.
+            Conflict: The workflow has ended without an answer, or `id` belongs to another name or value.
             DeadlineExceeded: No answer has arrived within `timeout`. The update stays stored.
             NotFound: No such workflow is stored.
         """
@@ -279,7 +278,9 @@ class TaskRun(Handle, Generic[_R]):
             raise BadRequest(f"start={args!r:.80} is not a tuple of arguments", hint="pass start=(user,) or start=()")
         if args is None:
             return None
-        return new_task(self.name, self._definition, args, {}, self._port.wall, id=self.id)
+        first = new_task(self.name, self._definition, args, {}, self._port.wall, id=self.id)
+        first.run = first.parent = ""  # they have no effect here, and a node of 0.6.0 refuses them
+        return first
 
     async def _await_reply(
         self, request: QueryWorkflow | UpdateWorkflow, what: str, returns: Any, timeout: Duration | None, hint: str

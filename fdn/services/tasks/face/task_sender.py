@@ -42,8 +42,8 @@ from fdn.services.tasks.requests import (
     SubmitTasks,
     TaskEnd,
 )
+from fdn.services.tasks.submitting_run import running_task_var
 from fdn.services.tasks.value_encoding import EncodedTask, choose_form, chunks_of, join_file_chunks, move_to_file
-from fdn.services.tasks.warning_rejections import accept_warning
 from fdn.system_requests.retry import with_retries
 from fdn.system_requests.typed import Port, Request
 from fdn.values.type_notes import may_have_notes, without_notes
@@ -97,12 +97,9 @@ class TaskSender:
         Unlike `Port.send_request`, it gives each of three further nodes the whole timeout, so a submission outlasts a
         restart. An idempotent request gets its request id here, so that all attempts share it.
         """
-        # `order` is the request id. `accepts` lists the warnings that this sender has logged and accepts.
+        # `order` is the request id.
         if isinstance(request, IdempotentTaskRequest):
             request.order = new_task_id()
-        accepts: list[str] = []
-        if hasattr(request, "accepts"):
-            request.accepts = accepts
         ends_at = self._port.steady() + (timeout_s or self._port.timeout_s)
         self._port.declare_retried(request.NAME)
         losses = itertools.count(1)
@@ -116,21 +113,14 @@ class TaskSender:
             return isinstance(error, Unreachable) and next(losses) <= _LOST_NODES_MAX
 
         return await with_retries(
-            lambda: self._negotiate(request, accepts, timeout_s), _BACKOFF_S, when=is_unanswered, clock=self._port
+            lambda: self._port.send_once(request, timeout_s), _BACKOFF_S, when=is_unanswered, clock=self._port
         )
-
-    async def _negotiate(self, request: Request[_A], accepts: list[str], timeout_s: float | None) -> _A:
-        """Send a request, and resend it with each warning accepted for which the leader rejects it."""
-        while True:
-            try:
-                return await self._port.send_once(request, timeout_s)
-            except Conflict as error:
-                accept_warning(error, accepts, self._port.warnings)
 
     async def submit(self, name: str, task: NewTask, *, has_generated_id: bool = False) -> str:
         """Store one task, and return its id, or the id of the task into which it has merged."""
         # `blocks` marks a port of the blocking API, whose calls are not batched.
         if self._port.blocks:
+            task.keeps_id = not has_generated_id and _may_merge(task)
             return (await self.submit_all(name, [task]))[0]
         task.headers = task.headers and await self._port.own_headers(task.headers)
         return await self.enqueue(name, task, has_generated_id)
@@ -138,6 +128,7 @@ class TaskSender:
     def enqueue(self, name: str, task: NewTask, has_generated_id: bool = False) -> "asyncio.Future[str]":
         """Queue a task behind its name's earlier submissions on an asyncio port. Return the future of its stored id."""
         stored: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        task.keeps_id = not has_generated_id and _may_merge(task)
         if _size_of(task) > INLINE_BYTES_MAX:
             has_generated_id = False  # a large task gets no early wait
             upload = self._uploads[stored] = self._background.spawn(self._upload_queued(name, task, stored))
@@ -183,6 +174,9 @@ class TaskSender:
     async def _send_tasks(self, name: str, tasks: Sequence[NewTask]) -> list[str]:
         for task in filter(_is_undecided, tasks):
             await self.choose_form(task)
+        # A node of 0.6.0 refuses the fields that it does not know.
+        if not self._port.is_local and any(it.run or it.keeps_id for it in tasks) and not await self._may_note():
+            tasks = [msgspec.structs.replace(it, run="", parent="", keeps_id=False) for it in tasks]
         return await self.send_request(SubmitTasks(name, list(tasks)))
 
     async def _upload(self, name: str, task: NewTask) -> None:
@@ -236,6 +230,7 @@ class TaskSender:
     async def _send_submissions(self, name: str) -> None:
         """Send a name's queued submissions, one request at a time. Those that arrive meanwhile form the next batch."""
         waiting = self._submissions[name]
+        running_task_var.set(None)  # the batches also hold the submissions of other code
         try:
             while waiting:
                 _, end = next(_batches([task for task, _, _ in waiting[: PAGE_MAX + 1]]))
@@ -356,6 +351,11 @@ def _settle(future: "asyncio.Future[Any]", outcome: object) -> None:
         future.set_exception(outcome)
     else:
         future.set_result(outcome)
+
+
+def _may_merge(task: NewTask) -> bool:
+    """Return whether a submission has a unique key, or may get one from the leader."""
+    return bool(task.unique) or task.debounce_s is not None or not task.is_checked
 
 
 def _is_undecided(task: NewTask) -> bool:

@@ -59,6 +59,7 @@ from fdn.services.tasks.face.definition import TaskDefinition
 from fdn.services.tasks.face.retries import next_arguments
 from fdn.services.tasks.messages import ISOLATED_FROM_CRASHES, PULL_WAIT_S, PullReply, RunReport, TaskGrant
 from fdn.services.tasks.requests import STEP_BYTES_MAX, StoredFile, TaskProgress
+from fdn.services.tasks.submitting_run import running_task_var
 from fdn.services.tasks.value_encoding import chunks_of, file_of, is_inline, join_file_chunks, outline_of, too_large
 from fdn.services.tasks.worker.context_registry import register_context
 from fdn.services.tasks.worker.deadlocks import DeadlockDetector
@@ -102,6 +103,7 @@ class TaskRunner:
         outcomes: The number of runs by outcome.
         run_s: The seconds that the runs have taken.
         refusal: The leader's reason for refusing this node's pulls, or None.
+        name_origin: The value for the pulls; see `fdn.runner.origins`.
         deadlocks: Finds deadlocks among the runs that wait for tasks.
 
     Raises:
@@ -116,6 +118,10 @@ class TaskRunner:
         self._function = function_of(definition)
         # The executor of the function: the event loop, threads, or a `pool` of worker processes.
         self._place = FunctionExecutor(host.runner, self._name, pool=pool, function=self._function)
+        # Tasks that wait for starting processes would begin together, so a task with a rate waits at the leader.
+        self._needs_ready_worker = self._place.pool is not None and bool(
+            self._policy.rate or self._policy.key_gap_s or self._policy.shared
+        )
         if self._signature.takes_flow and not definition.is_workflow:
             raise ConfigError(f"task {self._name} takes fdn.Flow", hint="declare it with @app.workflow")
         self._loop = asyncio.get_running_loop()
@@ -145,7 +151,7 @@ class TaskRunner:
         self._is_leaving = False
         # Identifies this node's code, so that the leader can offer a task that does not fit it to other builds.
         self._build = self._signature.digest()
-        self._origin = definition.origin
+        self.name_origin = ""
         # Runs `deadlocks.watch` while some run waits for a task.
         self._watching: asyncio.Task[None] | None = None
         self.deadlocks = DeadlockDetector(self._name, host.send_request, self._awaited)
@@ -245,9 +251,10 @@ class TaskRunner:
             ending,
             free,
             self._build,
-            self._origin,
+            "",
             self._is_idle_pull,
             host.worker,
+            self.name_origin,
         )
 
     def _capacity(self) -> int:
@@ -255,8 +262,19 @@ class TaskRunner:
 
         A blocked thread without a grant still occupies a slot.
         """
-        size = self._slots.size if self._place.pool is None else self._place.pool.capacity
+        size = self._slots.size if self._place.pool is None else self._workers(self._place.pool)
         return size + self._slots.lent - sum(it not in self._held for it in self._blocked)
+
+    def _workers(self, pool: "WorkerPool") -> int:
+        return pool.ready if self._needs_ready_worker else pool.capacity
+
+    def _start_workers(self) -> None:
+        """Start the processes of a task with a rate, ahead of the grants."""
+        if self._needs_ready_worker and self._takes_more and (pool := self._place.pool) is not None:
+            try:
+                pool.start_ahead(self._offer_more, is_busy=0 < pool.ready <= self._slots.taken)
+            except ConfigError:  # the function cannot be sent to a process; each run reports that
+                self._needs_ready_worker = False
 
     def _free_capacity(self) -> int | None:
         """Return the number of further tasks that can begin now, or None if only the name's slots limit them."""
@@ -287,6 +305,7 @@ class TaskRunner:
         while self._takes_more or not all(run.is_ending for run in self._held.values()):
             if (pool := self._place.pool) is not None and pool.start_failure:
                 self._recovering = self._recovering or self._background.spawn(self._await_workers(pool))
+            self._start_workers()
             pull, sent_at = self._next_pull(), self._host.clock()
             try:
                 reply = _decode_pull(await self._host.send_request(pull, PULL_WAIT_S + _REQUEST_TIMEOUT_S))
@@ -372,7 +391,7 @@ class TaskRunner:
     def _take_slots(self, holding: HeldSlots) -> bool:
         """Take a slot of the name and one of the node, and return whether both were free."""
         pool = self._place.pool
-        if not self._slots.free or (pool is not None and self._slots.taken >= pool.capacity):
+        if not self._slots.free or (pool is not None and self._slots.taken >= self._workers(pool)):
             return False
         if (shared := self._node_slots) is not None:
             if self._is_reserved and self._slot_waiter is not None:
@@ -405,6 +424,8 @@ class TaskRunner:
         run.holding.release()
         if self._is_closed:
             return
+        if self._needs_ready_worker and self._capacity() < self._offered:  # the run's process has ended
+            self._renew_pull()
         report = RunReport(run.grant.token, "stopped") if task.cancelled() else task.result()
         report.progress = run.progress
         if self._host.clock() - run.valid_at > _STALE_S:
@@ -522,6 +543,7 @@ class TaskRunner:
                 run.probation = self._background.spawn(self._end_probation(run))
             scope_var.set(scope)
             holding_var.set(run.holding)
+            running_task_var.set((self._name, grant.id, scope.trace_id))
             is_called = True
             invoke = self._invoke if self._host.otel is None else self._invoke_in_span
             result = await invoke(run, scope, values, packed)
