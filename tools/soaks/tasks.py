@@ -46,7 +46,7 @@ _DEATHS: Final = 5  # more than `tasks.crashes_max`
 _SPOT_S: Final = 5.0  # from the start of a run to the death of its node; longer than `tasks.probation_s`
 _NEW_TASKS: Final = 4
 # A notice of a rollout, or an old failure, does not explain why work stands still.
-_NO_EXCUSES: Final = ("task_options_differ", "task_name_conflict", "task_failures")
+_NO_EXCUSES: Final = ("task_options_differ", "task_failures")
 
 
 class _TaskFaults(StoreFaults):

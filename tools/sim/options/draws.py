@@ -30,7 +30,7 @@ _DECLARED: Final = (
 _SUBMITTED: Final = "id after at own_priority own_unique own_debounce own_expires headers large stub name group"
 _ORDERS: Final = (
     "cancel cancel_all retry retry_all retry_group pause schedule unschedule forget outage failover rollout "
-    "no_retry retry_after blackout"
+    "no_retry retry_after successor blackout"
 )
 FEATURES: Final = tuple(f"{_DECLARED} {_SUBMITTED} {_ORDERS}".split())
 

@@ -43,6 +43,11 @@ class Declared:
     expires: float | None = None
     every: float = 0.0
 
+    def key_parts(self, *, of_all_arguments: bool) -> list[str]:
+        """Return the parts of a derived unique key."""
+        parts = set(self.unique or ())
+        return sorted(parts | {"key", "version"} if of_all_arguments or not parts - {"tenant"} else parts)
+
 
 @dataclasses.dataclass(frozen=True)
 class Call:
@@ -83,6 +88,8 @@ class Task:
     has_begun: bool = False
     holds_key: bool = False
     retried_at: float = -math.inf  # by a retry of many
+    given: dict[str, Any] = dataclasses.field(default_factory=dict)  # the first submission's own options
+    declared: Declared = Declared()  # at that time
 
     @property
     def is_fixed(self) -> bool:
@@ -109,6 +116,7 @@ class _Name:
     last_runs: dict[str, Task] = dataclasses.field(default_factory=dict)  # by schedule
     starts: list[tuple[float, Any]] = dataclasses.field(default_factory=list)  # the time and the key of each
     passed_over: list[tuple[Any, Any]] = dataclasses.field(default_factory=list)  # a key, and one that had its turn
+    stopped: _Schedule | None = None  # the declared schedule that has stopped last
     changed_at: float = 0.0
     is_paused: bool = False
 
@@ -187,44 +195,82 @@ class Model:
 
     # --- submissions and operator's commands
 
+    def refusals(self, title: str, id: str, call: Call, given: dict[str, Any]) -> set[str]:
+        """Return the possible answers to a submission that stores nothing: its id, or the name of an error.
+
+        An empty set means that it takes effect. `given` has the options of `submit`.
+        """
+        options, known = self.names[title].options, self.names[title].tasks.get(id)
+        unfit = (
+            {"BadRequest"} if options.ordered and given.get("priority", options.priority) != options.priority else set()
+        )
+        if known is None:
+            return unfit
+        is_repeated = any((call.key, call.version) == (it.key, it.version) for it in (known.call, known.first_call))
+        is_cancelled = known.state == "cancelled" and known.entered_at < known.expires_at
+        if not is_repeated or call.tenant != known.call.tenant or is_cancelled or self._moves_start(known, given):
+            return unfit | {"Conflict"}
+        answers = {id}
+        for option in given.keys() - {"after", "at"}:
+            values = [getattr(it, option) for it in (options, known.declared)]
+            if option == "unique":  # a debounced submission has a key
+                values = [
+                    it.unique is not None or it.debounce is not None or "debounce" in own
+                    for it, own in ((options, given), (known.declared, known.given))
+                ]
+            if given[option] not in (values[0], known.given.get(option)):
+                if given[option] != values[1] or option in known.given:
+                    return unfit | {"Conflict"}
+                answers.add("Conflict")  # only a submitter with the function has stated the former declared value
+        return unfit | answers
+
+    def _moves_start(self, known: Task, given: dict[str, Any]) -> bool:
+        def start_of(options: dict[str, Any], submitted_at: float) -> float:
+            return max(self.now, submitted_at + options.get("after", 0.0), options.get("at", 0.0))
+
+        is_changed = any(abs(given.get(it, 0.0) - known.given.get(it, 0.0)) >= 1 for it in ("after", "at"))
+        return is_changed and abs(start_of(given, self.now) - start_of(known.given, known.submitted_at)) >= 1 - 1e-6
+
     def submit(
         self,
         title: str,
         id: str,
         call: Call,
         *,
-        start_at: float = 0.0,
-        priority: int | None = None,
-        unique: str | bool = False,
-        debounce: float | None = None,
-        expires: float | None = None,
         scheduled_at: float = 0.0,
+        parent: str = "",
+        **given: Any,
     ) -> str:
-        """Return the id of the task that stands for the submission, or `Conflict`.
+        """Store or merge a submission that has no `refusals`, and return the id of the task that stands for it.
 
         A schedule's task never merges, and its expiry counts from `scheduled_at`, the latest run that it stands for.
+        `parent` is the running task that makes the submission.
         """
         name = self.names[title]
         options = name.options
-        if known := name.tasks.get(id):
-            is_repeated = any((call.key, call.version) == (it.key, it.version) for it in (known.call, known.first_call))
-            return id if is_repeated and call.tenant == known.call.tenant else "Conflict"
-        debounce = options.debounce if debounce is None else debounce
-        expires = options.expires if expires is None else expires
-        parts = set(options.unique or ())
-        if unique is True or not parts - {"tenant"}:
-            parts |= {"key", "version"}
+        if id in name.tasks:
+            return id
+        start_at = given.get("at", self.now + given.get("after", 0.0))
+        priority, unique = given.get("priority", options.priority), given.get("unique", False)
+        debounce, expires = given.get("debounce", options.debounce), given.get("expires", options.expires)
         has_key = unique or options.unique is not None or debounce is not None
-        key = unique if isinstance(unique, str) else has_key and call.identity(sorted(parts))
+        parts = options.key_parts(of_all_arguments=unique is True)
+        key = unique if isinstance(unique, str) else has_key and call.identity(parts)
         due_at = max(start_at, self.now + (debounce or 0.0))
         first_due_at = scheduled_at + (debounce or 0.0) if scheduled_at else due_at
         expires_at = math.inf if expires is None else first_due_at + expires
         line = [it for it in self._line(name, key) if it.call.tenant == call.tenant]
-        if not scheduled_at and line and (debounce is None or not line[-1].is_fixed):
+        if not scheduled_at and line and line[-1].id != parent and (debounce is None or not line[-1].is_fixed):
             twin = line[-1]
             twin.expires_at = max(twin.expires_at, expires_at)
             if debounce is not None:
                 self._replace(twin, call, start_at, debounce)
+            elif twin.state == "scheduled" and not twin.has_begun and start_at < twin.due_at:
+                self._delay(twin, start_at)
+                self._overtake(twin)
+            if priority > twin.priority and not options.ordered:
+                self._leave_queue(twin)
+                twin.priority = priority
             return twin.id
         task = name.tasks[id] = Task(
             name=title,
@@ -232,16 +278,29 @@ class Model:
             call=call,
             first_call=call,
             number=next(self._numbers),
-            priority=options.priority if priority is None else priority,
+            priority=priority,
             unique_key=key,
             debounced_as=0 if debounce is None else next(self._numbers),
             expires_at=expires_at,
             submitted_at=self.now,
+            given=given,
+            declared=options,
         )
         name.unfinished.append(task)
         self._delay(task, due_at)
+        if not scheduled_at:
+            self._overtake(task)
         self._drop_stale_retry(task)
         return id
+
+    def _overtake(self, task: Task) -> None:
+        """A task passes the delayed tasks of its key that start later, unless one of the two is debounced."""
+        unfinished, line = self.names[task.name].unfinished, self._line(self.names[task.name], task.unique_key)
+        for other in reversed(line[: line.index(task)]) if line and not task.debounced_as else ():
+            if other.has_begun or other.debounced_as or other.due_at <= max(task.due_at, self.now + _LATENCY_S / 2):
+                break
+            unfinished.remove(task)
+            unfinished.insert(unfinished.index(other), task)
 
     def _replace(self, task: Task, call: Call, start_at: float, debounce: float) -> None:
         self._leave_queue(task)  # under its former key
@@ -294,6 +353,7 @@ class Model:
 
     def retry_all(self, name: str, state: str, group: str = "") -> int:
         chosen = [it for it in self.names[name].tasks.values() if it.state == state and it.id.startswith(group)]
+        chosen = [it for it in chosen if group or state not in ENDED or it.expires_at > self.now]
         for task in chosen:
             task.retried_at = self.now
         return sum(self.retry(name, it.id) for it in sorted(chosen, key=lambda it: it.number))
@@ -306,8 +366,9 @@ class Model:
     def schedule(self, name: str, id: str, period: float, call: Call) -> None:
         schedules = self.names[name].schedules
         known = schedules.get(id)
-        due_at = known.due_at if known and known.period == period else self.now + period
-        schedules[id] = _Schedule(period, call, due_at, bool(known and known.is_held_up and known.period == period))
+        keeps_due = known is not None and (known.period == period or known.due_at <= self.now)
+        due_at = known.due_at if known and keeps_due else self.now + period
+        schedules[id] = _Schedule(period, call, due_at, bool(known and known.is_held_up and keeps_due))
 
     def unschedule(self, name: str, id: str) -> bool:
         was_stored = self.names[name].schedules.pop(id, None) is not None
@@ -339,13 +400,47 @@ class Model:
             self._joined_at = self.now
         for task in name.unfinished:
             task.holds_key &= options.ordered
+        self._rekey(name, options)
         name.options = options
         name.passed_over.clear()
         self.has_worker = True
         if options.every:
+            stopped, name.stopped = name.stopped, None
+            if stopped and stopped.period == options.every and self.now < stopped.due_at + stopped.period:
+                name.schedules[title] = stopped
+                stopped.is_held_up = False
             self.schedule(title, title, options.every, default)
         else:
+            name.stopped = name.schedules.get(title, name.stopped)
             self.unschedule(title, title)
+
+    def rivals(self, title: str, options: Declared) -> list[str]:
+        """Return the tasks that have begun, and would get the key of another such task. Either may keep its key."""
+        name = self.names[title]
+        begun = [it for it in name.unfinished if it.has_begun and self._line(name, it.unique_key)[:1] == [it]]
+        keys = [self._key_under(name, it, options) for it in begun]
+        return [it.id for at, it in enumerate(begun) if keys[at] in keys[:at]]
+
+    def _key_under(self, name: _Name, task: Task, new: Declared) -> object:
+        old = name.options
+        for of_all in (False, True) if old.unique is not None or old.debounce is not None else (True,):
+            if task.unique_key == task.call.identity(old.key_parts(of_all_arguments=of_all)):
+                return task.call.identity(new.key_parts(of_all_arguments=of_all))
+        return task.unique_key
+
+    def _rekey(self, name: _Name, new: Declared) -> None:
+        """Derive the keys anew. A queue that gains tasks is sorted by start, behind a first task that has begun."""
+        begun = [it for it in name.unfinished if it.has_begun and self._line(name, it.unique_key)[:1] == [it]]
+        moved = [(it, key) for it in name.unfinished if (key := self._key_under(name, it, new)) != it.unique_key]
+        for task, key in moved:
+            task.unique_key = key
+        for _, key in moved:
+            line = self._line(name, key)
+            line.sort(key=lambda it: (it not in begun, max(it.due_at, self.now), it.debounced_as or it.number))
+            name.unfinished = [it for it in name.unfinished if it not in line] + line
+            for task in line[1:]:
+                if task.state == "waiting":
+                    self._delay(task, task.place[0])
 
     def lose_worker(self) -> None:
         """Let the running tasks wait again, in their places. That uses no retry."""

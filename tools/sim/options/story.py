@@ -2,6 +2,7 @@
 
 import asyncio
 import collections
+import contextvars
 import dataclasses
 import datetime
 import random
@@ -47,6 +48,7 @@ class Story:
         self._functions: dict[str, Any] = {}
         self._stubs = {name: fdn.task_stub(name=name)(self._function(name)) for name in self._names}
         self._runs: dict[tuple[str, str], asyncio.Future[None]] = {}
+        self._contexts: dict[tuple[str, str], contextvars.Context] = {}  # of the latest runs
         self._ids: dict[tuple[str, str], str] = {}  # the product's id of a task, by its name and the model's id
         self._groups: list[tuple[str, str]] = []
         self._start_at = 0.0
@@ -117,12 +119,13 @@ class Story:
             self.reached[name].add(feature)
 
     async def _expect(self, expected: object, answer: Awaitable[Any]) -> None:
+        """Compare an answer with the expected one, or with a set of possible ones. An error counts as its name."""
         try:
             got = await answer
-        except fdn.Conflict as error:
+        except (fdn.BadRequest, fdn.Conflict) as error:
             self._note(error.message)
-            got = "Conflict"
-        if got != expected:
+            got = type(error).__name__
+        if got not in (list(expected) if isinstance(expected, set) else [expected]):
             raise Difference(f"the answer is {got!r}, not {expected!r}")
 
     def _model_id(self, name: str, task_id: str) -> str:
@@ -143,6 +146,7 @@ class Story:
             self.reached[name] |= features_of(self._options[name])
             call = Call(key, version, context.headers.get("tenant", ""))
             self._starts[self._grants[name, task.id]] = self._world.wall(), name, id, call
+            self._contexts[name, id] = contextvars.copy_context()
             end = self._runs[name, id] = asyncio.get_running_loop().create_future()
             try:
                 await end
@@ -195,6 +199,11 @@ class Story:
         self._note("", name, "rollout")
         await self._stop_worker()
         self._options[name] = draw_options(self._rng, self._features)
+        while rivals := self._model.rivals(name, self._options[name]):
+            await self._expect(
+                self._model.cancel(name, rivals[0]), self._tasks.cancel(self._ids[name, rivals[0]], name)
+            )
+            await self._pause_briefly()
         await self._start_worker()
 
     async def _failover(self, name: str) -> None:
@@ -238,31 +247,33 @@ class Story:
             name if self._has(name, "name") else self._stubs[name] if self._has(name, "stub") else self._functions[name]
         )
 
-    def _draw_shape(self, name: str) -> tuple[dict[str, Any], dict[str, Any]]:
-        """Return the options of one submission: for the product, and for the model."""
-        rng, now, both, timing = self._rng, self._world.wall(), dict[str, Any](), {}
+    def _draw_shape(self, name: str) -> dict[str, Any]:
+        """Return the options of one submission."""
+        rng, now, options, timing = self._rng, self._world.wall(), dict[str, Any](), {}
         if self._has(name, "own_priority"):
-            both["priority"] = rng.choice((-1, 0, 5))
+            options["priority"] = rng.choice((-1, 0, 5))
         if self._has(name, "own_unique"):
-            both["unique"] = rng.choice((True, "x", "y"))
+            options["unique"] = rng.choice((True, "x", "y"))
         if self._has(name, "own_debounce"):
-            both["debounce"] = rng.choice((0.0, TICK_S))
+            options["debounce"] = rng.choice((0.0, TICK_S))
         if self._has(name, "own_expires"):
-            both["expires"] = rng.choice((1, 4)) * TICK_S + OFF_TICK_S
+            options["expires"] = rng.choice((1, 4)) * TICK_S + OFF_TICK_S
         if self._has(name, "at", 0.6):
             self._start_at = self._start_at if self._start_at > now + 0.1 else now + 4 * TICK_S
             timing = {"at": self._start_at}
         elif self._has(name, "after"):
             timing = {"after": rng.choice((1, 3)) * TICK_S}
-        return both | timing, both | {"start_at": timing.get("at", now + timing.get("after", 0.0))}
+        return options | timing
 
     def _new_id(self) -> str:
         return f"{self._rng.getrandbits(24):06x}"
 
-    async def _submit(self, name: str) -> None:
-        tenant, (given, meant) = self._draw_tenant(name), self._draw_shape(name)
+    async def _submit(self, name: str, parent: str = "") -> None:
+        tenant, given = self._draw_tenant(name), self._draw_shape(name)
+        if parent:
+            tenant = self._model.names[name].tasks[parent].call.tenant
         call, args = self._draw_call(name, tenant)
-        id = self._rng.choice("ijk") if self._has(name, "id", 0.6) else self._new_id()
+        id = self._rng.choice("ijk") if not parent and self._has(name, "id", 0.6) else self._new_id()
         named = self._rng.randrange(len(args) + 1)
         kwargs = dict(zip(("key", "version", "body")[named:], args[named:], strict=False))
         target = self._draw_target(name)
@@ -272,15 +283,31 @@ class Story:
             with fdn.headers({"tenant": tenant} if tenant else {}):
                 return self._model_id(name, (await self._tasks.submit(target, args[:named], kwargs, id=id, **given)).id)
 
-        await self._expect(self._model.submit(name, id, call, **meant), submit())
+        refusals = self._model.refusals(name, id, call, given)
+        stored = "" if refusals else self._model.submit(name, id, call, parent=parent, **given)
+        context = self._contexts[name, parent].copy() if parent else None
+        await self._expect(refusals or stored, asyncio.create_task(submit(), context=context))
+        if stored not in ("", id):
+            await self._expect(self._ids[name, stored], self._id_of_task(name, id))
+
+    async def _id_of_task(self, name: str, id: str) -> str:
+        return (await self._tasks.get(id, name)).id
+
+    async def _successor(self, name: str) -> None:
+        """Let a running task make a submission."""
+        if running := [id for title, id in sorted(self._runs) if title == name]:
+            self._note(parent := self._rng.choice(running), name, "successor")
+            await self._submit(name, parent)
 
     async def _group(self, name: str) -> None:
-        tenant, (given, meant) = self._draw_tenant(name), self._draw_shape(name)
+        tenant, given = self._draw_tenant(name), self._draw_shape(name)
         calls = [self._draw_call(name, tenant) for _ in range(self._rng.choice(_GROUP_SIZES))]
         group = self._new_id()
         self._groups.append((name, group))
         self._note(f"{group} {[f'{it[0]!r:.25} {it[1]}' for _, it in calls]} {tenant} {given}", name, "group")
-        expected = [self._model.submit(name, f"{group}/{at}", call, **meant) for at, (call, _) in enumerate(calls)]
+        expected = self._model.refusals(name, group, calls[0][0], given) or [
+            self._model.submit(name, f"{group}/{at}", call, **given) for at, (call, _) in enumerate(calls)
+        ]
 
         async def submit() -> list[str]:
             with fdn.headers({"tenant": tenant} if tenant else {}):

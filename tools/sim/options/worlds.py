@@ -120,6 +120,7 @@ class _DirectWorld(Port):
     """Stands for a node, its partitions and their one table."""
 
     blocks = False
+    is_local = True
     has_jitter = False
     refusal = None
     number = epoch = 0

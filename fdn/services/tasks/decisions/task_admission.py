@@ -114,7 +114,7 @@ class TaskAdmission:
     def refuse_priorities(self, tasks: Iterable[NewTask]) -> None:
         """Raise `BadRequest` for a new task with a priority that `ordered` overrides on all running nodes."""
         policy = self._store.row.policy
-        if policy.is_ordered and all(it.pull.policy.is_ordered for it in self._pullers.values()):
+        if policy.is_ordered and all(it.pull.policy.is_ordered for it in self._pullers.values() if it.pull.slots):
             for task in tasks:
                 if task.priority not in (None, policy.priority) and self._store.get(task.id) is None:
                     raise priority_refusal(self._store.name, task.priority)

@@ -209,7 +209,8 @@ class UniqueKeys:
         policy, stored = self._store.row.policy, (record.unique, record.canonical)
         for former in self._store.row.former_keys:
             # The key is that of the declared parameters, or that of all arguments for a submission's `unique=True`.
-            for old, new in ((former.unique or (), policy.unique or ()), ((), ())):
+            declared = [] if former.unique is None else [(former.unique, policy.unique or ())]
+            for old, new in (*declared, ((), ())):
                 packed = self._store.arguments(record, old, former)
                 if any(derive(record, packed, former, old) in stored for derive in (unique_key, canonical_key)):
                     canonical = canonical_key(record, self._store.arguments(record, new), policy, new)
@@ -232,7 +233,7 @@ class UniqueKeys:
             record.unique, record.canonical = new, canonical
             self._store.touch(record)
         queued += records
-        queued.sort(key=lambda it: (it not in begun, max(it.ready_at, now), it.submitted_at))
+        queued.sort(key=lambda it: (it not in begun, max(it.ready_at, now), it.debounced_at or it.submitted_at))
         self._save(new, [it.id for it in queued])
         moved = {it.id for it in records}
         self._save(old, staying := [it for it in left if it not in moved])

@@ -141,11 +141,6 @@ class TaskDefinition:
         if limits.per in stored and (default := stored[limits.per].default) is not inspect.Parameter.empty:
             limits = msgspec.structs.replace(limits, per_default=pack_value(f"the default of {limits.per}", default))
         if self.is_workflow and limits.concurrency and not limits.per:
-            if limits.shared:
-                raise ConfigError(
-                    f"workflow {self.name} has shared= with concurrency=, which cannot count a waiting workflow",
-                    hint="remove shared=, or move the shared limit to a task that flow.child runs",
-                )
             limits = msgspec.structs.replace(limits, per=WHOLE_NAME)  # a waiting workflow keeps its key
         if missing := [it for it in limits.unique or () if it not in stored]:
             raise _no_parameter(self.name, missing[0], list(stored), "unique")

@@ -120,7 +120,7 @@ class TaskSender:
         """Store one task, and return its id, or the id of the task into which it has merged."""
         # `blocks` marks a port of the blocking API, whose calls are not batched.
         if self._port.blocks:
-            task.keeps_id = not has_generated_id and _may_merge(task)
+            task.keeps_id = not has_generated_id
             return (await self.submit_all(name, [task]))[0]
         task.headers = task.headers and await self._port.own_headers(task.headers)
         return await self.enqueue(name, task, has_generated_id)
@@ -128,7 +128,7 @@ class TaskSender:
     def enqueue(self, name: str, task: NewTask, has_generated_id: bool = False) -> "asyncio.Future[str]":
         """Queue a task behind its name's earlier submissions on an asyncio port. Return the future of its stored id."""
         stored: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        task.keeps_id = not has_generated_id and _may_merge(task)
+        task.keeps_id = not has_generated_id
         if _size_of(task) > INLINE_BYTES_MAX:
             has_generated_id = False  # a large task gets no early wait
             upload = self._uploads[stored] = self._background.spawn(self._upload_queued(name, task, stored))
@@ -351,11 +351,6 @@ def _settle(future: "asyncio.Future[Any]", outcome: object) -> None:
         future.set_exception(outcome)
     else:
         future.set_result(outcome)
-
-
-def _may_merge(task: NewTask) -> bool:
-    """Return whether a submission has a unique key, or may get one from the leader."""
-    return bool(task.unique) or task.debounce_s is not None or not task.is_checked
 
 
 def _is_undecided(task: NewTask) -> bool:

@@ -22,17 +22,17 @@ class Rollouts(Drills):
         self._runs = 0
 
     async def youngest_node_goes(self) -> None:
-        """The options of the youngest running node hold."""
+        """The strictest limit of the running nodes holds."""
         store, worker = self.names(2)
-        await self.cluster.start(store, self._app(concurrency=1))
-        await self._require_limit(store, 1)
-        await self.cluster.start(worker, self._app(concurrency=2), stateless=True)
+        await self.cluster.start(store, self._app(concurrency=2))
         await self._require_limit(store, 2)
+        await self.cluster.start(worker, self._app(concurrency=1), stateless=True)
+        await self._require_limit(store, 1)
         if self.rng.random() < 0.5:
             self.crash(worker)
         else:
             await self.cluster.stop(worker)
-        await self._require_limit(store, 1)
+        await self._require_limit(store, 2)
 
     async def worker_returns_from_an_image(self) -> None:
         """After a power cut, the worker counts fewer starts than its task's record. No member has seen it restart."""
@@ -68,4 +68,4 @@ class Rollouts(Drills):
             await asyncio.sleep(1)
             if [it.concurrency for it in await self.cluster[name].tasks.counts()] == [limit]:
                 return
-        self.world.require(False, "rollouts: the limit of the youngest running node does not hold", limit)
+        self.world.require(False, "rollouts: the strictest running limit does not hold", limit)

@@ -63,9 +63,9 @@ class Tasks(Workload):
         "tasks: a submission with an unknown outcome was stored",
         "tasks: a running task was cancelled",
         "tasks: a deadlock was reported",
-        "tasks: the youngest declaration has gone",
+        "tasks: the strictest declaration has gone",
     )
-    PROBLEMS = ("task_failures", "task_options_differ", "code_warning:task_id_reused")
+    PROBLEMS = ("task_failures", "task_options_differ")
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -173,8 +173,9 @@ class Tasks(Workload):
         return self._jobs.setdefault(job.id, job)
 
     async def _submit(self, process: Process, job: _Job) -> bool:
+        refusals = (fdn.Conflict,) if job.may_be_cancelled else ()  # a cancelled task's id takes no submission
         request = process.api.tasks.submit(job.name, [job.key], id=job.id, after=job.after_s or None)
-        answer = await self.world.ask(process, f"tasks.submit {job.id} of {job.name}, key {job.key}", request)
+        answer = await self.world.ask(process, f"tasks.submit {job.id} of {job.name}, key {job.key}", request, refusals)
         if answer.is_ok:
             job.stored_at = min(job.stored_at, self.world.now)
         elif answer.outcome is Outcome.FAIL and job.stored_at == math.inf:
@@ -330,16 +331,16 @@ class Tasks(Workload):
             self.world.require(is_spaced, "tasks: stored starts are faster than their rate", (earlier, later))
 
     async def _judge_declarations(self, process: Process) -> None:
-        """Check that the limit of a running node holds (reference/upgrades.md, "Two versions of your tasks")."""
+        """Check that the strictest running limit holds (reference/upgrades.md, "Two versions of your tasks")."""
         living = [limit for limit, it in enumerate(self._declarers, 1) if it.is_alive]
         if not living:
             return
-        if not self._declarers[-1].is_alive:
-            self.world.reach("tasks: the youngest declaration has gone")
+        if not self._declarers[0].is_alive:
+            self.world.reach("tasks: the strictest declaration has gone")
         answer = await insist(self.world, process, "tasks.counts", lambda: process.api.tasks.counts(_ROLLOUT))
         limits = [it.concurrency for it in answer.value or ()]
         self.world.require(
-            limits and limits[0] in living, "tasks: the limit of no running node holds", (limits, living)
+            limits == [min(living)], "tasks: the strictest running limit does not hold", (limits, living)
         )
 
     async def _judge_deadlock(self, process: Process) -> None:

@@ -64,27 +64,6 @@ def test_retry_after_reads_a_time_since_1970(per_second):
     assert fdn.RetryAfter("10000d").pause_s == 864e6
 
 
-@pytest.mark.parametrize(("options", "pages"), [({}, [0]), ({"debounce": 0}, [0, 1, 2])])
-@virtual
-async def test_a_task_that_merges_its_next_page_into_itself_warns(options, pages, caplog):
-    app, seen = fdn.App(), []
-
-    @app.task(unique="tenant")
-    async def fetch(tenant: str, page: int, node: fdn.Node) -> None:
-        seen.append(page)
-        if not options:
-            await node.submit(fetch, tenant, page=page)  # an equal submission loses nothing
-        assert "task_merged_into_itself" not in caplog.text
-        if page < 2:
-            await node.submit(fetch, tenant, page + 1, **options)
-
-    async with Cluster(1, app=app) as cluster:
-        await (await cluster[0].submit(fetch, "a", 0)).result(60)
-        await asyncio.sleep(10)
-    assert seen == pages
-    assert ("task_merged_into_itself" in caplog.text) == (not options)
-
-
 @pytest.mark.parametrize(("expires", "start_s"), [("30s", 2), ("100s", 60)])
 @pytest.mark.parametrize("run_s", [0, 1.5])
 @virtual

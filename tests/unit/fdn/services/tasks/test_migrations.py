@@ -10,7 +10,7 @@ from fdn.services.actors.call_deduplication import KeptReplies
 from fdn.services.actors.messages import ActorCall, KeptReply, pack
 from fdn.services.actors.settings import ActorSettings
 from fdn.services.actors.state_codec import LoadedState, StateCodec
-from fdn.services.tasks.decisions.ignored_options import ignored_for_known_id
+from fdn.services.tasks.decisions.submitted_options import differing_options
 from fdn.services.tasks.face.retries import stored_values
 from fdn.services.tasks.records import QueuePolicy, TaskRecord, stamp_of
 from fdn.services.tasks.requests import NewTask
@@ -25,8 +25,8 @@ NOW = 1.8e9
 )
 def test_a_record_without_options_tells_a_duplicate_from_another_submission(options, ignored):
     known = TaskRecord("a", "scheduled", stamp_of(NOW + 60), 0, b"", None, b"", NOW)
-    detail = ignored_for_known_id(known, NewTask("a", **options), QueuePolicy(), NOW + 10)
-    assert (known.options, detail.partition("its new ")[2]) == (None, ignored)
+    lost = differing_options(known, NewTask("a", **options), QueuePolicy(), NOW + 10)
+    assert (known.options, lost) == (None, ignored.split())
 
 
 def test_a_retry_without_a_parameter_list_skips_the_value_of_a_removed_parameter():

@@ -97,7 +97,7 @@ async def test_a_cancelled_group_spares_the_tasks_of_other_submitters(group):
 def test_a_worker_changes_no_limit_of_a_name_that_it_may_not_serve(authors, option, values, starts):
     """The younger author declares `thumb`. Each author but `admin` may serve only its namesake. No run ends."""
     rows = PendingRows(types.SimpleNamespace(scan=lambda *bounds: []))
-    limits = SharedLimits(rows, lambda author, name: author in ("admin", name), lambda *warning: None)
+    limits = SharedLimits(rows, lambda author, name: author in ("admin", name))
     policies = [define_task(lambda: None, name="any", shared="provider", **{option: it}).limits for it in values]
     started = collections.Counter()
     for tick in (0, *range(200, 295)):
@@ -114,7 +114,7 @@ def test_a_worker_changes_no_limit_of_a_name_that_it_may_not_serve(authors, opti
 @pytest.mark.parametrize("staying", [[], ["thumb"]], ids=str)
 def test_a_limit_forgets_a_name_a_month_after_it_has_left_and_ends_with_its_last_name(staying):
     rows = PendingRows(types.SimpleNamespace(scan=lambda *bounds: []))
-    limits = SharedLimits(rows, lambda author, name: True, lambda *warning: None)
+    limits = SharedLimits(rows, lambda author, name: True)
 
     def report(name, shared, sent_at, now):
         policy = define_task(lambda: None, name="any", shared=shared, concurrency=1).limits

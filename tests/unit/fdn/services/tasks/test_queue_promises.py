@@ -147,7 +147,7 @@ class Pool:
     """One shared limit. No name returns a credit."""
 
     def __init__(self):
-        self.limits = SharedLimits(PendingRows(Table()), lambda node, name: True, print)
+        self.limits = SharedLimits(PendingRows(Table()), lambda node, name: True)
         self.credits = {}
 
     def request(self, name, after_s, wanted, *, started_at=0.0, running=0, **options):

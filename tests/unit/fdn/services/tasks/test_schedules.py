@@ -55,9 +55,9 @@ async def test_skipped_runs_are_counted_and_logged(is_stored, cause, caplog):
     assert [f"01-0{day}T02:00:00Z" in text for day in (1, 2, 3)] == [cause != "none"] * 3
 
 
-@pytest.mark.parametrize(("hour", "expected"), [(1, ["01T02", "02T01"]), (3, ["01T03"])])
+@pytest.mark.parametrize(("hour", "expected"), [(1, ["01T02", "02T01"]), (3, ["01T02", "01T03"])])
 @virtual
-async def test_a_deployment_that_moves_an_overdue_run_loses_and_doubles_no_night(hour, expected):
+async def test_a_deployment_that_moves_an_overdue_run_makes_it_up(hour, expected):
     async with Cluster(1, app=version(cron="0 2 * * *")) as cluster:
         await cluster.advance(5)
         await cluster.stop(0)
@@ -71,14 +71,14 @@ async def test_a_deployment_that_moves_an_overdue_run_loses_and_doubles_no_night
 
 @pytest.mark.parametrize("options", [{}, {"cron": "0 0 29 2 *"}, {"cron": "0 0 2 1 *"}, {"every": "365d"}])
 @virtual
-async def test_a_deployment_that_switches_a_schedule_off_makes_up_no_run(options):
+async def test_a_deployment_that_changes_a_schedule_makes_up_its_run_unless_it_removes_it(options):
     async with Cluster(1, app=version(cron="0 2 * * *")) as cluster:
         await cluster.advance(5)
         await cluster.stop(0)
         await cluster.skip(to="02:10")
         await cluster.start(0, version(**options))
         await cluster.advance(10)
-    assert not runs
+    assert len(runs) == bool(options)
 
 
 @virtual

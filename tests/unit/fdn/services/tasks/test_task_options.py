@@ -231,7 +231,7 @@ async def test_keys_take_turns_keep_their_order_and_have_their_own_rate(is_decla
         await asyncio.sleep(3)
         await tasks.submit_many(fair, [("a",)] * 5 + [("b",)] * 2 + [("c",)])
         await tasks.submit_many(book, [(user, number) for number in range(4) for user in "ab"])
-        await tasks.submit(book, ("a", 4), priority=9)
+        await tasks.submit("book", ("a", 4), priority=None if is_declared_first else 9)
         await tasks.submit_many(paced, [("ann",)] * 6 + [("bob",)] * 6)
         if not is_declared_first:
             await cluster.start("worker", app, data_dir="")

@@ -284,7 +284,7 @@ def version(app_name: str = "shop", **options: Any) -> fdn.App:
 
 
 @virtual
-async def test_the_options_follow_the_youngest_running_node():
+async def test_the_options_follow_the_running_nodes():
     async def options() -> tuple[int, str]:
         await asyncio.sleep(8)
         (counts,) = await node.tasks.counts("book")
@@ -292,23 +292,19 @@ async def test_the_options_follow_the_youngest_running_node():
 
     async with Cluster(1) as cluster:
         node = cluster[0]
-        old = await cluster.start("old", version(concurrency=1, every="1m"), data_dir="")
+        old = await cluster.start("old", version(concurrency=5, every="1m"), data_dir="")
         await asyncio.sleep(1)
-        await cluster.start("canary", version(concurrency=5), data_dir="")
-        assert await options() == (5, "")
+        await cluster.start("canary", version(concurrency=1, every="2m"), data_dir="")
+        assert await options() == (1, "every 2m")
         assert await problems(node) == ["task_options_differ:book"]
         await cluster["canary"].stop()
-        assert await options() == (1, "every 60s")
+        assert await options() == (5, "every 60s")
         await cluster.start("canary")
-        assert await options() == (5, "")
+        assert await options() == (1, "every 2m")
         cluster.kill("canary")
-        assert await options() == (1, "every 60s")
-        other = await cluster.start("other", version("photos", concurrency=1, every="1m"), data_dir="")
-        assert await problems(node) == ["task_name_conflict:book"]
-        await other.stop()
-        assert await problems(node) == []
+        assert await options() == (5, "every 60s")
         await old.stop()
-        assert await options() == (1, "every 60s")
+        assert await options() == (5, "every 60s")
 
 
 @pytest.mark.long(keep_one_in=3)

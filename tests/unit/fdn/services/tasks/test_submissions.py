@@ -1,0 +1,262 @@
+"""A submission takes effect whole, or raises. fdn's own repetition of a submission never raises."""
+
+import asyncio
+import contextlib
+import time
+
+import msgspec
+import pytest
+
+import fdn
+from fdn.services.tasks.messages import AddTasks, AddTasksOnce
+from fdn.services.tasks.part import TasksPart
+from fdn.services.tasks.requests import NewTask
+from fdn.testing import Cluster, virtual
+
+FAR = 4e9
+app = fdn.App("shop")
+
+
+@app.task(priority=3, unique=["header:tenant"], expires="1h")
+async def declared() -> None: ...
+
+
+@app.task(per="user", ordered=True, priority=2)
+async def book(user: str) -> None: ...
+
+
+@app.task
+async def loose(**fields: int) -> dict[str, int]:
+    return fields
+
+
+@app.task(unique=True)
+async def report(month: str, context: fdn.Context) -> str:
+    return f"{month} {context.headers.get('tenant')}"
+
+
+@fdn.task_stub(name="book")
+async def book_stub(user: str) -> None: ...
+
+
+def conflict(is_refused):
+    return pytest.raises(fdn.Conflict) if is_refused else contextlib.nullcontext()
+
+
+def face_of(cluster, face):
+    return cluster[0] if face == "node" else cluster.client()
+
+
+faces = pytest.mark.parametrize("face", ["node", "client"])
+PAIRS = [
+    ({"after": "1d"}, {"after": "1d"}, False),
+    ({"at": FAR, "priority": 2, "unique": "a", "expires": 9}, {"at": FAR}, False),
+    ({"after": 1}, {}, False),
+    ({"after": "1d"}, {"after": 1}, True),
+    ({"at": FAR}, {}, True),
+    ({}, {"at": FAR}, True),
+    ({}, {"priority": 2}, True),
+    ({}, {"unique": True}, True),
+    ({"unique": "a"}, {"unique": "b"}, True),
+    ({"expires": "1d"}, {"expires": "2d"}, True),
+    ({"expires": 1}, {"expires": 1}, False),
+    ({}, {"debounce": 0}, True),
+]
+
+
+@faces
+@virtual
+async def test_a_known_id_is_a_duplicate_or_a_conflict(face):
+    async with Cluster(1, app=app) as cluster:
+        tasks = face_of(cluster, face).tasks
+        for number, (first, _, _) in enumerate(PAIRS):
+            await tasks.submit(f"t{number}", id=1, **first)
+        await cluster.advance(2)
+        for number, (_, second, is_refused) in enumerate(PAIRS):
+            with conflict(is_refused):
+                await tasks.submit(f"t{number}", id=1, **second)
+        assert len(await tasks.list()) == len(PAIRS)
+        for target in ("declared", declared):
+            await tasks.submit(target, id=1)
+
+        run = await tasks.submit("order", id=7)
+        for name, value, is_refused in [("paid", 1, False), ("paid", 1, False), ("sent", 1, True), ("paid", 2, True)]:
+            with conflict(is_refused):
+                await run.signal(name, value, id="order-7")
+        await run.cancel()
+        with pytest.raises(fdn.Conflict, match="is cancelled"):
+            await tasks.submit("order", id=7)
+
+
+@faces
+@virtual
+async def test_an_option_that_cannot_hold_or_may_be_a_keyword_is_refused(face):
+    async with Cluster(1, app=app) as cluster:
+        sender = face_of(cluster, face)
+        await cluster.advance(1)
+        for target in (book, book_stub, "book"):
+            with pytest.raises(fdn.BadRequest, match="ordered=True"):
+                await sender.submit(target, "ann", priority=1)
+        with pytest.raises(fdn.BadRequest, match="kwargs="):
+            await sender.submit(loose, id=1)
+        assert await sender.tasks.list() == []
+        await sender.submit(book, "ann", priority=2)
+        assert await (await sender.submit(loose, id=1, kwargs={"id": 2})).result(10) == {"id": 2}
+
+
+@pytest.mark.parametrize("kind", ["request", "promise", "outbox"])
+@virtual
+async def test_a_repeated_message_is_no_conflict_after_a_cancellation(kind):
+    task = NewTask("a", packed=msgspec.msgpack.encode(((), {})))
+    async with Cluster(1, app=app) as cluster:
+        part = await cluster[0]._kernel.load(TasksPart)
+        for expected in ([], ["row"]):
+            once = AddTasksOnce("mail", [task], "shop", expected, ["row"])
+            await part._send(once if kind == "outbox" else AddTasks("mail", [task], kind == "promise", "request"))
+            await cluster[0].tasks.cancel("a", "mail")
+        assert [it.state for it in await cluster[0].tasks.list("mail")] == ["cancelled"]
+
+
+def remind_and_fail(task: fdn.TaskContext, node: fdn.sync.Node) -> str:
+    run = node.submit("remind", id="once", at=time.time() + 3600 * task.attempt)
+    if task.attempt == 1:
+        run.cancel()
+        raise fdn.RetryAfter(1)
+    try:
+        node.submit("remind", id="once")
+    except fdn.Conflict:
+        return "refused"
+    return "dropped"
+
+
+@pytest.mark.parametrize("place", ["thread", "process", "step"])
+@virtual
+async def test_a_retry_may_repeat_its_submission_and_one_run_may_not(place):
+    jobs = fdn.App("jobs")
+    if place == "step":
+
+        @jobs.workflow(name="job")
+        async def job(flow: fdn.Flow) -> str:
+            return await flow.step(remind_and_fail, retries=1)
+    else:
+        jobs.task(name="job", retries=1, processes=int(place == "process"))(remind_and_fail)
+    async with Cluster(1, app=jobs) as cluster:
+        assert await (await cluster[0].submit("job")).result(60) == "refused"
+
+
+def fetch(account: str, page: int, node: fdn.sync.Node) -> int:
+    if page < 3:
+        node.tasks.submit("fetch", (account, page + 1), unique=account)
+    return page
+
+
+@pytest.mark.parametrize("place", ["loop", "delay", "thread", "process", "step", "client"])
+@virtual
+async def test_a_task_that_submits_its_own_key_runs_again(place):
+    jobs = fdn.App("jobs")
+    declare = jobs.task(name="fetch", unique="account", processes=int(place == "process"))
+    if place == "step":
+
+        @jobs.workflow(name="fetch")
+        async def pages(flow: fdn.Flow, account: str, page: int) -> int:
+            return await flow.step(fetch, account, page)
+    elif place in ("thread", "process"):
+        declare(fetch)
+    else:
+
+        @declare
+        async def pages(account: str, page: int) -> int:
+            if page < 3 and place == "delay":
+                pages.delay(account, page + 1)
+            elif page < 3:
+                await sender.submit(pages, account, page + 1)
+            return page
+
+    async with Cluster(1, app=() if place == "client" else jobs) as cluster:
+        sender = face_of(cluster, "client" if place == "client" else "node")
+        if place == "client":
+            await sender.work(pages)
+        await cluster.advance(1)
+        await sender.tasks.submit("fetch", ("ann", 1), unique=place in ("thread", "process", "step") and "ann")
+        await cluster.advance(30)
+        assert [await sender.tasks.run("fetch", it.id).result(1) for it in await sender.tasks.list()] == [3, 2, 1]
+
+
+@pytest.mark.parametrize("options", [{}, {"per": "user", "fair": True}])
+@pytest.mark.parametrize("debounce", [None, 0])
+@virtual
+async def test_a_merge_brings_its_earlier_start_and_higher_priority(options, debounce):
+    jobs, ran = fdn.App("jobs"), []
+
+    @jobs.task(unique=True, slots=1, debounce=debounce, **options)
+    async def remind(user: str) -> None:
+        ran.append(user)
+
+    async with Cluster(1, app=jobs) as cluster:
+        node = cluster[0]
+        await node.tasks.pause(remind)
+        await cluster.advance(1)
+        for user, given in [("a", {}), ("b", {}), ("c", {"after": "7d"}), ("b", {"priority": 1}), ("c", {})]:
+            await node.submit(remind, user, **given)
+        await node.tasks.resume(remind)
+        await cluster.advance(1)
+    assert ran == ["b", "a", "c"]
+
+
+@pytest.mark.parametrize("is_merged", [False, True])
+@virtual
+async def test_a_task_for_now_does_not_wait_for_a_delayed_one_with_other_headers(is_merged):
+    async with Cluster(1, app=app) as cluster:
+        with fdn.headers({"tenant": "acme"}):
+            late = await cluster[0].submit(report, "May", after="1h")
+        with fdn.headers({"tenant": "globex"}):
+            if is_merged:
+                await cluster[0].submit(report, "May", after="2h")
+            assert await (await cluster[0].submit(report, "May")).result(5) == "May globex"
+        assert await late.status() == "scheduled"
+        await cluster.skip("1h")
+        assert await late.result(5) == "May acme"
+
+
+@pytest.mark.parametrize("kind", ["node", "client", "outbox"])
+@virtual
+async def test_a_merged_id_finds_its_task_for_as_long_as_that_is_stored(kind):
+    async with Cluster(1, app=app) as cluster:
+        sender = face_of(cluster, kind)
+        part = await cluster[0]._kernel.load(TasksPart)
+        await cluster.advance(1)
+        first = await sender.submit(report, "May", after="2d")
+        if kind == "outbox":
+            task = NewTask("given", args=["May"], after_s=2 * 86_400)
+            await part.add_once(AddTasksOnce("report", [task], "shop", [], ["row"]))
+        else:
+            await sender.submit(report, "May", after="2d", id="given")
+        await cluster.skip("36h")
+        run = sender.tasks.run(report, "given")
+        assert (await sender.tasks.get("given")).id == first.id
+        assert await run.cancel()
+        assert await run.retry()
+        assert await run.result(5) == "May None"
+        await cluster.skip("3d")
+        with pytest.raises(fdn.NotFound):
+            await run.info()
+        assert not [it for leader in part._leaders() for it in leader._rows.scan("merged", "mergee", 9)]
+
+
+@virtual
+async def test_a_wait_for_a_merged_id_ends_with_its_task():
+    async with Cluster(1, app=app) as cluster:
+        for id in "abc":
+            await cluster[0].submit(report, "May", after=5, id=id)
+        assert await asyncio.gather(*(cluster[0].tasks.run(report, it).result(10) for it in "abc")) == ["May None"] * 3
+
+
+@virtual
+async def test_only_a_retry_by_id_runs_an_expired_task(caplog):
+    async with Cluster(1) as cluster, cluster.client() as client:
+        expired = await client.tasks.submit("remind", expires=1)
+        await (await client.tasks.submit("remind", expires="1h")).cancel()
+        await cluster.advance(2)
+        assert await client.tasks.retry_all(state="cancelled") == 1
+        assert "spared 1 expired task" in caplog.text
+        assert await expired.retry()
