@@ -195,10 +195,10 @@ class UniqueKeys:
         while self._store.row.former_keys and (keys := self._store.row_ids("unique", key, 1)):
             key = keys[0]
             records = [*filter(None, map(self._store.get, self._queued_ids(key)))]
-            moved: dict[str, list[TaskRecord]] = {}
+            moved: dict[str, list[str]] = {}
             for record in records:
                 if (new := self._new_key(record)) != key:
-                    moved.setdefault(new, []).append(record)
+                    moved.setdefault(new, []).append(record.id)
             for new, each in moved.items():
                 self._move(each, key, new, clock())
             yield from [None] * (len(records) or 1)
@@ -217,12 +217,13 @@ class UniqueKeys:
                     return record.unique if canonical in stored else self._aliases.key_for(canonical, canonical)
         return record.unique
 
-    def _move(self, records: list[TaskRecord], old: str, new: str, now: float) -> None:
+    def _move(self, ids: list[str], old: str, new: str, now: float) -> None:
         """Move tasks into another key's queue, which is then sorted by start.
 
         A first task that has begun stays first. So it keeps its key if the other queue has such a task too.
         """
-        left, queued = self._queued_ids(old), [*filter(None, map(self._store.get, self._queued_ids(new)))]
+        left = self._queued_ids(old)
+        records, queued = ([*filter(None, map(self._store.get, it))] for it in (ids, self._queued_ids(new)))
         firsts = [it for it in (*queued[:1], records[0]) if it.unique != old or it.id == left[0]]
         begun = [it for it in firsts if it.started_at]
         records = [it for it in records if it not in begun[1:]][: max(0, QUEUED_MAX - len(queued))]

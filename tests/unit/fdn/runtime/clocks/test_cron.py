@@ -39,7 +39,7 @@ def test_nicknames_and_wrapping_ranges_have_a_plain_form(expression, plain, firs
 )
 def test_a_step_with_other_intervals_than_it_seems_gets_one_warning(expression, warnings, caplog):
     plain_cron.cache_clear()
-    assert Cron(expression).first(0) == Cron(expression).first(0)
+    assert Cron(expression, is_stored=True).first(0) == Cron(expression, is_stored=True).first(0)
     assert caplog.text.count("starts again each") == warnings
 
 
