@@ -102,7 +102,6 @@ class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
         start_at: The earliest start that the submitter gave as `at`.
         scheduled_at: When a scheduled task entered that state.
         due_at: When a scheduled task becomes ready.
-        expires_at: The time from which no run begins; 0 for none.
         started_at: When the last run began.
         finished_at: When the task ended.
         progress: The last reported progress, or None.
@@ -119,6 +118,7 @@ class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
         unread: The number of stored messages that a workflow has not read, by words such as `signal picked_up`.
             A list leaves it empty.
         warnings: The first eight warnings about a workflow's code. A list leaves it empty.
+        expires_at: The time from which no run begins; 0 for none.
     """
 
     id: str
@@ -132,7 +132,6 @@ class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
     start_at: float = 0.0
     scheduled_at: float = 0.0
     due_at: float = 0.0
-    expires_at: float = 0.0
     started_at: float = 0.0
     finished_at: float = 0.0
     progress: TaskProgress | None = None
@@ -148,6 +147,7 @@ class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
     waits_for: list[str] = []
     unread: dict[str, int] = {}
     warnings: list[str] = []
+    expires_at: float = 0.0
 
     _columns = ("id", "name", "state", "attempts", "node", "error")
 

@@ -177,6 +177,11 @@ class TasksPart(Part):
         """Forget a runner that `attach` has made."""
         del self._runners[name]
 
+    def stop_pulling(self, name: str) -> None:
+        """Take no further task of a name, whose function a notebook has redefined."""
+        if name in self._runners:
+            self._runners[name].stop_pulling()
+
     def declares(self, name: str) -> bool:
         """Return whether this node has a task with this name."""
         return name in self._definitions

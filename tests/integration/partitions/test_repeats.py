@@ -35,6 +35,7 @@ TABLE = {
     **dict.fromkeys(["RecordSteps", "DeliverSignal", "AddChild", "CancelChild", "EndChild"], STATE),
     **dict.fromkeys(["RequestChildRelease", "ReleaseChild", "RecordRuns", "ReportWorkflowNote"], STATE),
     **dict.fromkeys(["AddTasks", "SteerTasks", "RewindFlow", "SetPause", "ChangeSchedule", "DropQueue"], ORDER),
+    "CheckOrigin": READS,
     # actors
     **dict.fromkeys(["ScanActors", "ScanStates", "InspectActor"], READS),
     **dict.fromkeys(["ClaimActor", "CommitActor", "CommitActors", "ControlActor"], STATE),

@@ -1,4 +1,4 @@
-"""A notebook's cell that runs again warns while the handler of its earlier run still gets work."""
+"""A notebook's cell that runs again replaces the handler of its earlier run."""
 
 import ast
 import asyncio
@@ -9,39 +9,44 @@ import pytest
 import fdn
 from fdn.testing import Cluster, virtual
 
-HANDLER = "async def handle(value): ...\n"
+HANDLER = "async def handle(value): seen.append(RUN)\n"
 APP = HANDLER + "app = fdn.App('cell')\n"
 START = "\nnode = await cluster.start('', app)"
-# each cell, and the statement that ends its handler
+# each cell, and the method that gives its handler work
 CELLS = [
-    (HANDLER + "client = cluster.client(0); await client.serve('s', handle)", "await client.close()"),
-    (HANDLER + "client = cluster.client(0); await client.subscribe('s', handle)", "await client.close()"),
-    (HANDLER + "events = await shared.subscribe('s', handle)", "await events.close()"),
-    ("events = await shared.subscribe('s', lambda event: None)", "await events.close()"),
-    (HANDLER + "events = await cluster[0].subscribe('s', handle)", "await events.close()"),
-    (APP + "client = cluster.client(0); await client.work(app.task(name='t')(handle))", "await client.close()"),
-    (APP + "app.service('s')(handle)" + START, "await node.stop()"),
-    (APP + "app.subscribe('s')(handle)" + START, "await node.stop()"),
-    (APP + "app.task(name='t')(handle)" + START, "await node.stop()"),
+    (HANDLER + "client = cluster.client(0); await client.serve('s', handle)", "call"),
+    (HANDLER + "client = cluster.client(0); await client.subscribe('s', handle)", "publish"),
+    (HANDLER + "events = await shared.subscribe('s', handle)", "publish"),
+    (HANDLER + "events = await shared.subscribe('s', handle, durable='group')", "publish"),
+    ("events = await shared.subscribe('s', lambda event: seen.append(1))", "publish"),
+    (HANDLER + "events = await cluster[0].subscribe('s', handle)", "publish"),
+    (APP + "client = cluster.client(0); await client.work(app.task(name='s')(handle))", "submit"),
+    (APP + "app.service('s')(handle)" + START, "call"),
+    (APP + "app.subscribe('s')(handle)" + START, "publish"),
+    (APP + "app.subscribe('s', durable='group')(handle)" + START, "publish"),
+    (APP + "app.task(name='s')(handle)" + START, "submit"),
 ]
 
 
-@pytest.mark.parametrize(("cell", "end"), CELLS)
+@pytest.mark.parametrize(("cell", "method"), CELLS)
+@pytest.mark.parametrize("is_renamed", [False, True])
 @virtual
-async def test_only_an_earlier_handler_that_still_runs_causes_the_warning(cell, end, monkeypatch, caplog):
+async def test_only_a_redefinition_replaces_the_earlier_handler(cell, method, is_renamed, monkeypatch):
     monkeypatch.delattr(sys.modules["__main__"], "__file__", raising=False)
+    seen = []
     async with Cluster(1) as cluster:
+        if "durable" in cell:
+            await cluster[0].streams.create("all", subjects=["s"])
         names = {"__name__": "__main__", "fdn": fdn, "cluster": cluster, "shared": cluster.client(0)}
-
-        async def run(text):
+        names |= {"seen": seen}
+        second = cell.replace("handle", "other").replace("lambda event", "lambda it") if is_renamed else cell
+        for text in (cell.replace("RUN", "0"), second.replace("RUN", "1")):
             await eval(compile(text, "<cell>", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names)  # noqa: S307
-            await asyncio.sleep(1)
-
-        for text in (cell, end, cell):
-            await run(text)
-        assert "old_handler_runs" not in caplog.text
-        await run(cell)
-        assert "old_handler_runs" in caplog.text
+            await asyncio.sleep(2)
+        await asyncio.gather(*(getattr(cluster.client(0), method)("s", it) for it in range(40)))
+        await asyncio.sleep(2)
+    assert len(seen) >= 40
+    assert (seen != [1] * 40) == is_renamed
 
 
 @virtual

@@ -39,6 +39,7 @@ from fdn.services.streams.consumers.subscription import DurableSubscription
 from fdn.services.streams.part import StreamsPart
 from fdn.system_requests.typed import A, Port, Request
 from fdn.values.durations import Duration, to_seconds
+from fdn.values.redefinitions import note_declared
 from fdn.warnings.problems import Problem
 from fdn.warnings.state import GROUP_SPLITS_EVENTS
 
@@ -91,6 +92,7 @@ class ConsumersPart(Part):
         for declaration in declarations:
             added = self._add(is_declared=True, **self.kernel.node._subscription_options(declaration))
             self._unstarted.append(added)
+            note_declared(self.kernel.node, declaration, added)
             function = inspect.unwrap(declaration.handler)
             code = getattr(function, "__code__", type(function))  # the closures of one `def` may share the work
             if handlers.setdefault((added.durable, added.pattern), code) is not code:

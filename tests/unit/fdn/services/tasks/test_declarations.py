@@ -274,7 +274,7 @@ async def test_a_method_is_no_task():
             return 2 * x
 
         @app.task
-        async def add(this, x: int) -> None: ...
+        async def add(this, x: int) -> None: ...  # noqa: N805
 
     async with Cluster(1, app=app) as cluster:
         assert await (await cluster[0].submit(Calculator().double, 2)).result(10) == 4
