@@ -35,7 +35,7 @@ class Played(NamedTuple):
 
 def play_seed(seed: int) -> Played:
     """Play one seed in virtual time."""
-    played = []
+    played: list[Played] = []
 
     @virtual
     async def run(grants: dict[tuple[str, str], int]) -> None:

@@ -274,9 +274,9 @@ async def test_a_method_is_no_task():
             return 2 * x
 
         @app.task
-        async def add(this, x: int) -> None: ...  # noqa: N805
+        async def total(this, x: int) -> None: ...  # noqa: N805
 
     async with Cluster(1, app=app) as cluster:
         assert await (await cluster[0].submit(Calculator().double, 2)).result(10) == 4
         with pytest.raises(fdn.BadRequest, match="bound method"):
-            await cluster[0].submit(Calculator().add, 1, 2)
+            await cluster[0].submit(Calculator().total, 1, 2)
