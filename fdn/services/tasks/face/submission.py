@@ -3,7 +3,7 @@
 import datetime
 import logging
 import uuid
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
 from fdn.errors import BadRequest
@@ -27,7 +27,7 @@ from fdn.values.entropy import random_bytes, wall_ms
 from fdn.values.type_notes import without_notes
 from fdn.values.unset_marks import without_marks
 
-__all__ = ("StartTime", "new_task", "new_task_id", "read_call", "valid_arguments", "valid_task_id")
+__all__ = ("StartTime", "new_task", "new_task_id", "read_call", "refuse_ambiguous", "valid_arguments", "valid_task_id")
 
 StartTime: TypeAlias = datetime.datetime | datetime.date | float | str
 _OPTIONS: Final = ("id", "after", "at", "priority")
@@ -65,21 +65,36 @@ def read_call(
         }
     has_kwargs = "kwargs" in options
     kwargs = {**options.pop("kwargs", {}), **options}
-    if definition is not None and chosen:
-        parameters = definition.signature.stored.parameters.values()
-        for position, it in enumerate(parameters):
-            is_given = it.name in kwargs or (position < len(args) and it.kind <= it.POSITIONAL_OR_KEYWORD)
-            if it.kind is it.VAR_KEYWORD and not has_kwargs:
-                raise BadRequest(
-                    f"{next(iter(chosen))}= may be an option of submit, or a keyword for **{it.name} of task {name}",
-                    hint="pass the function's keywords as kwargs={...}, which may be empty",
-                )
-            if it.name in chosen and not is_given:
-                raise BadRequest(
-                    f"{it.name}= is both an option of submit and a parameter of task {name}",
-                    hint=f"pass the parameter by position, or as kwargs={{{it.name!r}: ...}}",
-                )
+    if chosen:
+        refuse_ambiguous(task, args, kwargs, chosen, has_kwargs=has_kwargs)
     return name, new_task(name, definition, args, kwargs, wall, **chosen)
+
+
+def refuse_ambiguous(
+    task: Callable[..., Any] | str,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    options: Collection[str],
+    *,
+    has_kwargs: bool,
+) -> None:
+    """Raise `BadRequest` if one of the given options may be meant for the task's function.
+
+    `has_kwargs` means that the caller has passed `kwargs=`, and so has set the function's keywords apart.
+    """
+    name, definition = definition_of(task)
+    for position, it in enumerate(definition.signature.stored.parameters.values() if definition and options else ()):
+        if it.kind is it.VAR_KEYWORD and not has_kwargs:
+            raise BadRequest(
+                f"{next(iter(options))}= may be an option of submit, or a keyword for **{it.name} of task {name}",
+                hint="pass the function's keywords as kwargs={...}, which may be empty",
+            )
+        is_given = it.name in kwargs or (position < len(args) and it.kind <= it.POSITIONAL_OR_KEYWORD)
+        if it.name in options and not is_given:
+            raise BadRequest(
+                f"{it.name}= is both an option of submit and a parameter of task {name}",
+                hint=f"pass the parameter by position, or as kwargs={{{it.name!r}: ...}}",
+            )
 
 
 def new_task(
