@@ -64,6 +64,7 @@ from fdn.settings import Settings
 from fdn.settings.fields import TEMPORARY, with_absolute_paths
 from fdn.system_requests.api_variants import add_handles
 from fdn.transports.wire.handshake import Identity
+from fdn.values.redefinitions import note_declared
 from fdn.verbs.calls import NodeCallMethods
 from fdn.verbs.config import has_sections
 from fdn.verbs.coordination import NodeCoordinationMethods
@@ -522,7 +523,8 @@ class Node(
             self._add_service(**msgspec.structs.asdict(service))
         subscriptions = self._take_new(lambda app: [it for it in app.subscriptions if not it.durability])
         for subscription in subscriptions:
-            self._events.add(**self._subscription_options(subscription), decoder=PLAIN)
+            added = self._events.add(**self._subscription_options(subscription), decoder=PLAIN)
+            note_declared(self, subscription, added)
         if len(grouped := [it for it in subscriptions if it.queue]) > 1:
             from fdn.assembly.split_groups import warn_of_split_groups  # imported late: few programs need it
 

@@ -366,6 +366,8 @@ PARTS: Final = [
                 "": "commands context messages actor_tasks records requests settings value_encoding full_result",
                 "arguments.": "split_arguments",
                 "part.": "TasksPart",
+                "submitting_run.": "running_task_var",
+                "decisions.declarations.": "Declaration combine",
                 "decisions.parked_tasks.": "parked_error",
                 "face.": "call_types decorator.declare_with decorator.options_of signature.TaskSignature",
                 "face.definition.": "TaskDefinition define_task definition_of is_limited_task valid_task_name",

@@ -29,6 +29,7 @@ from fdn.client.environment import (
     strict_of,
     warnings_off_of,
 )
+from fdn.client.inbox import Inbox
 from fdn.client.pending import Pending
 from fdn.client.publish_operations import PublishOperations
 from fdn.client.scopes import has_own_expiry
@@ -389,18 +390,24 @@ class Driver:
         return service
 
     def _note_handler(self, place: str, handler: Any, owner: Any, is_open: Callable[[Any], bool]) -> None:
-        """Warn if the handler of a notebook's earlier cell still has this place."""
+        """End the handler of a notebook's earlier cell that still has this place."""
         if is_interactive_session():
-            from fdn.warnings.rerun_cells import note_handler
+            from fdn.values.redefinitions import note_handler
 
-            note_handler(
-                self._warnings.warn,
-                place,
-                handler,
-                owner,
-                is_open,
-                lambda: [self._core.connection.node.get("node", "")],
-            )
+            end = weakref.WeakMethod(self._end_replaced)
+            node = self._core.connection.node.get("node", "")
+            note_handler(place, handler, owner, is_open, lambda it: (alive := end()) and alive(it), lambda: [node])
+
+    def _end_replaced(self, owner: Any) -> None:
+        """End a service, a worker, a live subscription or a durable one."""
+        if isinstance(owner, ServedName):
+            self._run_now(self._core.receivers.withdraw, owner)
+        elif isinstance(owner, Inbox):
+            self._run_now(self._core.receivers.unsubscribe, owner)
+        elif (closing := owner.close()) is not None:  # only the asyncio client's method is a coroutine
+            from fdn.client.streams import start_task  # imported late: the blocking client needs no asyncio
+
+            start_task(closing, name="fdn-replaced")
 
     def _check_delivery(self, delivery: str | None, latest: str | None) -> None:
         """Reject `latest=` with acknowledged delivery, and warn that `fdn.deadline` has no effect on such an event."""

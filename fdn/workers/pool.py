@@ -139,6 +139,26 @@ class WorkerPool:
         """The number of calls that can run at once now: `size`, or the living workers while no other can start."""
         return sum(it.is_usable and it.runs > 0 for it in self._workers) if self.start_failure else self.size
 
+    @property
+    def ready(self) -> int:
+        """The number of living workers that have finished their start."""
+        return sum(it.is_usable and (it.runs > 0 or it in self._idle) for it in self._workers)
+
+    def start_ahead(self, on_ready: Callable[[], None], *, is_busy: bool) -> None:
+        """Start the missing processes together: up to the lower bound of a range, or all of them if `is_busy`.
+
+        The pool then keeps at least one. `on_ready` is called after each start.
+
+        Raises:
+            ConfigError: The function cannot be sent to a process.
+        """
+        self._size_min = max(1, self._size_min)
+        for _ in range((self.size if is_busy else self._size_min) - self.ready - len(self._starts)):
+            if not (self._is_closed or (self.start_failure and self._starts)):
+                starting = start_task(self._start_for_calls(self._pack_function()), context=contextvars.Context())
+                starting.add_done_callback(lambda _: on_ready())
+                self._starts.add(starting)
+
     async def wait_startable(self) -> None:
         """Return when `start_failure` is empty, or the pool is closed."""
         while self.start_failure:

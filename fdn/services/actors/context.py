@@ -255,7 +255,9 @@ class ActorContext:
 
         effects, named = self._current_call("submit").effects, {**(kwargs or {}), **keywords}
         options = {"id": id or None, "after": after, "at": at, "priority": priority}
-        refuse_ambiguous(task, args, named, [key for key, it in options.items() if it is not None])
+        refuse_ambiguous(
+            task, args, named, [key for key, it in options.items() if it is not None], has_kwargs=kwargs is not None
+        )
         id = id or random_bytes(12).hex()
         entry = task_entry(
             task,

@@ -5,7 +5,7 @@ delivered at least once to the leader of the task's name.
 """
 
 import time
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -13,7 +13,7 @@ import msgspec
 from fdn.errors import BadRequest, Error
 from fdn.services.partitions.tenant import OutboxEntry, partition_of
 from fdn.services.tasks.face.definition import definition_of
-from fdn.services.tasks.face.submission import StartTime, new_task, new_task_id
+from fdn.services.tasks.face.submission import StartTime, new_task, new_task_id, refuse_ambiguous
 from fdn.services.tasks.messages import TENANT, AddTasks, FindTask
 from fdn.services.tasks.requests import NewTask, TaskInfo
 from fdn.services.tasks.value_encoding import choose_form
@@ -58,20 +58,6 @@ def outbox_entry(name: str, new: NewTask, *, may_note: bool, is_constrained: boo
         )
     message = AddTasks(name, [new], is_promised=True, order=new_task_id(), is_constrained=is_constrained)
     return OutboxEntry(partition_of(name), TENANT, msgspec.msgpack.encode(message))
-
-
-def refuse_ambiguous(
-    task: Callable[..., Any] | str, args: Sequence[Any], kwargs: Mapping[str, Any], options: Collection[str]
-) -> None:
-    """Raise `BadRequest` if one of the given options may be meant for a parameter of the task's function."""
-    name, definition = definition_of(task)
-    for position, it in enumerate(definition.signature.stored.parameters.values() if definition else ()):
-        is_given = it.name in kwargs or (position < len(args) and it.kind <= it.POSITIONAL_OR_KEYWORD)
-        if it.name in options and not is_given:
-            raise BadRequest(
-                f"{it.name}= is both an option of submit and a parameter of task {name}",
-                hint=f"pass the parameter by position, or as kwargs={{{it.name!r}: ...}}",
-            )
 
 
 async def may_run_again(send_request: Callable[[int, str, bytes], Awaitable[bytes]], name: str, task_id: str) -> bool:

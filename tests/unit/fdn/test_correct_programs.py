@@ -114,17 +114,16 @@ async def test_the_nearest_correct_program_is_left_alone(kind, is_client, caplog
         (None, "true", False),
         ("strict = true", None, True),
         ("strict = true", "false", False),
-        ('strict = true\nwarnings_off = ["task_id_reused"]', None, False),
+        ('strict = true\nwarnings_off = ["put_without_value"]', None, False),
         ("", None, False),
     ],
 )
 @virtual
 async def test_tests_that_follow_a_project_give_its_verdict(text, variable, refuses, tmp_path, monkeypatch, request):
-    async def is_refused(submit):
-        run = await submit(take, after="1h")
+    async def is_refused(face):
         try:
-            await submit(take, id=run.id, after="1h", priority=5)
-        except fdn.Conflict:
+            await face.kv.txn(then=[{"op": "put", "key": "a"}])
+        except fdn.BadRequest:
             return True
         return False
 
@@ -136,8 +135,8 @@ async def test_tests_that_follow_a_project_give_its_verdict(text, variable, refu
         (tmp_path / "fdn.toml").write_text(text)
         follow_project(tmp_path / "fdn.toml")
     async with Cluster(1, app=app) as cluster:
-        assert [await is_refused(it) for it in (cluster[0].submit, cluster.client().submit)] == [refuses] * 2
-        assert not await is_refused((await cluster.start(strict=False)).submit)
+        assert [await is_refused(it) for it in (cluster[0], cluster.client())] == [refuses] * 2
+        assert not await is_refused(await cluster.start(strict=False))
     with ProcessCluster() as processes:
         settings = load(env=processes.environment, files=[]).settings
         assert (settings.strict and not settings.warnings_off) == refuses

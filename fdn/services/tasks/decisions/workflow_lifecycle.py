@@ -168,7 +168,6 @@ class WorkflowLifecycle:
             self._parked.forget(record.id)
         if head.is_suspended:
             record.error = report.packed
-            self._granter.on_suspended(record.id)
             workflows.review_unsettled(record.id, head, now)
         if report.outcome == "parked":
             record.error, due_at = report.packed, NEVER
@@ -309,7 +308,6 @@ class WorkflowLifecycle:
             workflows.mark("x", record.id, True)
         self._warn_of_cleanup(record, head)
         workflows.end(record.id, head)
-        self._granter.suspended.discard(record.id)
         if head.unread or head.next_run:
             self.reopening[record.id] = None
         workflows.save(record.id, head)

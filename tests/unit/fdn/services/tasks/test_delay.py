@@ -99,9 +99,8 @@ async def test_delay_uses_the_running_node_from_every_place(caplog):
             await fire.delay(2).aget()
         assert "the submission of task add fired has failed" in caplog.text
         await cluster[0].submit(loose, id=1, kwargs={})
-        assert "keyword_withheld" not in caplog.text
-        await cluster[0].submit(loose, id=2)
-        assert "keyword_withheld" in caplog.text
+        with pytest.raises(fdn.BadRequest, match="kwargs="):
+            await cluster[0].submit(loose, id=2)
 
 
 @virtual

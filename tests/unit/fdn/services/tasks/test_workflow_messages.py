@@ -64,9 +64,10 @@ async def test_an_update_gets_one_reply_or_refusal_and_a_query_sees_it(caplog):
             await run.update("add", Item("tea"))
         assert await run.update("add", Item("tea"), id=1, start=("ann",)) == 1
         assert await run.update("add", Item("cups"), start=("other",)) == 2
-        for name, item, warnings in (("add", "tea", 0), ("add", "jam", 1), ("drop", "tea", 2)):
-            assert await run.update(name, Item(item), id=1) == 1
-            assert caplog.text.count("the answer to another update") == warnings
+        assert await run.update("add", Item("tea"), id=1) == 1
+        for name, item in (("add", "jam"), ("drop", "tea")):
+            with pytest.raises(fdn.Conflict, match="its own id="):
+                await run.update(name, Item(item), id=1)
         with pytest.raises(fdn.RemoteError):
             await run.update("add", Item("tea"))
         with pytest.raises(fdn.BadRequest, match="do not fit update add"):
@@ -82,7 +83,7 @@ async def test_an_update_gets_one_reply_or_refusal_and_a_query_sees_it(caplog):
         assert step.arguments == {"item": {"name": "tea"}, "note": "<603 bytes>"}
         await run.signal("next", "restart")
         await cluster.advance(1)
-        assert (await run.update("add", Item("other"), id=1), await run.query("items")) == (1, [])
+        assert (await run.update("add", Item("tea"), id=1), await run.query("items")) == (1, [])
         with pytest.raises(fdn.RemoteError, match="IndexError"):
             await run.query("first")
         await run.signal("next")
