@@ -148,7 +148,7 @@ class KvUpdater:
                         key, data, result.revision, sent_at, self._trip_s(sent_at), gap, last.turns + 1, is_ephemeral
                     )
                     self._written[key] = self._last
-                    return decode(key, data)
+                    return kv_value_decoder(kind, checks_fields=False)(key, data)
         finally:
             self._leave(key, turn)
         raise DeadlineExceeded(

@@ -138,8 +138,9 @@ def _positional_call(packed: bytes, stored: str, declared: str) -> tuple[list[ms
     args, kwargs = split_arguments(packed)
     if not declared:
         return args, kwargs
+    named = {key: kwargs[key] for key in declared.split(",") if key in kwargs}  # `declared` lists no keyword-only name
     with contextlib.suppress(BadRequest):
-        if len(moved := rebind(args, kwargs, stored, f"{declared},*-")[0]) == len(args):
+        if len(moved := rebind(args, named, stored, f"{declared},*-")[0]) == len(args):
             return moved, kwargs
     text = f"the task was stored for the parameters ({stored[:300]}), and its worker takes ({declared[:300]})"
     raise BadRequest(text, hint="keep the names, add parameters only at the end, and retry the task", no_retry=True)

@@ -32,7 +32,7 @@ def name_arguments(
         except ValueError, RecursionError:  # the run reports unreadable arguments
             continue
         # Arguments that do not fit are meant for another release of the function.
-        if args and (policy.takes is None or fits_parameters(policy.takes, len(args), kwargs)):
+        if (args or kwargs) and (policy.takes is None or fits_parameters(policy.takes, len(args), kwargs)):
             each.parameters = policy.parameter_list
 
 

@@ -202,11 +202,11 @@ class WorkflowLifecycle:
     def park_mismatch(self, record: TaskRecord, report: RunReport, now: float) -> bool:
         """Park a task whose arguments do not fit its holder's function. Return False if the task must fail instead.
 
-        It fails if no other running node may fit it, and no submitter has checked the arguments against the function.
+        It fails if no other running node may fit it, and nothing shows that the arguments have fitted a former release.
         """
-        if not self._record_mismatch(record) and not record.is_checked:
-            return False
         workflows, cause = self._store.workflows, from_wire(msgspec.msgpack.decode(report.packed))
+        if not self._record_mismatch(record) and not (record.is_checked or "lost_name" in cause.facts):
+            return False
         hint = f"{cause.hint}; or cancel the task"
         record.error = parked_error(f"on {record.node}, {cause.message}", hint, is_mismatch=True, arguments=True)
         workflows.save(record.id, workflows.head(record.id))

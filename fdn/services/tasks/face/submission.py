@@ -129,7 +129,7 @@ def new_task(
         noted = definition.signature.validated(noted) if checks else noted
         definition.signature.read_stored(noted)  # as a worker will
         task.is_checked = True
-        task.parameters = definition.signature.parameter_list if args else ""
+        task.parameters = definition.signature.parameter_list if args or kwargs else ""
     task.packed = without_notes(noted)
     # The leader compares arguments of this size by their bytes, which the marks of equal values may change.
     if len(task.packed) > COMPARED_BYTES_MAX and (id or unique or debounce is not None or _may_have_key(definition)):

@@ -163,7 +163,7 @@ async def test_a_task_waits_through_a_renaming_and_its_rollback(how, has_functio
     async with Cluster(1, app=old) as cluster:
         await cluster.advance(2)
         args, kwargs = ((500,), {}) if how == "position" else ((), {"amount": 500})
-        await cluster[0].submit(refund if has_function else "refund", *args, **kwargs, id="r", after=60)
+        await cluster[0].submit(refund if has_function else "refund", *args, kwargs=kwargs, id="r", after=60)
         for app, outcome in ((new, ("scheduled", None)), (old, ("succeeded", 500))):
             await cluster.stop(0)
             await cluster.start(0, app)

@@ -28,6 +28,7 @@ class Pair(msgspec.Struct, array_like=True):
 
 
 class Sparse(msgspec.Struct, omit_defaults=True):
+    __fdn_partial__ = True
     n: int = 0
 
 

@@ -33,7 +33,8 @@ def _no_effects():
         ("*args,**kwargs", "a,*args", ([1, 2], {})),
         ("a,b", "a,*,b", ([1], {"b": 2})),
         ("a,b", "a,*rest", ([1, 2], {})),
-        ("a,*rest", "x,*more", ([1, 2], {})),
+        ("a,*rest", "a,*more", ([1, 2], {})),
+        ("a,*rest", "x,*more", None),
         ("a,*rest", "a,flag,*rest", None),
         ("a,b,*rest", "a,*rest", None),
         ("a,b,*,c", "a,c", None),
@@ -107,10 +108,10 @@ class Tagged(msgspec.Struct, tag_field="cents", tag=5):
     added: int = 0
 
 
-@pytest.mark.parametrize(("kind", "warnings"), [(Renamed, 1), (Aliased, 0), (Tagged, 0)])
-def test_only_a_lost_field_of_a_key_is_reported(kind, warnings):
-    kv_value_decoder(list[kind], lambda *warning: effects.append(warning))("key", b'[{"cents":5}]')
-    assert len(effects) == warnings
+@pytest.mark.parametrize(("kind", "is_lost"), [(Renamed, True), (Aliased, False), (Tagged, False)])
+def test_only_a_lost_field_of_a_key_is_refused(kind, is_lost):
+    with pytest.raises(fdn.VersionMismatch) if is_lost else contextlib.nullcontext():
+        assert len(kv_value_decoder(list[kind])("key", b'[{"cents":5}]')) == 1
 
 
 @pytest.mark.parametrize(("fails", "state"), [(True, "cancelled"), (False, "succeeded")])
