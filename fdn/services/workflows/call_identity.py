@@ -29,8 +29,8 @@ from fdn.values.unset_marks import without_marks
 
 __all__ = (
     "Call",
-    "are_related",
     "build_of",
+    "closure_of",
     "digests_of",
     "former_digests",
     "function_of",
@@ -131,19 +131,10 @@ def is_other_function(tag: str, function: Callable[..., Any] | None) -> bool:
     return found is not None and _body_digest(found) != _body_digest(function)
 
 
-def are_related(one: Any, other: Any) -> bool:
-    """Return whether two functions have equal bodies, or one refers to the other by name."""
-    one, other = inspect.unwrap(one), inspect.unwrap(other)
-    if not inspect.isfunction(one) or not inspect.isfunction(other):
-        return False
-    is_named = one.__name__ in other.__code__.co_names or other.__name__ in one.__code__.co_names
-    return is_named or _body_digest(one) == _body_digest(other)
-
-
 def is_same(one: Any, other: Any) -> bool:
     """Return whether two functions have the same code, the same instance and the same captured objects."""
     if inspect.isfunction(one) and inspect.isfunction(other) and one.__code__ is other.__code__:
-        return all(mine is theirs for mine, theirs in zip(_captured(one), _captured(other), strict=True))
+        return all(mine is theirs for mine, theirs in zip(closure_of(one), closure_of(other), strict=True))
     return bool(one == other)
 
 
@@ -155,7 +146,7 @@ def build_of(workflow: Callable[..., Any]) -> str:
     # The checksum of the application's source, as this process has loaded it.
     checksum = LOADED.remember({(workflow.__module__ or "").partition(".")[0]})
     function = inspect.unwrap(workflow)
-    captured = [it if type(it) in _SCALARS else getattr(it, "__qualname__", "") for it in _captured(function)]
+    captured = [it if type(it) in _SCALARS else getattr(it, "__qualname__", "") for it in closure_of(function)]
     return _hash(
         repr((checksum, tag_of(function), _body_digest(function), function.__code__.co_code, captured)).encode()
     )
@@ -170,7 +161,8 @@ def _lookup(tag: str) -> tuple[Any, Any]:
     return owner, found
 
 
-def _captured(function: Callable[..., Any]) -> Iterator[Any]:
+def closure_of(function: Callable[..., Any]) -> Iterator[Any]:
+    """Yield the values in a function's closure."""
     for cell in function.__closure__ or ():
         try:
             yield cell.cell_contents

@@ -1,73 +1,165 @@
-"""Detection of steps that a replay confuses, because a lambda or a partial hides their arguments. Pure.
+"""The check of steps whose function hides its arguments: a bound method, a closure, a lambda or a partial. Pure.
 
 A step's key has only the arguments of `flow.step`. Calls that differ only in *captured* values match their entries by
-order. Captured values cannot join the key, because a correct workflow may capture a time or a client.
+order. Captured values cannot join the key, because a correct workflow may capture a time or a client. So each entry
+stores two checksums of them, and changed code must show that it has kept the order.
+
+The low half of `StepRow.captured` covers the plain values. The high half covers the state of all other objects. An
+object may change, so it keeps the checksum of its first step.
 """
 
 import dataclasses
 import datetime
+import decimal
 import enum
 import functools
+import inspect
+import itertools
 import os
+import uuid
 import zlib
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
 from fdn.services.tasks.records import StepRow
-from fdn.services.workflows.call_identity import Call
+from fdn.services.workflows.call_identity import Call, closure_of
 
-__all__ = ("CapturedValues", "captured_digest")
+__all__ = ("CapturedValues",)
 
 _PLAIN: Final = (str, int, enum.Enum, datetime.date, os.PathLike)
 _ITEMS_MAX: Final = 16
 _TEXT_CHARACTERS_MAX: Final = 1024
-
-
-def captured_digest(function: Callable[..., Any]) -> int:
-    """Return a checksum of the plain values in a closure, in a lambda's defaults or in a partial; 0 if it has none."""
-    if isinstance(function, functools.partial):
-        values = [*function.args, *function.keywords.values()]
-    elif (cells := getattr(function, "__closure__", None)) or getattr(function, "__name__", "") == "<lambda>":
-        values = [*map(_content, cells or ()), *(getattr(function, "__defaults__", None) or ())]
-    else:
-        return 0
-    try:
-        texts = [str(it)[:_TEXT_CHARACTERS_MAX] for value in values for it in _members(value) if isinstance(it, _PLAIN)]
-    except Exception:  # a value without a text, such as a huge integer, must not fail the step
-        return 0
-    return zlib.crc32(repr(texts).encode()) if texts else 0
+_DEPTH_MAX: Final = 3
+_LOW: Final = 2**32 - 1
 
 
 class CapturedValues:
-    """The stored steps of one pass, by their captured values."""
+    """The stored steps of one pass, by their captured values. A *group* has the calls with one name and arguments.
+
+    Attributes:
+        taken: For each group and checksum, up to two of the results that changed code has given to objects.
+    """
 
     def __init__(self, steps: Iterable[StepRow]) -> None:
-        self._keys: dict[tuple[str, int], list[str]] = {}
+        self.taken: dict[tuple[str, int], set[bytes]] = {}
+        self._groups: dict[str, dict[int, list[StepRow]]] = {}
+        self._labels: dict[tuple[int, ...], int] = {}  # the high half, by the objects' ids; their calls keep them alive
         for step in steps:
             if step.captured:
-                self._keys.setdefault(_identity(step), []).append(step.key)
+                self._groups.setdefault(_group_of(step), {}).setdefault(step.captured, []).append(step)
 
-    def is_confused(self, row: StepRow, known: StepRow | None, calls: Mapping[str, Call]) -> bool:
-        """Return whether a call misses the entry with its own captured values, and takes another entry or runs again.
+    def enter(
+        self, call: Call, known: StepRow | None, calls: Mapping[str, Call], *, is_changed: bool
+    ) -> StepRow | None:
+        """Set a call's `StepRow.captured`, and return an entry that the call may confuse with its own, or None.
 
-        `known` is the entry that the call has taken. `calls` has the call that has taken each key.
+        Args:
+            known: The entry that the call has taken.
+            calls: The call that has taken each key.
+            is_changed: Whether another build has written the history.
         """
-        if not self._keys or (known is not None and known.captured in (0, row.captured)):
-            return False
-        takers = (calls.get(key) for key in self._keys.get(_identity(row), ()))
-        return any(known is not None if it is None else it.row.captured != row.captured for it in takers)
+        row, function = call.row, call.function
+        if inspect.isfunction(function) and not function.__closure__ and "<" not in function.__qualname__:
+            return None
+        objects = [it for it in _captured(function) if not isinstance(it, _PLAIN) and _is_foreign(it)]
+        ids = tuple(map(id, objects))
+        label = self._labels.get(ids) or _checksum(lambda: [_state(it, _DEPTH_MAX) for it in objects]) >> 1
+        row.captured = label << 32 | _plain_checksum(function)
+        # Unchanged code may capture objects that its own steps change.
+        found = self._confused(row, known, calls, is_changed, is_changed or inspect.ismethod(function))
+        if objects:
+            self._labels[ids] = label = (known.captured >> 32 if known is not None else 0) or label
+            row.captured = label << 32 | row.captured & _LOW
+        if objects and is_changed and known is not None:
+            results = self.taken.setdefault((_group_of(known), known.captured), set())
+            results |= {known.packed} if len(results) < 2 else set()
+        return found
+
+    def may_be_confused(self, omitted: StepRow) -> bool:
+        """Return whether a call has taken another result than that of an entry with the same checksums."""
+        return any(it != omitted.packed for it in self.taken.get((_group_of(omitted), omitted.captured), ()))
+
+    def _confused(
+        self, row: StepRow, known: StepRow | None, calls: Mapping[str, Call], is_changed: bool, has_states: bool
+    ) -> StepRow | None:
+        def is_own(stored: int) -> bool:
+            mask = -1 if has_states and stored >> 32 else _LOW
+            return stored & mask == row.captured & mask
+
+        group = self._groups.get(_group_of(row))
+        if not (group and row.captured) or (known is not None and (not known.captured or is_own(known.captured))):
+            return None
+        for entry in itertools.chain.from_iterable(it for stored, it in group.items() if is_own(stored)):
+            taker = calls.get(entry.key)
+            if known is not None if taker is None else not is_own(taker.row.captured):
+                return entry
+        if known is None or not is_changed:
+            return None
+        # No entry has the call's checksums. Its plain values may still tell its entry from all others.
+        is_plain_equal = known.captured & _LOW == row.captured & _LOW
+        rivals = (it for it in group if it != known.captured)
+        return known if any(not is_plain_equal or it & _LOW == row.captured & _LOW for it in rivals) else None
 
 
-def _identity(step: StepRow) -> tuple[str, int]:
-    """Return a step's key without its occurrence, and the checksum of its captured values."""
-    return step.key.rpartition(":")[0], step.captured
+def _group_of(step: StepRow) -> str:
+    """Return a step's key without its occurrence, and the tag of its function."""
+    return f"{step.key.rpartition(':')[0]} {'' if step.function.startswith('<lambda>') else step.function}"
 
 
-def _content(cell: Any) -> object:
+def _checksum(texts: Callable[[], list[Any]]) -> int:
     try:
-        return cell.cell_contents
-    except ValueError:  # the variable has no value yet
+        return zlib.crc32(repr(found).encode()) if (found := texts()) else 0
+    except Exception:  # a value without a text, such as a huge integer, must not fail the step
+        return 0
+
+
+def _plain_checksum(function: Any) -> int:
+    """Return a checksum of the plain values in a closure, in a lambda's defaults or in a partial; 0 if it has none."""
+    if isinstance(function, functools.partial):
+        values = [*function.args, *function.keywords.values()]
+    elif getattr(function, "__closure__", None) or getattr(function, "__name__", "") == "<lambda>":
+        values = [*closure_of(function), *(getattr(function, "__defaults__", None) or ())]
+    else:
+        return 0
+    members = (it for value in values for it in _members(value))
+    return _checksum(lambda: [str(it)[:_TEXT_CHARACTERS_MAX] for it in members if isinstance(it, _PLAIN)])
+
+
+def _captured(function: Any) -> list[Any]:
+    """Return the values that a callable holds beside its code."""
+    if isinstance(function, functools.partial):
+        return [*_captured(function.func), *function.args, *function.keywords.values()]
+    if not inspect.isfunction(function):
+        return [getattr(function, "__self__", None) if inspect.isroutine(function) else function]
+    is_local = "<" in function.__qualname__  # a loop may define it again, with other defaults
+    defaults = (function.__defaults__ or ()) if is_local else ()
+    values = [*closure_of(function), *defaults]
+    held = [it.__self__ if inspect.ismethod(it) else it for it in values if not inspect.isfunction(it)]
+    return [*held, defaults] if defaults and not function.__closure__ else held
+
+
+def _is_foreign(value: Any) -> bool:
+    """Whether a value is the application's own, and so may tell two calls apart."""
+    return value is not None and not inspect.ismodule(value) and not type(value).__module__.startswith("fdn.")
+
+
+def _state(value: Any, depth: int) -> Any:
+    """Return the text of a value's plain parts. It runs none of an object's own code, such as a lazy attribute."""
+    if isinstance(value, _PLAIN) or type(value) in (float, bytes, decimal.Decimal, uuid.UUID):
+        return str(value)[:_TEXT_CHARACTERS_MAX]
+    if inspect.isclass(value) or inspect.isroutine(value):
+        return getattr(value, "__qualname__", "")
+    if not depth or not _is_foreign(value):
         return None
+    parts: Iterable[Any]
+    if isinstance(value, list | tuple):
+        parts = value
+    elif isinstance(value, dict):
+        parts = itertools.chain.from_iterable(value.items())
+    else:
+        slots = (it for kind in type(value).__mro__ for it in vars(kind).values() if inspect.ismemberdescriptor(it))
+        parts = [*getattr(value, "__dict__", {}).values(), *(getattr(value, it.__name__, None) for it in slots)]
+    return [type(value).__name__, *(_state(it, depth - 1) for it in itertools.islice(parts, _ITEMS_MAX))]
 
 
 def _members(value: Any) -> Iterable[object]:

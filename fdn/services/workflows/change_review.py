@@ -5,25 +5,21 @@ the stored entry, or parks the workflow. Unchanged code that skips an entry is n
 """
 
 import logging
-from collections.abc import Container, Iterable
+from collections.abc import Iterable
 from typing import Final
 
 from fdn.services.tasks.records import StepRow
 from fdn.services.workflows.call_identity import Call
-from fdn.services.workflows.hazards import ambiguous_keys, replaced_by
 from fdn.services.workflows.rehearsal import Rehearsal
 from fdn.services.workflows.workflow_pass import Body, WorkflowPass
-from fdn.warnings.work import (
-    STEP_KEY_IN_DOUBT,
-    STEP_REPLACED,
-)
 
 __all__ = ("RESTORE_HINT", "ChangeReview")
 
 _log = logging.getLogger(__name__)
 RESTORE_HINT: Final = "start a node with code that fits"
 _OVERRIDE_HINT: Final = (
-    f"{RESTORE_HINT}; resume(keep=True) takes the stored result, and resume(force=True) runs a new step"
+    RESTORE_HINT
+    + "; `fdn task resume {0} --keep` takes the stored result, and `fdn task resume {0} --force` runs a new step"
 )
 
 
@@ -34,16 +30,15 @@ class ChangeReview:
 
     Attributes:
         adopted: For each call that has taken an entry with another key, that entry's key, by the call's own key.
-        follows_other_build: Whether another build may have written the history.
+        changed_after: The last sequence number before this build took over from another one; None if none has.
     """
 
-    def __init__(self, *, follows_other_build: bool) -> None:
+    def __init__(self, *, changed_after: int | None) -> None:
         self.adopted: dict[str, str] = {}
-        self.follows_other_build = follows_other_build
+        self.changed_after = changed_after
         # For each new call that a rehearsal found harmless: whether it is inserted.
         self._approved: dict[str, bool] = {}
-        self._omitted: Container[str] = ()  # the entries that the last rehearsal has not reached
-        self._replacing: dict[str, StepRow] = {}  # the new calls, by the key of the entry in whose place they run
+        self._first_calls: dict[str, Call] = {}  # the first new call with each name and arguments
         self._logged_skips: set[str] = set()
 
     async def classify_new_calls(self, replay: WorkflowPass, new: list[Call], body: Body) -> None:
@@ -55,7 +50,7 @@ class ChangeReview:
             self.adopted |= rehearsal.adopted
             mismatches = (rehearsal.mismatch(it) for it in suspect if it.row.key not in self.adopted)
             if reason := next(filter(None, mismatches), "") or rehearsal.certain_mismatch():
-                replay.request_park(reason, _OVERRIDE_HINT, is_mismatch=True)
+                replay.request_park(reason, _OVERRIDE_HINT.format(replay.id), is_mismatch=True)
                 return
             # The second list has the skipped entries that are not harmless.
             if rehearsal.history.skipped_by_same_build(new)[1]:
@@ -64,13 +59,9 @@ class ChangeReview:
                 )
             harmless = (it for it in rehearsal.new.values() if not rehearsal.mismatch(it))
             self._approved |= {it.row.key: rehearsal.is_inserted(it) for it in harmless}
-            self._omitted = rehearsal.history.unmatched
         if not history.ahead() and not any(map(history.with_same_name, suspect)):
             self.check_determinism(replay, new)
         for call in new:
-            old = None if call.row.key in self.adopted else replaced_by(call, history)
-            if old is not None and old.key in self._omitted:
-                self._replacing.setdefault(old.key, call.row)
             is_inserted = self._approved.get(call.row.key, False)
             history.place(call, "inserted" if is_inserted else "astray" if history.is_astray() else "")
 
@@ -86,25 +77,23 @@ class ChangeReview:
             _log.warning(text, replay.name, replay.id, passed.kind, passed.name, hint, extra={"task": replay.name})
         for skipped in others[:1]:
             reason = reason or f"the unchanged code does not reach the {skipped.kind} {skipped.name} of its history"
-            hint = "move what differs between runs into a step, and resume; resume(force=True) goes on without it"
+            force = f"`fdn task resume {replay.id} --force` goes on without it"
+            hint = f"move what differs between runs into a step, and resume; {force}"
             # Not a mismatch, which would resume by itself: another build could not tell this skip from a removed step.
             replay.request_park(reason, hint, is_mismatch=False)
 
-    def warn_of_edits(self, replay: WorkflowPass, stored_until: int) -> None:
-        """Warn about effects that this run may have repeated after a code change.
+    def check_stable_key(self, replay: WorkflowPass, call: Call, known: StepRow | None) -> None:
+        """Park the workflow before a step whose stable key a namesake may have taken.
 
-        Call it at the run's end, because only then is it known which entries the code has left out.
-        `stored_until` is the last sequence number of the history as it was loaded.
+        The former build may have been interrupted in either of two functions with one name and equal arguments. The
+        first of them gets the key of that attempt.
         """
-        while self._replacing:
-            key, new = self._replacing.popitem()
-            if (old := replay.history.unmatched.get(key)) is not None and new.key in replay.history.steps:
-                if old.is_in_handler and not new.is_in_handler and old.sequence <= replay.history.head.rewound:
-                    continue  # a retry has succeeded, so the code leaves out the `except` block
-                replay.warn(
-                    STEP_REPLACED, f"{new.kind} {new.name}", f"it runs in place of the finished {old.kind} {old.name}"
-                )
-        for name in ambiguous_keys(replay.history, stored_until) if self.follows_other_build else ():
-            detail = "two functions share this name and its arguments, and either may have had the first stable key"
-            replay.warn(STEP_KEY_IN_DOUBT, f"step {name}", detail)
-        self.follows_other_build = False
+        after = self.changed_after
+        if after is None or not call.row.function or (known is not None and known.sequence <= after):
+            return
+        first = self._first_calls.setdefault(call.stem + call.digest, call)
+        is_doubtful = first.row.function != call.row.function and first.row.place != "inserted"
+        if known is None and is_doubtful and first.position <= after and replay.history.head.accepted <= after:
+            reason = f"two functions are the step {call.row.name}, and either may have had the first stable key"
+            hint = f'pass name="{call.row.name}-2" to the second, or run `fdn task resume {replay.id} --force`'
+            replay.request_park(reason, hint, is_mismatch=True)

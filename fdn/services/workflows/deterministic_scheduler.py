@@ -15,6 +15,7 @@ import contextvars
 import functools
 import itertools
 import operator
+import os
 import sys
 import types
 import weakref
@@ -25,7 +26,7 @@ from typing import Any, Final, TypeVar
 from fdn.scopes.background import is_task
 from fdn.services.workflows.as_completed_order import rank_in_as_completed
 from fdn.services.workflows.history_cursor import FlowCursor
-from fdn.services.workflows.timer_replay import ReplayedTimers
+from fdn.services.workflows.timer_replay import OnOwn, ReplayedTimers
 
 __all__ = ("Scheduler", "owner_var")
 
@@ -34,11 +35,12 @@ _SLICE: Final = 200  # callbacks per iteration of the node's loop
 # Code that busy-waits for a step never becomes idle. Past either limit, it gets its outcomes while it spins.
 _YIELDS_MAX: Final = 100_000
 _CALLBACKS_MAX: Final = 2_000_000
-# The modules that set the timers of `sleep`, `wait`, `wait_for`, `as_completed` and `timeout`. Other timers are not
-# replayed, because they may serve several callers.
+# The modules that set the timers of `sleep`, `wait`, `wait_for`, `as_completed` and `timeout`. A library's other timers
+# are not replayed, because they may serve several callers.
 _TIMER_MODULES: Final = frozenset({"asyncio.futures", "asyncio.tasks", "asyncio.timeouts"})
-# These start tasks on behalf of their caller.
-_STARTING_MODULES: Final = ("asyncio.", "anyio.", __package__)
+# These start tasks and set timers on behalf of their caller.
+_STARTING_MODULES: Final = ("asyncio.", "anyio.", "async_timeout", "contextlib", __package__)
+_STANDARD_LIBRARY: Final = os.__file__.removesuffix("os.py")
 
 # The scheduler of the running workflow code. It is None inside a step's function.
 owner_var: "contextvars.ContextVar[Scheduler | None]" = contextvars.ContextVar("fdn_flow_owner", default=None)
@@ -65,8 +67,10 @@ class Scheduler:
         workflow_id: Seeds the tasks' hashes, so that they differ between workflows.
         history: Holds the stored timers.
         on_idle: Called when no callback is ready. It delivers one outcome to the code, or returns False.
+        on_own_timer: See `ReplayedTimers`.
 
     Attributes:
+        package: The package of the workflow's function. It counts as application code, even if it is installed.
         outer_error: The error that the program handles around the event loop, which all code sees.
         is_busy: Whether the code has not become idle since the last `wake`.
         is_in_turn: Whether the running code was woken by an outcome of the history, and not by a timer or external
@@ -76,7 +80,7 @@ class Scheduler:
         on_frozen: While it is set, it is called in place of any callback of the workflow.
     """
 
-    def __init__(self, workflow_id: str, history: FlowCursor, on_idle: Callable[[], bool]) -> None:
+    def __init__(self, workflow_id: str, history: FlowCursor, on_idle: Callable[[], bool], on_own_timer: OnOwn) -> None:
         self._loop = asyncio.get_running_loop()
         self._on_idle = on_idle
         self._context = contextvars.Context()
@@ -90,7 +94,8 @@ class Scheduler:
         # The calls of `sleep(0)`, and the callbacks, since the code was last idle.
         self._yields = 0
         self._callbacks = 0
-        self.timers = ReplayedTimers(history, self.wake)
+        self.timers = ReplayedTimers(history, self.wake, on_own_timer)
+        self.package = ""
         self.tasks: weakref.WeakSet[asyncio.Task[Any]] | tuple[()] = ()  # most workflows start none
         self.outer_error = sys.exception()
         self.is_busy = False
@@ -121,6 +126,12 @@ class Scheduler:
         if (error := sys.exception()) is not None and error is not self.outer_error:
             return error
         return getattr(asyncio.current_task(self._loop), "handled", None) if self.tasks else None
+
+    def is_app_code(self, names: dict[str, Any]) -> bool:
+        """Return whether the globals of a frame are those of one of the application's modules."""
+        module, path = f"{names.get('__name__')}.", names.get("__file__") or ""
+        is_installed = "site-packages" in path or "dist-packages" in path or path.startswith(_STANDARD_LIBRARY)
+        return module.startswith(f"{self.package}.") or not (is_installed or module.startswith("fdn."))
 
     def wake(self) -> None:
         """Run the ready callbacks soon, and then call `on_idle`."""
@@ -181,7 +192,7 @@ class Scheduler:
         if self._running is not None:
             self.tasks = self.tasks or weakref.WeakSet()
             self.tasks.add(task)
-            task.starter = _starter()
+            task.starter = _caller(3)  # skip this method and `_LoopRouter._route_task`
             task.handled = self.handled_error()
         if self._running is not None and (rank := rank_in_as_completed(coroutine)) is not None:
             # Creating the task has just queued its first callback.
@@ -287,13 +298,19 @@ class _LoopRouter:
     ) -> Any:
         """Route `call_at` or `call_later`. `zero` returns the value of `time` that means no delay."""
         owner = owner_var.get() if context is None else context.get(owner_var)
-        if owner is None or owner.router is not self or (family := _family_of(callback)) is None:
+        if owner is None or owner.router is not self:
+            return set_timer(time, callback, *args, context=context)
+        is_own = owner.is_app_code(_caller(2))
+        if (family := _family_of(callback, is_own=is_own)) is None:
             return set_timer(time, callback, *args, context=context)
         context = contextvars.copy_context() if context is None else context
         # An anyio cancel scope checks the clock when its timer fires, and a replay fires early. So move its deadline to
         # now.
         call = (setattr, callback.__self__, "deadline", self._loop.time()) if family == "anyio" else (callback, *args)
-        return owner.timers.arm(functools.partial(set_timer, time), family, time - zero(), *call, context=context)
+        setter, is_in_handler = functools.partial(set_timer, time), owner.handled_error() is not None
+        return owner.timers.arm(
+            setter, family, time - zero(), call, context, is_own=is_own, is_in_handler=is_in_handler
+        )
 
     def _route_task(self, coro: Any, **options: Any) -> Any:
         context = options.get("context")
@@ -303,7 +320,7 @@ class _LoopRouter:
         return owner.create_task(coro, options)
 
 
-def _family_of(callback: Any) -> str | None:
+def _family_of(callback: Any, *, is_own: bool) -> str | None:
     """Return a timer's family, which prefixes its key, or None for a timer that is not replayed."""
     module = getattr(callback, "__module__", None) or ""
     target = getattr(callback, "__self__", None)
@@ -312,21 +329,24 @@ def _family_of(callback: Any) -> str | None:
         return ""
     if module.startswith("anyio.") and hasattr(target, "deadline"):
         return "anyio"
-    return "limit" if module == "async_timeout" or isinstance(target, _NumberedTask) else None
+    if module == "async_timeout" or isinstance(target, _NumberedTask):
+        return "limit"
+    # asyncio's `call_later` passes a timer on to `call_at`, after it has been routed.
+    return "call" if is_own and not isinstance(target, ReplayedTimers) else None
 
 
-def _starter() -> dict[str, Any]:
-    """Return the globals of the code that is starting a task.
+def _caller(depth: int) -> dict[str, Any]:
+    """Return the globals of the code that is starting a task or setting a timer, from `depth` frames up.
 
     A helper task, such as that of `wait_for`, passes on the globals of its own starter.
     """
-    # Skip this function, `Scheduler.create_task` and `_LoopRouter._route_task`.
-    frame: types.FrameType | None = sys._getframe(3)
+    frame: types.FrameType | None = sys._getframe(depth)
     while frame is not None and frame.f_code is not _run.__code__:
         if not frame.f_globals.get("__name__", "").startswith(_STARTING_MODULES):
             return frame.f_globals
         frame = frame.f_back
-    return getattr(asyncio.current_task(), "starter", globals())
+    task = asyncio.current_task() if asyncio._get_running_loop() else None
+    return getattr(task, "starter", globals())
 
 
 def _run(handle: asyncio.Handle) -> None:

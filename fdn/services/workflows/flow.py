@@ -20,15 +20,14 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, NoReturn, Typ
 
 import msgspec
 
-from fdn.errors import BadRequest, Conflict, from_wire
+from fdn.errors import BadRequest, Conflict, VersionMismatch, from_wire
 from fdn.messages.payloads import DECODE_ERRORS, PLAIN
-from fdn.messages.renamed_fields import has_defaults, report_renamed_field
-from fdn.messages.validated_input import Input, refusal_of
+from fdn.messages.renamed_fields import check_fields, has_defaults
+from fdn.messages.validated_input import Input, _with_outcome, refusal_of
 from fdn.migrations.workflows import key_and_alias
 from fdn.runner.argument_copies import own_copies
 from fdn.services.tasks.context import TaskContext
 from fdn.services.tasks.face.definition import TaskDefinition, definition_of, is_limited_task, valid_task_name
-from fdn.services.tasks.face.signature import TaskSignature
 from fdn.services.tasks.face.submission import new_task, valid_task_id
 from fdn.services.tasks.records import BEFORE, MARKER, NEVER, UNDO, UPDATE, StepRow
 from fdn.services.tasks.requests import STEP_BYTES_MAX, NewTask, WorkflowReply
@@ -36,8 +35,6 @@ from fdn.services.tasks.value_encoding import choose_form, pack_value, refuse_un
 from fdn.services.tasks.worker.context_registry import register_context
 from fdn.services.workflows.call_identity import Call, digests_of, tag_of
 from fdn.services.workflows.call_types import typed_as_child, typed_as_race, typed_as_step
-from fdn.services.workflows.captured_values import captured_digest
-from fdn.services.workflows.failed_path import is_stale_handler
 from fdn.services.workflows.rehearsal import Rehearsal
 from fdn.services.workflows.step_errors import ErrorClasses, pack_error, pop_classes, replaced_arguments, unpack_error
 from fdn.services.workflows.steps import StepWithheld, StepWorkers, define_step, step_signature, with_replaced
@@ -47,7 +44,6 @@ from fdn.values.durations import Duration, refuse_months, to_seconds
 from fdn.values.redaction import redacted
 from fdn.values.type_notes import always_note, without_notes
 from fdn.values.units import format_size
-from fdn.warnings.work import STEP_IGNORES_LIMITS, STEP_NOT_REPEATED, STEPS_CONFUSED
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -149,7 +145,7 @@ class Flow:
                 exception classes that arrive as themselves. `name` replaces the function's name in the history.
                 `kwargs` holds keyword arguments whose names are those of options.
         """
-        await self._replay.enter(function)
+        await self._replay.enter()
         chosen, policy, kwargs, undo_before, raises = _split_options(options) if options else _NO_OPTIONS
         step = define_step(function, chosen.get("name", ""), **policy)
         signature = step_signature(step.name, function)
@@ -163,30 +159,47 @@ class Flow:
         call = self._new_call("step", step.name, values, function, is_named=bool(chosen.get("name")))
         call.returns_nothing = signature.returns_nothing
         if chosen.get("undo") is not None:
-            self._register_undo(call, chosen["undo"], self._result_reader(signature), policy)
+            self._register_undo(call, chosen["undo"], signature.read_result, policy)
         known = self._replay.find(call)
+        if self._history.is_confused(call, known):
+            reason = (
+                f"the calls of the step {step.name} differ only by their object or captured values, which have changed"
+            )
+            hint = (
+                "restore the calls, and let new workflows pass those values as arguments, under flow.patched; "
+                f"`fdn task resume {self.id} --keep` assigns the results in their order"
+            )
+            await self._replay.park(reason, hint, is_mismatch=True)
+        if known is None and is_limited_task(function) and self._history.adoptable_entry(call) is None:
+            reason = f"flow.step would call the task {step.name} without the limits of its @app.task"
+            await self._replay.park(
+                reason, f"write flow.child({step.name}, ...), or pass a plain function", is_mismatch=True
+            )
         if undo_before is not None:
             await self._register_undo_before(call, undo_before, policy)
-        call.row.captured = captured_digest(function)
-        if call.row.captured and self._history.captured.is_confused(call.row, known, self._history.calls):
-            detail = "calls with other captured values come in another order than in the history"
-            self._replay.warn(STEPS_CONFUSED, f"step {step.name}", detail)
         was_cancelled = self._replay.is_cancelled(call)
+        ending, key = self._replay.ending, call.row.key  # an adoption changes the row's key
+        ending.open_steps.add(key)
         try:
             if was_cancelled:
                 await self._replay.await_canceller(call)
                 was_cancelled = False
             row = await self._run_attempts(call, known, step, values, raises)
         except asyncio.CancelledError:
-            if not was_cancelled:
-                self._replay.note_cancelled(call)
-            self._replay.abandon(call)
+            if key not in ending.lasting:
+                if not was_cancelled:
+                    self._replay.note_cancelled(call)
+                self._replay.abandon(call)
             raise
+        finally:
+            ending.open_steps.discard(key)
+        if ending.is_draining and call.handled is None:
+            await ending.hold_back()
         if row.has_undo and (undone := self._history.steps.get(UNDO + row.key)) and undone.kind == "step":
             await _await_lost_races()  # changed code may delay the winner, which still cancels this branch
             reason = f"the code uses the result of the step {row.name}, which was cancelled and undone"
             await self._replay.park(reason, "resume, which runs the step again", is_mismatch=True)
-        return await self._outcome(call, row, self._result_reader(signature), raises)
+        return await self._outcome(call, row, signature.read_result, raises)
 
     async def sleep(self, duration: Duration) -> None:
         """Wait for a time, such as `"1d"`, without a worker. An outage does not extend the wait."""
@@ -226,14 +239,13 @@ class Flow:
         """Wait without a worker for the next signal of this name, and return its value as `type`.
 
         `TaskRun.signal` sends a signal. Signals are kept from the submission on, and each is received once, in order.
-        If `type` has pydantic's metadata, a signal that pydantic refuses is logged and skipped, and the wait goes on.
+        A signal that does not fit `type` is logged and skipped, and the wait goes on.
 
         Raises:
             DeadlineExceeded: No signal has arrived within `timeout`.
-            BadRequest: The value does not fit `type`. If that fails the workflow, a retry drops the signal.
         """
         reader = Input(type)
-        validate = reader.validated_or_refused if reader.has_validators else None
+        validate = None if type is Any else functools.partial(_validated_signal, reader)
         call, packed = await self._receive_signal(valid_task_name(name), timeout, validate)
         while reason := packed and refusal_of(packed):  # in a rehearsal, the stand-in has no value
             if not self.is_replaying:
@@ -241,11 +253,13 @@ class Flow:
             call, packed = await self._receive_signal(name, None, validate, self._history.steps[call.row.key].due_at)
         try:
             value = packed and reader.decode(packed)
-        except DECODE_ERRORS as error:
+            if packed and has_defaults(type):
+                check_fields(packed, value)
+        except VersionMismatch as error:
+            await self._replay.park(f"in the signal {name}, {error.message}", error.hint, is_mismatch=True)
+        except DECODE_ERRORS as error:  # earlier code has acted on the signal, or on this error
             invalid = BadRequest(f"the value of the signal {name} does not fit: {error}")
         else:
-            if packed and has_defaults(type):
-                report_renamed_field(self._replay.warn, f"signal {name}", packed, value)
             return value
         self._replay.raised[call.row.key] = invalid
         raise invalid
@@ -316,7 +330,7 @@ class Flow:
         `undo=` gets the result of a child that has succeeded, if this workflow fails or is cancelled.
         A child into which another submission has merged goes on instead, and is not undone.
         """
-        await self._replay.enter(task)
+        await self._replay.enter()
         name, definition = definition_of(task)
         undo = _pop_function(kwargs, "undo")
         call = self._new_call("child", name, definition.signature.bind(args, kwargs) if definition else (args, kwargs))
@@ -338,7 +352,7 @@ class Flow:
         if known is None:
             by_position = {str(place): it for place, it in enumerate(args)}
             call.row.arguments = display_arguments(call.arguments if definition else by_position | kwargs)
-        read = self._result_reader(definition.signature) if definition else PLAIN.decode
+        read = definition.signature.read_result if definition else PLAIN.decode
         if undo is not None:
             self._register_undo(call, undo, read, {})
         return await self._outcome(call, await self._await_entry(call, submission), read)
@@ -625,9 +639,6 @@ class Flow:
         context = TaskContext(self._stable_key(row), step.name, row.attempts)
         for key, kind in signature.supplied.items():
             values[key] = register_context(context, self.name, self.id) if kind is TaskContext else self._supply(kind)
-        if is_limited_task(step.function):
-            detail = "flow.step calls the function directly, without the limits of its @app.task"
-            self._replay.warn(STEP_IGNORES_LIMITS, f"step {step.name}", detail)
         assert self._workers is not None  # only a rehearsal has no workers
         on_start = functools.partial(self._replay.begin_step, row)
         has_undo_before = BEFORE + row.key in self._history.steps
@@ -673,9 +684,6 @@ class Flow:
         The first run also decodes the stored form, so that it sees the same value as each replay.
         """
         self._history.deliver(call, row)
-        if row.is_in_handler and is_stale_handler(call, row, self._history, self._replay.raised):
-            detail = "it has run in an except or finally block of an earlier failure, and does not run again"
-            self._replay.warn(STEP_NOT_REPEATED, f"{row.kind} {row.name}", detail)
         if row.state == "failed":
             self._replay.raised[row.key] = error = unpack_error(row.packed, raises)
             call.failed_after = len(self._history.calls)
@@ -684,16 +692,14 @@ class Flow:
             refuse_unfit_result(f"the child {row.name}", row.packed)
         return await self._result(row, read)
 
-    def _result_reader(self, signature: TaskSignature) -> Callable[[bytes], Any]:
-        return signature.read_result
-
     async def _result(self, row: StepRow, read: Callable[[bytes], Any]) -> Any:
         """Decode an entry's result, or park the workflow if the result does not fit its annotation."""
         try:
             return read(row.packed) if row.packed else None  # a rehearsal's stand-in may have no value
-        except BadRequest:
-            reason = f"the stored result of the step {row.name} does not fit its return annotation"
-        return await self._replay.park(reason, "restore the annotation, or retry from that step", is_mismatch=True)
+        except BadRequest as error:
+            reason = f"the stored result of the step {row.name} does not fit its return annotation: {error.message}"
+            hint = f"{error.hint}; or run `fdn task retry {self.id} --step {row.name}`"
+        return await self._replay.park(reason, hint, is_mismatch=True)
 
     async def _undo(self, undo: Undo, done: StepRow) -> None:
         """Run the undo of the finished entry `done`, unless it has already run. Park the workflow if it fails."""
@@ -756,6 +762,17 @@ def _undo_arguments(undo: TaskDefinition, result: Any) -> dict[str, Any]:
     """Return an undo's arguments: the step's result, if the undo has a parameter for it."""
     signature = step_signature(undo.name, undo.function)
     return signature.bind([result][: len(signature.stored.parameters)], {})
+
+
+def _validated_signal(reader: Input, packed: bytes) -> bytes:
+    """Return a new signal's value with its validators' result, or with a refusal if it does not fit."""
+    if reader.has_validators:
+        return reader.validated_or_refused(packed)
+    try:
+        reader.decode(packed)
+    except DECODE_ERRORS as error:
+        return _with_outcome(packed, f"{error!s:.500}")
+    return packed
 
 
 def _validated_update(parameter: Input, packed: bytes) -> bytes:

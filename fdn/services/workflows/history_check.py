@@ -28,7 +28,7 @@ from fdn.services.tasks.value_encoding import pack_value
 from fdn.services.workflows.flow import Flow
 from fdn.services.workflows.history_cursor import FlowCursor
 from fdn.services.workflows.rehearsal import Rehearsal, StoredOnlyRehearsal
-from fdn.services.workflows.workflow_pass import WorkflowPass
+from fdn.services.workflows.workflow_pass import Body, WorkflowPass
 from fdn.values.type_notes import always_note
 
 __all__ = ("HistoryVerdict", "check_history", "read_export", "workflow_of")
@@ -41,12 +41,10 @@ class HistoryVerdict:
     Attributes:
         mismatch: Why the workflow would be parked, or would miss a signal.
         uncertainty: Why the check is inconclusive: the replay could not reach the end of the history.
-        renaming: Which stored value would lose a field that seems renamed. The workflow would go on.
     """
 
     mismatch: str = ""
     uncertainty: str = ""
-    renaming: str = ""
 
 
 class _NodeStub:
@@ -96,7 +94,7 @@ async def check_history(
 
     async def play(replay: WorkflowPass) -> Any:
         # None stands for the step workers, which a rehearsal does not need.
-        flow = replay.flow = Flow(replay, workflow, None, lambda kind: node, stored.head.is_constrained)
+        replay.bind(flow := Flow(replay, workflow, None, lambda kind: node, stored.head.is_constrained))
         supplied = {Flow: flow, TaskContext: TaskContext(stored.id, stored.name), Context: context}
         values = signature.read_stored(stored.packed, stored.parameters)
         values |= {key: supplied.get(it, node) for key, it in signature.supplied.items()}
@@ -107,20 +105,29 @@ async def check_history(
     # This pass never runs; it only carries the history. The build "check" equals no stored build, so the code counts as
     # changed.
     real = WorkflowPass(stored.name, stored.id, "check", FlowCursor(head, stored.steps, "check"))
-    await (rehearsal := Rehearsal(real, given)).run(play)
+    rehearsal, stored_only = await _rehearse(real, play, {})
+    # A node knows no result in advance. So `results` only helps where the node would go on.
+    if given and not rehearsal.any_mismatch():
+        rehearsal, stored_only = await _rehearse(real, play, given)
+    if node.is_used:
+        return HistoryVerdict(uncertainty="the workflow's own code uses the node")
+    mismatch = rehearsal.missing_undo()
+    if only_undoes:
+        return HistoryVerdict(mismatch)
+    parks = rehearsal.any_mismatch() or (rehearsal.uncertainty and stored_only.certain_mismatch())
+    mismatch = parks or _renamed_signal(rehearsal) or _unknown_name(workflow.function) or mismatch
+    return HistoryVerdict(mismatch, "" if mismatch else rehearsal.uncertainty)
+
+
+async def _rehearse(real: WorkflowPass, body: Body, results: Mapping[str, bytes]) -> tuple[Rehearsal, Rehearsal]:
+    """Return a rehearsal with stand-ins, and one with only the stored outcomes, which has run if it matters."""
+    await (rehearsal := Rehearsal(real, results)).run(body)
     stored_only = StoredOnlyRehearsal(real, rehearsal.adopted)
     # Rehearse again, from the state in which a real pass would make its first new call.
     if rehearsal.any_mismatch() or rehearsal.uncertainty:
-        await stored_only.run(play)
-        await (rehearsal := Rehearsal(stored_only, given)).run(play)
-    if node.is_used:
-        return HistoryVerdict(uncertainty="the workflow's own code uses the node", renaming=rehearsal.renaming)
-    mismatch = rehearsal.missing_undo()
-    if only_undoes:
-        return HistoryVerdict(mismatch, renaming=rehearsal.renaming)
-    parks = rehearsal.any_mismatch() or (rehearsal.uncertainty and stored_only.certain_mismatch())
-    mismatch = parks or _renamed_signal(rehearsal) or _unknown_name(workflow.function) or mismatch
-    return HistoryVerdict(mismatch, "" if mismatch else rehearsal.uncertainty, rehearsal.renaming)
+        await stored_only.run(body)
+        await (rehearsal := Rehearsal(stored_only, results)).run(body)
+    return rehearsal, stored_only
 
 
 def _renamed_signal(rehearsal: Rehearsal) -> str:

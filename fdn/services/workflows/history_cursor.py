@@ -14,16 +14,15 @@ entries. See `StepRow.place`.
 import contextvars
 import itertools
 import math
-from collections.abc import Iterable
-from typing import Any, Final
+from collections.abc import Container, Iterable
+from typing import Final
 
 from fdn.messages.payloads import PLAIN
-from fdn.services.tasks.records import BEFORE, FORMER, MARKER, StepRow, WorkflowRow
+from fdn.services.tasks.decisions.workflow_retries import TIMER, is_finished_work
+from fdn.services.tasks.records import BEFORE, FORMER, MARKER, UNDO, StepRow, WorkflowRow
 from fdn.services.workflows.call_identity import (
     Call,
-    are_related,
     former_digests,
-    function_of,
     is_other_function,
     is_same,
 )
@@ -50,6 +49,7 @@ class FlowCursor:
         head: The stored state of the workflow as a whole.
         steps: The entries, by key.
         unmatched: The entries that the code has not called, by key, the oldest first.
+        timers: The loaded entries of the timers of `asyncio`, which no call matches.
         calls: The call that has taken each key.
         call_count: The number of calls, without those that changed code has inserted.
         reached: The highest sequence number among the outcomes that the code has received.
@@ -60,7 +60,8 @@ class FlowCursor:
         self.head = head
         self.now = now
         self.steps = {it.key: it for it in sorted(steps, key=lambda it: it.sequence)}
-        self.unmatched = {key: it for key, it in self.steps.items() if not key.startswith(("undo/", FORMER))}
+        self.unmatched = {key: it for key, it in self.steps.items() if not key.startswith(("undo/", FORMER, TIMER))}
+        self.timers = [it for key, it in self.steps.items() if key.startswith(TIMER)]
         self.calls: dict[str, Call] = {}
         self.call_count = 0
         self.races = RaceOwners(self.steps.values())
@@ -166,7 +167,31 @@ class FlowCursor:
         after = max(call.position, self.head.accepted)
         # Entries up to `head.intact` precede all that a retry has removed, so that retry does not excuse skipping them.
         is_before_intact = any(after < it.sequence <= self.head.intact for it in self.unmatched.values())
-        return bool(is_before_intact or self._unmatched_after(call.position) or self.with_same_name(call))
+        is_suspect = is_before_intact or self._unmatched_after(call.position) or self.with_same_name(call)
+        return bool(is_suspect or self.replaced_entry(call, is_inserted=False) or self._confusion())
+
+    def replaced_entry(self, call: Call, *, is_inserted: bool, among: Container[str] | None = None) -> StepRow | None:
+        """Return an unmatched finished step or child that a new one may repeat, under another name or arguments.
+
+        A call that extends the history can replace only a newer entry. An inserted call may also have moved. `among`
+        limits the entries by key.
+        """
+        head, row = self.head, call.row
+        if call.function is None and row.kind != "child":
+            return None
+        after = head.accepted if is_inserted and call.position <= head.sequence else max(head.accepted, call.position)
+        # A call that a retry has removed comes again unchanged, so it replaces no entry that has followed its failure.
+        is_repeated = row.kind == "step" and row.identity in head.origins.values()
+        for it in self.unmatched.values():
+            # `skipped_by_same_build` judges the entries of unchanged code.
+            if not (after < it.sequence <= self._same_build_from and is_finished_work(it)):
+                continue
+            is_excused = head.intact < it.sequence <= head.rewound and (is_repeated or it.is_in_handler)
+            # A losing branch stops at an added step, and so leaves its later entries unmatched.
+            is_excused |= self._has_lost(it) and not it.key.startswith(_branch_of(call) or "/")
+            if not is_excused and UNDO + it.key not in self.steps and (among is None or it.key in among):
+                return it
+        return None
 
     def with_same_name(self, call: Call) -> list[StepRow]:
         """Return the unmatched entries with a call's name and kind. Steps and children count as one kind."""
@@ -189,24 +214,29 @@ class FlowCursor:
                     _may_share_function(it, call.row) or not is_other_function(it.function, call.function)
                 ):
                     return it
-        kept = (it for it in (*same_named, *self._renamed(call)) if call.position < it.sequence <= self.head.kept)
+        kept = (
+            it
+            for it in (*same_named, *self._with_same_arguments(call))
+            if call.position < it.sequence <= self.head.kept
+        )
         return next((it for it in kept if it.kind == call.row.kind or not it.is_open), None)
 
-    def mismatch(self, call: Call, *, is_inserted: bool, is_admitted: bool) -> str:
+    def mismatch(self, call: Call, *, is_inserted: bool, is_admitted: bool, unreached: Container[str]) -> str:
         """Return why a new call may repeat the effect of a stored one, or an empty string.
 
-        Call it at the end of a rehearsal, when all entries that the code can match are matched. It finds four changes,
-        in this order:
+        Call it at the end of a rehearsal, when all entries that the code can match are matched. It finds these
+        changes, in this order:
 
         - An unmatched entry has the call's name, but another kind, race branch, function or arguments.
-        - An unmatched entry has the call's arguments, and seems to be the call under an earlier name.
         - The call is inserted, and an equal call has taken an entry that may belong to either of them.
         - The code skips a marker, and also an entry that is neither a signal nor a marker.
+        - The code does not reach a finished step or child, which the call may therefore replace.
 
         Args:
             call: The call that has no entry.
             is_inserted: Whether the code goes on to stored entries after the call.
             is_admitted: Whether the call would start.
+            unreached: The keys of the entries that the real pass has not matched.
         """
         name, accepted = call.row.name, self.head.accepted
         # In a branch that has lost its race, only the call of a background task can still start.
@@ -229,8 +259,6 @@ class FlowCursor:
                     return f"the code has moved the {it.kind} {name} into, out of or within a race"
                 what = "another function" if not _may_share_function(it, call.row) else "other arguments"
                 return f"the code calls the step {name} with {what} than its history has"
-        if renamed := next((it for it in self._renamed(call) if it.sequence > accepted), None):
-            return f"the code calls the {call.row.kind} {name} in place of {renamed.name}, with the same arguments"
         if is_inserted and self._has_ambiguous_function(call):
             return f"the code calls two functions as the step {name}, and the history does not tell which one has run"
         if is_inserted and self._has_ambiguous_result(call):
@@ -239,7 +267,12 @@ class FlowCursor:
         marker = next((it for it in skipped if it.key.startswith(MARKER)), None)
         if marker is not None and any(it.kind != "signal" and not it.key.startswith(MARKER) for it in skipped):
             return f"the code lacks the marker {marker.name}, and does not call the steps behind it"
-        return ""
+        if old := self.replaced_entry(call, is_inserted=is_inserted, among=unreached):
+            advice = f'if it is that step, pass name="{old.name}"; ' if old.kind == call.row.kind == "step" else ""
+            advice += f'if it is new, put it under `if await flow.patched("{name}"):`'
+            what = f"the new {call.row.kind} {name}, perhaps in place of {old.name}"
+            return f"the code calls {what}, which has finished and which a rehearsal does not reach ({advice})"
+        return self._confusion()
 
     def early_end_reason(self, *, restarts: bool, continues: bool = False) -> str:
         """Return why the code must not end here, or an empty string.
@@ -269,7 +302,7 @@ class FlowCursor:
             is_stranded = is_effect and (leaves_wait or (it.has_undo and it.sequence > self.reached and not continues))
             if is_done and (is_lost or is_stranded):
                 return f"the code {'restarts' if restarts else 'ends'} before the {it.kind} {it.name} of its history"
-        return ""
+        return self._confusion()
 
     def skipped_by_same_build(self, new: Iterable[Call] = ()) -> tuple[list[StepRow], list[StepRow]]:
         """Return the entries that the current build has stored and now skips, as two lists: harmless, and others.
@@ -320,23 +353,26 @@ class FlowCursor:
         after = max(sequence, self._exempt_until)
         return [it for it in self.unmatched.values() if it.sequence > after and not self._is_past_sleep(it)]
 
-    def _renamed(self, call: Call) -> list[StepRow]:
-        """Return the unmatched steps and children that may be this call under an earlier name.
-
-        They have the call's arguments, and the call's function supersedes theirs.
-        """
-        if not call.row.function and call.row.kind != "child":
+    def _with_same_arguments(self, call: Call) -> list[StepRow]:
+        """Return the unmatched steps and children of a call's branch that have its arguments."""
+        if call.function is None and call.row.kind != "child":
             return []
-        module = getattr(call.function, "__module__", "")
-        return [
-            it
-            for it in self.unmatched.values()
-            if it.kind in _EFFECTS
-            and it.sequence > call.position
-            and it.key.startswith(f"{_branch_of(call)}{it.kind}:")
-            if it.name != call.row.name and _digest_of(it) == call.digest and not it.is_named
-            if _is_superseded_by(it, call, function_of(it.function or f"{module}:{it.name}"))
-        ]
+        stems = tuple(f"{_branch_of(call)}{kind}:" for kind in _EFFECTS)
+        return [it for it in self.unmatched.values() if it.key.startswith(stems) and _digest_of(it) == call.digest]
+
+    def _confusion(self) -> str:
+        """Return why a call may have taken the result of an equal call that the changed code omits, or ""."""
+        for it in self.unmatched.values() if self.captured.taken else ():
+            is_changed = max(self.head.accepted, self.head.kept) < it.sequence <= self._same_build_from
+            if is_changed and is_finished_work(it) and self.captured.may_be_confused(it):
+                return f"the code has fewer calls of the step {it.name}, whose results differ only by the called object"
+        return ""
+
+    def is_confused(self, call: Call, known: StepRow | None) -> bool:
+        """Set `StepRow.captured` for a new call, and return whether it would take the result of another object."""
+        is_changed = not self.is_same_build(known.sequence) if known is not None else bool(self._same_build_from)
+        entry = self.captured.enter(call, known, self.calls, is_changed=is_changed)
+        return entry is not None and entry.sequence > max(self.head.accepted, self.head.kept)
 
     def _has_ambiguous_result(self, call: Call) -> bool:
         """Whether an equal call has taken a stored result at this call's position. Either call could be the new one."""
@@ -370,17 +406,6 @@ class FlowCursor:
 def _may_share_function(stored: StepRow, new: StepRow) -> bool:
     """Whether two entries may have the same function. An entry may store none, as one with `name=` does."""
     return not stored.function or not new.function or stored.function == new.function
-
-
-def _is_superseded_by(stored: StepRow, call: Call, former: Any) -> bool:
-    """Whether a call's function supersedes `former`, the function of a stored entry.
-
-    It does if `former` no longer exists or is the same function. It also does if either side is a child, and the two
-    functions are related.
-    """
-    if former is not None and "child" in (stored.kind, call.row.kind) and are_related(former, call.function):
-        return True
-    return former in (None, call.function) and not is_other_function(stored.function, call.function)
 
 
 def _digest_of(step: StepRow) -> str:

@@ -27,20 +27,21 @@ import math
 import traceback
 import types
 from collections.abc import Iterable, Mapping
-from typing import Final, NoReturn
+from typing import Any, Final, NoReturn
 
 import msgspec
 
+from fdn.scopes.background import done_within
+from fdn.services.tasks.decisions.workflow_retries import CANCELLATION
 from fdn.services.tasks.records import BEFORE, MARKER, StepRow, owed_undos
 from fdn.services.workflows.call_identity import Call, function_of
 from fdn.services.workflows.history_cursor import FlowCursor
 from fdn.services.workflows.workflow_pass import Body, WorkflowPass, is_broken_code, undo_key
-from fdn.warnings.kinds import WarningKind
-from fdn.warnings.work import NAME_CHANGED
 
-__all__ = ("Rehearsal", "StoredOnlyRehearsal")
+__all__ = ("Rehearsal", "StoredOnlyRehearsal", "reaches_cleanup")
 
 _STAND_INS_MAX: Final = 1000  # the code may loop until a step's result changes
+_EXTERNAL_S_MAX: Final = 5.0
 _FALSE: Final = msgspec.msgpack.encode(False)
 # Whether the current branch has passed a dead end.
 _is_past_dead_end: contextvars.ContextVar[bool] = contextvars.ContextVar("fdn_flow_dead_end", default=False)
@@ -56,9 +57,9 @@ class Rehearsal(WorkflowPass):
     Attributes:
         uncertainty: Why the rehearsal is inconclusive: it has ended early, and a stand-in or an external await may be
             the cause.
+        has_cleanup: Whether the code has made a new call in reaction to the workflow's cancellation.
         adopted: For each call that has taken an entry with another key, that entry's key, by the call's own key.
         new: The calls without an entry, by key.
-        renaming: Which stored value loses a field that seems renamed, or an empty string.
     """
 
     def __init__(self, real: WorkflowPass, results: Mapping[str, bytes] = types.MappingProxyType({})) -> None:
@@ -67,13 +68,13 @@ class Rehearsal(WorkflowPass):
         super().__init__(real.name, real.id, real.build, cursor)
         self.adopted: dict[str, str] = {}
         self.new: dict[str, Call] = {}
-        self.renaming = ""
         self.dead_ends = real.dead_ends
         self._never_started: set[str] = set()  # the new calls at or after one of `dead_ends`, which never start
         # The stand-ins: the latest stored result of each kind and name.
         self._results = {(it.kind, it.name): it.packed for it in history.steps.values() if it.state == "succeeded"}
         self._real_results = results
         self.uncertainty = ""
+        self.has_cleanup = False
         self._unreached = set(history.unmatched)  # the entries that the real pass has not matched
         self._adopters: dict[str, str] = {}  # the reverse of `adopted`
         self._inserted: set[str] = set()
@@ -87,16 +88,14 @@ class Rehearsal(WorkflowPass):
         self._end_mismatch = ""
         self._is_broken = False  # whether `_end_mismatch` is independent of the stand-ins
 
-    def warn(self, kind: WarningKind, part: str, detail: str) -> None:
-        if kind is NAME_CHANGED:
-            self.renaming = self.renaming or f"in {part}, {detail}"
-
     async def run(self, body: Body) -> None:
         """Run the code until it has matched the whole history, or makes no more progress."""
         task = self._begin(body)
         try:
             await self._run_until_idle()
+            await self._await_outside_work(task)
             error = task.exception() if task.done() and not task.cancelled() else None
+            self.has_cleanup = self.ending.is_cancelled and any(it.row.is_in_handler for it in self.new.values())
             if error is not None or self._park_reason:
                 self._inserted.update(self._pending if self.history.unmatched else ())
                 self._end_mismatch = self._park_reason or self._defect_reason(error)
@@ -118,6 +117,18 @@ class Rehearsal(WorkflowPass):
         finally:
             await self._unload(task)
 
+    async def _await_outside_work(self, task: "asyncio.Task[Any]") -> None:
+        """Skip the code's sleeps, and give its threads and calls a moment, while only those keep it from an entry."""
+        ends_at = (loop := asyncio.get_running_loop()).time() + _EXTERNAL_S_MAX
+        for _ in range(_STAND_INS_MAX):
+            if task.done() or not (self.new and self.history.unmatched) or loop.time() >= ends_at:
+                return
+            if self._awaits_external():
+                await done_within(ends_at - loop.time(), self._changed.wait())
+            elif not self._scheduler.timers.skip_sleep():
+                return
+            await self._run_until_idle()
+
     def is_inserted(self, call: Call) -> bool:
         """Return whether the code reaches stored entries after a new call, or may do so."""
         return call.row.key in self._inserted
@@ -125,7 +136,9 @@ class Rehearsal(WorkflowPass):
     def mismatch(self, call: Call) -> str:
         """Return why a new call may repeat the effect of a stored one, or an empty string."""
         is_admitted = call.row.key in self._admitted
-        return self.history.mismatch(call, is_inserted=self.is_inserted(call), is_admitted=is_admitted)
+        return self.history.mismatch(
+            call, is_inserted=self.is_inserted(call), is_admitted=is_admitted, unreached=self._unreached
+        )
 
     def certain_mismatch(self) -> str:
         """Return a mismatch that holds whatever the new steps return, or an empty string."""
@@ -243,6 +256,15 @@ class StoredOnlyRehearsal(Rehearsal):
 
     async def wait(self, call: Call) -> NoReturn:
         await self.block_until_unload()
+
+
+async def reaches_cleanup(real: WorkflowPass, body: Body) -> bool:
+    """Return whether a cancellation at the end of the history would run a clean-up step."""
+    rehearsal = Rehearsal(real)
+    head = rehearsal.history.head
+    rehearsal.history.head = msgspec.structs.replace(head, timers=head.timers | {CANCELLATION: (head.sequence, 0.0)})
+    await rehearsal.run(body)
+    return rehearsal.has_cleanup
 
 
 def _has_key_inside(race: str, keys: Iterable[str]) -> bool:

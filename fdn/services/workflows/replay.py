@@ -9,11 +9,12 @@ is idle, and takes the first case that applies:
 - The code has ended, restarts, must be undone or is to be parked: wait for the running steps, and then finish.
 - The workflow's timeout has expired: wait for the running steps with an undo, and stop the run.
 - New calls are queued: check and start them, once the cancelled steps have cleaned up.
-- Only waits are left: poll the leader. Suspend if no wait is over, and neither a step nor external work is running.
+- Only waits are left: poll the leader. Suspend if no wait is over, and nothing needs the loaded code.
 
 A failure or a cancellation runs the undos; see `fdn.services.workflows.compensations`. `run` therefore drives twice:
 first the workflow's function, and then, with `_is_undoing`, the undos. With `_must_undo`, the first phase only replays
-the history, so that the code registers its undos.
+the history, so that the code registers its undos. A cancellation then reaches the code, whose clean-up runs; see
+`fdn.services.workflows.endings`.
 
 Invariants:
 
@@ -38,10 +39,11 @@ import msgspec
 
 from fdn.coordination.locks.claim_ticket import ClaimTicket
 from fdn.coordination.locks.claims import on_hold_var
-from fdn.errors import DeadlineExceeded, Error, to_wire
-from fdn.scopes.background import cancel, start_task
+from fdn.errors import DeadlineExceeded, Error
+from fdn.scopes.background import cancel, done_within, start_task
 from fdn.services.tasks import messages
 from fdn.services.tasks.decisions.parked_tasks import parked_error
+from fdn.services.tasks.decisions.workflow_retries import CANCELLATION, TIMER
 from fdn.services.tasks.messages import RunReport, StepPage, TaskGrant
 from fdn.services.tasks.records import UNDO, StepRow, WorkflowRow
 from fdn.services.tasks.requests import STEP_BYTES_MAX, NewTask, TaskEnd
@@ -53,26 +55,15 @@ from fdn.services.workflows.change_review import RESTORE_HINT, ChangeReview
 from fdn.services.workflows.compensations import open_children, plan_undos, run_undos
 from fdn.services.workflows.deterministic_scheduler import owner_var
 from fdn.services.workflows.failed_path import failed_path
-from fdn.services.workflows.hazards import swallowed_signals
 from fdn.services.workflows.history_cursor import FlowCursor
-from fdn.services.workflows.pending_timers import has_timer
-from fdn.services.workflows.rehearsal import Rehearsal
+from fdn.services.workflows.rehearsal import Rehearsal, reaches_cleanup
 from fdn.services.workflows.step_errors import unpack_error
-from fdn.services.workflows.steps import GRACE_S, StepWithheld, interrupt_step, name_of
+from fdn.services.workflows.steps import GRACE_S, StepWithheld, interrupt_step
 from fdn.services.workflows.unsettled_steps import UnsettledSteps
 from fdn.services.workflows.waits import OpenWaits
-from fdn.services.workflows.warning_reporter import FlowWarningReporter
-from fdn.services.workflows.workflow_pass import Body, Undo, Work, WorkflowPass, is_cause
+from fdn.services.workflows.workflow_pass import LAG_S_MAX, Body, Undo, Work, WorkflowPass, is_cause
 from fdn.values.redaction import redacted
 from fdn.values.units import format_duration
-from fdn.warnings import WarningKind
-from fdn.warnings.work import (
-    AWAIT_DROPPED,
-    CANCELLED_STEP_RUNS,
-    LOCK_OVER_WAIT,
-    SIGNAL_LOST_IN_RACE,
-    STEP_SKIPPED,
-)
 
 __all__ = ("Replay",)
 
@@ -95,7 +86,7 @@ class Replay(WorkflowPass):
     Args:
         send_request: Sends a message to the leader, retries until the leader replies, and returns the reply as plain
             values.
-        reporter: Reports the warnings about the workflow's code.
+        may_store_timers: Returns whether every node reads the entries of timers.
         limit_s: The timeout of the whole workflow; 0 for none.
 
     Attributes:
@@ -110,7 +101,7 @@ class Replay(WorkflowPass):
         build: str,
         settings: TaskSettings,
         send_request: Callable[[messages.ToTaskLeader], Awaitable[Any]],
-        reporter: FlowWarningReporter,
+        may_store_timers: Callable[[], bool],
         limit_s: float = 0.0,
     ) -> None:
         head = WorkflowRow(submitted_at=grant.submitted_at, has_bare_keys=grant.has_bare_keys)
@@ -130,7 +121,7 @@ class Replay(WorkflowPass):
         self._step_tasks: dict[asyncio.Task[str], StepRow] = {}  # the tasks that run a step's function
         self._stopping: set[asyncio.Task[str]] = set()  # cancelled step tasks; new steps wait for their clean-up
         # If the history names no build, a crash counts as a possible change of build.
-        self._review = ChangeReview(follows_other_build=bool(grant.crashes))
+        self._review = ChangeReview(changed_after=0 if grant.crashes else None)
         self.size = 0
         self.is_loaded = False
         # The number of the last poll, by which the leader recognises a duplicate.
@@ -141,9 +132,7 @@ class Replay(WorkflowPass):
         self._limit_s = limit_s
         self._limit_timer: asyncio.TimerHandle | None = None
         self._has_timed_out = False  # whether the workflow's timeout has expired during this run
-        self._reporter = reporter
-        self._has_cleanup = False  # whether the unloaded code has called a step
-        self._is_final = False  # whether the workflow ends or restarts, so no later pass continues this one
+        self._may_store_timers = may_store_timers
         self._tickets: list[ClaimTicket] = []  # the locks that the code has taken outside steps
         self._begins_steps: Callable[[], bool]  # set by `run`
         self._has_withheld = False  # whether a step has not begun, because this run must end first
@@ -152,7 +141,9 @@ class Replay(WorkflowPass):
     # -- called by the workflow's tasks
 
     def find(self, call: Call) -> StepRow | None:
-        return self.history.match(call, self._review.adopted.get(call.row.key, call.row.key))
+        known = self.history.match(call, self._review.adopted.get(call.row.key, call.row.key))
+        self._review.check_stable_key(self, call, known)
+        return known
 
     async def admit(self, call: Call) -> StepRow | None:
         key = call.row.key
@@ -181,7 +172,9 @@ class Replay(WorkflowPass):
             await self._await_future(future)
         except asyncio.CancelledError:  # the branch continues at once, as it will in a replay
             if not self._is_unloaded and not task.done():
-                if step.key in self._unsettled.running:
+                if step.key in self.ending.lasting:
+                    pass
+                elif step.key in self._unsettled.running:
                     self._unsettled.interrupt_later(task, step)
                 else:
                     interrupt_step(task)
@@ -199,13 +192,9 @@ class Replay(WorkflowPass):
         return self.history.steps.get(call.row.key)
 
     def note_cancelled(self, call: Call) -> None:
-        timers = self._scheduler.timers
         # A cancellation within a turn needs no record, because a replay repeats each turn.
-        if self._is_unloaded or self._scheduler.is_in_turn or self._has_ended():
-            return
-        if not timers.note_cancelled(call.row.key, self._highest_turn):
-            detail = "the history has no room for another cancellation, so a replay may run the step"
-            self.warn(CANCELLED_STEP_RUNS, f"step {call.row.name}", detail)
+        if not (self._is_unloaded or self._scheduler.is_in_turn or self._has_ended()):
+            self._scheduler.timers.note_cancelled(call.row.key, self._highest_turn)
 
     def begin_step(self, step: StepRow) -> None:
         must_stop = self._is_last_run or not self._begins_steps()
@@ -230,16 +219,10 @@ class Replay(WorkflowPass):
             unsettled.abandoned[key] = call
             self.wake_driver()
 
-    def warn(self, kind: WarningKind, part: str, detail: str) -> None:
-        self._reporter.warn(self.id, self.history.head, kind, part, detail)
-
-    def _on_skipped(self, work: object) -> None:
-        if self._is_final:
-            detail = "the workflow has ended, so the call in its finally or except block does not run"
-            self.warn(STEP_SKIPPED, f"step {name_of(work)}", detail)
-        elif not self._has_cleanup:
-            self._has_cleanup = True
-            self._reporter.note_cleanup(self.id, self._token, name_of(work))
+    def _on_own_timer(self, stored: "tuple[StepRow, asyncio.Future[None]] | None") -> None:
+        super()._on_own_timer(stored)
+        if stored is not None and stored[0].is_open:
+            self._waits.add(*stored)
 
     def _start_step(self, step: StepRow, work: Work, future: "asyncio.Future[None]") -> "asyncio.Task[str]":
         context = contextvars.copy_context()
@@ -276,9 +259,10 @@ class Replay(WorkflowPass):
             text = "workflow %s %s: the undo %s of a cancelled step has failed: %s"
             _log.warning(text, self.name, self.id, step.name, unpack_error(step.packed, ()), extra={"task": self.name})
         else:
+            is_cancelled = future.cancelled() and step.key not in self.ending.lasting
             if not task.cancelling():
-                self._unsettled.on_failure(step, is_cancelled=future.cancelled() or self._has_timed_out)
-            if not future.cancelled():  # a cancelled step gets no further attempt
+                self._unsettled.on_failure(step, is_cancelled=is_cancelled or self._has_timed_out)
+            if not is_cancelled:  # a cancelled step gets no further attempt
                 self._writes.append((step, None, future))
 
     # -- called by the runner
@@ -290,14 +274,16 @@ class Replay(WorkflowPass):
             RunInterrupted: The workflow waits, is parked, restarts, or was cancelled.
         """
         self._begins_steps = begins_steps
-        is_expired = has_undone = False
+        is_expired = has_undone = must_cancel = False
         # `_body` is the task of the workflow's function. It already exists if a cached workflow is resumed.
         if (code := self._body) is None:
             now = 0.0 if self._is_fresh and not self._limit_s else await self._load()
             has_undone = any(it.kind == "undo" for it in self.history.steps.values())
-            has_undone |= bool(self.history.head.undoing_from)
             is_expired = await self._watch_limit(now)
-            self._must_undo = has_undone or self.history.head.is_cancelling or is_expired
+            was_cancelled = CANCELLATION in self.history.head.timers
+            must_cancel = (self.history.head.is_cancelling or is_expired) and not (has_undone or was_cancelled)
+            has_undone |= bool(self.history.head.undoing_from)
+            self._must_undo = has_undone or must_cancel or was_cancelled
             # Each lock that the code takes is then noted in `_tickets`.
             on_hold_var.set(functools.partial(_note_hold, self._tickets))
             code = self._begin(body)
@@ -305,7 +291,9 @@ class Replay(WorkflowPass):
         self.is_loaded = False
         try:
             await self._drive(code, body)
-            error = _error_of(code)
+            if must_cancel and not code.done():
+                await self._cancel_code(code, body)
+            error = failure = self._failure(code)
             if not self._must_undo:
                 await self._check_end(code, error, body)
                 if error is None:
@@ -321,7 +309,8 @@ class Replay(WorkflowPass):
                 hint = hint if error is None else f"mend the code's {redacted(repr(error)):.200}, and {hint}"
                 error = Error("the workflow had begun its undos before its code changed", hint=hint)
             self._unsettled.on_workflow_failure(map(self.history.steps.get, causes := self._causes(error)))
-            if causes := causes + failed_path(self.history, self.raised, _error_of(code), self._scheduler.outer_error):
+            outer_error, calls_before = self._scheduler.outer_error, self.ending.calls_before
+            if causes := causes + failed_path(self.history, self.raised, failure, outer_error, calls_before):
                 await self._record(causes=[*dict.fromkeys(causes)])
             self._is_undoing = True
             self._park_reason = ""
@@ -331,14 +320,12 @@ class Replay(WorkflowPass):
             undoing.add_done_callback(self.wake_driver)
             await self._drive(undoing, body)
             undoing.result()
-            self._is_final = True
             if error is None or head.is_cancelling:
                 raise RunInterrupted(RunReport(self._token, "cancelled"))
             raise error
         finally:
             if self._limit_timer is not None:
                 self._limit_timer.cancel()
-            self._review.warn_of_edits(self, self._stored_until)
             await self._end_run(tasks, is_node_stopping)
 
     def freeze(self, on_callback: Callable[[], None]) -> None:
@@ -372,6 +359,28 @@ class Replay(WorkflowPass):
             await self._unload(self._body)
 
     # -- completion, parking and undos
+
+    async def _cancel_code(self, code: "asyncio.Task[Any]", body: Body) -> None:
+        """Cancel the code that has replayed its history, and run its clean-up. The position is stored first."""
+        if self._starts and self.history.ahead() and await reaches_cleanup(self, body):
+            # Changed code has stopped at an added step. It must catch up, or it would miss the clean-up.
+            await self._drive(code, body, catches_up=True)
+        head = await self._reload_head()
+        await self._record(timers={CANCELLATION: (head.sequence, 0.0)}, stops_children=True)
+        self._stored_until = 0
+        self.cancel_after(head.sequence)
+        await self._drive(code, body)
+
+    async def _reload_head(self) -> WorkflowRow:
+        return (await self._load_page(_AFTER_ALL_KEYS)).head
+
+    def _failure(self, code: "asyncio.Task[Any]") -> BaseException | None:
+        """Return the error that has ended the code, unless the workflow's cancellation came first."""
+        if not self.ending.is_cancelled:
+            return _error_of(code) if code.done() or self.ending.error is None else self.ending.error
+        if isinstance(error := self.ending.error, Exception) and not self._causes(error):
+            _log.error("workflow %s %s raises after its cancellation", self.name, self.id, exc_info=error)
+        return None
 
     async def _end_run(self, code: "list[asyncio.Task[Any]]", is_node_stopping: Callable[[], bool]) -> None:
         """Unload the code unless it stays cached, and give the leader the last news of the steps with an undo."""
@@ -421,7 +430,7 @@ class Replay(WorkflowPass):
         assert self.flow is not None
         assert self._body is not None
         unsettled, steps = self._unsettled, self.history.steps
-        if self._must_undo or self._is_undoing or _error_of(self._body):
+        if self._must_undo or self._is_undoing or self.ending.error or _error_of(self._body):
             return
         for key in [it for it in unsettled.abandoned if it not in unsettled.running]:
             undo = self.undos[unsettled.abandoned.pop(key)]
@@ -474,20 +483,20 @@ class Replay(WorkflowPass):
         if reason:
             if causes := self._causes(error):  # store them, so that a resume retries an inserted step
                 await self._record(causes=causes)
-            self.request_park(reason, f"{RESTORE_HINT}; resume(force=True) goes on without the entry", is_mismatch=True)
+            self.request_park(
+                reason,
+                f"{RESTORE_HINT}; `fdn task resume {self.id} --force` goes on without the entry",
+                is_mismatch=True,
+            )
         self._review.check_determinism(self)
         if self._park_reason:
             raise self._parked()
-        self._is_final = True
         if error is not None:  # only ended handlers reply; a retry continues the unfinished ones
             self.interrupted_replies = {
                 key: it
                 for key, it in (self.interrupted_replies | self.pending_replies).items()
                 if key in self.handled_updates
             }
-        for call, start in self._starts if error is None else ():
-            if not start.done() and (call.function is not None or call.row.kind == "child"):
-                self.warn(STEP_SKIPPED, f"{call.row.kind} {call.row.name}", "the workflow ends before it has begun")
         await self._send_changes()
         if restarts:
             unread = (it for it in self.history.unmatched.values() if (it.kind, it.state) == ("signal", "succeeded"))
@@ -507,7 +516,7 @@ class Replay(WorkflowPass):
             raise self._parked()
         if undos and open_children(self.history) and not self.history.head.undoing_from:
             await self._record(stops_children=True)
-            self.history.head.undoing_from = (await self._load_page(_AFTER_ALL_KEYS)).head.undoing_from
+            self.history.head.undoing_from = (await self._reload_head()).undoing_from
         return undos
 
     async def result_of(self, step: StepRow) -> bytes:
@@ -531,29 +540,38 @@ class Replay(WorkflowPass):
         while not page.is_last:
             steps += (page := await self._load_page(steps[-1].key)).steps
         self.history = FlowCursor(page.head, steps, self.build, page.now)
-        if page.head.build:
-            self._review.follows_other_build = page.head.build != self.build
+        if page.head.build == self.build:
+            self._review.changed_after = page.head.built_from or None
+        elif page.head.build:
+            self._review.changed_after = page.head.sequence
         self._unsettled.load(page.head.unsettled)
         self.size = page.head.size
         self.visible.labels.update(page.head.labels)
         return page.now
 
-    async def _drive(self, task: "asyncio.Task[Any]", body: Body) -> None:
+    async def _drive(self, task: "asyncio.Task[Any]", body: Body, *, catches_up: bool = False) -> None:
         """Serve the queued writes, starts and waits of the workflow's code.
 
         Return when `task` has ended, when the code restarts, or when a workflow that must be undone has replayed its
-        history.
+        history or finished its clean-up. With `catches_up`, such a workflow starts the calls that precede its entries.
 
         Raises:
             RunInterrupted: The workflow is suspended, parked or stopped.
         """
         while True:
             await self._run_until_idle()
-            is_replayed = self._must_undo and not self._is_undoing
+            if is_replayed := self._must_undo and not self._is_undoing:
+                if self.ending.is_cancelled:
+                    is_replayed = self._is_stalled() and not self._park_reason
+                elif catches_up:
+                    is_replayed = not (self.history.ahead() and (self._futures or self._park_reason))
+                elif self.history.unmatched and self._waits_for_lag and self._awaits_external():
+                    self._waits_for_lag = await done_within(LAG_S_MAX, self._changed.wait())
+                    continue
             restarts = self._restart_arguments is not None and not self._is_undoing
             if self._unsettled.abandoned and not self._writes:
                 self._undo_abandoned()
-            if self._writes:
+            if self._writes or self._scheduler.timers.is_backlogged:
                 await self._flush()
             elif self._has_withheld or (self._is_last_run and not task.done()):
                 if not self._step_tasks:
@@ -566,56 +584,68 @@ class Replay(WorkflowPass):
                     raise self._parked()
                 else:
                     return
-            elif self._has_timed_out and not self._is_undoing:  # timed out; the next run does the undos
+            elif self._has_timed_out and not (
+                self._is_undoing or self._must_undo
+            ):  # timed out; the next run does the undos
                 if not any(it.outlasts_cancellation for it in self._step_tasks.values()):
                     raise RunInterrupted(RunReport(self._token, "stopped"))
                 await self._changed.wait()
             elif self._starts and not self._stopping:
                 await self._start_all(body)
-            elif self._starts or not (awaited := self._waits.next_keys()):
+            elif self._starts:
                 await self._changed.wait()
-            elif not await self._poll(awaited) and not (self._changed.is_set() or self._scheduler.is_busy):
-                if not self._step_tasks and not self._awaits_external():
-                    raise self._suspended()
-                with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._changed.wait(), _POLL_S)
+            else:
+                await self._await_waits()
 
-    def _awaits_external(self) -> bool:
-        """Return whether a branch awaits external work that keeps the workflow running.
+    async def _await_waits(self) -> None:
+        """Poll the awaited entries. If none is over, store the timers, suspend the workflow, or pause.
 
-        Warn if that await has expired.
+        Raises:
+            RunInterrupted: The workflow is suspended.
         """
-        if (found := self._external_await()) is None:
+        timers = self._scheduler.timers
+        pending = timers.pending()
+        awaited = self._waits.next_keys()
+        if awaited and (await self._poll(awaited) or self._changed.is_set() or self._scheduler.is_busy):
+            return
+        has_wait = not all(it.startswith(TIMER) for it in awaited)
+        if (awaited or pending) and not self._step_tasks and not self._awaits_external():
+            if pending and not self._is_undoing and await self._store_timers():
+                return
+            # Code that only has timers may await a future that any other code resolves, unless it just sleeps.
+            only_waits = has_wait or (awaited and not self._scheduler.tasks and any(it.is_sleep for it in pending))
+            if only_waits and not self._needs_loading():
+                if timers.unsent:
+                    await self._flush()
+                    return
+                self.is_loaded = not (self._is_undoing or self._must_undo or self._scheduler.is_spinning)
+                raise RunInterrupted(RunReport(self._token, "suspended"))
+        if not awaited:
+            await self._changed.wait()
+            return
+        due_at = 0.0 if has_wait else min(it.due_at for it in pending if it.turn is not None)
+        await done_within(max(_POLL_S, due_at - asyncio.get_running_loop().time()), self._changed.wait())
+
+    def _needs_loading(self) -> bool:
+        """Whether the code has a lock or a timer that its unloading would lose."""
+        if (tracker := self._tracker()) is None:
             return False
-        if is_over := found.until <= asyncio.get_running_loop().time():
-            self.warn(AWAIT_DROPPED, found.function, "its await cannot end while the workflow waits")
-        return not is_over
+        has_timer = bool(self._scheduler.timers.pending()) and self._has_timer_in_memory()
+        return has_timer or any(not it.is_released for it in self._tickets) or tracker.keeps_loaded()
 
-    def _suspended(self) -> RunInterrupted:
-        """Return the interruption that suspends the workflow, and decide whether the pass may stay loaded."""
-        held = [it.spec for it in self._tickets if not it.is_released]
-        for wanted in held:
-            self.warn(
-                LOCK_OVER_WAIT,
-                "",
-                f"a wait unloads the code that holds the {wanted.kind}, which excludes no other run then",
-            )
-        warning = b"" if held else self._timer_warning()  # a lock's lease has timers of its own
-        self.is_loaded = not (held or warning or self._is_undoing or self._scheduler.is_spinning)
-        return RunInterrupted(RunReport(self._token, "suspended", warning))
-
-    def _timer_warning(self) -> bytes:
-        """Return an encoded warning if the code has an asyncio timer, which cannot fire during a suspension."""
-        if not has_timer(self._scheduler, self.history.races.tasks()):
-            return b""
-        text = "a timer of asyncio, such as wait_for, timeout or sleep, cannot fire while the workflow waits"
-        hint = "use flow.signal(timeout=), flow.sleep or flow.race"
-        _log.warning("workflow %s %s: %s; %s", self.name, self.id, text, hint, extra={"task": self.name})
-        return msgspec.msgpack.encode(to_wire(Error(text, hint=hint)))
+    async def _store_timers(self) -> bool:
+        """Give the pending timers their entries, so that the leader ends them. Return whether there were any."""
+        timers = self._scheduler.timers
+        if not (self._may_store_timers() and (new := timers.new_entries()[:_BATCH_MAX])):
+            return False
+        if not self._park_if_full("a timer of asyncio", len(new)):
+            for (_, timer), entry in zip(new, await self._store([it for it, _ in new]), strict=True):
+                timers.attach(entry, timer)
+        return True
 
     def _on_idle(self) -> bool:
         """Extend the base method with a fast path: start the new calls that need no decision of the driver."""
-        if not self._starts or self._turns or not self._can_fast_start(len(self._starts)):
+        if not self._starts or self._turns or self.ending.awaited or not self._can_fast_start(len(self._starts)):
             return super()._on_idle()
         if any(call.row.has_undo for call, _ in self._starts):
             return super()._on_idle()
@@ -646,9 +676,20 @@ class Replay(WorkflowPass):
         is_due = self._writes or self._stopping or self._may_have_changes() or self._scheduler.timers.unsent
         return continues and not (is_due or self._unsettled.abandoned or self.history.unmatched or self._is_full(added))
 
-    def _is_full(self, added: int) -> bool:
+    def _is_full(self, added: int, factor: int = 1) -> bool:
         limits = self._settings
-        return len(self.history.steps) + added > limits.steps_max or self.size > limits.history_bytes_max
+        return (
+            len(self.history.steps) + added > limits.steps_max * factor or self.size > limits.history_bytes_max * factor
+        )
+
+    def _park_if_full(self, what: str, added: int) -> bool:
+        """Park the workflow if its history has no room, and return whether it did. A clean-up has a reserve."""
+        if self._is_full(added, 2 if self.ending.is_cancelled else 1):
+            hint = "raise the setting and resume; flow.restart continues with an empty history"
+            self.request_park(
+                f"{what} would exceed tasks.steps_max or tasks.history_bytes_max", hint, is_mismatch=False
+            )
+        return bool(self._park_reason)
 
     def _may_have_changes(self) -> bool:
         return bool(self.visible.exposed or self.visible.labels or self.history.head.labels or self.interrupted_replies)
@@ -665,10 +706,8 @@ class Replay(WorkflowPass):
             if adopting := [it for it in starts if it[0].row.key in self._review.adopted]:
                 self._starts += [it for it in starts if it not in adopting]
                 starts, new = adopting, []
-        if new and self._is_full(len(new)):
-            reason = f"the step {new[0].row.name} would exceed tasks.steps_max or tasks.history_bytes_max"
-            hint = "raise the setting and resume; flow.restart continues with an empty history"
-            self.request_park(reason, hint, is_mismatch=False)
+        if new:
+            self._park_if_full(f"the step {new[0].row.name}", len(new))
         if not self._park_reason and any(call.function for call, _ in starts):
             rows = (call.row for call, future in starts if call.is_attempting and not future.done())
             self._unsettled.announced |= {
@@ -676,7 +715,7 @@ class Replay(WorkflowPass):
             }
             await self._send_changes()
         if self._scheduler.timers.unsent or self._unsettled.needs_record(steps):
-            await self._record()
+            await self._store([])
         for _, future in () if self._park_reason else starts:
             if not future.done():
                 future.set_result(None)
@@ -693,20 +732,28 @@ class Replay(WorkflowPass):
         # waits for the changes of the code after the handler.
         has_reply = bool(self.handled_updates) and any(it[0].update_id for it in batch)
         changes = self._take_changes() if has_reply else {}
-        stored = await self._record(steps=[it[0] for it in batch], children=children, **changes)
+        stored = await self._store([it[0] for it in batch], children=children, **changes)
         if has_reply:
             self.history.head.is_behind = bool(self.history.head.exposed)
-        steps = self.history.steps
-        for (step, _, _), row in zip(batch, stored, strict=True):
-            steps[step.key] = msgspec.structs.replace(
+        for (_, _, future), row in zip(batch, stored, strict=True):
+            self._queue_turn(row.sequence, row.sequence, future)
+
+    async def _store(self, entries: list[StepRow], **fields: Any) -> list[StepRow]:
+        """Commit entries with all unsent timers, add them to the history, and return the leader's form of each."""
+        timers = self._scheduler.timers
+        sent = entries + timers.overflow() if timers.unsent and self._may_store_timers() else entries
+        stored = await self._record(steps=sent, **fields)
+        for step, row in zip(sent, stored, strict=True):
+            self.history.steps[step.key] = msgspec.structs.replace(
                 step, sequence=row.sequence, due_at=row.due_at, finished_at=row.finished_at
             )
             self.size += len(step.packed) if step.kind != "signal" else 0  # a poll has counted a signal's value
             self._unstored.pop(step.key, None)
             if step.kind == "race":
                 self._drop_losers(step.key)
-        for (_, _, future), row in zip(batch, stored, strict=True):
-            self._queue_turn(row.sequence, row.sequence, future)
+        if len(sent) > len(entries):
+            self._park_if_full("the timers of asyncio", 0)
+        return stored[: len(entries)]
 
     def _keep_attempts(self, race: str) -> None:
         """Write again the retrying steps that outlive their branch, because a race's decision removes them."""
@@ -717,13 +764,9 @@ class Replay(WorkflowPass):
                 self.write_unawaited(msgspec.structs.replace(step, started_at=0.0, due_at=1e-6))
 
     def _drop_losers(self, race: str) -> None:
-        """Drop the waits that the leader removes when a race is decided, and warn about lost signals."""
+        """Drop the waits that the leader removes when a race is decided."""
         prefix = f"{race}/"
         inside = [it for key, it in self.history.steps.items() if key.startswith(prefix)]
-        for name in swallowed_signals(self.history.steps[race], inside):
-            self.warn(
-                SIGNAL_LOST_IN_RACE, f"signal {name}", "a branch has received it, and has then lost its flow.race"
-            )
         for step in [it for it in inside if it.is_lost_with(race) and not it.is_owed_if_done]:
             del self.history.steps[step.key]
             self.history.unmatched.pop(step.key, None)
@@ -733,7 +776,11 @@ class Replay(WorkflowPass):
     async def _poll(self, keys: list[str]) -> bool:
         """Fetch the awaited entries that are over or due, queue their turns, and return whether there were any."""
         self._polls += 1
+        # A timer that fired meanwhile would cancel a wait whose signal the leader has already handed out.
+        (timers := self._scheduler.timers).is_held = True
         stored = await self._record(awaited=keys, poll=self._polls, **self._take_changes())
+        timers.is_held = False
+        self._scheduler.is_busy |= timers.has_expired
         self.history.head.is_behind = bool(stored and self.history.head.exposed)
         for step in stored:
             self.history.steps[step.key] = step
@@ -771,9 +818,9 @@ class Replay(WorkflowPass):
         Raises:
             RunInterrupted: The grant is revoked.
         """
-        fields["limit_s"] = 0.0 if self._is_undoing else self._limit_s
-        if self._body is not None:
-            fields["timers"], self._scheduler.timers.unsent = self._scheduler.timers.unsent, {}
+        fields["limit_s"] = 0.0 if self._is_undoing or self._must_undo else self._limit_s
+        if self._body is not None and (timers := self._scheduler.timers).unsent:
+            fields["timers"] = timers.take_unsent(may_overflow=self._may_store_timers()) | fields.get("timers", {})
         fields["unsettled"] = self._unsettled.for_record(self.history.steps)
         message = messages.RecordSteps(self.name, self._token, build=self.build, has_undo=bool(self.undos), **fields)
         if (reply := await self._send_request(message)) is None:  # the grant is revoked

@@ -8,6 +8,7 @@ It starts the workflow's function on a private `Scheduler`, and delivers outcome
 """
 
 import asyncio
+import contextvars
 import dataclasses
 import functools
 import heapq
@@ -18,29 +19,32 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from fdn.scopes.background import done_within
 from fdn.scopes.process_exits import contain_exits
+from fdn.services.tasks.decisions.workflow_retries import cancelled_after
 from fdn.services.tasks.face.definition import TaskDefinition
 from fdn.services.tasks.records import FORMER, StepRow
 from fdn.services.tasks.requests import NewTask, WorkflowReply
+from fdn.services.tasks.worker.run_state import RunInterrupted
 from fdn.services.workflows.abandoned_tasks import RefusedCalls, abandon
 from fdn.services.workflows.call_identity import Call
 from fdn.services.workflows.deterministic_scheduler import Scheduler, owner_var
-from fdn.services.workflows.external_awaits import EXTERNAL_AWAIT_S_MAX, ExternalAwait, ExternalAwaitTracker
+from fdn.services.workflows.endings import Ending
+from fdn.services.workflows.external_awaits import ExternalAwaitTracker
 from fdn.services.workflows.history_cursor import FlowCursor
-from fdn.services.workflows.pending_timers import has_timer
 from fdn.services.workflows.steps import interrupt_step
 from fdn.services.workflows.visibility import VisibleState
 from fdn.values.exception_reports import message_of
-from fdn.warnings import WarningKind
-from fdn.warnings.work import CANCELLED_STEP_RUNS, UNLOADING_IGNORED
 
 if TYPE_CHECKING:
     from fdn.services.workflows.flow import Flow
 
-__all__ = ("Body", "Undo", "Work", "WorkflowPass", "is_broken_code", "is_cause", "undo_key")
+__all__ = ("LAG_S_MAX", "Body", "Undo", "Work", "WorkflowPass", "is_broken_code", "is_cause", "undo_key")
 
 # How often a pass checks again whether a branch still lags.
 _LAG_POLL_S: Final = 1.0
-_BETWEEN: Final = 0.5  # orders a turn between two sequence numbers
+LAG_S_MAX: Final = 300.0
+# These order the turn of a cancelled step, and then that of the workflow's cancellation, between two sequence numbers.
+_BETWEEN: Final = 0.5
+_AFTER_STEPS: Final = 0.75
 # calls the workflow's function, with freshly decoded arguments
 Body = Callable[["WorkflowPass"], Coroutine[Any, Any, Any]]
 Work = Callable[[], Coroutine[Any, Any, str]]  # calls a step's function, and returns a reason to park, or ""
@@ -101,6 +105,7 @@ class WorkflowPass:
         "_waits_for_lag",
         "build",
         "dead_ends",
+        "ending",
         "flow",
         "handled_updates",
         "history",
@@ -119,6 +124,7 @@ class WorkflowPass:
         self.build = build
         self.history = history
         self.flow: Flow | None = None
+        self.ending = Ending()
         self.dead_ends: set[str] = set()
         self.undos: dict[Call, Undo] = {}
         self.raised: dict[str, BaseException] = {}
@@ -149,7 +155,7 @@ class WorkflowPass:
         self._is_unloaded = False
         self._external: ExternalAwaitTracker | None = None
         self._is_lagging = False  # whether the next outcome is held back for a lagging branch
-        self._waits_for_lag = True  # false once a branch has lagged for `EXTERNAL_AWAIT_S_MAX`
+        self._waits_for_lag = True  # false once a branch has lagged for `LAG_S_MAX`
         # Tracks the operations that are called after the unloading, to find a task that loops.
         self._refusals: RefusedCalls | None = None
 
@@ -168,35 +174,28 @@ class WorkflowPass:
             raise asyncio.CancelledError
         self.wake_driver()
 
-    async def enter(self, work: object = None) -> None:
-        """Begin an operation, or raise `CancelledError` if the pass is unloaded.
+    async def enter(self) -> None:
+        """Begin an operation. Raise `CancelledError` if the pass is unloaded, or the code has swallowed that error.
 
-        `work` is the function of a step or a child. A task that keeps calling operations after the unloading is
-        abandoned.
+        A task that keeps calling operations after the unloading is abandoned.
         """
         if not self._is_unloaded:
+            if self.ending.has_begun and self._scheduler.handled_error() is None:
+                self.wake_driver()
+                await self.ending.hold_back()
             return
         loop = asyncio._get_running_loop()
         task = asyncio.current_task() if loop and owner_var.get() is self._scheduler else None
         if loop is None or task is None:  # the coroutine is being closed, and only a suspension breaks its loop
             await asyncio.sleep(0)
             raise asyncio.CancelledError
-        if work is not None:
-            self._on_skipped(work)
         self._refusals = self._refusals or RefusedCalls(
             loop.time(), [*filter(None, [self._body]), *self._scheduler.tasks]
         )
         if runaway := self._refusals.add(task, loop.time()):
-            self.warn(UNLOADING_IGNORED, "", "the code catches CancelledError in a loop, so fdn abandons that loop")
             loop.call_soon(abandon, runaway)
             await loop.create_future()
         raise asyncio.CancelledError
-
-    def warn(self, kind: WarningKind, part: str, detail: str) -> None:
-        """Report a warning about a part of the workflow, such as `step pack`. A rehearsal reports none."""
-
-    def _on_skipped(self, work: object) -> None:
-        """Handle a step or a child that the code calls after the unloading, and that therefore does not run."""
 
     def note_cancelled(self, call: Call) -> None:
         """Record that a step was cancelled before the code received its outcome."""
@@ -233,9 +232,6 @@ class WorkflowPass:
         # No timer and no external work is left that could cancel the step.
         if self.history.is_same_build(last):
             raise asyncio.CancelledError
-        if call.row.key not in self.history.steps:
-            detail = "an earlier run has cancelled the step, and the changed code runs it"
-            self.warn(CANCELLED_STEP_RUNS, f"step {call.row.name}", detail)
         self._scheduler.timers.note_cancelled(call.row.key)
 
     def wake_driver(self, *_: object) -> None:
@@ -330,32 +326,113 @@ class WorkflowPass:
 
         async def play() -> Any:
             self.history.begin()
-            result = await contain_exits(body(self))
+            try:
+                result = await contain_exits(body(self))
+            except (Exception, asyncio.CancelledError) as error:
+                if not (self._is_unloaded or isinstance(error, RunInterrupted) or is_broken_code(error)):
+                    await self._end_branches(error)
+                raise
+            await self._end_branches(None)
             self._interrupt_handlers()
             return result
 
         self._stored_until = max((it.sequence for it in self.history.steps.values()), default=0)
-        self._scheduler = Scheduler(self.id, self.history, self._on_idle)
+        self._scheduler = Scheduler(self.id, self.history, self._on_idle, self._on_own_timer)
         self._body = self._scheduler.spawn(play())
         self._body.add_done_callback(self.wake_driver)
+        if (position := cancelled_after(self.history.head)) < math.inf:
+            self.cancel_after(int(position))
         return self._body
+
+    def bind(self, flow: "Flow") -> None:
+        """Set the `Flow` that the code uses."""
+        self.flow, module = flow, flow._workflow.function.__module__ or ""
+        # A workflow inside fdn counts only its own module as application code.
+        self._scheduler.package = module if module.startswith("fdn.") else module.partition(".")[0]
+
+    def cancel_after(self, position: int) -> None:
+        """Cancel the workflow's function, once it has received the outcomes up to the sequence number `position`."""
+
+        def cancel(_: object) -> None:
+            self.ending.is_cancelled = True
+            self._park_reason = ""
+            self.wake_driver()
+            if self._body is not None and not (self.ending.has_returned or self._is_unloaded):
+                self._restart_arguments = None
+                self.ending.cancel([self._body], self._scheduler.tasks)
+
+        context = contextvars.Context()
+        context.run(owner_var.set, self._scheduler)
+        (turn := asyncio.get_running_loop().create_future()).add_done_callback(cancel, context=context)
+        self._queue_turn(position + _AFTER_STEPS, position, turn)
+        self._scheduler.wake()
+
+    async def _end_branches(self, error: BaseException | None) -> None:
+        """After the function's end, await its unawaited steps, and then cancel and await its other branches.
+
+        After a failure, no such step starts, and the running ones finish beside the cancellation.
+        """
+        ending, steps = self.ending, self.history.steps
+        ending.has_returned, ending.error, ending.calls_before = True, error, len(self.history.calls)
+        if self._is_unloaded or all(it.done() for it in self._scheduler.tasks):
+            return
+
+        def has_caught_up() -> bool:
+            has_turn = any(not it[-1].done() for it in self._turns)
+            return not has_turn or all(it.is_in_handler for it in self.history.unmatched.values())
+
+        def has_drained() -> bool:
+            unfinished = (key for key in ending.open_steps if key in ending.lasting)
+            # A cancelled workflow waits for no further attempt.
+            return all(ending.is_cancelled and key in steps and steps[key].is_open for key in unfinished)
+
+        await ending.until(has_caught_up)
+        ending.lasting = frozenset(ending.open_steps)
+        if error is None or ending.is_cancelled:
+            ending.is_draining = True
+            await ending.until(has_drained)
+        branches = sorted((it for it in self._branches() if not it.done()), key=hash)
+        is_cleaning = {
+            it for it in branches if it.cancelling() or isinstance(getattr(it, "handled", None), asyncio.CancelledError)
+        }
+        ending.cancel([it for it in branches if it not in is_cleaning], self._scheduler.tasks)
+        await ending.until(lambda: all(it.done() for it in reversed(branches)) or self._is_stalled())
+
+    def _is_stalled(self) -> bool:
+        """Whether the cancelled code is idle, and its clean-up waits for nothing that will come."""
+        if self.ending.is_stuck:
+            return not self.ending.open_steps
+        if self._futures or any(it.is_in_handler for it in self._scheduler.timers.pending()):
+            return False
+        return not self._awaits_external()
+
+    def _on_own_timer(self, stored: "tuple[StepRow, asyncio.Future[None]] | None") -> None:
+        """Handle a timer that the application's code has set, and queue its turn if its entry has ended."""
+        self.wake_driver()
+        if stored is not None and not (entry := stored[0]).is_open:
+            self._queue_turn(entry.sequence, entry.sequence, stored[1])
 
     def _cancel(self, *tasks: "asyncio.Task[Any]") -> None:
         """Mark the pass as unloaded, close its scheduler, and cancel `tasks`, the operations and the branches."""
         if not self._is_unloaded:
             self._is_unloaded = True
+            branches = self._branches()
             self._scheduler.close()
             for task in tasks:
                 interrupt_step(task)
-            for each in (*self._futures, *self._branches()):
+            for each in (*self._futures, *branches):
                 each.cancel()
 
     def _branches(self) -> "list[asyncio.Task[Any]]":
-        """Return the tasks that run a function which has called an operation. Any other task may be a library's."""
+        """Return the tasks that run a function which has called an operation, or that have a stored timer.
+
+        Any other task may be a library's, or serve several workflows.
+        """
         if not self._scheduler.tasks:
             return []
         functions = {_code_of(it) for it in self.history.races.tasks(even_ended=True)} - {None}
-        return [it for it in self._scheduler.tasks if _code_of(it) in functions]
+        timed = {it.task for it in self._scheduler.timers.pending() if it.turn is not None}
+        return [it for it in self._scheduler.tasks if _code_of(it) in functions or it in timed]
 
     async def _unload(self, *tasks: "asyncio.Task[Any]") -> None:
         """Cancel the workflow's code, and wait for `tasks` to end."""
@@ -365,6 +442,7 @@ class WorkflowPass:
             await asyncio.gather(*tasks, return_exceptions=True)
         # Break the reference cycles, so that the pass is freed without the garbage collector.
         self.flow = self._body = self._external = None
+        self.ending = Ending()
         self.history.races.forget_tasks()
 
     def _new_future(self) -> "asyncio.Future[None]":
@@ -410,6 +488,8 @@ class WorkflowPass:
 
         The scheduler calls this whenever the workflow's code is idle.
         """
+        if self.ending.on_idle():
+            return True
         turns = self._turns
         while turns and turns[0][-1].done():
             heapq.heappop(turns)
@@ -442,25 +522,31 @@ class WorkflowPass:
             and self._turns[0][-1] in self._cancelled_turns
             and not self._has_ended()
         ):
-            is_timed = self._scheduler.timers.has_work or has_timer(self._scheduler, self.history.races.tasks())
-            return is_timed or self._external_await() is not None
-        if not (self._scheduler.tasks and self.history.unmatched) or self._is_undoing or self._has_ended():
+            return self._scheduler.timers.has_work or self._has_timer_in_memory() or self._awaits_external()
+        if not self.history.unmatched or self._is_undoing or self._has_ended():
+            return False
+        if not self._scheduler.tasks and (self._futures or not self._turns):  # the only branch awaits nothing external
             return False
         later = (it.sequence for it in self.history.unmatched.values() if it.sequence > self._highest_turn)
-        found = self._external_await() if next(later, math.inf) < upcoming else None
-        return found is not None and found.until > asyncio.get_running_loop().time()
+        return next(later, math.inf) < upcoming and self._awaits_external()
 
-    def _external_await(self) -> ExternalAwait | None:
-        """Return the longest-lasting external await among the branches, or None."""
-        if not self._scheduler.tasks or self._is_undoing or self.flow is None or self._body is None:
+    def _has_timer_in_memory(self) -> bool:
+        return bool(self._scheduler.timers.in_memory({*self.history.races.tasks()}))
+
+    def _tracker(self) -> ExternalAwaitTracker | None:
+        if self._is_undoing or self.flow is None or self._body is None:
             return None
-        module = self.flow._workflow.function.__module__ or ""
-        self._external = self._external or ExternalAwaitTracker(module, self._body, self._scheduler, self._futures)
-        return self._external.longest()
+        function = self.flow._workflow.function
+        self._external = self._external or ExternalAwaitTracker(function, self._body, self._scheduler, self._futures)
+        return self._external
+
+    def _awaits_external(self) -> bool:
+        """Whether a branch awaits a thread, a call or other work outside the history."""
+        return (tracker := self._tracker()) is not None and tracker.is_awaiting()
 
     def _fire_timer(self, upcoming: float = math.inf) -> bool:
         timers = self._scheduler.timers
-        return timers.has_work and timers.fire_next(self._highest_turn, upcoming, should_record=bool(self._futures))
+        return timers.has_work and timers.fire_next(self._highest_turn, upcoming, is_in_operation=bool(self._futures))
 
     async def _run_until_idle(self) -> None:
         """Run the code until it has received all queued outcomes and is idle."""
@@ -475,7 +561,7 @@ class WorkflowPass:
             await done_within(_LAG_POLL_S, self._became_idle.wait())
             lagged_s += loop.time() - began
             # Give up eventually: a code change may have removed the expected entry, and the await may never end.
-            self._waits_for_lag = lagged_s < EXTERNAL_AWAIT_S_MAX
+            self._waits_for_lag = lagged_s < LAG_S_MAX
             self._scheduler.wake()
         self._changed.clear()
 

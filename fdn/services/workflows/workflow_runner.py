@@ -4,7 +4,6 @@ A *run* lasts from the leader's grant until the workflow ends or waits. A *pass*
 function from its start. A waiting pass may stay *loaded* in the node's cache, and so span several runs.
 """
 
-import contextlib
 import contextvars
 import weakref
 from typing import Any, Final
@@ -14,8 +13,9 @@ import msgspec
 from fdn.errors import BadRequest, Denied
 from fdn.runner.function_runner import Runner
 from fdn.scopes.context import Scope
+from fdn.services.tasks.decisions.workflow_lifecycle import WORKFLOW_BUILD
 from fdn.services.tasks.face.definition import TaskDefinition
-from fdn.services.tasks.messages import RecordSteps, ReportWorkflowNote, RunReport, TaskGrant, ToTaskLeader
+from fdn.services.tasks.messages import RecordSteps, RunReport, TaskGrant, ToTaskLeader
 from fdn.services.tasks.requests import STEP_BYTES_MAX
 from fdn.services.tasks.value_encoding import outline_of, too_large
 from fdn.services.tasks.worker.run_state import RunInterrupted
@@ -25,7 +25,6 @@ from fdn.services.workflows.flow import Flow
 from fdn.services.workflows.replay import Replay
 from fdn.services.workflows.step_batcher import StepBatcher
 from fdn.services.workflows.steps import StepWorkers
-from fdn.services.workflows.warning_reporter import FlowWarningReporter
 from fdn.services.workflows.workflow_cache import FlowCache
 from fdn.services.workflows.workflow_pass import WorkflowPass
 
@@ -40,10 +39,10 @@ class WorkflowRunner(TaskRunner):
 
     def __init__(self, definition: TaskDefinition, host: RunnerHost) -> None:
         super().__init__(definition, host)
-        self._build = build_of(definition.function)
+        self._code_build = build_of(definition.function)
+        self._build = WORKFLOW_BUILD + self._code_build
         self._steps = StepWorkers(definition, host)
         self._batcher = StepBatcher(host.send_request, self._background.spawn)
-        self._reporter = FlowWarningReporter(self._name, host.warnings, self._send_note)
         self._cache = _caches.setdefault(host.runner, FlowCache(host.settings))
 
     async def close(self) -> None:
@@ -74,8 +73,8 @@ class WorkflowRunner(TaskRunner):
             def supply(kind: type) -> object:
                 return replay.flow if kind is Flow else self._supply(run, scope, kind)
 
-            replay.flow = Flow(
-                replay, self._definition, self._steps, supply, run.grant.is_constrained, self._host.may_note
+            replay.bind(
+                Flow(replay, self._definition, self._steps, supply, run.grant.is_constrained, self._host.may_note)
             )
             try:
                 arguments = self._signature.read_stored(packed, run.grant.parameters)
@@ -92,7 +91,13 @@ class WorkflowRunner(TaskRunner):
 
         replay = await self._resume_cached(run)
         replay = replay or Replay(
-            self._name, run.grant, self._build, settings, self._send_request, self._reporter, self._definition.limit_s
+            self._name,
+            run.grant,
+            self._code_build,
+            settings,
+            self._send_request,
+            self._host.may_note,
+            self._definition.limit_s,
         )
         try:
             return await replay.run(play, lambda: self._is_leaving or self._is_closed, self._host.begins_steps)
@@ -107,14 +112,6 @@ class WorkflowRunner(TaskRunner):
         """Send a message to the leader, in a batch if possible. Otherwise send it alone, and retry until the reply."""
         batched = self._batcher.add(message) if isinstance(message, RecordSteps) and self.held > 1 else None
         return (batched and await batched) or await self._request_with_retry(message, Denied)
-
-    def _send_note(self, note: ReportWorkflowNote) -> None:
-        async def send() -> None:
-            with contextlib.suppress(Denied):
-                await self._request_with_retry(note, Denied)
-
-        if not self._is_closed:
-            self._background.spawn(send())
 
     async def _resume_cached(self, run: HeldRun) -> Replay | None:
         """Return the cached pass of a run's workflow, if that pass can continue. Unload a pass that cannot."""

@@ -20,12 +20,12 @@ from fdn.services.tasks.messages import RunReport
 from fdn.services.tasks.records import NEVER, TaskRecord, WorkflowRow
 from fdn.services.tasks.requests import ENDED, TaskState
 from fdn.values.stored_arguments import renamed_in_place
-from fdn.warnings.work import STEP_NOT_REPEATED, STEP_SKIPPED
 
-__all__ = ("WorkflowLifecycle",)
+__all__ = ("WORKFLOW_BUILD", "WorkflowLifecycle")
 
-_CLEANUP_CHARACTERS_MAX: Final = 200
-_NAMES_MAX: Final = 5  # steps in one warning
+WORKFLOW_BUILD: Final = "workflow "  # the prefix of `PullTasks.build` if the function is a workflow
+_NAMES_MAX: Final = 5  # steps in one error
+_REFUSED_FACT: Final = "cleaned_up"  # marks the error of a child that is parked because its retry was refused
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -129,16 +129,25 @@ class WorkflowLifecycle:
             workflows.name_dropped_child(message, now, is_idle=is_idle)
 
     def store_workflow_note(self, note: messages.ReportWorkflowNote) -> None:
-        """Store a worker's warning or cleanup note about a workflow's code. It may arrive after the workflow's end."""
-        if (record := self._store.get(note.id)) is None:
-            return
-        head = self._store.workflows.head(note.id)
-        if note.warning:
-            head.add_warning(note.warning)
-        elif note.token >= head.poll[0]:  # ignore the note of a run that a later run has superseded
-            head.cleanup = note.cleanup[:_CLEANUP_CHARACTERS_MAX]
-            self._warn_of_cleanup(record, head)
-        self._store.workflows.save(note.id, head)
+        """Store a warning of a worker of 0.6.0 about a workflow's code. It may arrive after the workflow's end."""
+        if self._store.get(note.id) is not None and note.warning:
+            (head := self._store.workflows.head(note.id)).add_warning(note.warning)
+            self._store.workflows.save(note.id, head)
+
+    def retry_refusal(self, task_id: str) -> Conflict | None:
+        """Return the error for a plain retry of an ended workflow whose `except` or `finally` steps have finished."""
+        record = self._store.get(task_id)
+        if record is None or not (record.state in ("failed", "cancelled") or self._is_refused(record)):
+            return None
+        if not (cleanups := self._store.workflows.finished_cleanups(task_id)):
+            return None
+        names = ", ".join([*dict.fromkeys(it.name for it in cleanups)][:_NAMES_MAX])
+        return Conflict(
+            f"workflow {self._store.name} {task_id} has run {names} in an except or finally block, so a plain retry "
+            "could rely on work that was taken back",
+            hint=f"`fdn task retry {task_id} --step NAME` repeats the step NAME and all later ones; "
+            f"`fdn task resume {task_id} --force` repeats only the failed steps",
+        )
 
     def may_skip_undos(self, task_id: str) -> bool:
         """Return whether a cancellation would skip a workflow's undos, because no known node has the code."""
@@ -158,8 +167,7 @@ class WorkflowLifecycle:
         head.is_suspended, record.expires_at, record.error = report.outcome == "suspended", 0.0, b""
         reset_crashes(record)
         workflows.set_owned_key(record.id, head, record.key if self._store.row.policy.per else "")
-        # Marks index workflows: "t" waits under an asyncio timer, "m" has a misspelt signal, and "p" is parked.
-        workflows.mark("t", record.id, head.is_suspended and bool(report.packed))
+        # Marks index workflows: "m" has a misspelt signal, and "p" is parked.
         misspelt = workflows.inbox.find_misspelt(record.id, head.awaited) if head.is_suspended and head.unread else None
         workflows.mark("m", record.id, misspelt is not None)
         if report.outcome == "parked" and is_mismatch_error(report.packed):
@@ -167,7 +175,6 @@ class WorkflowLifecycle:
         else:
             self._parked.forget(record.id)
         if head.is_suspended:
-            record.error = report.packed
             workflows.review_unsettled(record.id, head, now)
         if report.outcome == "parked":
             record.error, due_at = report.packed, NEVER
@@ -217,20 +224,20 @@ class WorkflowLifecycle:
         return True
 
     def begin_undos(self, record: TaskRecord, now: float, may_skip: bool) -> bool:
-        """Start the cancellation of a workflow that must first run its undos.
+        """Start the cancellation of a workflow that has begun, and so must first run its clean-up and its undos.
 
         Return False if the task must end at once.
         """
-        workflows = self._store.workflows
-        if (head := workflows.find(record.id)) is None:
+        workflows, pulls = self._store.workflows, self._granter.pulls()
+        # A workflow has no head until its first step has ended.
+        is_new = bool(record.holder or record.crashes) and any(it.build.startswith(WORKFLOW_BUILD) for it in pulls)
+        if (head := workflows.find(record.id) or (WorkflowRow() if is_new else None)) is None:
             return False
         if head.next_run:  # the parent's cancellation also ends its new submission
             head.next_run = ""
             workflows.save(record.id, head)
-        is_parked, pulls = workflows.is_parked(record.id), self._granter.pulls()
-        # Changed code may have given an undo to a stored step.
-        is_changed = head.steps and not is_parked and any(it.build not in ("", head.build) for it in pulls)
-        if not head.has_undo and not is_changed:
+        is_parked = workflows.is_parked(record.id)
+        if not (head.has_undo or is_new or head.is_cancelling or (head.build and not is_parked)):
             return False
         if is_parked and may_skip and not self._parked.is_untried(record.id, pulls):
             return False
@@ -252,8 +259,13 @@ class WorkflowLifecycle:
 
         Raises:
             NotFound: The history has no step with the requested name.
+            Conflict: A plain retry would keep the steps of the failure's `except` and `finally` blocks.
         """
         workflows, step = self._store.workflows, request.step
+        if not (step or request.force or request.undo) and (refusal := self.retry_refusal(record.id)):
+            raise refusal
+        if self._is_refused(record):  # it is retried like an ended workflow
+            workflows.mark("p", record.id, False)
         if request.force:
             record.parameters = renamed_in_place(record.parameters, self._store.row.policy.parameter_list)
         if workflows.find(record.id) is None and not step:
@@ -262,10 +274,9 @@ class WorkflowLifecycle:
         if head.is_suspended and not step and not request.undo:  # its sleeps and its waits for signals go on
             workflows.end_backoffs(record.id, now)
             return
-        if (kept := workflows.rewind(record.id, head, step, now)) is None:
+        if not workflows.rewind(record.id, head, step, now, undoes=request.undo):
             hint = f"`fdn task show {record.id}` lists the steps"
             raise NotFound(f"{self._store.name} {record.id} has no step named {step!r}", hint=hint)
-        self._warn_of_kept(head, kept)
         if record.state == "failed":
             workflows.end_backoffs(record.id, now)
         # Up to these sequence numbers, changed code parks nothing (`accepted`), and may reuse results (`kept`).
@@ -306,7 +317,6 @@ class WorkflowLifecycle:
             record.error = _encode(to_wire(Error(f"cancelled without the undos of {names}", hint=hint)))
             # The mark "x" indexes the workflows that were cancelled without their undos.
             workflows.mark("x", record.id, True)
-        self._warn_of_cleanup(record, head)
         workflows.end(record.id, head)
         if head.unread or head.next_run:
             self.reopening[record.id] = None
@@ -322,13 +332,18 @@ class WorkflowLifecycle:
         head = workflows.head(record.id)
         is_repeated, head.next_run = head.next_run == "repeat", ""
         if is_repeated and head.is_workflow:
-            kept = workflows.rewind(record.id, head, "", now, from_start=True) or []
-            self._warn_of_kept(head, kept + ["the steps before flow.restart"] * bool(head.restarted))
+            workflows.rewind(record.id, head, "", now, from_start=True)
             head.causes = []
         if is_repeated:
             self._store.log_lines.append((False, f"repeats {record.id}, because its parent is retried from a step"))
         workflows.save(record.id, head)
-        if record.state != "succeeded":
+        if (refusal := self.retry_refusal(record.id)) is not None:
+            self._store.unindex(record)
+            record.error = parked_error(refusal.message, refusal.hint, is_mismatch=False, **{_REFUSED_FACT: True})
+            record.finished_at = 0.0
+            workflows.mark("p", record.id, True)
+            self._queue.transition(record, "waiting", now, NEVER)
+        elif record.state != "succeeded":
             self._queue.retry(record.id, now)
         elif is_repeated:
             self._store.files.delete(record.result_file)
@@ -337,19 +352,11 @@ class WorkflowLifecycle:
         else:
             notify_parent(self._store, record, head)
 
-    def _warn_of_kept(self, head: WorkflowRow, names: list[str]) -> None:
-        if names:
-            detail = f"the retry keeps the outcome of {', '.join(names[:_NAMES_MAX])}"
-            self._store.warnings[STEP_NOT_REPEATED] = detail
-            head.add_warning(STEP_NOT_REPEATED.line(detail))
+    def _is_refused(self, record: TaskRecord) -> bool:
+        is_parked = record.state == "scheduled" and bool(record.error)
+        return is_parked and _REFUSED_FACT in from_wire(msgspec.msgpack.decode(record.error)).facts
 
     def _record_mismatch(self, record: TaskRecord) -> bool:
         """Record that a task does not fit its holder's code, and return whether another running node may fit it."""
         holder = self._granter.pullers.get(record.holder)
         return self._parked.park(record.id, holder.pull.build if holder else "")
-
-    def _warn_of_cleanup(self, record: TaskRecord, head: WorkflowRow) -> None:
-        if head.cleanup and record.state == "cancelled":
-            detail = f"the cancellation skips the step {head.cleanup} of a finally or except block"
-            self._store.warnings[STEP_SKIPPED] = detail
-            head.add_warning(STEP_SKIPPED.line(detail))

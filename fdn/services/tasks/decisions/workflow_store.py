@@ -13,7 +13,7 @@ workflows in some condition.
 | `l/NAME ID` | none; marks a workflow near the size limit of its history |
 | `x/NAME ID` | none; marks a workflow that was cancelled without its undos |
 | `e/NAME ID` | the names of a workflow's interrupted steps, whose effects may remain; also a mark |
-| `t/NAME ID` | none; marks a workflow that is suspended under a timer of `asyncio` |
+| `t/NAME ID` | none; 0.6.0 marks a workflow that is suspended under a timer of `asyncio`, until its end |
 | `m/NAME ID` | none; marks a suspended workflow with an unread message that seems misspelt |
 
 A space stands for `SEPARATOR`. `fdn.services.tasks.decisions.workflow_inbox` has the rows of signals. A plain task has
@@ -34,6 +34,7 @@ import msgspec
 from fdn.errors import Conflict, DeadlineExceeded, NotFound, Overloaded, to_wire
 from fdn.services.tasks import messages
 from fdn.services.tasks.decisions.workflow_inbox import StoredSignal, WorkflowInbox
+from fdn.services.tasks.decisions.workflow_retries import TIMER, WAIT_FOR_TASKS, finished_cleanups, forgotten_entries
 from fdn.services.tasks.decisions.write_buffer import PendingRows
 from fdn.services.tasks.records import (
     BEFORE,
@@ -126,6 +127,11 @@ class WorkflowStore:
         head = self.find(task_id)
         return [it.name for it in owed_undos(self._steps(task_id))] if head is not None and head.has_undo else []
 
+    def finished_cleanups(self, task_id: str) -> list[StepRow]:
+        """Return the finished steps and children in the `except` and `finally` blocks of a workflow's failure."""
+        head = self.find(task_id)
+        return finished_cleanups(head, self._steps(task_id)) if head is not None and head.steps else []
+
     def review_unsettled(self, task_id: str, head: WorkflowRow, now: float, *, is_final: bool = False) -> None:
         """Mark a workflow that has unsettled steps although none runs. Until `is_final`, a retry may settle a step."""
         names = []
@@ -188,7 +194,6 @@ class WorkflowStore:
         """
         head, stored = self.head(task_id), []
         head.has_undo |= message.has_undo
-        head.cleanup = ""
         if head.build != message.build:
             head.build, head.built_from = message.build, head.sequence
         if message.limit_s:
@@ -357,8 +362,8 @@ class WorkflowStore:
             self.mark(mark, task_id, False)
 
     def rewind(
-        self, task_id: str, head: WorkflowRow, name: str, now: float, *, from_start: bool = False
-    ) -> list[str] | None:
+        self, task_id: str, head: WorkflowRow, name: str, now: float, *, from_start: bool = False, undoes: bool = False
+    ) -> bool:
         """Remove the history entries that a retry must run again, and renew the stable keys of undone steps.
 
         It removes the entries of the workflow's failure, the failed undos, and all entries from the named or the first
@@ -370,23 +375,25 @@ class WorkflowStore:
         Args:
             name: The step that an operator wants to run again, or empty.
             from_start: Whether the workflow is a child that its parent's retry repeats.
+            undoes: Whether the workflow only goes on to its undos, so that its timers and its cancellation stay.
 
         Returns:
-            The names of the later steps, children and signals that keep their outcomes, although the operator may
-            expect otherwise. None if no step has the name `name`.
+            False if no step has the name `name`.
         """
         steps = self._steps(task_id)
         named = [it for it in steps if it.name == name and not it.key.startswith(FORMER)][:1]
         if name and not named:
-            return None
+            return False
         causes = {*head.causes}
-        is_parked, undone = self.is_parked(task_id), set[str]()
+        is_parked, undone, forgotten = self.is_parked(task_id), set[str](), set[str]()
         if name or not is_parked:
             # The entry of an undo has the key `undo/KEY`, where `KEY` is the entry that it compensates.
             undone = {it.key.removeprefix("undo/") for it in steps if it.kind == "undo" and it.state == "succeeded"}
             undone |= {it.key for it in steps if it.is_undone and it.key in causes}
             head.is_cancelling, head.undoing_from = False, 0
-            head.timers = {}
+            if not undoes:
+                forgotten = forgotten_entries(head, steps)
+                head.timers = {key: it for key, it in head.timers.items() if key == WAIT_FOR_TASKS}
         start = min((it.sequence for it in steps if it in named or it.key in undone), default=math.inf)
         start = 0 if from_start else start
         has_undos = any(it.kind == "undo" for it in steps)
@@ -403,7 +410,7 @@ class WorkflowStore:
             is_stuck = step.kind == "undo" and step.state == "failed"
             is_repeated = step.sequence >= start and (step.key not in owed or step in named)
             is_repeated |= step.key.removeprefix(UNDO) in abandoned
-            (removed if is_cause or is_stuck or is_repeated else kept).append(step)
+            (removed if is_cause or is_stuck or is_repeated or step.key in forgotten else kept).append(step)
         # Only the operator's explicit request repeats a succeeded child, whose effect no undo has taken back.
         repeated_from = 0 if from_start else min((it.sequence for it in named), default=math.inf)
         if head.has_children and repeated_from < math.inf:
@@ -419,7 +426,8 @@ class WorkflowStore:
                 former.origin = head.origin_of(step)
                 self._put(task_id, head, former, step.finished_at, None)
         # A kept entry follows a removed one, and may depend on it. `intact` and `rewound` bound that range.
-        if gaps := [it.sequence for it in removed if kept and it.kind != "undo" and it.sequence < kept[-1].sequence]:
+        calls = (it for it in removed if it.kind != "undo" and not it.key.startswith(TIMER))
+        if gaps := [it.sequence for it in calls if kept and it.sequence < kept[-1].sequence]:
             head.intact = min(min(gaps) - 1, head.intact if head.rewound > head.restarted else head.sequence)
             head.rewound = head.sequence
         # An undo that was registered before its step ran belongs to the entry `before/KEY`. Renew the step `KEY` too.
@@ -430,10 +438,7 @@ class WorkflowStore:
         head.rounds = head.rounds | dict.fromkeys(renewed, -head.sequence)  # `round` is never negative
         for mark in "px":
             self.mark(mark, task_id, False)
-        later = [it for it in kept if it.sequence >= start and (name or from_start)]
-        later += _kept_children(removed, undone - abandoned, repeated_from)
-        later += [it for it in named if it.kind == "signal" and it.has_effect]
-        return [*dict.fromkeys(it.name for it in later if not it.key.startswith((BEFORE, FORMER)))]
+        return True
 
     def end_backoffs(self, task_id: str, now: float) -> None:
         """Make each step and undo that waits for its next attempt due."""
@@ -608,13 +613,6 @@ def _describe_wait(step: StepRow) -> str:
     """Describe an awaited entry for users, such as `signal picked_up`."""
     kind, name = step.title
     return kind if kind == "sleep" else f"retry of {name}" if kind in ("step", "undo") else f"{kind} {name}"
-
-
-def _kept_children(steps: list[StepRow], undone: set[str], repeated_from: float) -> list[StepRow]:
-    """Return the succeeded children that were submitted after an undone step, and that do not run again."""
-    undone_at = min((it.finished_at for it in steps if it.key in undone), default=math.inf)
-    children = (it for it in steps if it.kind == "child" and it.has_effect and it.key not in undone)
-    return [it for it in children if it.started_at >= undone_at and it.sequence < repeated_from]
 
 
 def _keep_origins(head: WorkflowRow, steps: list[StepRow], removed: list[StepRow], renewed: set[str]) -> set[str]:

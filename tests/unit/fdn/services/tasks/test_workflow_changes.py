@@ -14,7 +14,6 @@ import pytest
 
 import fdn
 from fdn.services.tasks.decisions.task_store import TaskStore
-from fdn.services.workflows import pending_timers
 from fdn.testing import Cluster, replay, virtual
 
 effects: list[Any] = []
@@ -528,7 +527,6 @@ async def test_a_result_that_cannot_leave_its_worker_does_not_repeat_the_step(tm
 @virtual
 async def test_a_timer_around_a_wait_is_named_on_any_loop(line, is_named, hides_timers, monkeypatch):
     if hides_timers:
-        monkeypatch.setattr(pending_timers, "getattr", lambda *_: None, raising=False)
     async with Cluster(1, app=app_of(line)) as cluster:
         run = await cluster[0].submit("order")
         await cluster.advance(2)
