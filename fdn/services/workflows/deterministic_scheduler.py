@@ -24,9 +24,11 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final, TypeVar
 
 from fdn.scopes.background import is_task
+from fdn.services.tasks.decisions.workflow_retries import WAIT_FOR_TASKS
 from fdn.services.workflows.as_completed_order import rank_in_as_completed
 from fdn.services.workflows.history_cursor import FlowCursor
 from fdn.services.workflows.timer_replay import OnOwn, ReplayedTimers
+from fdn.services.workflows.wait_for_tasks import start_task_in_wait_for
 
 __all__ = ("Scheduler", "owner_var")
 
@@ -71,6 +73,7 @@ class Scheduler:
 
     Attributes:
         package: The package of the workflow's function. It counts as application code, even if it is installed.
+        has_wait_for_tasks: Whether the history was begun on Python 3.11, whose `wait_for` started a task.
         outer_error: The error that the program handles around the event loop, which all code sees.
         is_busy: Whether the code has not become idle since the last `wake`.
         is_in_turn: Whether the running code was woken by an outcome of the history, and not by a timer or external
@@ -96,6 +99,7 @@ class Scheduler:
         self._callbacks = 0
         self.timers = ReplayedTimers(history, self.wake, on_own_timer)
         self.package = ""
+        self.has_wait_for_tasks = WAIT_FOR_TASKS in history.head.timers
         self.tasks: weakref.WeakSet[asyncio.Task[Any]] | tuple[()] = ()  # most workflows start none
         self.outer_error = sys.exception()
         self.is_busy = False
@@ -303,6 +307,8 @@ class _LoopRouter:
         is_own = owner.is_app_code(_caller(2))
         if (family := _family_of(callback, is_own=is_own)) is None:
             return set_timer(time, callback, *args, context=context)
+        if owner.has_wait_for_tasks:
+            start_task_in_wait_for(sys._getframe(1))
         context = contextvars.copy_context() if context is None else context
         # An anyio cancel scope checks the clock when its timer fires, and a replay fires early. So move its deadline to
         # now.

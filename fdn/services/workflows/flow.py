@@ -36,8 +36,17 @@ from fdn.services.tasks.worker.context_registry import register_context
 from fdn.services.workflows.call_identity import Call, digests_of, tag_of
 from fdn.services.workflows.call_types import typed_as_child, typed_as_race, typed_as_step
 from fdn.services.workflows.rehearsal import Rehearsal
-from fdn.services.workflows.step_errors import ErrorClasses, pack_error, pop_classes, replaced_arguments, unpack_error
-from fdn.services.workflows.steps import StepWithheld, StepWorkers, define_step, step_signature, with_replaced
+from fdn.services.workflows.step_errors import ErrorClasses, pack_error, replaced_arguments, unpack_error
+from fdn.services.workflows.steps import (
+    NO_OPTIONS,
+    StepWithheld,
+    StepWorkers,
+    define_step,
+    pop_function,
+    split_options,
+    step_signature,
+    with_replaced,
+)
 from fdn.services.workflows.visibility import display_arguments
 from fdn.services.workflows.workflow_pass import Undo, WorkflowPass, is_broken_code
 from fdn.values.durations import Duration, refuse_months, to_seconds
@@ -146,7 +155,7 @@ class Flow:
                 `kwargs` holds keyword arguments whose names are those of options.
         """
         await self._replay.enter()
-        chosen, policy, kwargs, undo_before, raises = _split_options(options) if options else _NO_OPTIONS
+        chosen, policy, kwargs, undo_before, raises = split_options(options) if options else NO_OPTIONS
         step = define_step(function, chosen.get("name", ""), **policy)
         signature = step_signature(step.name, function)
         # An option is ambiguous if the function has a parameter of that name which gets no other value.
@@ -332,7 +341,7 @@ class Flow:
         """
         await self._replay.enter()
         name, definition = definition_of(task)
-        undo = _pop_function(kwargs, "undo")
+        undo = pop_function(kwargs, "undo")
         call = self._new_call("child", name, definition.signature.bind(args, kwargs) if definition else (args, kwargs))
         # Set only here, so that a child's entry stores no function tag.
         call.function = definition.function if definition else None
@@ -722,25 +731,6 @@ class Flow:
             await self._replay.park(reason, "remove the cause and resume, or cancel to skip the remaining undos")
 
 
-_STEP_OPTIONS: Final = ("retries", "backoff", "backoff_max", "no_retry", "timeout", "processes", "undo", "name")
-_Options = tuple[Mapping[str, Any], Mapping[str, Any], Mapping[str, Any], Any, ErrorClasses]
-_NO_OPTIONS: Final[_Options] = {}, {}, {}, None, ()
-
-
-def _split_options(options: dict[str, Any]) -> _Options:
-    """Split the keywords of `flow.step` into its options and the function's keyword arguments.
-
-    Return the step's options, the subset that tasks share, the keyword arguments, `undo_before` and `raises`.
-    """
-    chosen: dict[str, Any] = {key: options.pop(key) for key in _STEP_OPTIONS if key in options}
-    undo_before = _pop_function(options, "undo_before")
-    raises = pop_classes(options, "raises")
-    policy = {key: value for key, value in chosen.items() if key not in ("name", "undo")}
-    if retry_on := pop_classes(options, "retry_on"):
-        policy["retry_on"] = retry_on
-    return chosen, policy, {**options.pop("kwargs", {}), **options}, undo_before, raises
-
-
 async def _await_lost_races() -> None:
     """Wait until every stored race that the current branch has lost has ended."""
     for decided in _branch.get().decisions:
@@ -751,11 +741,6 @@ def _note_end(ended: "asyncio.Queue[int]", index: int, task: "asyncio.Task[Any]"
     if not task.cancelled():
         task.exception()  # retrieve it, so that asyncio does not log a loser's error
     ended.put_nowait(index)
-
-
-def _pop_function(options: dict[str, Any], key: str) -> Any:
-    """Pop an option if its value is callable. Any other value is an argument, since a function cannot be stored."""
-    return options.pop(key) if callable(options.get(key)) else None
 
 
 def _undo_arguments(undo: TaskDefinition, result: Any) -> dict[str, Any]:

@@ -22,12 +22,13 @@ import msgspec
 from fdn.errors import BadRequest
 from fdn.scopes.context import Context
 from fdn.services.tasks.context import TaskContext
+from fdn.services.tasks.decisions.workflow_retries import WAIT_FOR_TASKS
 from fdn.services.tasks.face.definition import TaskDefinition, definition_of
 from fdn.services.tasks.records import WorkflowExport
 from fdn.services.tasks.value_encoding import pack_value
 from fdn.services.workflows.flow import Flow
 from fdn.services.workflows.history_cursor import FlowCursor
-from fdn.services.workflows.rehearsal import Rehearsal, StoredOnlyRehearsal
+from fdn.services.workflows.rehearsal import Rehearsal, StoredOnlyRehearsal, has_wait_for_tasks
 from fdn.services.workflows.workflow_pass import Body, WorkflowPass
 from fdn.values.type_notes import always_note
 
@@ -105,6 +106,8 @@ async def check_history(
     # This pass never runs; it only carries the history. The build "check" equals no stored build, so the code counts as
     # changed.
     real = WorkflowPass(stored.name, stored.id, "check", FlowCursor(head, stored.steps, "check"))
+    if await has_wait_for_tasks(real, play):
+        real.history.head = msgspec.structs.replace(head, timers=head.timers | {WAIT_FOR_TASKS: (0, 0.0)})
     rehearsal, stored_only = await _rehearse(real, play, {})
     # A node knows no result in advance. So `results` only helps where the node would go on.
     if given and not rehearsal.any_mismatch():

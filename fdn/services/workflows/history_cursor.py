@@ -187,6 +187,7 @@ class FlowCursor:
             if not (after < it.sequence <= self._same_build_from and is_finished_work(it)):
                 continue
             is_excused = head.intact < it.sequence <= head.rewound and (is_repeated or it.is_in_handler)
+            is_excused |= it.is_in_handler and it.sequence <= head.kept
             # A losing branch stops at an added step, and so leaves its later entries unmatched.
             is_excused |= self._has_lost(it) and not it.key.startswith(_branch_of(call) or "/")
             if not is_excused and UNDO + it.key not in self.steps and (among is None or it.key in among):

@@ -32,13 +32,13 @@ from typing import Any, Final, NoReturn
 import msgspec
 
 from fdn.scopes.background import done_within
-from fdn.services.tasks.decisions.workflow_retries import CANCELLATION
+from fdn.services.tasks.decisions.workflow_retries import CANCELLATION, WAIT_FOR_TASKS
 from fdn.services.tasks.records import BEFORE, MARKER, StepRow, owed_undos
 from fdn.services.workflows.call_identity import Call, function_of
 from fdn.services.workflows.history_cursor import FlowCursor
 from fdn.services.workflows.workflow_pass import Body, WorkflowPass, is_broken_code, undo_key
 
-__all__ = ("Rehearsal", "StoredOnlyRehearsal", "reaches_cleanup")
+__all__ = ("Rehearsal", "StoredOnlyRehearsal", "has_wait_for_tasks", "reaches_cleanup")
 
 _STAND_INS_MAX: Final = 1000  # the code may loop until a step's result changes
 _EXTERNAL_S_MAX: Final = 5.0
@@ -258,11 +258,45 @@ class StoredOnlyRehearsal(Rehearsal):
         await self.block_until_unload()
 
 
+class _Probe(StoredOnlyRehearsal):
+    async def distance(self, body: Body) -> tuple[int, bool]:
+        """Return how many entries the code does not reach, and whether it shows other values than the history has."""
+        task, head = self._begin(body), self.history.head
+        try:
+            await self._run_until_idle()
+            for _ in range(_STAND_INS_MAX):
+                if not (self.history.unmatched and self._scheduler.timers.skip_sleep()):
+                    break
+                await self._run_until_idle()
+            is_equal = (self.visible.query_replies(), self.visible.labels) == (head.exposed, head.labels)
+            return len(self.history.unmatched), not is_equal
+        finally:
+            await self._unload(task)
+
+
+async def has_wait_for_tasks(real: WorkflowPass, body: Body) -> bool:
+    """Return whether another build's history, which is not marked yet, fits the `wait_for` of Python 3.11 better.
+
+    A history names no Python. But if both orders fit, nothing that is stored depends on the order.
+    """
+    head, steps = real.history.head, real.history.unmatched.values()
+    has_equal_calls = any(it.races or not it.key.endswith(":1") for it in steps)
+    if head.build == real.build or WAIT_FOR_TASKS in head.timers or not has_equal_calls:
+        return False
+    if not any(usual := await _Probe(real, {}).distance(body)):
+        return False
+    return await _with_mark(_Probe(real, {}), WAIT_FOR_TASKS, 0).distance(body) < usual
+
+
+def _with_mark[R: Rehearsal](rehearsal: R, key: str, position: int) -> R:
+    head = rehearsal.history.head
+    rehearsal.history.head = msgspec.structs.replace(head, timers=head.timers | {key: (position, 0.0)})
+    return rehearsal
+
+
 async def reaches_cleanup(real: WorkflowPass, body: Body) -> bool:
     """Return whether a cancellation at the end of the history would run a clean-up step."""
-    rehearsal = Rehearsal(real)
-    head = rehearsal.history.head
-    rehearsal.history.head = msgspec.structs.replace(head, timers=head.timers | {CANCELLATION: (head.sequence, 0.0)})
+    rehearsal = _with_mark(Rehearsal(real), CANCELLATION, real.history.head.sequence)
     await rehearsal.run(body)
     return rehearsal.has_cleanup
 

@@ -43,10 +43,10 @@ from fdn.errors import DeadlineExceeded, Error
 from fdn.scopes.background import cancel, done_within, start_task
 from fdn.services.tasks import messages
 from fdn.services.tasks.decisions.parked_tasks import parked_error
-from fdn.services.tasks.decisions.workflow_retries import CANCELLATION, TIMER
-from fdn.services.tasks.messages import RunReport, StepPage, TaskGrant
+from fdn.services.tasks.decisions.workflow_retries import CANCELLATION, TIMER, WAIT_FOR_TASKS
+from fdn.services.tasks.messages import RunReport, TaskGrant
 from fdn.services.tasks.records import UNDO, StepRow, WorkflowRow
-from fdn.services.tasks.requests import STEP_BYTES_MAX, NewTask, TaskEnd
+from fdn.services.tasks.requests import NewTask, TaskEnd
 from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.value_encoding import join_file_chunks
 from fdn.services.tasks.worker.task_runner import RunInterrupted
@@ -56,12 +56,12 @@ from fdn.services.workflows.compensations import open_children, plan_undos, run_
 from fdn.services.workflows.deterministic_scheduler import owner_var
 from fdn.services.workflows.failed_path import failed_path
 from fdn.services.workflows.history_cursor import FlowCursor
-from fdn.services.workflows.rehearsal import Rehearsal, reaches_cleanup
+from fdn.services.workflows.recording_pass import AFTER_ALL_KEYS, BATCH_MAX, RecordingPass
+from fdn.services.workflows.rehearsal import Rehearsal, has_wait_for_tasks, reaches_cleanup
 from fdn.services.workflows.step_errors import unpack_error
 from fdn.services.workflows.steps import GRACE_S, StepWithheld, interrupt_step
-from fdn.services.workflows.unsettled_steps import UnsettledSteps
 from fdn.services.workflows.waits import OpenWaits
-from fdn.services.workflows.workflow_pass import LAG_S_MAX, Body, Undo, Work, WorkflowPass, is_cause
+from fdn.services.workflows.workflow_pass import LAG_S_MAX, Body, Undo, Work, is_cause
 from fdn.values.redaction import redacted
 from fdn.values.units import format_duration
 
@@ -70,13 +70,9 @@ __all__ = ("Replay",)
 _log = logging.getLogger(__name__)
 # The interval of polls for the awaited entries, while steps or external work keep the workflow running.
 _POLL_S: Final = 0.25
-_BATCH_MAX: Final = 500
-_ROWS: Final = list[StepRow]
-# A page after this key has no entries, and so loads only the head.
-_AFTER_ALL_KEYS: Final = "\U0010ffff"
 
 
-class Replay(WorkflowPass):
+class Replay(RecordingPass):
     """The pass that has effects. Only `run` and `resume` send requests to the leader.
 
     A *pass* is one execution of the workflow's function, and a *rehearsal* is a dry pass. A *turn* delivers one outcome
@@ -90,7 +86,6 @@ class Replay(WorkflowPass):
         limit_s: The timeout of the whole workflow; 0 for none.
 
     Attributes:
-        size: The bytes of the stored results.
         is_loaded: Whether `run` has left a waiting workflow loaded. The caller must then call `resume` or `unload`.
     """
 
@@ -104,39 +99,21 @@ class Replay(WorkflowPass):
         may_store_timers: Callable[[], bool],
         limit_s: float = 0.0,
     ) -> None:
-        head = WorkflowRow(submitted_at=grant.submitted_at, has_bare_keys=grant.has_bare_keys)
-        super().__init__(name, grant.id, build, FlowCursor(head, (), build))
+        super().__init__(name, grant, build, settings, send_request, may_store_timers, limit_s)
         # Whether the workflow has no history to load.
         self._is_fresh = grant.is_fresh
-        self._token = grant.token
-        self._settings = settings
-        self._send_request = send_request
-        # The calls that wait to start, and below the entries that wait to be stored, each with its child's submission,
-        # if any.
+        # The calls that wait to start.
         self._starts: list[tuple[Call, asyncio.Future[None]]] = []
-        self._writes: list[tuple[StepRow, NewTask | None, asyncio.Future[None]]] = []
-        self._unstored: dict[str, StepRow] = {}  # finished steps with an undo that the leader has not stored yet
-        self._unsettled = UnsettledSteps(f"{name} {grant.id}")
-        self._waits = OpenWaits()
         self._step_tasks: dict[asyncio.Task[str], StepRow] = {}  # the tasks that run a step's function
         self._stopping: set[asyncio.Task[str]] = set()  # cancelled step tasks; new steps wait for their clean-up
         # If the history names no build, a crash counts as a possible change of build.
         self._review = ChangeReview(changed_after=0 if grant.crashes else None)
-        self.size = 0
         self.is_loaded = False
-        # The number of the last poll, by which the leader recognises a duplicate.
-        self._polls = 0
-        # Whether this run only replays the history and then runs the undos: after a cancellation, a timeout, or begun
-        # undos.
-        self._must_undo = False
-        self._limit_s = limit_s
         self._limit_timer: asyncio.TimerHandle | None = None
         self._has_timed_out = False  # whether the workflow's timeout has expired during this run
-        self._may_store_timers = may_store_timers
         self._tickets: list[ClaimTicket] = []  # the locks that the code has taken outside steps
         self._begins_steps: Callable[[], bool]  # set by `run`
         self._has_withheld = False  # whether a step has not begun, because this run must end first
-        self._is_last_run = False  # whether the end of this run cancels the workflow
 
     # -- called by the workflow's tasks
 
@@ -207,11 +184,6 @@ class Replay(WorkflowPass):
     def note_blocked(self, step: StepRow) -> None:
         self._unsettled.on_blocked(step)
 
-    def write_unawaited(self, step: StepRow) -> None:
-        (unawaited := self._new_future()).cancel()
-        self._writes.append((step, None, unawaited))
-        self.wake_driver()
-
     def abandon(self, call: Call) -> None:
         key, unsettled = call.row.key, self._unsettled
         unsettled.announced.pop(key, None)
@@ -278,6 +250,9 @@ class Replay(WorkflowPass):
         # `_body` is the task of the workflow's function. It already exists if a cached workflow is resumed.
         if (code := self._body) is None:
             now = 0.0 if self._is_fresh and not self._limit_s else await self._load()
+            if self.history.steps and await has_wait_for_tasks(self, body):
+                self.history.head.timers |= (mark := {WAIT_FOR_TASKS: (0, 0.0)})
+                await self._record(timers=mark)
             has_undone = any(it.kind == "undo" for it in self.history.steps.values())
             is_expired = await self._watch_limit(now)
             was_cancelled = CANCELLATION in self.history.head.timers
@@ -339,7 +314,7 @@ class Replay(WorkflowPass):
 
     async def resume(self, grant: TaskGrant) -> bool:
         """Prepare a cached workflow for another `run`. Return False if it is stale, and needs a replay."""
-        page, own = await self._load_page(_AFTER_ALL_KEYS), self.history.head
+        page, own = await self._load_page(AFTER_ALL_KEYS), self.history.head
         head = page.head
         has_no_other_run = (head.poll, head.build) == ((self._token, self._polls), self.build)
         is_unchanged = head.steps == len(self.history.steps) and _control_state(head) == _control_state(own)
@@ -370,9 +345,6 @@ class Replay(WorkflowPass):
         self._stored_until = 0
         self.cancel_after(head.sequence)
         await self._drive(code, body)
-
-    async def _reload_head(self) -> WorkflowRow:
-        return (await self._load_page(_AFTER_ALL_KEYS)).head
 
     def _failure(self, code: "asyncio.Task[Any]") -> BaseException | None:
         """Return the error that has ended the code, unless the workflow's cancellation came first."""
@@ -414,7 +386,7 @@ class Replay(WorkflowPass):
                     self._unsettled.interrupt_later(task, self._step_tasks[task])
             with contextlib.suppress(TimeoutError, Error):
                 # After any other revocation, another node may already repeat the steps.
-                if not (await asyncio.wait_for(self._load_page(_AFTER_ALL_KEYS), GRACE_S)).head.is_cancelling:
+                if not (await asyncio.wait_for(self._load_page(AFTER_ALL_KEYS), GRACE_S)).head.is_cancelling:
                     for task in spared:
                         interrupt_step(task)
         if not self.is_loaded:
@@ -531,9 +503,6 @@ class Replay(WorkflowPass):
 
     # -- the driver
 
-    async def _load_page(self, after: str) -> StepPage:
-        return msgspec.convert(await self._send_request(messages.LoadSteps(self.name, self.id, after)), StepPage)
-
     async def _load(self) -> float:
         """Read the history, and return the leader's time."""
         steps = (page := await self._load_page("")).steps
@@ -636,7 +605,7 @@ class Replay(WorkflowPass):
     async def _store_timers(self) -> bool:
         """Give the pending timers their entries, so that the leader ends them. Return whether there were any."""
         timers = self._scheduler.timers
-        if not (self._may_store_timers() and (new := timers.new_entries()[:_BATCH_MAX])):
+        if not (self._may_store_timers() and (new := timers.new_entries()[:BATCH_MAX])):
             return False
         if not self._park_if_full("a timer of asyncio", len(new)):
             for (_, timer), entry in zip(new, await self._store([it for it, _ in new]), strict=True):
@@ -676,24 +645,6 @@ class Replay(WorkflowPass):
         is_due = self._writes or self._stopping or self._may_have_changes() or self._scheduler.timers.unsent
         return continues and not (is_due or self._unsettled.abandoned or self.history.unmatched or self._is_full(added))
 
-    def _is_full(self, added: int, factor: int = 1) -> bool:
-        limits = self._settings
-        return (
-            len(self.history.steps) + added > limits.steps_max * factor or self.size > limits.history_bytes_max * factor
-        )
-
-    def _park_if_full(self, what: str, added: int) -> bool:
-        """Park the workflow if its history has no room, and return whether it did. A clean-up has a reserve."""
-        if self._is_full(added, 2 if self.ending.is_cancelled else 1):
-            hint = "raise the setting and resume; flow.restart continues with an empty history"
-            self.request_park(
-                f"{what} would exceed tasks.steps_max or tasks.history_bytes_max", hint, is_mismatch=False
-            )
-        return bool(self._park_reason)
-
-    def _may_have_changes(self) -> bool:
-        return bool(self.visible.exposed or self.visible.labels or self.history.head.labels or self.interrupted_replies)
-
     async def _start_all(self, body: Body) -> None:
         """Start the queued calls. First check them against the history and its limits, and store pending changes."""
         starts = [it for it in self._starts if not it[1].done() and (it[0].row.kind == "undo") == self._is_undoing]
@@ -719,116 +670,6 @@ class Replay(WorkflowPass):
         for _, future in () if self._park_reason else starts:
             if not future.done():
                 future.set_result(None)
-
-    async def _flush(self) -> None:
-        """Commit one batch of the queued writes, and queue the turns of their outcomes."""
-        size = count = 0
-        while count < min(len(self._writes), _BATCH_MAX) and size < STEP_BYTES_MAX:
-            step, child, _ = self._writes[count]
-            size, count = size + len(step.packed) + (len(child.packed) if child else 0), count + 1
-        batch, self._writes = self._writes[:count], self._writes[count:]
-        children = {step.key: child for step, child, _ in batch if child is not None}
-        # Send the exposed values with an update's reply. A query after the reply must see the handler's changes, and it
-        # waits for the changes of the code after the handler.
-        has_reply = bool(self.handled_updates) and any(it[0].update_id for it in batch)
-        changes = self._take_changes() if has_reply else {}
-        stored = await self._store([it[0] for it in batch], children=children, **changes)
-        if has_reply:
-            self.history.head.is_behind = bool(self.history.head.exposed)
-        for (_, _, future), row in zip(batch, stored, strict=True):
-            self._queue_turn(row.sequence, row.sequence, future)
-
-    async def _store(self, entries: list[StepRow], **fields: Any) -> list[StepRow]:
-        """Commit entries with all unsent timers, add them to the history, and return the leader's form of each."""
-        timers = self._scheduler.timers
-        sent = entries + timers.overflow() if timers.unsent and self._may_store_timers() else entries
-        stored = await self._record(steps=sent, **fields)
-        for step, row in zip(sent, stored, strict=True):
-            self.history.steps[step.key] = msgspec.structs.replace(
-                step, sequence=row.sequence, due_at=row.due_at, finished_at=row.finished_at
-            )
-            self.size += len(step.packed) if step.kind != "signal" else 0  # a poll has counted a signal's value
-            self._unstored.pop(step.key, None)
-            if step.kind == "race":
-                self._drop_losers(step.key)
-        if len(sent) > len(entries):
-            self._park_if_full("the timers of asyncio", 0)
-        return stored[: len(entries)]
-
-    def _keep_attempts(self, race: str) -> None:
-        """Write again the retrying steps that outlive their branch, because a race's decision removes them."""
-        steps, calls = self.history.steps | {it.key: it for it, _, _ in self._writes}, self.history.calls
-        for step in steps.values():
-            if step.is_lost_with(race) and step.key in calls and calls[step.key].is_attempting:
-                # Both times are durations from now, so the retry is due at once. A `due_at` of 0 would mean no timer.
-                self.write_unawaited(msgspec.structs.replace(step, started_at=0.0, due_at=1e-6))
-
-    def _drop_losers(self, race: str) -> None:
-        """Drop the waits that the leader removes when a race is decided."""
-        prefix = f"{race}/"
-        inside = [it for key, it in self.history.steps.items() if key.startswith(prefix)]
-        for step in [it for it in inside if it.is_lost_with(race) and not it.is_owed_if_done]:
-            del self.history.steps[step.key]
-            self.history.unmatched.pop(step.key, None)
-            if (future := self._waits.pop(step.key)) is not None:  # a background task has outlived its branch
-                self._queue_turn(step.sequence, step.sequence, future)
-
-    async def _poll(self, keys: list[str]) -> bool:
-        """Fetch the awaited entries that are over or due, queue their turns, and return whether there were any."""
-        self._polls += 1
-        # A timer that fired meanwhile would cancel a wait whose signal the leader has already handed out.
-        (timers := self._scheduler.timers).is_held = True
-        stored = await self._record(awaited=keys, poll=self._polls, **self._take_changes())
-        timers.is_held = False
-        self._scheduler.is_busy |= timers.has_expired
-        self.history.head.is_behind = bool(stored and self.history.head.exposed)
-        for step in stored:
-            self.history.steps[step.key] = step
-            self.size += len(step.packed)
-            if (future := self._waits.pop(step.key)) is not None:
-                self._queue_turn(step.sequence, step.sequence, future)
-        return bool(stored)
-
-    def _take_changes(self) -> dict[str, Any]:
-        """Return the changed labels, exposed values and update replies, and mark them as sent.
-
-        The result holds fields of `RecordSteps`. It is empty during the undos, and until the replay has caught up with
-        its history.
-        """
-        head, shown = self.history.head, self.visible
-        if not self._may_have_changes() or self._is_undoing or self.history.ahead():
-            return {}
-        changes: dict[str, Any] = {}
-        if self.interrupted_replies:
-            changes["answers"], self.interrupted_replies = self.interrupted_replies, {}
-        if shown.labels != head.labels:
-            changes["labels"] = head.labels = dict(shown.labels)
-        if (exposed := shown.query_replies()) and (exposed != head.exposed or head.is_behind):
-            changes["exposed"] = head.exposed = exposed
-            head.is_behind = False
-        return changes
-
-    async def _send_changes(self) -> None:
-        if changes := self._take_changes():
-            await self._record(**changes)
-
-    async def _record(self, **fields: Any) -> list[StepRow]:
-        """Send `RecordSteps` with these fields and the unsent timers, and return the entries of the reply.
-
-        Raises:
-            RunInterrupted: The grant is revoked.
-        """
-        fields["limit_s"] = 0.0 if self._is_undoing or self._must_undo else self._limit_s
-        if self._body is not None and (timers := self._scheduler.timers).unsent:
-            fields["timers"] = timers.take_unsent(may_overflow=self._may_store_timers()) | fields.get("timers", {})
-        fields["unsettled"] = self._unsettled.for_record(self.history.steps)
-        message = messages.RecordSteps(self.name, self._token, build=self.build, has_undo=bool(self.undos), **fields)
-        if (reply := await self._send_request(message)) is None:  # the grant is revoked
-            raise RunInterrupted(RunReport(self._token, "stopped"))
-        self._unsettled.confirm()
-        if (rows := msgspec.convert(reply, _ROWS)) and rows[0].is_last_run:
-            self._is_last_run = True
-        return rows
 
 
 def _note_hold(tickets: list[ClaimTicket], ticket: ClaimTicket) -> None:

@@ -5,7 +5,7 @@ import functools
 import inspect
 import logging
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import BadRequest, Error, from_wire, to_wire
@@ -21,18 +21,20 @@ from fdn.services.tasks.face.retries import pack_values, replaced_values, stored
 from fdn.services.tasks.face.signature import TaskSignature
 from fdn.services.tasks.records import StepRow
 from fdn.services.tasks.worker.execution import limits_of
-from fdn.services.workflows.step_errors import ErrorClasses, pack_error
+from fdn.services.workflows.step_errors import ErrorClasses, pack_error, pop_classes
 
 if TYPE_CHECKING:
     from fdn.services.tasks.worker.task_runner import RunnerHost
 
 __all__ = (
     "GRACE_S",
+    "NO_OPTIONS",
     "StepWithheld",
     "StepWorkers",
     "define_step",
     "interrupt_step",
-    "name_of",
+    "pop_function",
+    "split_options",
     "step_signature",
     "with_replaced",
 )
@@ -41,6 +43,9 @@ GRACE_S: Final = 30.0  # how long an undo waits for the end of its step
 _log = logging.getLogger(__name__)
 # The context of each running step whose function takes one, by the step's asyncio task.
 _contexts: "weakref.WeakKeyDictionary[asyncio.Task[Any], TaskContext]" = weakref.WeakKeyDictionary()
+_STEP_OPTIONS: Final = ("retries", "backoff", "backoff_max", "no_retry", "timeout", "processes", "undo", "name")
+_Options = tuple[Mapping[str, Any], Mapping[str, Any], Mapping[str, Any], Any, ErrorClasses]
+NO_OPTIONS: Final[_Options] = {}, {}, {}, None, ()
 
 
 class StepWithheld(Exception):
@@ -64,6 +69,25 @@ def define_step(function: Callable[..., Any], name: str, **options: Any) -> Task
     if inspect.isfunction(function) and type(name) is str and not options:
         return _plain_step(function, name or function.__name__.strip("<>"))
     return _checked_step(function, name, options)
+
+
+def split_options(options: dict[str, Any]) -> _Options:
+    """Split the keywords of `flow.step` into its options and the function's keyword arguments.
+
+    Return the step's options, the subset that tasks share, the keyword arguments, `undo_before` and `raises`.
+    """
+    chosen: dict[str, Any] = {key: options.pop(key) for key in _STEP_OPTIONS if key in options}
+    undo_before = pop_function(options, "undo_before")
+    raises = pop_classes(options, "raises")
+    policy = {key: value for key, value in chosen.items() if key not in ("name", "undo")}
+    if retry_on := pop_classes(options, "retry_on"):
+        policy["retry_on"] = retry_on
+    return chosen, policy, {**options.pop("kwargs", {}), **options}, undo_before, raises
+
+
+def pop_function(options: dict[str, Any], key: str) -> Any:
+    """Pop an option if its value is callable. Any other value is an argument, since a function cannot be stored."""
+    return options.pop(key) if callable(options.get(key)) else None
 
 
 def name_of(work: object) -> str:

@@ -145,8 +145,8 @@ class WorkflowLifecycle:
         return Conflict(
             f"workflow {self._store.name} {task_id} has run {names} in an except or finally block, so a plain retry "
             "could rely on work that was taken back",
-            hint=f"`fdn task retry {task_id} --step NAME` repeats the step NAME and all later ones; "
-            f"`fdn task resume {task_id} --force` repeats only the failed steps",
+            hint=f"`fdn task retry {task_id} --step NAME` repeats all steps from the first one that was taken back; "
+            f"`fdn task resume {task_id} --keep` retries as usual",
         )
 
     def may_skip_undos(self, task_id: str) -> bool:
@@ -262,7 +262,7 @@ class WorkflowLifecycle:
             Conflict: A plain retry would keep the steps of the failure's `except` and `finally` blocks.
         """
         workflows, step = self._store.workflows, request.step
-        if not (step or request.force or request.undo) and (refusal := self.retry_refusal(record.id)):
+        if not (step or request.force or request.keep or request.undo) and (refusal := self.retry_refusal(record.id)):
             raise refusal
         if self._is_refused(record):  # it is retried like an ended workflow
             workflows.mark("p", record.id, False)

@@ -41,7 +41,7 @@ def cancelled_after(head: WorkflowRow) -> float:
 
 
 def finished_cleanups(head: WorkflowRow, steps: Sequence[StepRow]) -> list[StepRow]:
-    """Return the steps and children that have reacted to the workflow's failure, and that a plain retry would keep.
+    """Return the steps and children that have reacted to the workflow's failure, unless a retry repeats everything.
 
     Such a step, as a refund, may have taken back what the rest of the workflow relies on.
     """
@@ -49,8 +49,11 @@ def finished_cleanups(head: WorkflowRow, steps: Sequence[StepRow]) -> list[StepR
     failed_at = min([cancelled_after(head), *(it.sequence for it in steps if it.key in causes)])
     undone = {it.key.removeprefix(UNDO) for it in steps if it.kind == "undo" and it.state == "succeeded"}
     repeated_from = min((it.sequence for it in steps if it.key in undone), default=math.inf)
-    kept = (it for it in steps if is_finished_work(it) and head.accepted < it.sequence < repeated_from)
-    return [it for it in kept if CLEANUP + it.key in causes or (it.is_in_handler and it.sequence > failed_at)]
+    finished = [it for it in steps if is_finished_work(it)]
+    if all(it.sequence >= repeated_from for it in finished):
+        return []
+    new = (it for it in finished if it.sequence > max(head.accepted, head.kept))
+    return [it for it in new if CLEANUP + it.key in causes or (it.is_in_handler and it.sequence > failed_at)]
 
 
 def forgotten_entries(head: WorkflowRow, steps: Sequence[StepRow]) -> set[str]:

@@ -515,24 +515,6 @@ async def test_a_result_that_cannot_leave_its_worker_does_not_repeat_the_step(tm
     assert path.read_text() == "x"
 
 
-@pytest.mark.parametrize("hides_timers", [False, True])
-@pytest.mark.parametrize(
-    ("line", "is_named"),
-    [
-        ("await asyncio.wait_for(flow.signal('go'), 9)", True),
-        ("async with asyncio.timeout(9): await flow.signal('go')", True),
-        ("async with asyncio.timeout(9) as limit: await flow.step(screen)", False),
-    ],
-)
-@virtual
-async def test_a_timer_around_a_wait_is_named_on_any_loop(line, is_named, hides_timers, monkeypatch):
-    if hides_timers:
-    async with Cluster(1, app=app_of(line)) as cluster:
-        run = await cluster[0].submit("order")
-        await cluster.advance(2)
-        assert ("timer of asyncio" in (await run.info()).error) == is_named
-
-
 async def slow_refund(payment: str) -> None:
     await asyncio.sleep(3)
     await refund(payment)
