@@ -43,7 +43,8 @@ def failed_path(
     calls = [it for it in history.calls.values() if it.row.key in history.steps]
     causes = (it.failed_after for it in calls if it.failed_after and id(raised.get(it.row.key)) in escaped)
     failed_after = min(causes, default=calls_before or len(history.calls))
-    last_kept, cleanups = 0, []
+    last_kept = 0
+    cleanups: list[str] = []
     for call in calls:
         is_handler = any(id(it) in escaped for it in _linked(call.handled, lambda _: True))
         # A task group cancels the siblings of the failed branch.

@@ -752,7 +752,7 @@ def _undo_arguments(undo: TaskDefinition, result: Any) -> dict[str, Any]:
 def _validated_signal(reader: Input, packed: bytes) -> bytes:
     """Return a new signal's value with its validators' result, or with a refusal if it does not fit."""
     if reader.has_validators:
-        return reader.validated_or_refused(packed)
+        return bytes(reader.validated_or_refused(packed))
     try:
         reader.decode(packed)
     except DECODE_ERRORS as error:
