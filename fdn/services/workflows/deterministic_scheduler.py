@@ -52,6 +52,7 @@ class _NumberedTask(asyncio.Task[_T]):
     """A task with a deterministic hash, so that sets such as those of `asyncio.wait` keep their order in a replay."""
 
     starter: dict[str, Any]  # the globals of the code that has started the task
+    parent: "asyncio.Task[Any] | None" = None  # the task that has started this one
     handled: BaseException | None = None  # the error that the code was handling when it started the task
 
     def __init__(self, coroutine: Coroutine[Any, Any, _T], number: int, **options: Any) -> None:
@@ -197,6 +198,7 @@ class Scheduler:
             self.tasks = self.tasks or weakref.WeakSet()
             self.tasks.add(task)
             task.starter = _caller(3)  # skip this method and `_LoopRouter._route_task`
+            task.parent = asyncio.current_task(self._loop)
             task.handled = self.handled_error()
         if self._running is not None and (rank := rank_in_as_completed(coroutine)) is not None:
             # Creating the task has just queued its first callback.

@@ -3,8 +3,8 @@
 A *branch* is an asyncio task of the workflow. When the workflow's function has ended, the remaining branches are
 cancelled and awaited, as `asyncio.run` does it. All this is part of the pass, so a replay repeats it.
 
-After a cancellation, only *clean-up* goes on: the calls in `except` and `finally` blocks. Any other call raises
-`CancelledError` again, so code that swallows the error has no further effect.
+*Clean-up* is what the code calls in its `except` and `finally` blocks. Code that swallows its cancellation may run
+further steps, as in plain asyncio. But each wait outside a clean-up is cancelled again, so that the workflow ends.
 """
 
 import asyncio
@@ -14,6 +14,7 @@ from typing import Any, Final
 __all__ = ("Ending",)
 
 _REFUSALS_MAX: Final = 3  # for each cancelled branch; code that swallows more cancellations is left behind
+_LATE_STEPS_MAX: Final = 20  # of the branches that swallow their cancellation after the function's end
 
 
 class Ending:
@@ -32,8 +33,10 @@ class Ending:
     """
 
     __slots__ = (
+        "_late_steps",
         "_refusals_left",
         "_spared",
+        "_victims",
         "awaited",
         "calls_before",
         "error",
@@ -57,6 +60,8 @@ class Ending:
         self.awaited: tuple[Callable[[], bool], asyncio.Future[None]] | None = None
         self._spared: set[asyncio.Task[Any]] | None = None  # the tasks that were alive at the first cancellation
         self._refusals_left = 0
+        self._late_steps = 0
+        self._victims: list[asyncio.Task[Any]] = []  # the tasks that are yet to be cancelled, the oldest last
 
     @property
     def has_begun(self) -> bool:
@@ -64,18 +69,31 @@ class Ending:
         return self.is_draining or self._spared is not None
 
     def cancel(self, tasks: "list[asyncio.Task[Any]]", alive: "Iterable[asyncio.Task[Any]]") -> None:
-        """Cancel `tasks`. Each task in `alive` goes on until it is cancelled too."""
+        """Cancel `tasks` in their order. Each task in `alive` goes on until it is cancelled too.
+
+        The code becomes idle after each. So a task that its parent has cancelled meanwhile keeps its clean-up.
+        """
         self._spared = {*alive} if self._spared is None else self._spared
         self._refusals_left += _REFUSALS_MAX * (1 + len(self._spared))
         self.is_draining = False
-        for task in tasks:
-            task.cancel()
+        self._victims = tasks[::-1]
 
-    async def hold_back(self) -> None:
-        """Return if a call that is no clean-up may go on. Otherwise wait for its cancellation, or raise it again."""
+    def cancel_again(self, task: "asyncio.Task[Any]") -> bool:
+        """Cancel a task that has swallowed its cancellation, unless it has done that too often."""
+        self._refusals_left -= 1
+        return self._refusals_left >= 0 and task.cancel()
+
+    async def hold_back(self, *, is_work: bool = False) -> None:
+        """Return if a call that is no clean-up may go on. Otherwise wait for its cancellation, or raise it again.
+
+        `is_work` means a step or a child.
+        """
         task = asyncio.current_task()
         assert task is not None
-        if self._spared is not None and (task.cancelling() or task not in self._spared):
+        if self._spared is not None and self._is_swallowing(task):
+            self._late_steps += is_work and self.has_returned
+            if is_work and self._late_steps <= _LATE_STEPS_MAX and not self.is_draining:
+                return
             if self._refusals_left > 0:
                 self._refusals_left -= 1
                 raise asyncio.CancelledError
@@ -83,6 +101,11 @@ class Ending:
         elif not self.is_draining or task.cancelling():
             return
         await task.get_loop().create_future()
+
+    @property
+    def has_work(self) -> bool:
+        """Whether `on_idle` must come before any new call starts."""
+        return bool(self.awaited or self._victims)
 
     async def until(self, condition: Callable[[], bool]) -> None:
         """Wait until the code is idle, and a condition holds."""
@@ -92,8 +115,17 @@ class Ending:
         finally:
             self.awaited = None
 
+    def _is_swallowing(self, task: Any) -> bool:
+        """Whether a task is cancelled, or a cancelled task has started it since."""
+        while task is not None and not task.cancelling() and task not in (self._spared or ()):
+            task = getattr(task, "parent", None)
+        return task is not None and bool(task.cancelling())
+
     def on_idle(self) -> bool:
-        """End the wait of `until` if its condition holds, and return whether it did."""
+        """Cancel the next task, or end the wait of `until` if its condition holds. Return whether either happened."""
+        while self._victims:
+            if not (task := self._victims.pop()).cancelling() and task.cancel():
+                return True
         if self.awaited is None or self.awaited[1].done() or not self.awaited[0]():
             return False
         self.awaited[1].set_result(None)

@@ -154,7 +154,7 @@ class Flow:
                 exception classes that arrive as themselves. `name` replaces the function's name in the history.
                 `kwargs` holds keyword arguments whose names are those of options.
         """
-        await self._replay.enter()
+        await self._replay.enter(is_work=True)
         chosen, policy, kwargs, undo_before, raises = split_options(options) if options else NO_OPTIONS
         step = define_step(function, chosen.get("name", ""), **policy)
         signature = step_signature(step.name, function)
@@ -339,7 +339,7 @@ class Flow:
         `undo=` gets the result of a child that has succeeded, if this workflow fails or is cancelled.
         A child into which another submission has merged goes on instead, and is not undone.
         """
-        await self._replay.enter()
+        await self._replay.enter(is_work=True)
         name, definition = definition_of(task)
         undo = pop_function(kwargs, "undo")
         call = self._new_call("child", name, definition.signature.bind(args, kwargs) if definition else (args, kwargs))
@@ -390,6 +390,7 @@ class Flow:
             context.run(_branch.set, _Branch(f"{row.key}/{index}/", row.races, decisions))
             tasks.append(task := asyncio.get_running_loop().create_task(branch, context=context))
             task.add_done_callback(functools.partial(_note_end, ended, index))
+        cancelled_after = None  # the number of calls when the losers were cancelled
         try:
             if winner is not None and winner >= len(tasks):
                 await self._replay.park("the winner of a race is missing", "restore its branches", is_mismatch=True)
@@ -400,12 +401,15 @@ class Flow:
                 await self._replay.before_race_decision(row.key)
             for task in tasks:  # cancel now, so that each replay stops the losers where the first run did
                 task.cancel()
+            cancelled_after = len(self._history.calls)
             row.state, row.packed = "succeeded", pack_value("the winner", first)
             self._history.deliver(call, await self._find_or_record(call, known))
             return first, await tasks[first]
         finally:
-            for task in tasks:
-                task.cancel()
+            # A second cancellation is for a loser that has swallowed the first. It would end any other's clean-up.
+            for index, task in enumerate(tasks):
+                if cancelled_after is None or self._history.goes_on(f"{row.key}/{index}/", cancelled_after):
+                    task.cancel()
             decided.set()
 
     async def patched(self, name: str) -> bool:

@@ -137,6 +137,11 @@ class FlowCursor:
             if own is not None:
                 _branch_position.set(max(own, outcome.sequence))
 
+    def goes_on(self, branch: str, after: int) -> bool:
+        """Return whether a race's branch has made a call outside an error's handler, since the call number `after`."""
+        later = itertools.takewhile(lambda it: it.number > after, reversed(self.calls.values()))
+        return any(it.handled is None and it.stem.startswith(branch) for it in later)
+
     # -- mismatch detection
 
     def ahead(self) -> list[StepRow]:

@@ -32,6 +32,7 @@ import contextlib
 import contextvars
 import functools
 import logging
+import math
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
@@ -43,7 +44,7 @@ from fdn.errors import DeadlineExceeded, Error
 from fdn.scopes.background import cancel, done_within, start_task
 from fdn.services.tasks import messages
 from fdn.services.tasks.decisions.parked_tasks import parked_error
-from fdn.services.tasks.decisions.workflow_retries import CANCELLATION, TIMER, WAIT_FOR_TASKS
+from fdn.services.tasks.decisions.workflow_retries import CANCELLATION, LOCK_HOLDER, TIMER, WAIT_FOR_TASKS
 from fdn.services.tasks.messages import RunReport, TaskGrant
 from fdn.services.tasks.records import UNDO, StepRow, WorkflowRow
 from fdn.services.tasks.requests import NewTask, TaskEnd
@@ -60,6 +61,7 @@ from fdn.services.workflows.recording_pass import AFTER_ALL_KEYS, BATCH_MAX, Rec
 from fdn.services.workflows.rehearsal import Rehearsal, has_wait_for_tasks, reaches_cleanup
 from fdn.services.workflows.step_errors import unpack_error
 from fdn.services.workflows.steps import GRACE_S, StepWithheld, interrupt_step
+from fdn.services.workflows.timer_replay import Timer
 from fdn.services.workflows.waits import OpenWaits
 from fdn.services.workflows.workflow_pass import LAG_S_MAX, Body, Undo, Work, is_cause
 from fdn.values.redaction import redacted
@@ -70,6 +72,8 @@ __all__ = ("Replay",)
 _log = logging.getLogger(__name__)
 # The interval of polls for the awaited entries, while steps or external work keep the workflow running.
 _POLL_S: Final = 0.25
+_REPLAY_PAUSE_S: Final = 5.0
+_TIMED_STEPS_SHARE: Final = 10  # timers around steps are stored in the first tenth of a history's limit
 
 
 class Replay(RecordingPass):
@@ -112,6 +116,8 @@ class Replay(RecordingPass):
         self._limit_timer: asyncio.TimerHandle | None = None
         self._has_timed_out = False  # whether the workflow's timeout has expired during this run
         self._tickets: list[ClaimTicket] = []  # the locks that the code has taken outside steps
+        self._watch: asyncio.Task[None] | None = None  # set while the leader knows this run as a `LOCK_HOLDER`
+        self._has_overdue_timer = False  # whether a loaded timer has expired, so that it precedes any new call
         self._begins_steps: Callable[[], bool]  # set by `run`
         self._has_withheld = False  # whether a step has not begun, because this run must end first
 
@@ -195,6 +201,7 @@ class Replay(RecordingPass):
         super()._on_own_timer(stored)
         if stored is not None and stored[0].is_open:
             self._waits.add(*stored)
+            self._has_overdue_timer |= stored[0].due_at <= self.history.now
 
     def _start_step(self, step: StepRow, work: Work, future: "asyncio.Future[None]") -> "asyncio.Task[str]":
         context = contextvars.copy_context()
@@ -266,9 +273,13 @@ class Replay(RecordingPass):
         self.is_loaded = False
         try:
             await self._drive(code, body)
+            if not self._must_undo and (head.is_cancelling or (self._has_timed_out and self._holds_lock())):
+                self._must_undo = must_cancel = True
+                is_expired = self._has_timed_out
             if must_cancel and not code.done():
                 await self._cancel_code(code, body)
             error = failure = self._failure(code)
+            await self._check_transient(error)
             if not self._must_undo:
                 await self._check_end(code, error, body)
                 if error is None:
@@ -299,8 +310,8 @@ class Replay(RecordingPass):
                 raise RunInterrupted(RunReport(self._token, "cancelled"))
             raise error
         finally:
-            if self._limit_timer is not None:
-                self._limit_timer.cancel()
+            cancel(self._limit_timer)
+            cancel(self._watch)
             await self._end_run(tasks, is_node_stopping)
 
     def freeze(self, on_callback: Callable[[], None]) -> None:
@@ -345,6 +356,14 @@ class Replay(RecordingPass):
         self._stored_until = 0
         self.cancel_after(head.sequence)
         await self._drive(code, body)
+
+    async def _check_transient(self, error: BaseException | None) -> None:
+        """Stop the run if a call or a lock has timed out in a replay, although an earlier run has got past it."""
+        if isinstance(error, DeadlineExceeded) and not self._causes(error) and self.history.ahead():
+            text = "workflow %s %s is replayed again, because its code has timed out outside a step: %s"
+            _log.warning(text, self.name, self.id, error.message, extra={"task": self.name})
+            await asyncio.sleep(_REPLAY_PAUSE_S)
+            raise RunInterrupted(RunReport(self._token, "stopped"))
 
     def _failure(self, code: "asyncio.Task[Any]") -> BaseException | None:
         """Return the error that has ended the code, unless the workflow's cancellation came first."""
@@ -529,6 +548,12 @@ class Replay(RecordingPass):
         """
         while True:
             await self._run_until_idle()
+            if (self._tickets or self._watch) and not (self._must_undo or self._is_undoing):
+                if await self._is_cancelled_under_lock(task):
+                    return
+                await self._run_until_idle()
+                if (self._holds_lock() and not task.done()) != bool(self._watch):
+                    continue
             if is_replayed := self._must_undo and not self._is_undoing:
                 if self.ending.is_cancelled:
                     is_replayed = self._is_stalled() and not self._park_reason
@@ -559,6 +584,9 @@ class Replay(RecordingPass):
                 if not any(it.outlasts_cancellation for it in self._step_tasks.values()):
                     raise RunInterrupted(RunReport(self._token, "stopped"))
                 await self._changed.wait()
+            elif self._has_overdue_timer:
+                self._scheduler.timers.pending()
+                self._has_overdue_timer = bool(awaited := self._waits.next_keys()) and await self._poll(awaited)
             elif self._starts and not self._stopping:
                 await self._start_all(body)
             elif self._starts:
@@ -573,13 +601,25 @@ class Replay(RecordingPass):
             RunInterrupted: The workflow is suspended.
         """
         timers = self._scheduler.timers
-        pending = timers.pending()
+        pending, now = timers.pending(), asyncio.get_running_loop().time
         awaited = self._waits.next_keys()
-        if awaited and (await self._poll(awaited) or self._changed.is_set() or self._scheduler.is_busy):
-            return
         has_wait = not all(it.startswith(TIMER) for it in awaited)
-        if (awaited or pending) and not self._step_tasks and not self._awaits_external():
-            if pending and not self._is_undoing and await self._store_timers():
+        due_at = 0.0 if has_wait else min((it.due_at for it in pending if it.turn is not None), default=math.inf)
+        is_polled = awaited and (due_at <= now() or not self._step_tasks)
+        if is_polled and (await self._poll(awaited) or self._changed.is_set() or self._scheduler.is_busy):
+            return
+        if self._step_tasks:
+            # A timer around slow steps is stored too, so that a crash does not extend it.
+            if (
+                pending
+                and len(self.history.steps) * _TIMED_STEPS_SHARE < self._settings.steps_max
+                and self._new_timers()
+            ):
+                if not await done_within(_POLL_S, self._changed.wait()) and not self._awaits_external():
+                    await self._store_timers()
+                return
+        elif (awaited or pending) and not self._awaits_external():
+            if pending and await self._store_timers():
                 return
             # Code that only has timers may await a future that any other code resolves, unless it just sleeps.
             only_waits = has_wait or (awaited and not self._scheduler.tasks and any(it.is_sleep for it in pending))
@@ -589,23 +629,47 @@ class Replay(RecordingPass):
                     return
                 self.is_loaded = not (self._is_undoing or self._must_undo or self._scheduler.is_spinning)
                 raise RunInterrupted(RunReport(self._token, "suspended"))
-        if not awaited:
+        if awaited:
+            await done_within(max(due_at - now(), _POLL_S if is_polled else 0.0), self._changed.wait())
+        else:
             await self._changed.wait()
-            return
-        due_at = 0.0 if has_wait else min(it.due_at for it in pending if it.turn is not None)
-        await done_within(max(_POLL_S, due_at - asyncio.get_running_loop().time()), self._changed.wait())
+
+    def _holds_lock(self) -> bool:
+        return any(not it.is_released for it in self._tickets)
+
+    async def _is_cancelled_under_lock(self, task: "asyncio.Task[Any]") -> bool:
+        """Return whether this run must cancel its code itself, because the end of the run would free a lock."""
+        holds_lock = self._holds_lock() and not task.done()
+        if not (holds_lock or self._watch):
+            self._tickets[:] = [it for it in self._tickets if not it.is_released]
+            return False
+        if holds_lock != bool(self._watch):
+            await self._record(timers={LOCK_HOLDER: (self._token * holds_lock, 0.0)})
+            cancel(self._watch)
+            self._watch = start_task(self._keep_waking()) if holds_lock else None
+        self.history.head.is_cancelling = (await self._reload_head()).is_cancelling
+        return self.history.head.is_cancelling or (holds_lock and self._has_timed_out)
+
+    async def _keep_waking(self) -> None:
+        while True:
+            await asyncio.sleep(_POLL_S)
+            self.wake_driver()
 
     def _needs_loading(self) -> bool:
         """Whether the code has a lock or a timer that its unloading would lose."""
         if (tracker := self._tracker()) is None:
             return False
         has_timer = bool(self._scheduler.timers.pending()) and self._has_timer_in_memory()
-        return has_timer or any(not it.is_released for it in self._tickets) or tracker.keeps_loaded()
+        return has_timer or self._holds_lock() or tracker.keeps_loaded()
+
+    def _new_timers(self) -> list[tuple[StepRow, Timer]]:
+        may_store = self._may_store_timers() and not (self._is_undoing or self._scheduler.is_busy)
+        return self._scheduler.timers.new_entries()[:BATCH_MAX] if may_store else []
 
     async def _store_timers(self) -> bool:
         """Give the pending timers their entries, so that the leader ends them. Return whether there were any."""
         timers = self._scheduler.timers
-        if not (self._may_store_timers() and (new := timers.new_entries()[:BATCH_MAX])):
+        if not (new := self._new_timers()):
             return False
         if not self._park_if_full("a timer of asyncio", len(new)):
             for (_, timer), entry in zip(new, await self._store([it for it, _ in new]), strict=True):
@@ -614,7 +678,7 @@ class Replay(RecordingPass):
 
     def _on_idle(self) -> bool:
         """Extend the base method with a fast path: start the new calls that need no decision of the driver."""
-        if not self._starts or self._turns or self.ending.awaited or not self._can_fast_start(len(self._starts)):
+        if not self._starts or self._turns or self.ending.has_work or not self._can_fast_start(len(self._starts)):
             return super()._on_idle()
         if any(call.row.has_undo for call, _ in self._starts):
             return super()._on_idle()
@@ -640,7 +704,8 @@ class Replay(RecordingPass):
         The code must have matched its whole history and still be running. Nothing may be waiting to be stored, and the
         history must have space.
         """
-        must_stop = self._park_reason or self._has_timed_out or self._is_last_run
+        must_stop = self._park_reason or self._has_timed_out or self._is_last_run or self._tickets
+        must_stop = must_stop or self._has_overdue_timer
         continues = not (self._has_ended() or must_stop or self._must_undo or self._is_undoing)
         is_due = self._writes or self._stopping or self._may_have_changes() or self._scheduler.timers.unsent
         return continues and not (is_due or self._unsettled.abandoned or self.history.unmatched or self._is_full(added))

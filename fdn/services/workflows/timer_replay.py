@@ -1,7 +1,7 @@
 """Recording and replay of the asyncio timers in a workflow's code, so that a timeout acts alike in each replay.
 
-A timer of the application's *own* code becomes an entry of the history when the workflow has nothing else to do. The
-leader then ends it, like a sleep, and in order with the signals.
+A timer of the application's *own* code becomes an entry of the history when the workflow waits, or runs a slow step.
+The leader then ends it, like a sleep, and in order with the signals.
 
 Any other timer fires in memory. It is stored with its position among the outcomes, and a replay fires it at that
 position, without waiting. So is the cancellation of a step, unless an outcome caused it. The step therefore stays
@@ -22,7 +22,7 @@ from fdn.services.tasks.decisions.workflow_retries import FIRED, TIMER
 from fdn.services.tasks.records import FIRED_TIMERS_MAX, NEVER, StepRow
 from fdn.services.workflows.history_cursor import FlowCursor
 
-__all__ = ("OnOwn", "ReplayedTimers")
+__all__ = ("OnOwn", "ReplayedTimers", "Timer")
 
 _CANCELLED: Final = "cancelled "  # the prefix that marks a step's key among the stored timers
 _OVERRIDDEN: Final = -1  # the position of a cancellation that changed code has overridden
@@ -35,7 +35,9 @@ _decode_fired = msgspec.msgpack.Decoder(_Fired).decode
 
 
 @dataclasses.dataclass(eq=False, slots=True)
-class _Timer:
+class Timer:
+    """One timer that the code has set. `call` is its function with the arguments."""
+
     key: str
     slot: str  # identifies an own timer among the entries; empty for a library's timer
     delay_s: float
@@ -94,12 +96,12 @@ class ReplayedTimers:
         }
         self._count = len(fired)  # the stored timers, without `unsent`
         self._counters: dict[str, tuple[int, int]] = {}
-        self._pending: dict[_Timer, None] = {}  # may hold cancelled timers
+        self._pending: dict[Timer, None] = {}  # may hold cancelled timers
         self._sweep_at = FIRED_TIMERS_MAX  # the size of `_pending` at which `arm` drops those
         # The armed timers that have fired in an earlier pass, each with its value from `_stored`.
-        self._replayed: dict[_Timer, tuple[int, int, float]] = {}
-        self._expired: list[_Timer] = []
-        self._overdue: list[_Timer] = []  # their time has passed, and the leader has yet to end their entries
+        self._replayed: dict[Timer, tuple[int, int, float]] = {}
+        self._expired: list[Timer] = []
+        self._overdue: list[Timer] = []  # their time has passed, and the leader has yet to end their entries
         self.unsent: _Fired = {}
         self.is_held = False
 
@@ -134,7 +136,7 @@ class ReplayedTimers:
         `set_timer` sets the real timer on the event loop.
         """
         now = asyncio.get_running_loop().time()
-        timer = _Timer(
+        timer = Timer(
             key=self._next_key(family),
             slot=self._next_key(TIMER) if is_own else "",
             delay_s=delay_s,
@@ -157,7 +159,7 @@ class ReplayedTimers:
             self._on_own(None)
         return timer.handle
 
-    def pending(self) -> list[_Timer]:
+    def pending(self) -> list[Timer]:
         """Return the timers that have neither fired nor been cancelled. End the waits of the cancelled ones."""
         for timer in [it for it in self._pending if it.handle.cancelled()]:
             del self._pending[timer]
@@ -165,11 +167,11 @@ class ReplayedTimers:
                 timer.turn.cancel()
         return [*self._pending]
 
-    def in_memory(self, branches: Container[object]) -> list[_Timer]:
+    def in_memory(self, branches: Container[object]) -> list[Timer]:
         """Return the pending timers without an entry that the own code, or a task in `branches`, has set."""
         return [it for it in self.pending() if it.turn is None and (it.slot or it.task in branches)]
 
-    def new_entries(self) -> list[tuple[StepRow, _Timer]]:
+    def new_entries(self) -> list[tuple[StepRow, Timer]]:
         """Return an entry for each own timer that should have one. Call `attach` once it is stored."""
         now = asyncio.get_running_loop().time()
         found = []
@@ -181,7 +183,7 @@ class ReplayedTimers:
                 found.append((entry, timer))
         return found
 
-    def attach(self, entry: StepRow, timer: _Timer) -> None:
+    def attach(self, entry: StepRow, timer: Timer) -> None:
         """Let a timer fire in the turn of its stored entry, and no longer by the clock."""
         if timer in self._expired:
             self._expired.remove(timer)
@@ -265,14 +267,14 @@ class ReplayedTimers:
         self._counters[family] = reached, count
         return f"{family}{reached}:{count}"
 
-    def _entry_of(self, timer: _Timer) -> StepRow | None:
+    def _entry_of(self, timer: Timer) -> StepRow | None:
         """Return a timer's entry. Unchanged code may derive the delay from a clock; a changed delay starts afresh."""
         entries = self._entries.get(timer.slot, ())
         equal = (it for it in entries if _is_close(float(it.key.rpartition(":")[2]), timer.delay_s))
         others = (it for it in reversed(entries) if self._history.is_same_build(it.sequence))
         return next(itertools.chain((it for it in entries if not it.is_open), equal, others), None)
 
-    def _on_expired(self, timer: _Timer) -> None:
+    def _on_expired(self, timer: Timer) -> None:
         if self._wake is None:
             if not timer.handle.cancelled():
                 _fire(timer)
@@ -287,7 +289,7 @@ def _is_close(stored_s: float, delay_s: float) -> bool:
     return math.isclose(stored_s, delay_s, rel_tol=_SLACK, abs_tol=_SLACK)
 
 
-def _fire(timer: _Timer) -> bool:
+def _fire(timer: Timer) -> bool:
     timer.handle.cancel()
     timer.context.copy().run(*timer.call)
     return True

@@ -174,15 +174,15 @@ class WorkflowPass:
             raise asyncio.CancelledError
         self.wake_driver()
 
-    async def enter(self) -> None:
+    async def enter(self, *, is_work: bool = False) -> None:
         """Begin an operation. Raise `CancelledError` if the pass is unloaded, or the code has swallowed that error.
 
-        A task that keeps calling operations after the unloading is abandoned.
+        `is_work` means a step or a child. A task that keeps calling operations after the unloading is abandoned.
         """
         if not self._is_unloaded:
             if self.ending.has_begun and self._scheduler.handled_error() is None:
                 self.wake_driver()
-                await self.ending.hold_back()
+                await self.ending.hold_back(is_work=is_work)
             return
         loop = asyncio._get_running_loop()
         task = asyncio.current_task() if loop and owner_var.get() is self._scheduler else None
@@ -359,7 +359,8 @@ class WorkflowPass:
             self.wake_driver()
             if self._body is not None and not (self.ending.has_returned or self._is_unloaded):
                 self._restart_arguments = None
-                self.ending.cancel([self._body], self._scheduler.tasks)
+                self.ending.cancel([], self._scheduler.tasks)
+                self._body.cancel()
 
         context = contextvars.Context()
         context.run(owner_var.set, self._scheduler)
@@ -392,10 +393,8 @@ class WorkflowPass:
             ending.is_draining = True
             await ending.until(has_drained)
         branches = sorted((it for it in self._branches() if not it.done()), key=hash)
-        is_cleaning = {
-            it for it in branches if it.cancelling() or isinstance(getattr(it, "handled", None), asyncio.CancelledError)
-        }
-        ending.cancel([it for it in branches if it not in is_cleaning], self._scheduler.tasks)
+        others = [it for it in branches if not isinstance(getattr(it, "handled", None), asyncio.CancelledError)]
+        ending.cancel(others, self._scheduler.tasks)
         await ending.until(lambda: all(it.done() for it in reversed(branches)) or self._is_stalled())
 
     def _is_stalled(self) -> bool:
@@ -424,15 +423,21 @@ class WorkflowPass:
                 each.cancel()
 
     def _branches(self) -> "list[asyncio.Task[Any]]":
-        """Return the tasks that run a function which has called an operation, or that have a stored timer.
+        """Return the tasks that belong to this pass. Any other task may be a library's, or serve several workflows.
 
-        Any other task may be a library's, or serve several workflows.
+        Such a task runs a function that has called an operation, has the `Flow` or a stored timer, or has started one
+        of those.
         """
-        if not self._scheduler.tasks:
+        if not (tasks := self._scheduler.tasks):
             return []
         functions = {_code_of(it) for it in self.history.races.tasks(even_ended=True)} - {None}
         timed = {it.task for it in self._scheduler.timers.pending() if it.turn is not None}
-        return [it for it in self._scheduler.tasks if _code_of(it) in functions or it in timed]
+        found: dict[Any, None] = {}
+        for task in [it for it in tasks if _code_of(it) in functions or it in timed or _has_local(it, self.flow)]:
+            while task in tasks and task not in found:
+                found[task] = None
+                task = getattr(task, "parent", task)
+        return [*found]
 
     async def _unload(self, *tasks: "asyncio.Task[Any]") -> None:
         """Cancel the workflow's code, and wait for `tasks` to end."""
@@ -488,7 +493,10 @@ class WorkflowPass:
 
         The scheduler calls this whenever the workflow's code is idle.
         """
-        if self.ending.on_idle():
+        if (ending := self.ending).on_idle():
+            return True
+        is_swallowed = ending.is_cancelled and not (ending.has_returned or ending.is_stuck or self._is_undoing)
+        if is_swallowed and self._body is not None and self._is_stalled() and ending.cancel_again(self._body):
             return True
         turns = self._turns
         while turns and turns[0][-1].done():
@@ -568,6 +576,11 @@ class WorkflowPass:
 
 def _code_of(task: "asyncio.Task[Any]") -> object:
     return getattr(task.get_coro(), "cr_code", None)
+
+
+def _has_local(task: "asyncio.Task[Any]", value: object) -> bool:
+    frame = getattr(task.get_coro(), "cr_frame", None)
+    return frame is not None and value is not None and any(it is value for it in frame.f_locals.values())
 
 
 def undo_key(step: StepRow) -> str:

@@ -16,6 +16,7 @@ from fdn.services.tasks.decisions.parked_tasks import is_mismatch_error, parked_
 from fdn.services.tasks.decisions.task_admission import TaskAdmission
 from fdn.services.tasks.decisions.task_assignment import Granter
 from fdn.services.tasks.decisions.task_store import TaskStore
+from fdn.services.tasks.decisions.workflow_retries import LOCK_HOLDER
 from fdn.services.tasks.messages import RunReport
 from fdn.services.tasks.records import NEVER, TaskRecord, WorkflowRow
 from fdn.services.tasks.requests import ENDED, TaskState
@@ -245,6 +246,10 @@ class WorkflowLifecycle:
         if head.is_cancelling:
             return bool(self._store.runners or record.holder) or not may_skip
         head.is_cancelling = True
+        # A revocation would free the run's lock before its clean-up.
+        if record.state == "running" and head.timers.get(LOCK_HOLDER, (0,))[0] == record.stamp:
+            workflows.save(record.id, head)
+            return True
         workflows.stop_children(record.id, head)
         workflows.save(record.id, head)
         workflows.mark("p", record.id, False)

@@ -10,6 +10,7 @@ __all__ = (
     "CANCELLATION",
     "CLEANUP",
     "FIRED",
+    "LOCK_HOLDER",
     "TIMER",
     "WAIT_FOR_TASKS",
     "cancelled_after",
@@ -21,10 +22,10 @@ __all__ = (
 # The prefix of the keys of the entries that hold timers of `asyncio`. An entry below `FIRED` holds many fired timers.
 TIMER: Final = "timer/"
 FIRED: Final = f"{TIMER}fired/"
-# Two keys of `WorkflowRow.timers`. The first has the position of the workflow's cancellation, and the second marks a
-# history in which `asyncio.wait_for` has started tasks.
-CANCELLATION: Final = "cancellation"
-WAIT_FOR_TASKS: Final = "wait_for tasks"
+# Three keys of `WorkflowRow.timers`.
+CANCELLATION: Final = "cancellation"  # has the last sequence number before the code was cancelled
+LOCK_HOLDER: Final = "lock holder"  # has the token of a run that holds a lock, and so watches for a cancellation itself
+WAIT_FOR_TASKS: Final = "wait_for tasks"  # marks a history in which `asyncio.wait_for` has started tasks
 CLEANUP: Final = "cleanup/"  # in `WorkflowRow.causes`, marks a call in an `except` or `finally` block of the failure
 
 
