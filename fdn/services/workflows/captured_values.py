@@ -68,8 +68,7 @@ class CapturedValues:
         # Unchanged code may capture objects that its own steps change.
         found = self._confused(row, known, calls, is_changed, is_changed or inspect.ismethod(function))
         if objects:
-            self._labels[ids] = label = (known.captured >> 32 if known is not None else 0) or label
-            row.captured = label << 32 | row.captured & _LOW
+            self._labels[ids] = (known.captured >> 32 if known is not None else 0) or label
         if objects and is_changed and known is not None:
             results = self.taken.setdefault((_group_of(known), known.captured), set())
             results |= {known.packed} if len(results) < 2 else set()

@@ -91,9 +91,11 @@ class ChangeReview:
         after = self.changed_after
         if after is None or not call.row.function or (known is not None and known.sequence <= after):
             return
-        first = self._first_calls.setdefault(call.stem + call.digest, call)
+        if replay.highest_turn <= after:  # the former build cannot have reached any later call
+            self._first_calls.setdefault(call.stem + call.digest, call)
+        first = self._first_calls.get(call.stem + call.digest, call)
         is_doubtful = first.row.function != call.row.function and first.row.place != "inserted"
-        if known is None and is_doubtful and first.position <= after and replay.history.head.accepted <= after:
+        if known is None and is_doubtful and replay.history.head.accepted <= after:
             reason = f"two functions are the step {call.row.name}, and either may have had the first stable key"
             hint = f'pass name="{call.row.name}-2" to the second, or run `fdn task resume {replay.id} --force`'
             replay.request_park(reason, hint, is_mismatch=True)

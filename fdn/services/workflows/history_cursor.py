@@ -186,7 +186,7 @@ class FlowCursor:
             return None
         after = head.accepted if is_inserted and call.position <= head.sequence else max(head.accepted, call.position)
         # A call that a retry has removed comes again unchanged, so it replaces no entry that has followed its failure.
-        is_repeated = row.kind == "step" and row.identity in head.origins.values()
+        is_repeated = self._is_repeated(row)
         for it in self.unmatched.values():
             # `skipped_by_same_build` judges the entries of unchanged code.
             if not (after < it.sequence <= self._same_build_from and is_finished_work(it)):
@@ -220,11 +220,12 @@ class FlowCursor:
                     _may_share_function(it, call.row) or not is_other_function(it.function, call.function)
                 ):
                     return it
-        kept = (
-            it
-            for it in (*same_named, *self._with_same_arguments(call))
-            if call.position < it.sequence <= self.head.kept
+        if not self.head.kept or self._is_repeated(call.row):
+            return None
+        candidates = (
+            it for it in (*same_named, *self._with_same_arguments(call)) if it.is_in_handler <= call.row.is_in_handler
         )
+        kept = (it for it in candidates if call.position < it.sequence <= self.head.kept)
         return next((it for it in kept if it.kind == call.row.kind or not it.is_open), None)
 
     def mismatch(self, call: Call, *, is_inserted: bool, is_admitted: bool, unreached: Container[str]) -> str:
@@ -249,7 +250,7 @@ class FlowCursor:
         if not is_admitted and self._has_lost(call.row):
             return ""
         # A step that a retry has removed comes again unchanged, so it replaces no entry that has followed its failure.
-        is_repeated = call.row.kind == "step" and call.row.identity in self.head.origins.values()
+        is_repeated = self._is_repeated(call.row)
         for it in self.with_same_name(call):
             if is_repeated and self.head.intact < it.sequence <= self.head.rewound:
                 continue
@@ -331,6 +332,10 @@ class FlowCursor:
         """Whether an entry is a sleep that the current build has stored and that is over, so the code may skip it."""
         is_over = not step.is_open or step.due_at <= self.now + 1e-6
         return step.kind == "sleep" and is_over and step.sequence > self._same_build_from
+
+    def _is_repeated(self, step: StepRow) -> bool:
+        """Whether a call is a step that a retry has removed."""
+        return step.kind == "step" and step.identity in self.head.origins.values()
 
     def _has_lost(self, step: StepRow) -> bool:
         """Whether an entry lies in a branch that has lost a race."""

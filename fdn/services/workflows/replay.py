@@ -177,7 +177,7 @@ class Replay(RecordingPass):
     def note_cancelled(self, call: Call) -> None:
         # A cancellation within a turn needs no record, because a replay repeats each turn.
         if not (self._is_unloaded or self._scheduler.is_in_turn or self._has_ended()):
-            self._scheduler.timers.note_cancelled(call.row.key, self._highest_turn)
+            self._scheduler.timers.note_cancelled(call.row.key, self.highest_turn)
 
     def begin_step(self, step: StepRow) -> None:
         must_stop = self._is_last_run or not self._begins_steps()

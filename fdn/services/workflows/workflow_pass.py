@@ -72,6 +72,7 @@ class WorkflowPass:
         flow: The `Flow` that the code uses, once the function has been called.
         dead_ends: The keys of the new calls whose branch was cancelled before the call could start.
         undos: The compensation of each call that has one.
+        highest_turn: The highest sequence number among the outcomes that have been delivered.
         raised: The errors that stored outcomes have raised into the workflow, by key.
         pending_replies: For each update whose handler has begun, by id: the reply to send if the handler gets no
             further.
@@ -88,7 +89,6 @@ class WorkflowPass:
         "_changed",
         "_external",
         "_futures",
-        "_highest_turn",
         "_is_lagging",
         "_is_mismatch",
         "_is_undoing",
@@ -108,6 +108,7 @@ class WorkflowPass:
         "ending",
         "flow",
         "handled_updates",
+        "highest_turn",
         "history",
         "id",
         "interrupted_replies",
@@ -147,7 +148,7 @@ class WorkflowPass:
         self._stored_until = 0  # the last sequence number of the history as it was loaded
         # The sequence number of the outcome that was delivered last, and the highest one so far.
         self._last_turn = 0
-        self._highest_turn = 0
+        self.highest_turn = 0
         self._restart_arguments: bytes | None = None
         self._park_reason = ""
         self._park_hint = ""
@@ -511,7 +512,7 @@ class WorkflowPass:
             return True
         if has_turn:
             _, self._last_turn, _, turn = heapq.heappop(turns)
-            self._highest_turn = max(self._highest_turn, self._last_turn)
+            self.highest_turn = max(self.highest_turn, self._last_turn)
             self._scheduler.is_in_turn = True
             turn.set_result(None)
         elif self._became_idle is not None:
@@ -535,8 +536,14 @@ class WorkflowPass:
             return False
         if not self._scheduler.tasks and (self._futures or not self._turns):  # the only branch awaits nothing external
             return False
-        later = (it.sequence for it in self.history.unmatched.values() if it.sequence > self._highest_turn)
-        return next(later, math.inf) < upcoming and self._awaits_external()
+        if not self._awaits_external():
+            return False
+        later = [it for it in self.history.unmatched.values() if it.sequence > self.highest_turn]
+        if not later or later[0].sequence < upcoming or upcoming % 1 == _AFTER_STEPS:
+            return bool(later)
+        # The outcome may cancel the branch, whose step had begun before it, and has been stored after it.
+        ended_at = next((it.finished_at for it in self.history.steps.values() if it.sequence == upcoming), 0.0)
+        return any(it.attempts and it.kind == "step" and it.started_at < ended_at for it in later)
 
     def _has_timer_in_memory(self) -> bool:
         return bool(self._scheduler.timers.in_memory({*self.history.races.tasks()}))
@@ -554,7 +561,7 @@ class WorkflowPass:
 
     def _fire_timer(self, upcoming: float = math.inf) -> bool:
         timers = self._scheduler.timers
-        return timers.has_work and timers.fire_next(self._highest_turn, upcoming, is_in_operation=bool(self._futures))
+        return timers.has_work and timers.fire_next(self.highest_turn, upcoming, is_in_operation=bool(self._futures))
 
     async def _run_until_idle(self) -> None:
         """Run the code until it has received all queued outcomes and is idle."""

@@ -119,6 +119,7 @@ BRANCHES = (
     "async def b(): await flow.sleep(0.5);await flow.race(flow.step(do, 'b'), flow.sleep(9)); "
     "await asyncio.gather(a(), b())"
 )
+PAUSED = "await asyncio.sleep(0.5); charge, 1"
 LOOP = "for _ in range({}): await flow.step(charge, 1)"
 SAFE = {
     "races in another order": (BRANCHES.format(""), BRANCHES.format("await flow.step(do, 'a');"), ["b", "a"]),
@@ -127,7 +128,7 @@ SAFE = {
     "added to a loser": (LOSER.format("", ""), LOSER.format("await flow.step(do, 'b');", "do, 'c'; "), ["a", "c"]),
     "added": ("charge, 1", "screen; charge, 1", ["charge", "screen"]),
     "removed": ("screen; charge, 1", "charge, 1", ["screen", "charge"]),
-    "one removed and one added": ("async def bill(amount): await charge(1); bill, 1", "pay, 2", ["charge"] * 2),
+    "added before a sleep of asyncio": (PAUSED, f"screen; {PAUSED}", ["charge", "screen"]),
     "function and arguments behind a marker": (
         "charge, 1",
         "await (flow.step(pay, 2) if await flow.patched('pay') else flow.step(charge, 1))",
@@ -177,6 +178,10 @@ MISFITS = {
     "arguments in the background of a loser": (OUTLIVING.format(1), OUTLIVING.format(2)),
     "pydantic value": ("charge, Cart(items={'a'})", "charge, Cart(items={'b'})"),
     "renamed": ("async def bill(amount): await charge(1); bill, 1", "pay, 1"),
+    "renamed, with other arguments": ("charge, 1", "pay, 2"),
+    "renamed and moved": ("charge, 1; await flow.sleep(1)", "await flow.sleep(1); pay, 2"),
+    "renamed as a child": ("charge, 1", "await flow.child('pay', 2)"),
+    "added, with a result that the code needs": ("charge, 1", "assert (await flow.step(screen))[0]; charge, 1"),
     "arguments": ("charge, 1, undo=refund", "charge, 2, undo=refund"),
     "function and arguments with name=": ("charge, 1", "pay, 2, name='charge'"),
     "arguments behind an added wait": ("charge, 1", "await flow.sleep(1); charge, 2"),
@@ -472,9 +477,10 @@ async def test_a_replay_in_a_test_names_what_it_cannot_judge_and_a_renamed_signa
     async with rollout("charge, 1", "charge, 1") as (_, run):
         (path := tmp_path / "order.history").write_bytes(await run.export())
     screened = app_of("assert (await flow.step(screen))[0]; charge, 1")
-    with pytest.raises(AssertionError, match="not checked: with a stand-in for the result of screen"):
-        replay(screened, path)
-    replay(screened.tasks["order"].function, str(path), results={"screen": [True]})
+    with pytest.raises(AssertionError, match=r'pass name="charge".*flow.patched\("screen"\)'):
+        replay(screened.tasks["order"].function, str(path), results={"screen": [True]})
+    later = app_of("charge, 1; await flow.signal('go'); assert (await flow.step(screen))[0]")
+    replay(later, path, results={"screen": [True]})
     with pytest.raises(AssertionError, match="waits for the signal start, and not for go"):
         replay(app_of("charge, 1; await flow.signal('start') # 'go'"), path)
     with pytest.raises(fdn.BadRequest):
@@ -551,7 +557,7 @@ BILL = "async def bill(amount): await charge(1); bill, 1"
     ("old", "new", "fails_at", "reason", "added"),
     [
         ("charge, 1; screen", "charge, 1; charge, 1; screen", 1, "one more call", []),
-        (f"{BILL}; screen", "pay, 1; screen", 1, "in place of bill", []),
+        (f"{BILL}; screen", "pay, 2; screen", 1, "in place of bill", []),
         ("charge, 1", "screen; charge, 1", 1, "", ["screen", "draw"]),
         ("draw, 2", "draw, 2; mended = True", 2, "", ["draw"]),  # the repeated call equals a stored one
     ],
@@ -561,7 +567,7 @@ async def test_a_retry_excuses_no_edit_before_the_failed_step(old, new, fails_at
     async with rollout(*(f"{it}; {CLEANED.format(fails_at)}" for it in (old, new))) as (cluster, run):
         assert (await run.info()).state == "failed"
         effects.append("retry")
-        await run.retry()
+        await run.resume(keep=True)
         await cluster.advance(2)
         error = (await run.info()).error
         assert effects[effects.index("retry") + 1 :] == added

@@ -1,4 +1,4 @@
-"""Ordinary Python in a workflow: each await and each cancellation is recorded, or causes a warning."""
+"""Ordinary Python in a workflow: each await and each cancellation is recorded, and no edit confuses two steps."""
 
 import asyncio
 import concurrent.futures
@@ -7,7 +7,6 @@ import contextvars
 import dataclasses
 import functools
 import gc
-import re
 import textwrap
 from typing import Any
 from unittest import mock
@@ -51,7 +50,7 @@ def thread() -> "asyncio.Future[None]":
 
 
 def app_of(source: str, **names: Any) -> fdn.App:
-    app, names = fdn.App("shop"), globals() | {"anyio": anyio} | names
+    app, names = fdn.App("shop"), globals() | {"anyio": anyio, "contextlib": contextlib} | names
     body = textwrap.indent(textwrap.dedent(source), "    ")
     exec(f"async def order(flow: fdn.Flow, node: fdn.Node):\n{body}", names)  # noqa: S102
     app.workflow(names["order"])
@@ -61,11 +60,6 @@ def app_of(source: str, **names: Any) -> fdn.App:
         await asyncio.sleep(2)
 
     return app
-
-
-async def warned(run: Any) -> list[str]:
-    await asyncio.sleep(3)
-    return re.findall(r"\[fdn warning (\w+)]", "".join((await run.info()).warnings))
 
 
 @pytest.mark.parametrize(
@@ -94,7 +88,7 @@ async def test_a_branch_goes_on_after_outside_work_and_a_replay_waits_for_it(lin
         await cluster.advance(5)
         assert (effects, await run.status()) == (["shipped"], "scheduled")
         await run.signal("abort")
-        assert (await run.result(10), effects, await warned(run)) == ("aborted", ["shipped", "aborted"], [])
+        assert (await run.result(10), effects) == ("aborted", ["shipped", "aborted"])
 
 
 @virtual
@@ -107,14 +101,15 @@ async def test_branches_that_wait_for_each_other_are_at_rest():
             await asyncio.gather(thread(), asyncio.Future())
         send, receive = anyio.create_memory_object_stream()
         async with send, receive, anyio.create_task_group() as group:
-            for lock in 2 * [shared, anyio.Lock(), anyio.Semaphore(1), anyio.CapacityLimiter(1)]:
+            for lock in 2 * [asyncio.Lock(), anyio.Lock(), anyio.Semaphore(1), anyio.CapacityLimiter(1)]:
                 group.start_soon(hold, lock)
             for wait in (promise, anyio.Event().wait, asyncio.Queue().get, receive.receive):
                 group.start_soon(wait)
     """
-    async with Cluster(1, app=app_of(source, shared=asyncio.Lock())) as cluster:
+    async with Cluster(1, app=app_of(source)) as cluster:
         run = await cluster[0].submit("order")
-        assert (await warned(run), await run.status()) == ([], "scheduled")
+        await cluster.advance(3)
+        assert await run.status() == "scheduled"
 
 
 @pytest.mark.parametrize(
@@ -140,7 +135,7 @@ async def test_a_cancelled_step_stays_cancelled(line):
     """
     async with Cluster(1, app=app_of(source), parts=UNCACHED) as cluster:
         run = await cluster[0].submit("order")
-        assert (await run.result(20), effects, await warned(run)) == ("gave up", ["buy", "fallback"], [])
+        assert (await run.result(20), effects) == ("gave up", ["buy", "fallback"])
 
 
 @virtual
@@ -182,7 +177,7 @@ async def test_a_bare_except_spares_the_node_and_the_workflow(wait, handler):
     """
     async with Cluster(1, app=app_of(source)) as cluster:
         run = await cluster[0].submit("order")
-        assert (await run.result(30), effects, await warned(run)) == ("paid", ["paid"], ["unloading_ignored"])
+        assert (await run.result(30), effects) == ("paid", ["paid"])
     gc.collect(1)
 
 
@@ -203,42 +198,9 @@ async def test_the_parent_of_an_abandoned_branch_cleans_up():
             effects.append("closed")
     """
     async with Cluster(1, app=app_of(source)) as cluster:
-        assert (await warned(await cluster[0].submit("order")), effects) == (["unloading_ignored"], ["closed"])
-
-
-FINALLY = "try: await flow.{}\nfinally: await flow.step(note, 'destroy')"
-RACE = (
-    "async def both():\n await flow.signal('go')\n {}\n await flow.signal('b')\nawait flow.race(both(), flow.sleep(1))"
-)
-
-
-@pytest.mark.parametrize(
-    ("source", "expected"),
-    [
-        (FINALLY.format("sleep(99)"), "step_skipped"),
-        (FINALLY.format("step(note, 1, 99)"), "step_skipped"),
-        ("await flow.step(note, 1, undo=note)\n" + FINALLY.format("sleep(99)"), "step_skipped"),
-        (FINALLY.format("sleep(3)") + "\nawait flow.sleep(99)", ""),
-        ("asyncio.create_task(flow.step(note, 1))", "step_skipped"),
-        (RACE.format("pass"), "signal_lost_in_race"),
-        (RACE.format("await flow.step(note, 1)"), ""),
-        ("async with node.lock('device'): await flow.sleep(1)", "lock_over_wait"),
-        ("async with node.semaphore('devices', 2): await flow.sleep(1)", "lock_over_wait"),
-        ("async with node.lock('device'): await flow.step(note, 1)\nawait flow.sleep(1)", ""),
-        ("async def take():\n await lock.acquire()\nawait flow.race(take(), flow.sleep(99))", "await_dropped"),
-        ("async def see():\n await events[1].wait()\nawait flow.race(see(), flow.sleep(1))", "await_dropped"),
-    ],
-)
-@virtual
-async def test_a_loss_shows_in_the_log_and_on_the_workflow(source, expected, caplog, monkeypatch):
-    monkeypatch.setattr("fdn.services.workflows.external_awaits.EXTERNAL_AWAIT_S_MAX", 1)
-    async with Cluster(1, app=app_of(source, lock=asyncio.Semaphore(0), events={1: asyncio.Event()})) as cluster:
-        run = await cluster[0].submit("order")
-        with contextlib.suppress(fdn.Conflict):
-            await run.signal("go")
-        await cluster.advance(6)
-        await run.cancel()
-        assert {*await warned(run)} == {*re.findall(r"\[fdn warning (\w+)]", caplog.text)} == {*expected.split()}
+        await cluster[0].submit("order")
+        await cluster.advance(3)
+        assert effects == ["closed"]
 
 
 class Other:
@@ -247,27 +209,8 @@ class Other:
         pass
 
 
-@pytest.mark.parametrize(
-    ("old", "new", "expected"),
-    [
-        ("await flow.step(note, 'a')", "await flow.step(renamed, 'a', 'EUR')", "step_replaced"),
-        ("await flow.step(note, 'a')", "await flow.step(renamed, 'a', 'EUR'); await flow.step(note, 'a')", ""),
-        ("await flow.step(note, 'a')", "pass", ""),
-        (
-            "with anyio.move_on_after(1): await flow.step(note, 1, 2)",
-            "await flow.step(note, 1, 2)",
-            "cancelled_step_runs",
-        ),
-        (
-            "await flow.step(note, 1, 9)",
-            "await flow.step(Other.note, 1, 9); await flow.step(note, 1, 9)",
-            "step_key_in_doubt",
-        ),
-    ],
-)
-@virtual
-async def test_an_edit_that_may_repeat_an_effect_is_named(old, new, expected):
-    old, new = (app_of(f"await flow.now()\n{it}\nawait flow.signal('go')") for it in (old, new))
+async def after_edit(old: fdn.App, new: fdn.App, **resumes: bool) -> Any:
+    """Kill the old build's node, and return the result under the new build, or the reason for its parking."""
     async with Cluster(1) as cluster:
         await cluster.start("old", old, stateless=True)
         run = await cluster[0].submit("order")
@@ -275,8 +218,39 @@ async def test_an_edit_that_may_repeat_an_effect_is_named(old, new, expected):
         cluster.kill("old")
         await cluster.start("new", new, stateless=True)
         await run.signal("go")
-        await run.result(90)
-        assert await warned(run) == expected.split()
+        await cluster.advance(30)
+        if resumes:
+            await run.resume(**resumes)
+            await cluster.advance(15)
+        return (info := await run.info()).error or info.result
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "reason"),
+    [
+        ("await flow.step(note, 'a')", "await flow.step(renamed, 'a', 'EUR')", 'pass name="note"'),
+        ("await flow.step(note, 'a')", "await flow.step(renamed, 'a', 'EUR'); await flow.step(note, 'a')", None),
+        ("await flow.step(note, 'a')", "pass", None),
+        ("with anyio.move_on_after(1): await flow.step(note, 1, 2)", "await flow.step(note, 1, 2)", None),
+        ("await flow.step(note, 1, 9)", "await flow.step(Other.note, 1, 9); await flow.step(note, 1, 9)", "stable key"),
+        ("pass", "await flow.step(limited)", "without the limits"),
+    ],
+)
+@virtual
+async def test_an_edit_that_may_repeat_an_effect_parks_with_its_remedy(old, new, reason):
+    @fdn.App().task(concurrency=1)
+    async def limited() -> None:
+        raise AssertionError
+
+    apps = (app_of(f"await flow.now()\n{it}\nawait flow.signal('go')", limited=limited) for it in (old, new))
+    ended = await after_edit(*apps)
+    assert reason in ended if reason else ended is None
+
+
+@virtual
+async def test_a_forced_step_runs_beside_its_namesake():
+    old, new = "await flow.step(note, 1, 9)", "await flow.step(Other.note, 1, 9); await flow.step(note, 1, 9)"
+    assert await after_edit(*(app_of(f"await flow.now()\n{it}") for it in (old, new)), force=True) is None
 
 
 @virtual
@@ -348,25 +322,61 @@ async def test_a_step_gets_a_struct_without_another_run_of_its_hook():
         assert await (await cluster[0].submit("order")).result(10) == [[0, 7], [0]]
 
 
+class Carrier:
+    """A plain object whose step changes it."""
+
+    def __init__(self, name: str) -> None:
+        self.settings = {"name": name}
+
+    async def quote(self) -> str:
+        return await note(self.settings["name"])
+
+
+class CountingCarrier(Carrier):
+    calls = 0
+
+    async def quote(self) -> str:
+        self.calls += 1
+        return await super().quote()
+
+
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize(
-    "step", ["lambda: add(it)", "lambda it=it: add(it)", "functools.partial(add, it)", "lambda: add((it, began))"]
+    "step",
+    [
+        "lambda: add(it)",
+        "lambda it=it: add(it)",
+        "functools.partial(add, it)",
+        "Carrier(it).quote",
+        "functools.partial(Carrier.quote, Carrier(it))",
+        "(lambda table: lambda: add(table['name']))({'name': it})",
+    ],
 )
-@pytest.mark.parametrize(("tables", "is_confused"), [("abc", False), ("xabc", True), ("cab", True), ("bc", True)])
+@pytest.mark.parametrize("tables", ["abc", "xabc", "cab", "bc"])
 @virtual
-async def test_steps_that_differ_only_in_captured_values_warn_when_a_replay_confuses_them(step, tables, is_confused):
+async def test_steps_that_differ_only_in_captured_values_never_get_another_result(step, tables):
     source = f"""
-        add, began = effects.append, int(asyncio.get_running_loop().time())
+        add = effects.append
         for it in TABLES:
             await flow.step({step})
             if it == TABLES[1]: await flow.signal('go')
     """
-    async with Cluster(1) as cluster:
-        await cluster.start("old", app_of(source, TABLES="abc"), stateless=True)
-        run = await cluster[0].submit("order")
-        await cluster.advance(4)
-        cluster.kill("old")
-        await cluster.start("new", app_of(source, TABLES=tables), stateless=True)
-        await run.signal("go")
-        await run.result(90)
-        # A captured value that differs in each replay is harmless, and hides a confusion.
-        assert await warned(run) == ["steps_confused"] * (is_confused and "began" not in step)
+    ended = await after_edit(app_of(source, TABLES="abc"), app_of(f"{source}    len(TABLES)", TABLES=tables))
+    if tables == "abc":
+        assert (ended, effects) == (None, [*"abc"])
+    else:
+        assert ("differ only by their object" in ended, effects) == (True, [*"ab"])
+
+
+@virtual
+async def test_an_object_that_its_steps_change_survives_an_edit():
+    source = "await flow.step(air.quote); await flow.sleep(2); await flow.step(air.quote); await flow.signal('go')"
+    air = CountingCarrier("air")
+    assert await after_edit(app_of(source, air=air), app_of(f"{source}; return 7", air=air)) == 7
+
+
+@virtual
+async def test_a_history_without_the_checksums_of_objects_parks_when_a_call_is_gone(monkeypatch):
+    source = "prices = [await flow.step(Carrier(it).quote) for it in {}]; await flow.signal('go'); return prices"
+    monkeypatch.setattr("fdn.services.workflows.captured_values._state", lambda *_: None)
+    assert "has fewer calls" in await after_edit(app_of(source.format("'ab'")), app_of(source.format("'b'")))

@@ -31,7 +31,7 @@ async def test_a_body_may_await_calls_threads_and_a_modules_lock_and_leaves_the_
     async with Cluster(1, app=app) as cluster:
         runs = [await cluster[0].submit(order, -1) for _ in range(3)]
         await cluster.advance(5)
-        assert ([await it.status() for it in runs], lock.locked()) == (["scheduled"] * 3, False)
+        assert ([await it.status() for it in runs], lock.locked()) == (["running"] * 3, True)
         for run in runs:
             await run.signal("go", 3)
         assert [await it.result(10) for it in runs] == [[1, 2, 3]] * 3
@@ -79,12 +79,13 @@ async def test_a_polling_workflow_is_replayed_only_without_the_cache(settings, e
 
 @virtual
 async def test_a_loaded_workflow_runs_no_code_while_it_waits_and_follows_a_retry():
-    app, outside, effects = fdn.App(), asyncio.Event(), []
+    app, outside, effects = fdn.App(), [], []
 
     @app.workflow
     async def order(flow: fdn.Flow) -> None:
         async def watch() -> None:
-            await outside.wait()
+            outside.append(asyncio.get_running_loop().create_future())
+            await (outside[-1] if len(outside) < 3 else asyncio.sleep(0))
             effects.append("woken")
 
         await flow.step(effects.append, "step", name="note")
@@ -97,7 +98,7 @@ async def test_a_loaded_workflow_runs_no_code_while_it_waits_and_follows_a_retry
         await cluster.advance(0.2)
         await run.retry(step="note")
         await cluster.advance(0.2)
-        outside.set()
+        outside[-1].set_result(None)
         await cluster.advance(0.2)
         assert effects == ["step", "step"]
         await run.signal("go")

@@ -14,6 +14,7 @@ from fdn.testing import Cluster, virtual
 effects: list[str] = []
 keys: dict[str, set[str]] = {}
 broken: set[str] = set()
+clusters: list[Cluster] = []
 
 
 async def do(what: str, task: fdn.TaskContext) -> str:
@@ -40,6 +41,13 @@ async def part(steps: str, flow: fdn.Flow) -> None:
         await (flow.sleep(1) if it == "." else flow.step(do, it, undo=undo if it.isupper() else None))
 
 
+async def guarded(steps: str, flow: fdn.Flow) -> None:
+    try:
+        await part(steps, flow)
+    finally:
+        await flow.step(do, "f")
+
+
 @contextlib.asynccontextmanager
 async def started(source: str, failing: str, seconds: float = 20) -> AsyncIterator["fdn.TaskRun[Any]"]:
     """Run a workflow for a while, with the steps in `failing` broken."""
@@ -50,29 +58,26 @@ async def started(source: str, failing: str, seconds: float = 20) -> AsyncIterat
     exec(f"async def order(flow: fdn.Flow):\n{body}", names)  # noqa: S102
     app.workflow(names["order"])
     app.workflow(part)
+    app.workflow(guarded)
     app.task(work)
-    for each in (effects, keys, broken):
+    for each in (effects, keys, broken, clusters):
         each.clear()
     broken.update(failing)
     async with Cluster(1, app=app) as cluster:
+        clusters.append(cluster)
         run = await cluster[0].submit("order")
         await asyncio.sleep(seconds)
         yield run
 
 
-async def retried(run: "fdn.TaskRun[Any]", failing: str = "", step: str = "") -> str:
+async def retried(run: "fdn.TaskRun[Any]", failing: str = "", step: str = "", *, keep: bool = False) -> str:
     """Retry with the steps in `failing` broken, and return the new effects."""
     effects.clear()
     broken.clear()
     broken.update(failing)
-    assert await run.retry(step=step)
+    assert await (run.resume(keep=True) if keep else run.retry(step=step))
     await asyncio.sleep(20)
     return "".join(effects)
-
-
-async def warned(run: "fdn.TaskRun[Any]") -> list[bool]:
-    """Return for each of the workflow's warnings whether it is `step_not_repeated`."""
-    return ["step_not_repeated" in it for it in (await run.info()).warnings]
 
 
 @pytest.mark.parametrize(
@@ -97,19 +102,18 @@ async def test_a_retry_from_a_step_repeats_the_later_children_with_their_keys(so
 
 
 @pytest.mark.parametrize(
-    ("source", "is_named"),
+    "source",
     [
-        ("await step('S', undo=undo); await flow.child(work, 'a')", True),
-        ("await step('S', undo=undo); await flow.child(part, 'ab')", True),
-        ("await flow.child(work, 'a'); await step('S', undo=undo)", False),
-        ("await asyncio.gather(flow.child(part, '.a'), step('S', undo=undo))", False),
+        "await step('S', undo=undo); await flow.child(work, 'a')",
+        "await step('S', undo=undo); await flow.child(part, 'ab')",
+        "await flow.child(work, 'a'); await step('S', undo=undo)",
+        "await asyncio.gather(flow.child(part, '.a'), step('S', undo=undo))",
     ],
 )
 @virtual
-async def test_a_plain_retry_keeps_and_names_a_succeeded_child_after_an_undone_step(source, is_named):
+async def test_a_plain_retry_keeps_a_succeeded_child(source):
     async with started(f"{source}; await step('x')", "x") as run:
         assert (await retried(run), await run.status()) == ("Sx", "succeeded")
-        assert await warned(run) == [True] * is_named
 
 
 @virtual
@@ -147,30 +151,39 @@ async def test_a_cancellation_withdraws_the_retry_of_a_child_that_still_runs_its
     ],
 )
 @virtual
-async def test_a_retry_keeps_and_names_the_finished_steps_of_except_and_finally_blocks(handler):
+async def test_a_plain_retry_is_refused_after_the_finished_steps_of_except_and_finally_blocks(handler):
     source = f"try: await step('a'); await step('b')\n{handler}\nfinally: await step('f', name='f')"
     async with started(source, "a") as run:
         if "signal" in handler:
             await run.signal("go")
             await asyncio.sleep(20)
-        assert (effects, await warned(run)) == (["a", "p", "f"], [])
-        assert (await retried(run, "b"), await run.status(), await warned(run)) == ("ab", "failed", [True, True])
+        assert effects == ["a", "p", "f"]
+        with pytest.raises(fdn.Conflict, match=f"fdn task retry {run.id} --step"):
+            await run.retry()
+        assert (await retried(run, "b", keep=True), await run.status()) == ("ab", "failed")
         assert (await retried(run), await run.status()) == ("b", "succeeded")
 
 
-@pytest.mark.parametrize(
-    ("block", "name", "expected", "is_named"),
-    [
-        ("finally: await step('f')", "", "a", True),
-        ("finally: await step('f')", "do", "af", False),
-        ("except Exception: await step('f'); raise", "", "a", False),
-    ],
-)
+@pytest.mark.parametrize("failure", ["await step('x')", "assert not broken", "await flow.sleep(99 * bool(broken))"])
+@pytest.mark.parametrize("before", ["", "await step('R', undo=undo); "])
 @virtual
-async def test_a_successful_retry_names_only_a_skipped_cleanup(block, name, expected, is_named):
-    async with started(f"try: await step('a')\n{block}", "a") as run:
-        assert (await retried(run, step=name), await run.status()) == (expected, "succeeded")
-        assert await warned(run) == [True] * is_named
+async def test_a_refunded_charge_is_retried_only_from_a_step(failure, before):
+    source = f"await step('c', name='c')\ntry: {before}{failure}\nexcept BaseException: await step('r'); raise"
+    async with started(source, "x") as run:
+        await run.cancel()
+        await asyncio.sleep(10)
+        with pytest.raises(fdn.Conflict):
+            await run.retry()
+        assert ((await retried(run, step="c")).rstrip("Rx"), await run.status()) == ("c", "succeeded")
+
+
+@virtual
+async def test_a_parents_retry_parks_a_child_that_has_cleaned_up():
+    async with started("await flow.child(guarded, 'x')", "x") as run:
+        assert await retried(run) == ""
+        child = clusters[-1][0].tasks.run("guarded", (await clusters[-1][0].tasks.list("guarded"))[0].id)
+        assert "parked: workflow guarded" in (await child.info()).error
+        assert (await retried(child, step="do"), await run.status()) == ("xf", "succeeded")
 
 
 @pytest.mark.parametrize(
@@ -186,8 +199,7 @@ async def test_a_successful_retry_names_only_a_skipped_cleanup(block, name, expe
 @virtual
 async def test_a_retry_keeps_a_fallback_and_the_work_of_other_branches(source, expected):
     async with started(source, "ax") as run:
-        assert await retried(run, "a") == expected
-        assert "a" in expected or not await warned(run)
+        assert await retried(run, "a", keep="a" in expected) == expected
 
 
 @pytest.mark.parametrize("call", ["step(it)", "flow.child(work, it)", "flow.child(part, it)"])
@@ -214,16 +226,29 @@ async def test_a_retry_ends_the_backoff_of_a_step_and_no_sleep():
 
 
 @virtual
-async def test_a_retry_from_a_signal_delivers_and_names_that_signal():
+async def test_a_retry_from_a_signal_delivers_that_signal():
     async with started("await step(await flow.signal('done'))", "x") as run:
         await run.signal("done", "x")
         await asyncio.sleep(20)
-        assert (await retried(run, step="done"), await run.status(), await warned(run)) == ("x", "succeeded", [True])
+        assert (await retried(run, step="done"), await run.status()) == ("x", "succeeded")
 
 
-@pytest.mark.parametrize(("step", "is_named"), [("s", True), ("do", False), ("", False)])
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        ("await asyncio.wait_for(flow.signal('go'), 5); await step('y')", "y"),
+        (
+            "try: await step(await asyncio.wait_for(flow.signal('go'), 5))\nexcept OSError: pass\nawait step('x')",
+            "x",
+        ),
+    ],
+)
 @virtual
-async def test_a_retry_names_a_later_step_that_it_keeps_for_its_undo(step, is_named):
-    async with started("await step('s', name='s'); await step('T', undo=undo); await flow.signal('go')", "") as run:
-        await retried(run, step=step)
-        assert await warned(run) == [True] * is_named
+async def test_a_retry_starts_again_only_the_timer_that_has_failed_the_workflow(source, expected):
+    async with started(source, "x") as run:
+        effects.clear()
+        broken.clear()
+        await run.retry()
+        await run.signal("go", "late")
+        await run.result(10)
+        assert effects == [expected]

@@ -1,0 +1,226 @@
+"""A workflow's code does not notice its unloading: its clean-up runs, its timers fire, and its locks hold."""
+
+import asyncio
+import contextlib
+import dataclasses
+import textwrap
+from typing import Any
+
+import anyio
+import pytest
+
+import fdn
+from fdn.services.workflows import timer_replay
+from fdn.testing import Cluster, replay, virtual
+
+UNCACHED = {"tasks": {"cache_bytes_max": 0}}
+effects: list[Any] = []
+
+
+@pytest.fixture(autouse=True)
+def _no_effects():
+    effects.clear()
+
+
+async def do(what: Any, seconds: float = 0) -> Any:
+    await asyncio.sleep(seconds)
+    effects.append(what)
+    if what == "fail":
+        raise OSError(what)
+    return what
+
+
+async def undo(what: str) -> None:
+    effects.append(f"-{what}")
+
+
+def app_of(source: str, timeout: str | None = None, **names: Any) -> fdn.App:
+    app, names = fdn.App("shop"), globals() | {"anyio": anyio, "contextlib": contextlib} | names
+    source = f"step = lambda *args, **options: flow.step(do, *args, **options)\n{textwrap.dedent(source)}"
+    exec(f"async def order(flow: fdn.Flow, node: fdn.Node):\n{textwrap.indent(source, '    ')}", names)  # noqa: S102
+    app.workflow(timeout=timeout)(names["order"])
+    app.task(do)
+    return app
+
+
+GUARDED = "try: {}\nfinally: await step('stop'); await flow.sleep(5); await flow.child(do, 'bill')"
+STAGGERED = "async def job(n):\n try: await flow.sleep(99)\n finally: await step(n, n); await step(-n)"
+CLEANED = ["stop", "bill"]
+
+
+@pytest.mark.parametrize("how", ["cancelled", "failed"])
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        (GUARDED.format("await step('slow', 99)"), CLEANED),
+        (GUARDED.format("await asyncio.sleep(99)"), CLEANED),
+        (GUARDED.format("await asyncio.shield(step('slow', 20))"), [*CLEANED, "slow"]),
+        ("await step('rent', undo=undo)\n" + GUARDED.format("await flow.signal('go')"), ["rent", *CLEANED, "-rent"]),
+        ("with contextlib.suppress(asyncio.CancelledError): await flow.sleep(99)\nawait step('stop')", ["stop"]),
+        ("while True:\n with contextlib.suppress(BaseException): await flow.sleep(99); await step('pay')", []),
+        (
+            f"{STAGGERED}\nawait asyncio.gather(job(1), job(3))",
+            [1, -1, 3, -3],
+        ),
+    ],
+)
+@virtual
+async def test_a_cancellation_and_a_timeout_run_the_cleanup_and_then_the_undos(source, expected, how):
+    app = app_of(source, "10s" if how == "failed" else None)
+    async with Cluster(1, app=app, parts=UNCACHED) as cluster:
+        run = await cluster[0].submit("order")
+        await cluster.advance(3)
+        if how == "cancelled":
+            await run.cancel()
+        await cluster.advance(40)
+        assert (await run.status(), effects) == (how, expected)
+
+
+@virtual
+async def test_a_cancellation_runs_the_cleanup_behind_an_added_step():
+    source = "await step('rent')\ntry: await flow.signal('go')\nfinally: await step('stop')"
+    async with Cluster(1) as cluster:
+        old = await cluster.start("old", app_of(source), stateless=True)
+        run = await cluster[0].submit("order")
+        await cluster.advance(2)
+        await old.stop()
+        await run.cancel()
+        await cluster.start("new", app_of(f"await flow.step(undo, 'added')\n{source}"), stateless=True)
+        await cluster.advance(3)
+        assert (await run.status(), effects) == ("cancelled", ["rent", "-added", "stop"])
+
+
+JOB = "async def job():\n try: {}\n finally: await step('stop', 1); await flow.sleep(5); await step('free')\n"
+GROUP = "async def group():\n async with asyncio.TaskGroup() as it: it.create_task(job())\n"
+
+
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        ("asyncio.create_task(step('mail', 2))", ["mail"]),
+        ("asyncio.create_task(step('fail', retries=1, backoff=5))", ["fail", "fail"]),
+        ("async def beat():\n while True: await step('beat', 2)\nasyncio.create_task(beat())", ["beat"]),
+        (JOB.format("await flow.sleep(99)") + "await flow.race(job(), flow.sleep(1))", ["stop", "free"]),
+        (JOB.format("await asyncio.Event().wait()") + "it = asyncio.create_task(job())", ["stop", "free"]),
+        (
+            JOB.format("await flow.sleep(99)") + GROUP + "it = asyncio.create_task(group()); await step(1)",
+            [1, "stop", "free"],
+        ),
+        (JOB.format("await step(1, 2)") + "await asyncio.gather(job(), step('fail'))", ["fail", 1, "stop", "free"]),
+    ],
+)
+@virtual
+async def test_the_end_awaits_unawaited_steps_and_the_cleanup_of_other_branches(source, expected):
+    async with Cluster(1, app=app_of(source), parts=UNCACHED) as cluster:
+        run = await cluster[0].submit("order")
+        with contextlib.suppress(fdn.RemoteError):
+            await run.result(30)
+        assert effects == expected
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "return await asyncio.wait_for(flow.signal('go'), 60)",
+        "async with asyncio.timeout(60): await step(1); return await flow.signal('go')",
+        "with anyio.fail_after(60): return await flow.signal('go')",
+        "it = asyncio.create_task(flow.signal('go')); it.get_loop().call_later(60, it.cancel); return await it",
+        "return await asyncio.wait_for(step('slow', 999), 60)",
+        "await asyncio.sleep(60)",
+    ],
+)
+@virtual
+async def test_a_timer_outlasts_an_outage_and_precedes_a_later_signal(line):
+    app = app_of(f"with contextlib.suppress(TimeoutError, asyncio.CancelledError):\n {line}\nawait flow.signal('end')")
+    async with Cluster(1) as cluster:
+        worker = await cluster.start("worker", app, stateless=True, drain_timeout_s=1)
+        run = await cluster[0].submit("order")
+        await cluster.advance(3)
+        await worker.stop()
+        await cluster.skip("2m")
+        await run.signal("go", "late")
+        await cluster.start("worker")
+        await cluster.advance(3)
+        replay(app, await run.export())
+        await run.signal("end")
+        assert await run.result(3) is None
+
+
+@virtual
+async def test_timers_are_entries_only_once_every_node_reads_them(monkeypatch):
+    monkeypatch.setattr("fdn.runtime.membership.identity.has_format", lambda *_: False)
+    async with Cluster(1, app=app_of("await asyncio.wait_for(flow.signal('go'), 5)")) as cluster:
+        run = await cluster[0].submit("order")
+        with pytest.raises(fdn.RemoteError, match="TimeoutError"):
+            await run.result(6)
+        assert [it.name for it in await run.steps()] == ["go"]
+
+
+@virtual
+async def test_cancelled_steps_and_fired_timers_have_no_cap(monkeypatch):
+    monkeypatch.setattr(timer_replay, "FIRED_TIMERS_MAX", 4)
+    source = """
+        for number in range(8):
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(step(number, 9), 0.2)
+        await flow.signal("go")
+    """
+    async with Cluster(1, app=app_of(source), parts=UNCACHED) as cluster:
+        run = await cluster[0].submit("order")
+        await cluster.advance(3)
+        await run.signal("go")
+        await run.result(0.15)
+        assert not effects
+
+
+@pytest.mark.parametrize(
+    "lock", ["node.lock('device', timeout=99)", "node.semaphore('devices', 1, timeout=99)", "LOCK"]
+)
+@virtual
+async def test_a_lock_excludes_other_workflows_during_a_wait(lock):
+    source = f"async with {lock}: await step('in'); await flow.sleep(5); await step('out')"
+    async with Cluster(1, app=app_of(source, LOCK=asyncio.Lock()), parts=UNCACHED) as cluster:
+        for run in [await cluster[0].submit("order") for _ in range(3)]:
+            await run.result(30)
+        assert effects == ["in", "out"] * 3
+
+
+@pytest.mark.parametrize("timeout", [None, "5s"])
+@virtual
+async def test_a_cancellation_keeps_the_lock_until_the_cleanup_has_ended(timeout):
+    source = "async with node.lock('device'):\n try: await flow.signal('go')\n finally: await step('stop', 1)"
+    async with Cluster(1, app=app_of(source, timeout)) as cluster:
+        run = await cluster[0].submit("order")
+        await cluster.advance(2)
+        if timeout is None:
+            await run.cancel()
+        async with cluster[0].lock("device", timeout=20):
+            assert effects == ["stop"]
+        with pytest.raises(fdn.DeadlineExceeded if timeout else fdn.Cancelled):
+            await run.result()
+
+
+@virtual
+async def test_a_branch_that_awaits_a_modules_event_keeps_its_workflow_loaded():
+    source = "async def see(): await events[1].wait()\nreturn await flow.race(see(), flow.signal('never'))"
+    async with Cluster(1, app=app_of(source, events=(events := {1: asyncio.Event()}))) as cluster:
+        run = await cluster[0].submit("order")
+        await cluster.advance(5)
+        events[1].set()
+        assert await run.result(1) == [0, None]
+
+
+@dataclasses.dataclass
+class Refund:
+    cents: int = 0
+
+
+@virtual
+async def test_a_signal_of_another_type_is_skipped_and_one_with_a_lost_field_parks():
+    source = "await step(await flow.signal('count', type=int)); await flow.signal('refund', type=Refund)"
+    async with Cluster(1, app=app_of(source), parts=UNCACHED) as cluster:
+        run = await cluster[0].submit("order")
+        for name, value in [("count", "five"), ("count", 5), ("refund", {"amount": 500})]:
+            await run.signal(name, value)
+            await cluster.advance(1)
+        assert (effects, "parked: in the signal refund" in (await run.info()).error) == ([5], True)
