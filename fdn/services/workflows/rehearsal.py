@@ -22,11 +22,12 @@ and `any_mismatch` also the later ones.
 
 import asyncio
 import contextvars
+import heapq
 import inspect
 import math
 import traceback
 import types
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Final, NoReturn
 
 import msgspec
@@ -38,10 +39,11 @@ from fdn.services.workflows.call_identity import Call, function_of
 from fdn.services.workflows.history_cursor import FlowCursor
 from fdn.services.workflows.workflow_pass import Body, WorkflowPass, is_broken_code, undo_key
 
-__all__ = ("Rehearsal", "StoredOnlyRehearsal", "has_wait_for_tasks", "reaches_cleanup")
+__all__ = ("Rehearsal", "StoredOnlyRehearsal", "has_wait_for_tasks", "position_before_finally", "reaches_cleanup")
 
 _STAND_INS_MAX: Final = 1000  # the code may loop until a step's result changes
 _EXTERNAL_S_MAX: Final = 5.0
+_FINALLY_ENTRIES_MAX: Final = 5  # of a `finally` block that a cancellation lets finish; each costs a rehearsal
 _FALSE: Final = msgspec.msgpack.encode(False)
 # Whether the current branch has passed a dead end.
 _is_past_dead_end: contextvars.ContextVar[bool] = contextvars.ContextVar("fdn_flow_dead_end", default=False)
@@ -61,6 +63,8 @@ class Rehearsal(WorkflowPass):
         adopted: For each call that has taken an entry with another key, that entry's key, by the call's own key.
         new: The calls without an entry, by key.
     """
+
+    _lag_s_max = 30.0  # the real pass may hold the lock that a branch awaits
 
     def __init__(self, real: WorkflowPass, results: Mapping[str, bytes] = types.MappingProxyType({})) -> None:
         history = real.history
@@ -299,6 +303,20 @@ async def reaches_cleanup(real: WorkflowPass, body: Body) -> bool:
     rehearsal = _with_mark(Rehearsal(real), CANCELLATION, real.history.head.sequence)
     await rehearsal.run(body)
     return rehearsal.has_cleanup
+
+
+async def position_before_finally(real: WorkflowPass, body: Body, keys: Collection[str]) -> int | None:
+    """Return a slightly earlier position for a cancellation, from which the code would clean up with one of `keys`.
+
+    Such a call lies in a `finally` block, which the code has entered without an error. A cancellation would skip it.
+    """
+    outcomes = (it.sequence for it in real.history.steps.values() if not it.is_open)
+    for sequence in heapq.nlargest(_FINALLY_ENTRIES_MAX, outcomes):
+        await (rehearsal := _with_mark(StoredOnlyRehearsal(real, {}), CANCELLATION, sequence - 1)).run(body)
+        calls = (rehearsal.history.calls.get(it) for it in keys)
+        if not rehearsal.history.unmatched and any(it is not None and it.handled is not None for it in calls):
+            return sequence - 1
+    return None
 
 
 def _has_key_inside(race: str, keys: Iterable[str]) -> bool:

@@ -58,7 +58,7 @@ from fdn.services.workflows.deterministic_scheduler import owner_var
 from fdn.services.workflows.failed_path import failed_path
 from fdn.services.workflows.history_cursor import FlowCursor
 from fdn.services.workflows.recording_pass import AFTER_ALL_KEYS, BATCH_MAX, RecordingPass
-from fdn.services.workflows.rehearsal import Rehearsal, has_wait_for_tasks, reaches_cleanup
+from fdn.services.workflows.rehearsal import Rehearsal, has_wait_for_tasks, position_before_finally, reaches_cleanup
 from fdn.services.workflows.step_errors import unpack_error
 from fdn.services.workflows.steps import GRACE_S, StepWithheld, interrupt_step
 from fdn.services.workflows.timer_replay import Timer
@@ -351,6 +351,10 @@ class Replay(RecordingPass):
         if self._starts and self.history.ahead() and await reaches_cleanup(self, body):
             # Changed code has stopped at an added step. It must catch up, or it would miss the clean-up.
             await self._drive(code, body, catches_up=True)
+        keys = [call.row.key for call, start in self._starts if not start.done() and call.handled is None]
+        if keys and not self._holds_lock() and (earlier := await position_before_finally(self, body, keys)) is not None:
+            await self._record(timers={CANCELLATION: (earlier, 0.0)}, stops_children=True)
+            raise RunInterrupted(RunReport(self._token, "stopped"))
         head = await self._reload_head()
         await self._record(timers={CANCELLATION: (head.sequence, 0.0)}, stops_children=True)
         self._stored_until = 0

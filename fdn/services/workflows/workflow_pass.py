@@ -15,7 +15,7 @@ import heapq
 import math
 import sys
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn
 
 from fdn.scopes.background import done_within
 from fdn.scopes.process_exits import contain_exits
@@ -80,6 +80,8 @@ class WorkflowPass:
         interrupted_replies: The replies from `pending_replies` that have become final, until they are sent to the
             leader.
     """
+
+    _lag_s_max: ClassVar[float] = LAG_S_MAX
 
     # CPython's attribute access slows down once an instance's dict has 30 entries.
     __slots__ = (
@@ -156,7 +158,7 @@ class WorkflowPass:
         self._is_unloaded = False
         self._external: ExternalAwaitTracker | None = None
         self._is_lagging = False  # whether the next outcome is held back for a lagging branch
-        self._waits_for_lag = True  # false once a branch has lagged for `LAG_S_MAX`
+        self._waits_for_lag = True  # false once a branch has lagged for `_lag_s_max`
         # Tracks the operations that are called after the unloading, to find a task that loops.
         self._refusals: RefusedCalls | None = None
 
@@ -541,9 +543,9 @@ class WorkflowPass:
         later = [it for it in self.history.unmatched.values() if it.sequence > self.highest_turn]
         if not later or later[0].sequence < upcoming or upcoming % 1 == _AFTER_STEPS:
             return bool(later)
-        # The outcome may cancel the branch, whose step had begun before it, and has been stored after it.
+        # The outcome may cancel the branch, whose clean-up, or whose running step, has been stored after it.
         ended_at = next((it.finished_at for it in self.history.steps.values() if it.sequence == upcoming), 0.0)
-        return any(it.attempts and it.kind == "step" and it.started_at < ended_at for it in later)
+        return any(it.is_in_handler or (it.kind == "step" and it.attempts and it.started_at < ended_at) for it in later)
 
     def _has_timer_in_memory(self) -> bool:
         return bool(self._scheduler.timers.in_memory({*self.history.races.tasks()}))
@@ -576,7 +578,7 @@ class WorkflowPass:
             await done_within(_LAG_POLL_S, self._became_idle.wait())
             lagged_s += loop.time() - began
             # Give up eventually: a code change may have removed the expected entry, and the await may never end.
-            self._waits_for_lag = lagged_s < LAG_S_MAX
+            self._waits_for_lag = lagged_s < self._lag_s_max
             self._scheduler.wake()
         self._changed.clear()
 

@@ -54,6 +54,8 @@ CLEANED = ["stop", "bill"]
     [
         (GUARDED.format("await step('slow', 99)"), CLEANED),
         (GUARDED.format("await asyncio.sleep(99)"), CLEANED),
+        (GUARDED.format("await step('late', 12, undo=undo)"), ["late", *CLEANED, "-late"]),
+        ("try: await step('work')\nfinally: await step('stop'); await step('free', 12)", ["work", "stop", "free"]),
         (GUARDED.format("await asyncio.shield(step('slow', 20))"), [*CLEANED, "slow"]),
         ("await step('rent', undo=undo)\n" + GUARDED.format("await flow.signal('go')"), ["rent", *CLEANED, "-rent"]),
         ("with contextlib.suppress(asyncio.CancelledError): await flow.sleep(99)\nawait step('stop')", ["stop"]),
