@@ -66,7 +66,7 @@ class Ending:
     @property
     def has_begun(self) -> bool:
         """Whether some calls must not go on."""
-        return self.is_draining or self._spared is not None
+        return self._spared is not None
 
     def cancel(self, tasks: "list[asyncio.Task[Any]]", alive: "Iterable[asyncio.Task[Any]]") -> None:
         """Cancel `tasks` in their order. Each task in `alive` goes on until it is cancelled too.
@@ -92,13 +92,13 @@ class Ending:
         assert task is not None
         if self._spared is not None and self._is_swallowing(task):
             self._late_steps += is_work and self.has_returned
-            if is_work and self._late_steps <= _LATE_STEPS_MAX and not self.is_draining:
+            if is_work and self._late_steps <= _LATE_STEPS_MAX:
                 return
             if self._refusals_left > 0:
                 self._refusals_left -= 1
                 raise asyncio.CancelledError
             self.is_stuck = True
-        elif not self.is_draining or task.cancelling():
+        elif not self.is_draining:
             return
         await task.get_loop().create_future()
 
@@ -106,6 +106,11 @@ class Ending:
     def has_work(self) -> bool:
         """Whether `on_idle` must come before any new call starts."""
         return bool(self.awaited or self._victims)
+
+    async def hold_outcome(self) -> None:
+        """Keep an unawaited step's outcome from its branch until that is cancelled, unless it already was."""
+        if not self._is_swallowing(asyncio.current_task()):
+            await asyncio.get_running_loop().create_future()
 
     async def until(self, condition: Callable[[], bool]) -> None:
         """Wait until the code is idle, and a condition holds."""

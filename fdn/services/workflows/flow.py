@@ -203,7 +203,7 @@ class Flow:
         finally:
             ending.open_steps.discard(key)
         if ending.is_draining and call.handled is None:
-            await ending.hold_back()
+            await ending.hold_outcome()
         if row.has_undo and (undone := self._history.steps.get(UNDO + row.key)) and undone.kind == "step":
             await _await_lost_races()  # changed code may delay the winner, which still cancels this branch
             reason = f"the code uses the result of the step {row.name}, which was cancelled and undone"

@@ -42,6 +42,7 @@ __all__ = ("LAG_S_MAX", "Body", "Undo", "Work", "WorkflowPass", "is_broken_code"
 # How often a pass checks again whether a branch still lags.
 _LAG_POLL_S: Final = 1.0
 LAG_S_MAX: Final = 300.0
+_DOUBT_S: Final = 30.0  # outlasts the lock of a crashed node
 # These order the turn of a cancelled step, and then that of the workflow's cancellation, between two sequence numbers.
 _BETWEEN: Final = 0.5
 _AFTER_STEPS: Final = 0.75
@@ -89,6 +90,7 @@ class WorkflowPass:
         "_body",
         "_cancelled_turns",
         "_changed",
+        "_doubts_until",
         "_external",
         "_futures",
         "_is_lagging",
@@ -158,6 +160,7 @@ class WorkflowPass:
         self._is_unloaded = False
         self._external: ExternalAwaitTracker | None = None
         self._is_lagging = False  # whether the next outcome is held back for a lagging branch
+        self._doubts_until = math.inf  # until when an outcome waits for a branch that may not lag at all
         self._waits_for_lag = True  # false once a branch has lagged for `_lag_s_max`
         # Tracks the operations that are called after the unloading, to find a task that loops.
         self._refusals: RefusedCalls | None = None
@@ -393,6 +396,7 @@ class WorkflowPass:
         await ending.until(has_caught_up)
         ending.lasting = frozenset(ending.open_steps)
         if error is None or ending.is_cancelled:
+            ending.cancel([], self._scheduler.tasks)
             ending.is_draining = True
             await ending.until(has_drained)
         branches = sorted((it for it in self._branches() if not it.done()), key=hash)
@@ -541,11 +545,17 @@ class WorkflowPass:
         if not self._awaits_external():
             return False
         later = [it for it in self.history.unmatched.values() if it.sequence > self.highest_turn]
-        if not later or later[0].sequence < upcoming or upcoming % 1 == _AFTER_STEPS:
+        if not later or later[0].sequence < upcoming:
             return bool(later)
-        # The outcome may cancel the branch, whose clean-up, or whose running step, has been stored after it.
-        ended_at = next((it.finished_at for it in self.history.steps.values() if it.sequence == upcoming), 0.0)
-        return any(it.is_in_handler or (it.kind == "step" and it.attempts and it.started_at < ended_at) for it in later)
+        # The outcome may cancel the branch, whose clean-up, or whose running step, has been stored after it. But the
+        # branch may also wait for this outcome, so this pause is short.
+        now = asyncio.get_running_loop().time()
+        if now >= self._doubts_until:
+            return False
+        ended_at = next((it.finished_at for it in self.history.steps.values() if it.sequence == upcoming), math.inf)
+        if is_due := any(it.is_in_handler or (it.kind == "step" and it.started_at <= ended_at) for it in later):
+            self._doubts_until = min(self._doubts_until, now + _DOUBT_S)
+        return is_due
 
     def _has_timer_in_memory(self) -> bool:
         return bool(self._scheduler.timers.in_memory({*self.history.races.tasks()}))
