@@ -61,12 +61,12 @@ class CapturedValues:
         row, function = call.row, call.function
         if inspect.isfunction(function) and not function.__closure__ and "<" not in function.__qualname__:
             return None
-        objects = [it for it in _captured(function) if not isinstance(it, _PLAIN) and _is_foreign(it)]
+        objects = _objects(function)
         ids = tuple(map(id, objects))
         label = self._labels.get(ids) or _checksum(lambda: [_state(it, _DEPTH_MAX) for it in objects]) >> 1
         row.captured = label << 32 | _plain_checksum(function)
         # Unchanged code may capture objects that its own steps change.
-        found = self._confused(row, known, calls, is_changed, is_changed or inspect.ismethod(function))
+        found = self._confused(call, known, calls, is_changed, is_changed or inspect.ismethod(function))
         if objects:
             self._labels[ids] = (known.captured >> 32 if known is not None else 0) or label
         if objects and is_changed and known is not None:
@@ -79,18 +79,24 @@ class CapturedValues:
         return any(it != omitted.packed for it in self.taken.get((_group_of(omitted), omitted.captured), ()))
 
     def _confused(
-        self, row: StepRow, known: StepRow | None, calls: Mapping[str, Call], is_changed: bool, has_states: bool
+        self, call: Call, known: StepRow | None, calls: Mapping[str, Call], is_changed: bool, has_states: bool
     ) -> StepRow | None:
+        row = call.row
+
         def is_own(stored: int) -> bool:
             mask = -1 if has_states and stored >> 32 else _LOW
             return stored & mask == row.captured & mask
+
+        def is_equal(other: Call) -> bool:
+            has_same_objects = [*map(id, _objects(other.function))] == [*map(id, _objects(call.function))]
+            return is_own(other.row.captured) or (has_same_objects and not (other.row.captured ^ row.captured) & _LOW)
 
         group = self._groups.get(_group_of(row))
         if not (group and row.captured) or (known is not None and (not known.captured or is_own(known.captured))):
             return None
         for entry in itertools.chain.from_iterable(it for stored, it in group.items() if is_own(stored)):
             taker = calls.get(entry.key)
-            if known is not None if taker is None else not is_own(taker.row.captured):
+            if known is not None if taker is None else not is_equal(taker):
                 return entry
         if known is None or not is_changed:
             return None
@@ -122,6 +128,10 @@ def _plain_checksum(function: Any) -> int:
         return 0
     members = (it for value in values for it in _members(value))
     return _checksum(lambda: [str(it)[:_TEXT_CHARACTERS_MAX] for it in members if isinstance(it, _PLAIN)])
+
+
+def _objects(function: Any) -> list[Any]:
+    return [it for it in _captured(function) if not isinstance(it, _PLAIN) and _is_foreign(it)]
 
 
 def _captured(function: Any) -> list[Any]:
