@@ -43,7 +43,8 @@ class CapturedValues:
     def __init__(self, steps: Iterable[StepRow]) -> None:
         self.taken: dict[tuple[str, int], set[bytes]] = {}
         self._groups: dict[str, dict[int, list[StepRow]]] = {}
-        self._labels: dict[tuple[int, ...], int] = {}  # the high half, by the objects' ids; their calls keep them alive
+        # The high half, by the objects' ids. It is kept with the objects, so that no other object gets such an id.
+        self._labels: dict[tuple[int, ...], tuple[int, list[Any]]] = {}
         for step in steps:
             if step.captured:
                 self._groups.setdefault(_group_of(step), {}).setdefault(step.captured, []).append(step)
@@ -63,12 +64,12 @@ class CapturedValues:
             return None
         objects = _objects(function)
         ids = tuple(map(id, objects))
-        label = self._labels.get(ids) or _checksum(lambda: [_state(it, _DEPTH_MAX) for it in objects]) >> 1
+        label = self._labels.get(ids, (0,))[0] or _checksum(lambda: [_state(it, _DEPTH_MAX) for it in objects]) >> 1
         row.captured = label << 32 | _plain_checksum(function)
         # Unchanged code may capture objects that its own steps change.
         found = self._confused(call, known, calls, is_changed, is_changed or inspect.ismethod(function))
         if objects:
-            self._labels[ids] = (known.captured >> 32 if known is not None else 0) or label
+            self._labels[ids] = (known.captured >> 32 if known is not None else 0) or label, objects
         if objects and is_changed and known is not None:
             results = self.taken.setdefault((_group_of(known), known.captured), set())
             results |= {known.packed} if len(results) < 2 else set()
@@ -102,7 +103,7 @@ class CapturedValues:
             return None
         # No entry has the call's checksums. Its plain values may still tell its entry from all others.
         is_plain_equal = known.captured & _LOW == row.captured & _LOW
-        rivals = (it for it in group if it != known.captured)
+        rivals = (it for it in group if it != known.captured and (it >> 32 or not is_plain_equal))
         return known if any(not is_plain_equal or it & _LOW == row.captured & _LOW for it in rivals) else None
 
 
