@@ -8,6 +8,7 @@ further steps, as in plain asyncio. But each wait outside a clean-up is cancelle
 """
 
 import asyncio
+import math
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
@@ -23,6 +24,7 @@ class Ending:
     Attributes:
         open_steps: The keys of the steps that the code has called, and whose outcome it has not received.
         lasting: The keys of the steps that were open when the function ended. A cancellation does not interrupt them.
+        limits: The task and the due time of each time limit that was pending then.
         is_cancelled: Whether the workflow's cancellation or its timeout has reached the code.
         has_returned: Whether the function has returned or raised.
         error: The error that the function has raised.
@@ -45,12 +47,14 @@ class Ending:
         "is_draining",
         "is_stuck",
         "lasting",
+        "limits",
         "open_steps",
     )
 
     def __init__(self) -> None:
         self.open_steps: set[str] = set()
         self.lasting: frozenset[str] = frozenset()
+        self.limits: list[tuple[object, float]] = []
         self.is_cancelled = False
         self.has_returned = False
         self.error: BaseException | None = None
@@ -119,6 +123,15 @@ class Ending:
             await future
         finally:
             self.awaited = None
+
+    def limit_at(self) -> float:
+        """Return when a limit around the calling task's lasting step would have expired, or infinity."""
+        task: Any = asyncio.current_task()
+        family = set()
+        while task is not None:
+            family.add(task)
+            task = getattr(task, "parent", None)
+        return min((due_at for owner, due_at in self.limits if owner in family), default=math.inf)
 
     def _is_swallowing(self, task: Any) -> bool:
         """Whether a task is cancelled, or a cancelled task has started it since."""

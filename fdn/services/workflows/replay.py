@@ -155,12 +155,12 @@ class Replay(RecordingPass):
             await self._await_future(future)
         except asyncio.CancelledError:  # the branch continues at once, as it will in a replay
             if not self._is_unloaded and not task.done():
-                if step.key in self.ending.lasting:
-                    pass
-                elif step.key in self._unsettled.running:
-                    self._unsettled.interrupt_later(task, step)
-                else:
-                    interrupt_step(task)
+                if step.key not in self.ending.lasting:
+                    self._interrupt(task, step)
+                elif (due_at := self.ending.limit_at()) < math.inf:
+                    context = contextvars.Context()  # so that this is no timer of the workflow
+                    timer = task.get_loop().call_at(due_at, self._interrupt, task, step, context=context)
+                    task.add_done_callback(lambda _: timer.cancel(), context=context)
                 if not step.races:
                     self._stopping.add(task)
             raise
@@ -202,6 +202,12 @@ class Replay(RecordingPass):
         if stored is not None and stored[0].is_open:
             self._waits.add(*stored)
             self._has_overdue_timer |= stored[0].due_at <= self.history.now
+
+    def _interrupt(self, task: "asyncio.Task[str]", step: StepRow) -> None:
+        if step.key in self._unsettled.running:
+            self._unsettled.interrupt_later(task, step)
+        else:
+            interrupt_step(task)
 
     def _start_step(self, step: StepRow, work: Work, future: "asyncio.Future[None]") -> "asyncio.Task[str]":
         context = contextvars.copy_context()

@@ -395,6 +395,7 @@ class WorkflowPass:
 
         await ending.until(has_caught_up)
         ending.lasting = frozenset(ending.open_steps)
+        ending.limits = [(it.task, it.due_at) for it in self._scheduler.timers.pending() if not it.is_sleep]
         if error is None or ending.is_cancelled:
             ending.cancel([], self._scheduler.tasks)
             ending.is_draining = True

@@ -100,6 +100,7 @@ GROUP = "async def group():\n async with asyncio.TaskGroup() as it: it.create_ta
     ("source", "expected"),
     [
         ("asyncio.create_task(step('mail', 2))", ["mail"]),
+        ("await asyncio.gather(asyncio.wait_for(step('slow', 99), 2), step('fail', 1))", ["fail"]),
         ("asyncio.create_task(step('fail', retries=1, backoff=5))", ["fail", "fail"]),
         ("async def beat():\n while True: await step('beat', 2)\nasyncio.create_task(beat())", ["beat"]),
         (JOB.format("await flow.sleep(99)") + "await flow.race(job(), flow.sleep(1))", ["stop", "free"]),
