@@ -29,7 +29,7 @@ from fdn.services.tasks.messages import PullTasks
 if TYPE_CHECKING:
     from fdn.services.tasks.decisions.task_store import TaskStore
 
-__all__ = ("ParkedTaskRouter", "has_unfit_arguments", "is_mismatch_error", "parked_error")
+__all__ = ("ParkedTaskRouter", "has_unfit_arguments", "hint_of", "is_mismatch_error", "parked_error")
 
 # The key in `Error.facts` that marks a mismatch. It is stored with the task, so it must not change.
 _MISMATCH_FACT: Final = "misfit"
@@ -45,6 +45,11 @@ def parked_error(reason: str, hint: str, *, is_mismatch: bool, **facts: bool) ->
     if is_mismatch:
         error.facts[_MISMATCH_FACT] = True
     return msgspec.msgpack.encode(to_wire(error))
+
+
+def hint_of(error: bytes) -> str:
+    """Return the remedy that a parked task's stored error names."""
+    return from_wire(msgspec.msgpack.decode(error)).hint if error else ""
 
 
 def is_mismatch_error(error: bytes) -> bool:
