@@ -714,8 +714,8 @@ class Replay(RecordingPass):
         The code must have matched its whole history and still be running. Nothing may be waiting to be stored, and the
         history must have space.
         """
-        must_stop = self._park_reason or self._has_timed_out or self._is_last_run or self._tickets
-        must_stop = must_stop or self._has_overdue_timer
+        must_check = self._tickets or self._has_overdue_timer
+        must_stop = self._park_reason or self._has_timed_out or self._is_last_run or must_check
         continues = not (self._has_ended() or must_stop or self._must_undo or self._is_undoing)
         is_due = self._writes or self._stopping or self._may_have_changes() or self._scheduler.timers.unsent
         return continues and not (is_due or self._unsettled.abandoned or self.history.unmatched or self._is_full(added))
