@@ -9,6 +9,8 @@ import types
 from collections.abc import Coroutine
 from typing import Any
 
+from fdn.scopes.background import start_task
+
 __all__ = ("start_task_in_wait_for",)
 
 
@@ -23,7 +25,7 @@ def start_task_in_wait_for(frame: types.FrameType | None) -> None:
 
 
 async def _in_task(work: Coroutine[Any, Any, Any]) -> Any:
-    task = asyncio.ensure_future(work)
+    task = start_task(work)
     try:
         await asyncio.wait([task])
     except asyncio.CancelledError:
