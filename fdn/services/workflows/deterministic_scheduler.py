@@ -41,7 +41,14 @@ _CALLBACKS_MAX: Final = 2_000_000
 # are not replayed, because they may serve several callers.
 _TIMER_MODULES: Final = frozenset({"asyncio.futures", "asyncio.tasks", "asyncio.timeouts"})
 # These start tasks and set timers on behalf of their caller.
-_STARTING_MODULES: Final = ("asyncio.", "anyio.", "async_timeout", "contextlib", "fdn.transports.task_start", __package__)
+_STARTING_MODULES: Final = (
+    "asyncio.",
+    "anyio.",
+    "async_timeout",
+    "contextlib",
+    "fdn.transports.task_start",
+    __package__,
+)
 _STANDARD_LIBRARY: Final = os.__file__.removesuffix("os.py")
 
 # The scheduler of the running workflow code. It is None inside a step's function.

@@ -78,6 +78,7 @@ EDITS = {
     ("    cents: int = 0", "    pass"): [],
     ("-> int", "-> str"): ["histories fulfil"],
     ('"tea"', '"cups"'): ["histories fulfil"],
+    ("await flow.step(pack", "(await flow.step(str, 7)).upper(); await flow.step(pack"): ["histories fulfil"],
     ("pack", "wrap"): ["histories fulfil"],
     ("picked_up", "collected"): ["histories fulfil"],
     ('@app.task(cron="0 4 * * *")', ""): ["schedules report"],
@@ -122,7 +123,7 @@ def test_each_edit_names_the_stored_work_that_it_breaks(tmp_path, monkeypatch, c
             status, report = check(*edit)
             found = [f"{it['kind']} {it['name']}" for it in report["breaks"] if it["kind"] != "subscription"]
             assert (found, status, report["unchecked"]) == (expected, 9 * bool(expected), []), edit
-        doubtful = ("await flow.step(pack", "(await flow.step(str, 7)).upper(); await flow.step(pack")
+        doubtful = ("flow: fdn.Flow) -> str:", "flow: fdn.Flow, node: fdn.Node) -> str:\n    node.name")
         status, report = check(*doubtful)
         assert (status, order.id in report["unchecked"][0]) == (0, True)
         assert check(*doubtful, "--strict")[0] == 9
