@@ -368,7 +368,7 @@ PARTS: Final = [
                 "part.": "TasksPart",
                 "submitting_run.": "running_task_var",
                 "decisions.declarations.": "Declaration combine",
-                "decisions.parked_tasks.": "parked_error",
+                "decisions.": "parked_tasks.parked_error workflow_lifecycle.WORKFLOW_BUILD workflow_retries",
                 "face.": "call_types decorator.declare_with decorator.options_of signature.TaskSignature",
                 "face.definition.": "TaskDefinition define_task definition_of is_limited_task valid_task_name",
                 "face.celery_options.": "CELERY_HINTS",

@@ -17,7 +17,7 @@ from fdn.messages.payloads import DECODE_ERRORS, decoder_of, packed_value
 from fdn.messages.type_descriptions import Constrained, describe, types_in
 from fdn.values.type_notes import NoteKind, TextKind, always_note, is_noted, never_note, split_note, with_note
 
-__all__ = ("Input", "refusal_of")
+__all__ = ("Input", "refusal_of", "with_refusal")
 
 _AS_SENT: Final = True
 _REPEATED: Final = False
@@ -80,7 +80,7 @@ class Input:
         try:
             return self.validated(packed)
         except DECODE_ERRORS as error:
-            return _with_outcome(packed, str(error)[:_REASON_CHARACTERS_MAX])
+            return with_refusal(packed, error)
 
     def check(self, packed: Any) -> None:
         """Raise `ValueError` if the validators refuse a value that was stored without notes."""
@@ -114,6 +114,11 @@ class Input:
 def refusal_of(packed: Any) -> str:
     """Return the reason for which a value was refused, or an empty string."""
     return outcome if isinstance(outcome := _outcome_of(packed), str) else ""
+
+
+def with_refusal(packed: Any, error: Exception) -> bytes:
+    """Return a value with the reason for its refusal."""
+    return _with_outcome(packed, str(error)[:_REASON_CHARACTERS_MAX])
 
 
 def _outcome_of(packed: Any) -> Any:

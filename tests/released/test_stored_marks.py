@@ -68,7 +68,7 @@ def test_a_history_marks_its_cancelled_step(stored, name, step):
     packed = (stored / f"histories/{name}.history").read_bytes()
     assert f"cancelled {step}".encode() in packed
     history = read_export(packed)
-    assert ReplayedTimers(FlowCursor(history.head, history.steps, "test"), lambda: None).is_cancelled(step)
+    assert ReplayedTimers(FlowCursor(history.head, history.steps, "test"), lambda: None, bool).is_cancelled(step)
 
 
 def test_a_replay_keeps_a_step_cancelled_after_a_threads_end(stored):

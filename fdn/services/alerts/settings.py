@@ -26,7 +26,7 @@ KINDS: Final = (
     *("clock_wrong", "gil_held", "node_denied", "node_full", "store_slow"),
     *("task_paused", "task_schedule_late", "task_run_long", "task_crashes", "task_deadlock", "task_misfit"),
     *("task_options_differ", "task_schedule_failed"),
-    *("workflow_parked", "workflow_retrying", "workflow_history", "workflow_undo_skipped", "workflow_timer"),
+    *("workflow_parked", "workflow_retrying", "workflow_history", "workflow_undo_skipped"),
     *("workflow_signal", "code_warning"),
     *("outbox_backlog", "outbox_refused", "outbox_unreadable", "outbox_without_relay"),
     *("model_load_failed", "model_load_slow", "model_run_slow", "model_fallback"),

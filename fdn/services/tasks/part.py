@@ -111,6 +111,7 @@ class TasksPart(Part):
             is_draining=lambda: kernel.node._draining,
             begins_steps=lambda: kernel.loop.time() < self._steps_end_at,
             may_note=me.may_note,
+            may_store_timers=lambda: me.may_write("task_rules"),
         )
         self._steps_end_at = math.inf
         self._definitions: dict[str, TaskDefinition] = {}

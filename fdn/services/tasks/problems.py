@@ -16,7 +16,7 @@ import msgspec
 from fdn.errors import Error
 from fdn.runtime.parts.trends import counted, rough_duration
 from fdn.services.tasks.decisions.crashes import SUSPECT_FROM_STRIKES
-from fdn.services.tasks.decisions.parked_tasks import has_unfit_arguments
+from fdn.services.tasks.decisions.parked_tasks import has_unfit_arguments, hint_of
 from fdn.services.tasks.decisions.periodic_scheduler import timing_of
 from fdn.services.tasks.decisions.task_queue import TaskQueue
 from fdn.services.tasks.decisions.task_views import counts_of, error_text, options_of
@@ -246,7 +246,7 @@ def _workflow_problems(queue: TaskQueue, settings: TaskSettings) -> Iterator[Pro
             kind="workflow_parked",
             subject=name,
             sentence=f"{counted(len(parked), 'workflow')} named {name} cannot go on",
-            reason=f"{first.id} is {error_text(first.error).partition(': ')[2]}",
+            reason=f"{first.id} is {error_text(first.error).partition(': ')[2]}; {hint_of(first.error)}",
             look=f"fdn task ls {name} --state scheduled --error parked",
             numbers={"parked_workflows": len(parked)},
         )
@@ -272,15 +272,6 @@ def _workflow_problems(queue: TaskQueue, settings: TaskSettings) -> Iterator[Pro
             reason=f"{skipping[0].id} was {error_text(skipping[0].error).partition(': ')[2]}",
             look=f"fdn task ls {name} --state cancelled --error undos",
             numbers={"workflows": len(skipping)},
-        )
-    if timed := [it for it in map(store.get, store.workflows.marked("t", _COUNTED_MAX)) if it and it.error]:
-        yield Problem(
-            kind="workflow_timer",
-            subject=name,
-            sentence=f"a timer of asyncio cannot fire in {counted(len(timed), 'waiting workflow')} named {name}",
-            reason="replace wait_for, timeout and sleep with flow.signal(timeout=), flow.sleep or flow.race",
-            look=f"fdn task show {timed[0].id} --name {name}",
-            numbers={"workflows": len(timed)},
         )
     if long := store.workflows.marked("l", _COUNTED_MAX):
         yield Problem(

@@ -302,6 +302,8 @@ class TaskLeader:
                 if is_early and any(queue.lifecycle.may_skip_undos(stored) for _, stored in ids):
                     # The requester retries after `NotLeader`, and by then the nodes may have pulled.
                     raise NotLeader(f"the new leader of {name} does not know yet whether a node runs it")
+                if message.action == "retry" and len(ids) > 1:
+                    ids = [it for it in ids if queue.lifecycle.retry_refusal(it[1]) is None]
                 return [given for given, stored in ids if _CHANGES[message.action](queue, stored, now)]
             case messages.DropQueue():
                 self._authorize(sender, "write", f"fdn.task/{name}")

@@ -23,7 +23,7 @@ import msgspec
 from fdn.errors import BadRequest, Conflict, VersionMismatch, from_wire
 from fdn.messages.payloads import DECODE_ERRORS, PLAIN
 from fdn.messages.renamed_fields import check_fields, has_defaults
-from fdn.messages.validated_input import Input, _with_outcome, refusal_of
+from fdn.messages.validated_input import Input, refusal_of, with_refusal
 from fdn.migrations.workflows import key_and_alias
 from fdn.runner.argument_copies import own_copies
 from fdn.services.tasks.context import TaskContext
@@ -760,7 +760,7 @@ def _validated_signal(reader: Input, packed: bytes) -> bytes:
     try:
         reader.decode(packed)
     except DECODE_ERRORS as error:
-        return _with_outcome(packed, f"{error!s:.500}")
+        return with_refusal(packed, error)
     return packed
 
 

@@ -96,7 +96,7 @@ class WorkflowRunner(TaskRunner):
             self._code_build,
             settings,
             self._send_request,
-            self._host.may_note,
+            self._host.may_store_timers,
             self._definition.limit_s,
         )
         try:

@@ -148,10 +148,10 @@ class StoredValueCheck:
                 # a parked workflow has already stopped, because its history does not fit the running code
                 if verdict.mismatch and task.error.startswith("Error: parked"):
                     doubts.setdefault("parked already, and the new build does not fit either", []).append(task.id)
-                elif verdict.uncertainty and not verdict.renaming:
+                elif verdict.uncertainty:
                     doubts.setdefault(verdict.uncertainty, []).append(task.id)
                 else:
-                    yield task.id, verdict.mismatch or verdict.renaming
+                    yield task.id, verdict.mismatch
         for position, (doubt, ids) in enumerate(doubts.items()):
             # all doubts beyond the limit share one last line
             if position == _SHOWN_MAX:

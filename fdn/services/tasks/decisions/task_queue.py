@@ -166,6 +166,7 @@ class TaskQueue:
         if not has_obligations and all(map(self.scheduler.has_submitted, records)):
             for record in records:
                 self.cancel(record.id, now)
+                self.cancel(record.id, now)  # ends a workflow whose clean-up no node can run
                 self._checkpoint()
 
     def replace_outdated_run(self, schedule_id: str, now: float) -> None:

@@ -48,6 +48,7 @@ class RunnerHost:
         is_draining: Returns whether the node drains.
         begins_steps: Returns whether a step or an undo of a workflow may begin on this node.
         may_note: Returns whether the cluster may store values with notes.
+        may_store_timers: Returns whether a workflow's history may have entries for the timers of `asyncio`.
     """
 
     node: str
@@ -68,6 +69,7 @@ class RunnerHost:
     is_draining: Callable[[], bool] = lambda: False
     begins_steps: Callable[[], bool] = lambda: True
     may_note: Callable[[], bool] = always_note
+    may_store_timers: Callable[[], bool] = lambda: True
 
     async def is_caused_by_stop(self, error: BaseException) -> bool:
         """Return whether an error tells that the signal which stops this node has also ended a run's subprocess."""

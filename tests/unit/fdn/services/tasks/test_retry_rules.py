@@ -171,7 +171,10 @@ async def test_new_arguments_survive_the_loss_of_any_node_and_keep_the_id_and_th
 
     @app.workflow
     async def notify(flow: fdn.Flow) -> None:
-        await flow.step(send, "ann", ["c", "d"], retries=1)
+        async def unlimited(user: str, to: list[str], moves: bool = False) -> None:
+            await send(user, to, moves)
+
+        await flow.step(unlimited, "ann", ["c", "d"], retries=1)
 
     async with Cluster(3, app=app) as cluster:
         client = cluster.client()
