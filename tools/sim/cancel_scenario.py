@@ -1,13 +1,15 @@
-"""`sim cancels`: each effect of a cancelled workflow is undone or named.
+"""`sim cancels`: a cancelled workflow runs its clean-up steps, and undoes its effects.
 
-A seed draws steps with `undo=`, and what cancels them: an operator, a parent, a race, a time limit of `asyncio`, or a
-sibling's error. It runs one workflow for each *point*: the start, the middle and the end of each attempt. Some seeds
-also kill or stop the node, or cancel the workflow during an undo. An outside service, which knows effects by their
-stable keys, is the oracle:
+A seed draws steps with `undo=`, and what cancels them: an operator, a parent, a race, a time limit of `asyncio` or of
+the workflow, or a sibling's error in a task group or a `gather`. It runs one workflow for each *point*: the start, the
+middle and the end of each attempt, and a long wait after the last step. Some seeds also kill or stop the node, or cancel
+the workflow during an undo. An outside service, which knows effects by their stable keys, is the oracle:
 
-- An effect is undone, or the workflow's record and a problem name its step. A result that a succeeded workflow has
-  received is never undone.
-- Without a fault, only a step that hangs is named, and no undo runs twice.
+- An effect is undone. A result that a succeeded workflow has received is never undone.
+- The effect of an interrupted step is unknown, so a problem names that step. Without a fault, only a step that hangs is
+  interrupted, and no undo runs twice.
+- The steps of a `finally` block run, before the undos of the finished steps. So does a step that no code awaits.
+- Without a fault, a lock of the cluster is held until the code leaves its block, and is free afterwards.
 - Without a crash, no short step and no undo is interrupted and repeated.
 - No attempt begins after a cancellation, and the winner of a race goes on at once.
 """
@@ -16,10 +18,11 @@ import asyncio
 import collections
 import contextlib
 import dataclasses
+import math
 import logging
 import random
 from collections.abc import Sequence
-from typing import Final
+from typing import Any, Final
 
 import fdn
 from fdn.testing import Cluster
@@ -30,8 +33,11 @@ from tools.sim.simulation import Simulation
 
 __all__ = ("CANCELS",)
 
-_CAUSES: Final = ("operator", "parent", "race", "limit", "sibling")
+_CAUSES: Final = ("operator", "parent", "race", "limit", "timeout", "sibling", "gather")
 _HANG_S: Final = 40.0
+_WAIT_S: Final = 20.0  # a waiting workflow is unloaded long before
+_CLEANUPS: Final = ("stop", "release")
+_WAIT: Final = (-1, 0, "wait")
 _PATIENCE_S: Final = 100.0
 _LATENCY_S: Final = 0.2  # more than a few commits take
 
@@ -50,11 +56,16 @@ class _Story:
     point: tuple[int, int, str]  # a step, an attempt and a moment
     iterations: int  # of the event loop, between the point and the cancellation
     reached: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
+    begun: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
     undoing: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
     starts: collections.Counter[str] = dataclasses.field(default_factory=collections.Counter)  # of succeeding attempts
     effects: dict[str, int] = dataclasses.field(default_factory=dict)
     undos: collections.Counter[str] = dataclasses.field(default_factory=collections.Counter)
     timed_out: set[int] = dataclasses.field(default_factory=set)  # the steps whose timeout the code has received
+    received: set[str] = dataclasses.field(default_factory=set)  # the keys of the results that the code has got
+    chores: dict[str, float] = dataclasses.field(default_factory=dict)  # the end of each step without an undo
+    undone_at: dict[str, float] = dataclasses.field(default_factory=dict)
+    rival_at: float = math.inf  # when another program has got the workflow's lock
     cancelled_at: float = 0.0
     last_start_at: float = 0.0
     continued_at: float = 0.0
@@ -78,11 +89,21 @@ class _Cancellations:
             for attempt in range(step.failures + 1)
             for moment in (("start", "middle") if step.seconds == _HANG_S else ("start", "middle", "end"))
         ]
+        self._stories.append(_Story(_WAIT, 0))
         self._cancels_undo = self._ending == "raise" and rng.random() < 0.5
+        self._has_finally = not self._cancels_undo and rng.random() < 0.7  # a second cancellation may end a clean-up
+        self._has_lock = rng.random() < 0.3
+        self._hides_arguments = rng.random() < 0.3
+
+    def __str__(self) -> str:
+        drawn = {"parallel": self._is_parallel, "finally": self._has_finally, "lock": self._has_lock}
+        habits = [name for name, is_drawn in drawn.items() if is_drawn]
+        return f"{self._cause}, {self._fault or 'no fault'}, {self._ending}, {habits}, {self._steps}"
 
     async def _act(self, index: int, number: int, task: fdn.TaskContext) -> tuple[int, str]:
         story, step = self._stories[index], self._steps[number]
         story.last_start_at = self._now()
+        story.begun.set()
         if task.attempt > step.failures:
             story.effects[task.id] = number
             story.starts[task.id] += step.seconds != _HANG_S
@@ -103,48 +124,69 @@ class _Cancellations:
         if task.attempt <= self._undo_failures:
             raise ConnectionRefusedError
         self._stories[effect[0]].undos[effect[1]] += 1
+        self._stories[effect[0]].undone_at[effect[1]] = self._now()
+
+    async def _chore(self, index: int, what: str, task: fdn.TaskContext) -> None:
+        self._stories[index].starts[task.id] += 1
+        await asyncio.sleep(0.3)
+        self._stories[index].chores[what] = self._now()
 
     async def _await_point(self, index: int) -> None:
         story = self._stories[index]
-        await story.reached.wait()
+        await (asyncio.sleep(_WAIT_S) if story.point == _WAIT else story.reached.wait())
         for _ in range(story.iterations):
             await asyncio.sleep(0)
         story.cancelled_at = self._now()
-        if self._cause == "sibling":
+        if self._cause in ("sibling", "gather"):
             raise LookupError
 
     async def _continue(self, index: int) -> None:
         self._stories[index].continued_at = self._now()
 
-    async def _order(self, index: int, flow: fdn.Flow) -> list[str]:
+    def _limit_s(self, index: int) -> float:
+        return _WAIT_S if self._stories[index].point == _WAIT else 0.25 * (index + 1)
+
+    async def _order(self, index: int, flow: fdn.Flow, node: fdn.Node) -> list[str]:
         received = []
 
         async def step(number: int) -> None:
             options = {"retries": 1, "backoff": 0.5, "timeout": self._steps[number].timeout_s, "undo": self._undo}
+
+            async def act(task: fdn.TaskContext) -> tuple[int, str]:
+                return await self._act(index, number, task)
+
+            call: Any = [act] if self._hides_arguments else [self._act, index, number]
             try:
-                received.append((await flow.step(self._act, index, number, name=f"act{number}", **options))[1])
+                received.append((await flow.step(*call, name=f"act{number}", **options))[1])
+                self._stories[index].received.add(received[-1])
             except fdn.DeadlineExceeded:
                 self._stories[index].timed_out.add(number)
                 raise
 
         async def branch() -> None:
-            if self._is_parallel:
-                await asyncio.gather(*map(step, range(len(self._steps))))
-            for number in range(0 if self._is_parallel else len(self._steps)):
-                await step(number)
-            if self._cause != "limit":
-                await flow.signal("never")
+            async with node.lock(f"lock{index}") if self._has_lock else contextlib.nullcontext():
+                try:
+                    if self._is_parallel:
+                        await asyncio.gather(*map(step, range(len(self._steps))))
+                    for number in range(0 if self._is_parallel else len(self._steps)):
+                        await step(number)
+                    await flow.signal("never")
+                finally:
+                    for what in _CLEANUPS * self._has_finally:
+                        await flow.step(self._chore, index, what)
 
         if self._cause == "race":
             await flow.race(branch(), flow.step(self._await_point, index))
         elif self._cause == "limit":
             with contextlib.suppress(TimeoutError, fdn.DeadlineExceeded):
-                await asyncio.wait_for(branch(), 0.25 * (index + 1))
+                await asyncio.wait_for(branch(), self._limit_s(index))
         elif self._cause == "sibling":
             with contextlib.suppress(*[ExceptionGroup] * (self._ending != "raise")):
                 async with asyncio.TaskGroup() as group:
                     group.create_task(branch())
                     group.create_task(flow.step(self._await_point, index))
+        elif self._cause == "gather":
+            await asyncio.gather(branch(), flow.step(self._await_point, index))
         else:
             await branch()
         await flow.step(self._continue, index)
@@ -152,22 +194,34 @@ class _Cancellations:
             await flow.sleep(2)
         if self._ending == "raise":
             raise LookupError
+        asyncio.ensure_future(flow.step(self._chore, index, "unawaited"))  # noqa: RUF006
         return received
 
     async def play(self, seed: int) -> Figures:
         app, ids = fdn.App("shop"), dict[int, str]()
 
-        @app.workflow
-        async def order(index: int, flow: fdn.Flow) -> list[str]:
+        async def order(index: int, flow: fdn.Flow, node: fdn.Node) -> list[str]:
             ids[index] = flow.id
-            return await self._order(index, flow)
+            return await self._order(index, flow, node)
+
+        for index in range(len(self._stories)):
+            app.workflow(name=f"order{index}", timeout=self._limit_s(index) if self._cause == "timeout" else None)(
+                order
+            )
 
         @app.workflow
         async def parent(index: int, flow: fdn.Flow) -> None:
-            await flow.child(order, index)
+            await flow.child(f"order{index}", index)
+
+        async def compete(index: int) -> None:
+            story = self._stories[index]
+            with contextlib.suppress(TimeoutError):  # a time limit may end the branch before its first step
+                await asyncio.wait_for(story.begun.wait(), _WAIT_S)
+            async with client.lock(f"lock{index}"):
+                story.rival_at = self._now()
 
         async def follow(index: int) -> None:
-            run = await client.submit("parent" if self._cause == "parent" else "order", index)
+            run = await client.submit("parent" if self._cause == "parent" else f"order{index}", index)
             if self._cause in ("operator", "parent"):
                 with contextlib.suppress(TimeoutError):  # a step's timeout may end the workflow before its point
                     await asyncio.wait_for(self._await_point(index), _PATIENCE_S)
@@ -179,13 +233,14 @@ class _Cancellations:
             with contextlib.suppress(fdn.Error):
                 await run.result()
             with contextlib.suppress(fdn.Error):
-                await client.tasks.run("order", ids[index]).result()
+                await client.tasks.run(f"order{index}", ids[index]).result()
 
         cluster = Cluster(1, app=app, seed=seed)
         if self._rng.random() < 0.5:
             cluster.use_latencies()
         async with cluster, cluster.client(timeout=60) as client:
-            followed = asyncio.gather(*map(follow, range(len(self._stories))))
+            programs = [follow, compete] if self._has_lock and not self._fault else [follow]
+            followed = asyncio.gather(*(it(index) for it in programs for index in range(len(self._stories))))
             if self._fault:
                 await asyncio.sleep(self._rng.uniform(0.1, 3))
                 if self._fault == "kill":
@@ -196,21 +251,19 @@ class _Cancellations:
             try:
                 await asyncio.wait_for(followed, 3 * _PATIENCE_S)
             except TimeoutError:
-                raise Violation(
-                    f"stuck: a workflow has not ended\n{self._cause}, {self._fault}, {self._steps}"
-                ) from None
+                raise Violation(f"stuck: a workflow has not ended, or keeps its lock\n{self}") from None
             await asyncio.sleep(2)
             problems = " ".join(it.reason for it in await client.problems.ls() if it.kind == "workflow_undo_skipped")
-            figures = collections.Counter(workflows=len(ids), undone=0, named=0)
+            figures = collections.Counter(workflows=len(ids), undone=0, named=0, cleaned=0)
             for index, story in enumerate(self._stories):
-                figures.update(self._judge(story, await client.tasks.run("order", ids[index]).info(), problems))
+                info = await client.tasks.run(f"order{index}", ids[index]).info()
+                figures.update(self._judge(story, info, problems))
         return dict(figures)
 
     def _judge(self, story: _Story, info: fdn.TaskInfo, problems: str) -> list[str]:
         def require(is_met: object, text: str) -> None:
             if not is_met:
-                plan = f"{self._cause}, {self._fault or 'no fault'}, {self._ending}, {self._steps}"
-                raise Violation(f"{text}\n{plan}\n{story}\n{info.state} {info.error} {info.warnings}")
+                raise Violation(f"{text}\n{self}\n{story}\n{info.state} {info.error} {info.warnings}")
 
         require(info.finished_at, "stuck: the workflow has not ended")
         told = " ".join(it for it in info.warnings if "may remain" in it)
@@ -224,6 +277,15 @@ class _Cancellations:
             elif number not in story.timed_out or f"step act{number} has passed" in (info.error or ""):
                 require(f"act{number}" in told and f"act{number}" in problems, f"lost: act{number} keeps its effect")
                 verdicts.append("named")
+        # After a step's timeout, the cancellation may arrive inside the `finally` block, and end it.
+        if self._has_finally and story.begun.is_set() and not story.timed_out:
+            require(story.chores.keys() >= {*_CLEANUPS}, "skipped: a step of the finally block has not run")
+            cleaned_at = story.chores[_CLEANUPS[-1]]
+            is_ordered = all(story.undone_at.get(it, math.inf) > cleaned_at for it in story.received)
+            require(is_ordered, "early: a finished step was undone before the clean-up")
+            require(story.rival_at >= cleaned_at, "early: the lock was free inside its block")
+            verdicts.append("cleaned")
+        require(info.state != "succeeded" or "unawaited" in story.chores, "skipped: an unawaited step has not run")
         if self._fault != "kill":
             require(max(story.starts.values(), default=0) <= 1, "needless: a short step or an undo has begun twice")
         if not self._fault:
@@ -231,6 +293,7 @@ class _Cancellations:
                 require(step.seconds == _HANG_S or f"act{number}" not in told, f"needless: act{number} is named")
             require(set(story.undos.values()) <= {1}, "needless: an undo has run twice")
             is_timely = not story.cancelled_at or story.last_start_at < story.cancelled_at + _LATENCY_S
+            is_timely |= self._cause == "gather"  # which cancels no branch
             require(is_timely, "late: an attempt has begun after the cancellation")
             is_timely = self._cause != "race" or story.continued_at < story.cancelled_at + _LATENCY_S
             require(is_timely, "late: the winner has waited for the loser")
@@ -256,10 +319,10 @@ def _play(simulation: Simulation, nodes: int, faults: Sequence[Fault]) -> Figure
 
 CANCELS: Final = Scenario(
     name="cancels",
-    summary="workflows are cancelled at every point of their steps, and each effect is undone or named",
+    summary="workflows are cancelled at every point of their steps, and must clean up and undo",
     nodes=1,
     plan=_plan,
     play=_play,
-    counted={kind: kind for kind in ("lost", "needless", "late", "stuck")},
-    summed=("workflows", "undone", "named"),
+    counted={kind: kind for kind in ("lost", "skipped", "early", "needless", "late", "stuck")},
+    summed=("workflows", "undone", "named", "cleaned"),
 )

@@ -33,6 +33,8 @@ class Book:
         done: The last key of each effect, by label.
         tickets: The ticket that the code has received at each place, by label and round.
         is_edited: Whether code with an added ticket has run. Later tickets prove nothing, since a rollback removes it.
+        rented: The labels of the `try` blocks whose `finally` step has not run.
+        owed: The labels of the steps that the code has started without awaiting them.
         findings: The violations, each prefixed with its kind.
     """
 
@@ -42,6 +44,8 @@ class Book:
     findings: list[str] = dataclasses.field(default_factory=list)
     tickets: dict[tuple[str, int], str] = dataclasses.field(default_factory=dict)
     is_edited: bool = False
+    rented: set[str] = dataclasses.field(default_factory=set)
+    owed: set[str] = dataclasses.field(default_factory=set)
     done: dict[str, str] = dataclasses.field(default_factory=dict)
     live: dict[str, _Effect] = dataclasses.field(default_factory=dict)
     undone: set[str] = dataclasses.field(default_factory=set)  # keys
@@ -77,6 +81,9 @@ class Book:
                 yield f"skipped_undos: {what} is stranded behind an early return"
         if state in ("failed", "cancelled"):
             yield from (f"skipped_undos: {what} stands" for what, it in self.live.items() if it.has_undo)
+        yield from (f"skipped_steps: the finally block of {it} has not run" for it in sorted(self.rented))
+        if state == "succeeded" and guard is None:
+            yield from (f"skipped_steps: the unawaited {it} has not run" for it in sorted(self.owed - self.done.keys()))
         for name, seen in self.signals.items() if state == "succeeded" else ():
             if missing := sorted({*range(1, max(seen))} - seen):
                 yield f"lost_signals: {name} lacks {missing}"
@@ -97,6 +104,81 @@ async def charge(run: str, what: str, detail: Any, has_undo: bool, node: fdn.Con
     book = await _book(run, node, sum(what.encode()) % 3 / 2)
     book.do(what, task.id, getattr(detail, "count", detail), has_undo=has_undo)
     return task.id
+
+
+async def charge_card(
+    run: str, what: str, detail: Any, has_undo: bool, currency: str = "", *, node: fdn.Context, task: fdn.TaskContext
+) -> str:
+    """Be `charge` after a renaming. A retry gives the renamed call a new key."""
+    book = await _book(run, node, 0.5)
+    book.do(what, task.id, "renamed")
+    return task.id
+
+
+async def rent(run: str, what: str, node: fdn.Context) -> None:
+    """Begin a `try` block."""
+    (await _book(run, node)).rented.add(what)
+
+
+async def release(run: str, what: str, node: fdn.Context, task: fdn.TaskContext) -> None:
+    """End a `try` block, from its `finally` block."""
+    book = await _book(run, node)
+    book.do(f"release {what}", task.id)
+    book.rented.discard(what)
+
+
+async def owe(run: str, what: str, node: fdn.Context) -> None:
+    """Report that the code has started `settle`."""
+    (await _book(run, node)).owed.add(what)
+
+
+async def settle(run: str, what: str, node: fdn.Context, task: fdn.TaskContext) -> None:
+    """Have an effect, which no code awaits."""
+    (await _book(run, node, 1)).do(what, task.id)
+
+
+async def overrun(run: str, what: str, node: fdn.Context) -> None:
+    """Take far longer than the time limit around the step."""
+    (await _book(run, node, 10)).findings.append(f"late: {what} has outlasted its time limit")
+
+
+def quote_now(run: str, what: str) -> str:
+    """Return the label, on a thread. A kill may fall between the thread's end and the commit."""
+    BOOKS[run].do(what, what, has_ended=False)
+    return what
+
+
+async def quote(run: str, what: str, node: fdn.Context) -> str:
+    """Return the label."""
+    (await _book(run, node, 0.5)).do(what, what)
+    return what
+
+
+def quoter(run: str, what: str) -> Callable[[fdn.Context], Awaitable[str]]:
+    """Return `quote` as a closure, which captures its label inside a dict."""
+    order = {"label": what}
+
+    async def quote_order(node: fdn.Context) -> str:
+        return await quote(run, order["label"], node)
+
+    return quote_order
+
+
+class Carrier:
+    """Has `quote` as a method."""
+
+    def __init__(self, run: str, what: str) -> None:
+        self._run = run
+        self._what = what
+
+    async def quote(self, node: fdn.Context) -> str:
+        return await quote(self._run, self._what, node)
+
+
+async def accept(run: str, what: str, value: str) -> None:
+    """Use the result of `quote`."""
+    if value != what:
+        BOOKS[run].findings.append(f"confused: {what} has got the result of {value}")
 
 
 async def hold(run: str, what: str, node: fdn.Context, task: fdn.TaskContext) -> None:

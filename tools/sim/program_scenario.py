@@ -3,14 +3,17 @@
 One node stores the tasks, and the others run the workflows. The network has no delay, so a kill does not fall between
 a step's end and its commit. The oracle relies on that. Both builds have this version of fdn. In a quarter of the
 seeds, all workers get the new build at once. The check of `fdn code breaks` must then foretell which workflows park.
+
+Unchanged code never parks a workflow, and a safe edit does so only if the history cannot tell it from an unsafe one.
+At the end, a worker with the other build starts. Each parked workflow must then end, with the right effects.
 """
 
 import asyncio
 import contextlib
+import dataclasses
 import functools
 import logging
 import math
-import re
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -19,7 +22,7 @@ import msgspec
 import fdn
 from fdn.services.tasks.records import BEFORE, WorkflowExport
 from fdn.services.workflows.history_check import HistoryVerdict, check_history, read_export
-from fdn.testing import Cluster, virtual
+from fdn.testing import Cluster, until, virtual
 from fdn.testing.trials import repeatable
 from tools.sim import program_effects
 from tools.sim.faults import Crash, Fault
@@ -28,7 +31,7 @@ from tools.sim.program_source import SAFE_EDITS, SIGNALS, Program, generate, has
 from tools.sim.report import Figures, Scenario, Violation
 from tools.sim.simulation import Simulation
 
-__all__ = ("PROGRAMS",)
+__all__ = ("PLAIN_PROGRAMS", "PROGRAMS")
 
 _WORKFLOWS: Final = 10
 _BACKLOG: Final = 4  # signals for a restarting loop, so that an edit meets several stored turns
@@ -40,6 +43,9 @@ _FAILURES: Final = ("TimeoutError", "had begun its undos before its code changed
 _SUMMED: Final = ("ended", "parked", "ambiguous", "edited", "checked", "named", "unforeseeable")
 _KINDS: Final = (
     "repeated",
+    "confused",
+    "late",
+    "skipped_steps",
     "skipped_undos",
     "lost_signals",
     "parked_needlessly",
@@ -67,16 +73,19 @@ def _app(sources: dict[str, str]) -> fdn.App:
     app.task(program_effects.pay)
     app.task(name="bill")(_bill)
     for name, source in sources.items():
-        names: dict[str, Any] = {**vars(program_effects), "msgspec": msgspec, "__name__": "generated"}
+        names: dict[str, Any] = {**vars(program_effects), "__name__": "generated"}
+        names |= {it.__name__: it for it in (contextlib, functools, msgspec)}
         exec(source, names)  # noqa: S102
         app.workflow(name=name)(names["main"])
     return app
 
 
 class _Story:
-    def __init__(self, simulation: Simulation, nodes: int) -> None:
+    def __init__(self, simulation: Simulation, nodes: int, plain_count: int) -> None:
         self._world = world = simulation.world
-        self._programs = {f"w{it}": generate(world.rng(f"program {it}")) for it in range(_WORKFLOWS)}
+        self._programs = {
+            f"w{it}": generate(world.rng(f"program {it}"), is_plain=it < plain_count) for it in range(_WORKFLOWS)
+        }
         self._apps = {
             build: _app({name: getattr(it, build) for name, it in self._programs.items()}) for build in ("old", "new")
         }
@@ -87,6 +96,8 @@ class _Story:
         self._down: set[str] = set()
         self._calm_from = math.inf
         self._is_rolled_out = False
+        self._unsettled = {*self._programs}  # the workflows that have neither ended nor parked
+        self._is_rescued = asyncio.Event()
         self.figures = dict.fromkeys((*_SUMMED, "cancelled", "retried"), 0)
         self.findings: list[str] = []
 
@@ -128,6 +139,13 @@ class _Story:
                 self._down.discard(name)
             self._is_rolled_out |= build == "new"
         self._calm_from = self._now()
+        await until(lambda: not self._unsettled, timeout_s=2 * _CALM_S)
+        if self.figures["parked"]:
+            build = "old" if self._builds["worker1"] == "new" else "new"
+            self._note("rescuer", f"gets {build}")
+            await cluster.start("rescuer", self._apps[build], stateless=True)
+            self._calm_from = self._now()
+            self._is_rescued.set()
 
     async def _check(self) -> None:
         for name in self._programs:
@@ -167,8 +185,15 @@ class _Story:
                 await run.retry()
                 continue
             is_edited |= self._is_rolled_out and program.edit != "none"
-            if parked_s > _PARKED_S or self._now() > self._calm_from + _CALM_S:
+            if self._now() > self._calm_from + _CALM_S:
+                book.findings.append(f"stuck: it is {info.state}, with {info.error or 'no error'}")
                 break
+            if parked_s > _PARKED_S and name in self._unsettled:
+                note("parked", info.error)
+                book.findings += await self._judge_parking(name, program, info.error)
+                book.findings += await self._settle(name, has_misfit=True)
+                self.figures["parked"] += 1
+                await self._is_rescued.wait()
             # The cancellation of a parked workflow skips the undos, and that of a checked one hides the truth.
             if self._now() > cancels_at and not is_parked and name not in self._verdicts:
                 note("cancel")
@@ -179,38 +204,39 @@ class _Story:
                 with contextlib.suppress(fdn.Conflict):
                     await run.signal(signal, sent[signal] + 1)
                     sent[signal] += 1
-        book.findings += await self._judge(name, program, info, is_parked=is_parked)
-        if name in self._verdicts:
-            book.findings += await self._judge_check(name, is_parked or "do not fit" in info.error)
-        counts = {"ended": info.state in _ENDED, "parked": is_parked, "edited": is_edited, "retried": book.round}
+        if name in self._unsettled:
+            book.findings += await self._settle(name, has_misfit=is_parked or "do not fit" in info.error)
+        counts = {"ended": info.state in _ENDED, "edited": is_edited, "retried": book.round}
         for key, count in counts.items():
             self.figures[key] += count
         self.findings += [f"{it} ({name}, edit: {program.edit})" for it in book.findings]
 
-    async def _judge(self, name: str, program: Program, info: fdn.TaskInfo, *, is_parked: bool) -> list[str]:
-        if not is_parked:
-            return [] if info.state in _ENDED else [f"stuck: it is {info.state}"]
+    async def _settle(self, name: str, *, has_misfit: bool) -> list[str]:
+        """Note that a workflow has ended or parked, and judge the check's verdict on it."""
+        findings = await self._judge_check(name, has_misfit) if name in self._verdicts else []
+        self._verdicts.pop(name, None)
+        self._unsettled.remove(name)
+        return findings
+
+    async def _judge_parking(self, name: str, program: Program, error: str) -> list[str]:
         if program.edit not in (*SAFE_EDITS, "none"):
             return []
         build = self._builds["worker1"]
         # reference/workflows.md: a roll-back that restores a removed step makes `flow.steps` grow faster.
         may_restart_early = (program.edit, build) == ("remove", "old") and "flow.steps" in program.old
-        if not may_restart_early and not await self._is_ambiguous(name, getattr(program, build), info.error):
-            return [f"parked_needlessly: {info.error}"]
+        is_ambiguous = program.edit in ("add", "remove") and await self._is_ambiguous(name, getattr(program, build))
+        if not (may_restart_early or is_ambiguous):
+            return [f"parked_needlessly: {error}"]
         self.figures["ambiguous"] += 1
         return []
 
-    async def _is_ambiguous(self, name: str, source: str, error: str) -> bool:
-        """Whether the history has a step that the code lacks, and the code has parked at a new call of that name.
-
-        Changed arguments look exactly like that, and the manual of every version says that they park.
-        """
-        doubted = re.search(r"calls the step (?:before-)?(\w+) with .* than its history has", error)
+    async def _is_ambiguous(self, name: str, source: str) -> bool:
+        """Whether the history has a step that the code lacks. A new call may be that step, renamed or changed."""
         page = read_export(await self._tasks.run(name, name).export())
         keys = {it.key for it in page.steps}
-        if "step before-" in error and any(it.removeprefix(BEFORE) not in keys for it in keys):
+        if any(it.removeprefix(BEFORE) not in keys for it in keys):
             return True  # the step of an `undo_before` was interrupted, so the history lacks its label
-        steps = (it for it in page.steps if doubted and it.name == doubted[1] and it.arguments)
+        steps = (it for it in page.steps if it.kind == "step" and it.arguments)
         return any(not has_call(source, it.function, msgspec.msgpack.decode(it.arguments).get("what")) for it in steps)
 
     async def _judge_check(self, name: str, has_misfit: bool) -> list[str]:
@@ -227,8 +253,8 @@ class _Story:
         return [f"{'missed' if has_misfit else 'falsely_named'}: {verdict}"]
 
 
-def _play(simulation: Simulation, nodes: int, faults: Sequence[Fault]) -> Figures:
-    story, disabled = _Story(simulation, nodes), logging.root.manager.disable
+def _play(simulation: Simulation, nodes: int, faults: Sequence[Fault], plain_count: int = 3) -> Figures:
+    story, disabled = _Story(simulation, nodes, plain_count), logging.root.manager.disable
     logging.disable(logging.ERROR)  # failed steps and killed nodes are expected
     try:
         with repeatable(simulation.world.rng("random").randrange(2**32)):
@@ -252,3 +278,4 @@ PROGRAMS: Final = Scenario(
     counted={kind: kind for kind in _KINDS},
     summed=_SUMMED,
 )
+PLAIN_PROGRAMS: Final = dataclasses.replace(PROGRAMS, play=functools.partial(_play, plain_count=_WORKFLOWS))

@@ -9,8 +9,11 @@ from typing import Final
 __all__ = ("SAFE_EDITS", "SIGNALS", "Program", "generate", "has_call")
 
 SIGNALS: Final = ("a", "b")
-SAFE_EDITS: Final = ("add", "remove", "reorder", "field")
-_EDITS: Final = (*SAFE_EDITS, *SAFE_EDITS[:3], "add", "none", "argument", "parameter", "bug", "kind", "guard", "twin")
+_SAFE: Final = ("add", "remove", "reorder", "field")
+SAFE_EDITS: Final = (*_SAFE, "named")  # "named" renames a function, and passes its former name as `name=`
+_PLAIN_EDITS: Final = (*_SAFE, *_SAFE[:3], "add", "none", "argument", "parameter", "bug", "kind", "guard", "twin")
+_EDITS: Final = (*SAFE_EDITS, "add", "remove", "none", "none", *("rename", "captured") * 3, "argument", "guard")
+_HABITS: Final = ("finally", "finally", "timer", "timer", "limit", "captured", "unawaited")
 _Lines = list[tuple[str, str]]  # each line follows its builds: "old", "new", or "" for both
 
 
@@ -29,10 +32,13 @@ def has_call(source: str, function: str, label: str | None) -> bool:
     return bool(re.search(pattern, source))
 
 
-def generate(rng: random.Random) -> Program:
-    """Return a program with one kind of edit, in several places."""
-    edit = rng.choice(_EDITS)
-    writer = _Writer(rng, edit)
+def generate(rng: random.Random, *, is_plain: bool) -> Program:
+    """Return a program with one kind of edit, in several places.
+
+    A plain program has no `finally` block, no timer of asyncio, no unawaited or renamed step, and no captured argument.
+    """
+    edit = rng.choice(_PLAIN_EDITS if is_plain else _EDITS)
+    writer = _Writer(rng, edit, () if is_plain else _HABITS)
     body = writer.restarting() if rng.random() < 0.15 else writer.body()
     lines = [
         ("", "class Order(msgspec.Struct):"),
@@ -63,8 +69,9 @@ def _both(*texts: str) -> _Lines:
 class _Writer:
     """Each effect gets a label of its own. `turn` is the part of the label that tells the turns of loops apart."""
 
-    def __init__(self, rng: random.Random, edit: str) -> None:
+    def __init__(self, rng: random.Random, edit: str, habits: tuple[str, ...]) -> None:
         self._rng, self._edit, self._numbers = rng, edit, itertools.count()
+        self._habits = habits
         self._may_undo = True
 
     def restarting(self) -> _Lines:
@@ -114,6 +121,13 @@ class _Writer:
                 return [("old", other), ("", step), ("new", other)]
             case "argument":
                 return [("old", step), ("new", step.replace("Order(1)", "Order(2)"))]
+            case "rename" | "named":
+                label = self._label(turn)
+                forms = [f"charge_card, run, {label}, 0, False", f"charge_card, run, {label}, 0, False, 'EUR'"]
+                new = f"{forms[0]}, name='charge'" if self._edit == "named" else self._rng.choice(forms)
+                return [("old", f"await flow.step(charge, run, {label}, 0, False)"), ("new", f"await flow.step({new})")]
+            case "captured":
+                return self._quotes(turn, self._rng.choice(([1], [1, 0], [2, 0, 1])))
             case "kind":
                 label = self._label(turn)
                 ways = self._rng.choice([("step(pay", "child(pay"), ("child('pay'", "child('bill'")])
@@ -127,15 +141,51 @@ class _Writer:
                 return [("new", draw), *_both(step) * self._rng.randint(0, 1), *_both(*held)]
         return _both(step)
 
+    def _quotes(self, turn: str, new_order: list[int]) -> _Lines:
+        """Return steps that differ only inside their callables, and the use of their results after a wait.
+
+        The old code calls the first two of three, and the new code those of `new_order`.
+        """
+        forms = ("Carrier(run, {}).quote", "quoter(run, {})", "functools.partial(quote_now, run, {})")
+        form = self._rng.choice((*forms, "lambda label={}: quote_now(run, label)"))
+        labels, name = [self._label(turn) for _ in range(3)], f"q{next(self._numbers)}"
+        lines = []
+        for build, order in (("old", [0, 1]), ("new", new_order)):
+            lines += [(build, f"{name}_{it} = await flow.step({form.format(labels[it])})") for it in order]
+        return [*lines, *_both("await flow.sleep(2)", f"await flow.step(accept, run, {labels[1]}, {name}_1)")]
+
+    def _habit(self, kind: str, depth: int, turn: str, may_lose: bool) -> _Lines:
+        rng, label = self._rng, self._label(turn)
+        match kind:
+            case "captured":
+                return self._quotes(turn, [0, 1])
+            case "unawaited":
+                return _both(
+                    f"asyncio.ensure_future(flow.step(settle, run, {label}))", f"await flow.step(owe, run, {label})"
+                )
+            case "timer":
+                wait = rng.choice(("flow.signal('never')", "flow.sleep(1000)", f"flow.step(overrun, run, {label})"))
+                limited = f"with contextlib.suppress(TimeoutError): await asyncio.wait_for({wait}, 1.5)"
+                return _both(rng.choice((limited, limited, "await asyncio.sleep(1.5)")))
+        body = self.block(max(depth - 1, 0), turn, may_lose=may_lose)
+        if kind == "limit":
+            return [("", "async with asyncio.timeout(1000):"), *_indented(body)]
+        body = _indented([("", f"await flow.step(rent, run, {label})"), *body])
+        return [("", "try:"), *body, *_both("finally:", f"    await flow.step(release, run, {label})")]
+
     def _statement(self, depth: int, turn: str, may_lose: bool) -> _Lines:
         """`may_lose` is set in a race, whose loser may have taken a signal without passing it on."""
         rng, name = self._rng, f"x{next(self._numbers)}"
         kinds = ["steps"] * 4 + ["sleep", "child", "mark"] + ["signal", "signal", "timed"] * (not may_lose)
         kinds += ["decline"] * (rng.random() < 0.4) + ["if", "loop", "gather", "race", "tree"] * bool(depth)
+        # A lost race may cancel a step of a `finally` block, as asyncio does with any await there.
+        kinds += [it for it in self._habits if it not in ("finally", "limit") or (depth and not may_lose)]
         signal = rng.choice(SIGNALS)
         match kind := rng.choice(kinds):
             case "steps":
                 return self._steps(turn)
+            case _ if kind in _HABITS:
+                return self._habit(kind, depth, turn, may_lose)
             case "sleep":
                 return _both(f"await flow.sleep({rng.randint(1, 3)})")
             case "child":

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import fdn
 
-__all__ = ("COMPLETE", "CONSTRUCTS", "Interpreter", "Tree", "generate", "with_habits")
+__all__ = ("COMPLETE", "CONSTRUCTS", "TIMER_S", "Interpreter", "Tree", "generate", "with_habits")
 
 _LEAVES: Final = ("equal", "equal", "step", "sleep", "signal", "update", "child", "now", "yields")
 # These run each of their parts to its end, whichever outcome comes first.
@@ -25,9 +25,11 @@ COMPLETE: Final = (
     *("lock", "semaphore", "condition", "generator", "recursion", "catch"),
 )
 _NESTING: Final = (*COMPLETE, "race", "background", "wait", "branch")
-_HABITS: Final = ("thread", "scope", "tenacity", "finally", "bare_except")  # each encloses one construct
+# Each of these encloses one construct.
+_HABITS: Final = ("thread", "scope", "tenacity", "finally", "bare_except", "limit", "pause", "unawaited", "captured")
 CONSTRUCTS: Final = (*dict.fromkeys(_LEAVES), *_NESTING, *_HABITS)
 _MOMENT_S: Final = 1e-4  # threads and time limits end long before the scenario's next action
+TIMER_S: Final = 1000  # the timers of asyncio outlast a run, unless the scenario lets them expire
 _ERRORS: Final = (fdn.Error, ExceptionGroup)
 
 
@@ -73,7 +75,7 @@ def with_habits(rng: random.Random, tree: Tree) -> Tree:
         tree = dataclasses.replace(tree, parts=tuple(map(visit, tree.parts)))
         return Tree(rng.choice(habits), next(numbers), (tree,)) if habits and rng.random() < 0.25 else tree
 
-    return visit(tree)
+    return Tree("finally", next(numbers), (visit(tree),)) if rng.random() < 0.3 else visit(tree)
 
 
 def _on_thread(seconds: float) -> "asyncio.Future[None]":
@@ -89,14 +91,29 @@ def _on_thread(seconds: float) -> "asyncio.Future[None]":
     return asyncio.wrap_future(job)
 
 
+@dataclasses.dataclass
+class _Caller:
+    function: Callable[..., Any]
+    argument: list[Any]
+
+    async def call(self, task: fdn.TaskContext) -> Any:
+        return await self.function(self.argument, task)
+
+
 class Interpreter:
     """One pass through a program.
 
     Args:
         step: The function of each step and child. It takes a list.
+
+    Attributes:
+        timers: The task of each construct that is inside a timer of asyncio, by the construct's number.
+        unawaited: The tasks of the steps that no code awaits, by the steps' argument.
     """
 
     def __init__(self, flow: fdn.Flow, step: Callable[..., Any]) -> None:
+        self.timers: dict[int, Any] = {}
+        self.unawaited: dict[str, asyncio.Future[Any]] = {}
         self._flow: Any = flow
         self._function = step
         self._seen: list[Any] = []
@@ -205,6 +222,44 @@ class Interpreter:
                 break
             except:  # noqa: E722
                 self._seen.append(number)
+        await self._run(parts[0])
+
+    @contextlib.contextmanager
+    def _timed(self, number: int) -> Iterator[None]:
+        self.timers[number] = asyncio.current_task()
+        try:
+            yield
+        except TimeoutError:
+            self._seen.append([number, "expired"])
+        finally:
+            del self.timers[number]
+
+    async def _limit(self, number: int, parts: tuple[Tree, ...]) -> None:
+        with self._timed(number):
+            if number % 2:
+                await asyncio.wait_for(self._run(parts[0]), TIMER_S)
+            else:
+                async with asyncio.timeout(TIMER_S):
+                    await self._run(parts[0])
+
+    async def _pause(self, number: int, parts: tuple[Tree, ...]) -> None:
+        with self._timed(number):
+            await (asyncio.sleep(TIMER_S) if number % 2 else asyncio.wait_for(self._flow.signal("never"), TIMER_S))
+        await self._run(parts[0])
+
+    async def _unawaited(self, number: int, parts: tuple[Tree, ...]) -> None:
+        argument = ["unawaited", number]
+        self.unawaited[repr(argument)] = asyncio.ensure_future(self._flow.step(self._function, argument))
+        await self._run(parts[0])
+
+    async def _captured(self, number: int, parts: tuple[Tree, ...]) -> None:
+        """Call a step whose argument hides in an object or in a closure."""
+        caller = _Caller(self._function, ["captured", number])
+
+        async def call(task: fdn.TaskContext) -> Any:
+            return await caller.call(task)
+
+        self._seen.append(await self._flow.step(call if number % 2 else caller.call))
         await self._run(parts[0])
 
     # -- constructs of asyncio and Python

@@ -2,6 +2,8 @@
 
 The real leader and runners work over a table in memory. No step ends by itself: the first run draws one outcome at a
 time, and the other runs get the same outcomes. The oracle is that first run, in which the workflow stays loaded.
+In that run, each timer of asyncio must fire when it is due. A cancellation must run the `finally` step of the whole
+program, and a success must follow the steps that no code awaits.
 """
 
 import asyncio
@@ -12,8 +14,9 @@ import gc
 import logging
 import random
 import sys
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Final, Literal
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final, Literal, cast
+from unittest import mock
 
 import msgspec
 
@@ -30,15 +33,17 @@ from fdn.services.tasks.worker.task_runner import RunnerHost, TaskRunner
 from fdn.services.workflows.workflow_runner import WorkflowRunner
 from fdn.testing.clock import VirtualLoop
 from tools.sim.faults import Fault
-from tools.sim.replay_programs import CONSTRUCTS, Interpreter, Tree, generate, with_habits
+from tools.sim.replay_programs import CONSTRUCTS, TIMER_S, Interpreter, Tree, generate, with_habits
 from tools.sim.report import Figures, Scenario, Violation
 from tools.sim.simulation import Simulation
 
 __all__ = ("REPLAY", "Mode", "compare")
 
 Mode = Literal["whole", "unloaded", "killed"]
-_Action = tuple[str, str]  # "step" with a stable key, "signal" with a name, or "tick"
-_SETTINGS: Final = TaskSettings()
+_Action = tuple[str, str]  # "step" with a stable key, "signal" with a name, "tick", "expire" or "cancel"
+_IDLE_S: Final = 1e6  # the cache keeps a workflow while the clock jumps
+_SETTINGS: Final = TaskSettings(cache_idle_s=_IDLE_S)
+_TICK_S: Final = 2  # ends each wait of `flow` that has a duration
 _QUIET_S: Final = 0.26  # while a step runs, a workflow polls its waits four times a second
 _ACTIONS_MAX: Final = 100
 _KILL_TURNS_MAX: Final = 30
@@ -81,10 +86,18 @@ class _Table:
 
 @dataclasses.dataclass
 class _Trace:
-    """The observations of one run. `running` has the arguments of the unfinished steps, by key, after each action."""
+    """The observations of one run.
+
+    Attributes:
+        running: The arguments of the unfinished steps, by key, after each action.
+        begun: The arguments of all steps that have begun.
+        finished: The arguments of the steps that no cancellation has interrupted.
+    """
 
     actions: list[_Action] = dataclasses.field(default_factory=list)
     running: list[dict[str, str]] = dataclasses.field(default_factory=list)
+    begun: set[str] = dataclasses.field(default_factory=set)
+    finished: set[str] = dataclasses.field(default_factory=set)
     end: Any = None
     passes: int = 0
 
@@ -95,7 +108,10 @@ class _Run:
         self.trace = _Trace()
         self._now = 1e9
         self._generation = 0
-        self._has_returned = False
+        self._interpreter: Interpreter
+        self._expired: set[int] = set()
+        # Only a program inside a `finally` block is cancelled. This is the argument of that block's step.
+        self._cleanup = repr(["finally", tree.number]) if tree.kind == "finally" else None
         self._running: dict[str, tuple[str, asyncio.Future[int]]] = {}
         self._awaited: list[str] = []
         self._entries: dict[str, StepRow] = {}
@@ -104,9 +120,11 @@ class _Run:
         @app.task(name="child")
         async def work(seen: list[Any], task: fdn.TaskContext) -> int:
             key, ending = f"{task.id}/{task.attempt}", asyncio.get_running_loop().create_future()
-            self._running[key] = repr(seen), ending
+            self._running[key] = (argument := repr(seen)), ending
+            self.trace.begun.add(argument)
             try:
                 number: int = await ending
+                self.trace.finished.add(argument)
             finally:
                 del self._running[key]
                 for _ in range(int(key[0], 16)):  # a clean-up, which no replay repeats
@@ -118,9 +136,8 @@ class _Run:
         @app.workflow(name="main")
         async def main(flow: fdn.Flow) -> list[Any]:
             self.trace.passes += 1
-            seen = await Interpreter(flow, work).main(tree)
-            self._has_returned |= not flow._replay._is_unloaded  # a failing task group hides the unloading
-            return seen
+            self._interpreter = Interpreter(flow, work)
+            return await self._interpreter.main(tree)
 
     async def play(self, script: Sequence[_Action] | None) -> _Trace:
         """Follow a script, or draw one."""
@@ -147,6 +164,24 @@ class _Run:
             await children.close()
             self._leader.close()
         return self.trace
+
+    def judge(self) -> Iterator[str]:
+        """Yield what is wrong with the first run, which no other run can show."""
+        states = [state for state, _ in self.trace.end]
+        is_cancelled = ("cancel", "") in self.trace.actions
+        if self._timers() & self._expired:
+            yield f"late: the timers {self._timers() & self._expired} have not fired"
+        if states != ["succeeded"] and not (is_cancelled and states == ["cancelled"]):
+            yield f"stuck: {self.trace.end}"
+        owed = {self._cleanup} if is_cancelled else {*self._interpreter.unawaited}
+        if skipped := owed - self.trace.finished:
+            yield f"skipped: the steps {skipped} have not finished"
+        if self.trace.passes != 1 and not (is_cancelled or self._expired):
+            yield "interrupted: the first run was replayed"
+
+    def _timers(self) -> set[int]:
+        """Return the numbers of the constructs whose timer has not fired."""
+        return {number for number, task in self._interpreter.timers.items() if not task.cancelling()}
 
     def _start(self, kind: type[TaskRunner], name: str) -> TaskRunner:
         self._generation += 1
@@ -179,14 +214,29 @@ class _Run:
         actions = [("step", key) for key in sorted(self._running)]
         for entry in (self._entries[key] for key in self._awaited):
             if entry.state == "waiting":
-                actions += [("signal", entry.name)] * (entry.kind == "signal") + [("tick", "")] * bool(entry.due_at)
+                actions += [("signal", entry.name)] * (entry.kind == "signal" and entry.name != "never")
+                actions += [("tick", "")] * (0 < entry.due_at <= self._now + _TICK_S)
+        if self._timers() & self._expired:
+            return None
+        # No rule orders a timer of asyncio and a wait of `flow` that end at one moment.
+        actions += [("expire", "")] * (bool(self._timers()) and ("tick", "") not in actions)
+        may_cancel = self._cleanup and self._cleanup not in self.trace.begun
+        if may_cancel and ("cancel", "") not in self.trace.actions and self._rng.random() < 0.2:
+            return "cancel", ""
         return self._rng.choice(actions) if actions else None
 
     async def _act(self, action: _Action, number: int) -> None:
         kind, what = action
         if kind == "tick":
-            self._now += 2
+            self._now += _TICK_S
             self._leader.on_clock()
+        elif kind == "expire":
+            self._expired |= self._timers()
+            self._now += TIMER_S
+            cast("VirtualLoop", asyncio.get_running_loop()).advance_clock(TIMER_S)
+            self._leader.on_clock()
+        elif kind == "cancel":
+            await self._send_request(messages.SteerTasks("main", "cancel", ["one"]))
         elif kind == "signal":
             packed = _encode([str(number), number] if what.startswith(UPDATE) else number)
             with contextlib.suppress(fdn.Conflict):
@@ -207,17 +257,19 @@ class _Run:
         if self._mode == "killed" and action is not None and action[1] in self._running:  # its result was not stored
             await self._act(action, len(self.trace.actions) - 1)
             await asyncio.sleep(_QUIET_S)
-        running = {} if self._has_returned else self._running  # a replay does not begin a step that is abandoned
-        self.trace.running.append({key: arguments for key, (arguments, _) in running.items()})
+        self.trace.running.append({key: arguments for key, (arguments, _) in self._running.items()})
 
 
 async def compare(tree: Tree, rng: random.Random) -> dict[str, int]:
     """Run a program in all three modes, and return what was counted.
 
     Raises:
-        Violation: Two runs differ.
+        Violation: The first run is wrong, or two runs differ.
     """
-    first = await _Run(tree, "whole", rng).play(None)
+    with mock.patch("fdn.services.workflows.workflow_cache._IDLE_S", _IDLE_S):
+        first = await (run := _Run(tree, "whole", rng)).play(None)
+    if fault := next(run.judge(), None):
+        raise Violation(f"{fault}\n{tree}\nafter {first.actions}")
     passes = first.passes
     for mode in ("unloaded", "killed"):
         other = await _Run(tree, mode, rng).play(first.actions)
@@ -227,11 +279,13 @@ async def compare(tree: Tree, rng: random.Random) -> dict[str, int]:
                 raise Violation(f"differed: {mode}, after {first.actions[:number]}\n{tree}\n{expected}\n{found}")
         if other.end != first.end:
             raise Violation(f"differed: {mode}, at the end\n{tree}\n{first.end}\n{other.end}")
-    if [state for state, _ in first.end] != ["succeeded"]:
-        raise Violation(f"stuck: {first.end} after {first.actions}\n{tree}")
-    if first.passes != 1:
-        raise Violation(f"interrupted: the first run was replayed\n{tree}")
-    return {"outcomes": len(first.actions), "replays": passes - 3}
+    kinds = [kind for kind, _ in first.actions]
+    return {
+        "outcomes": len(kinds),
+        "replays": passes - 3,
+        "expiries": kinds.count("expire"),
+        "cancels": kinds.count("cancel"),
+    }
 
 
 def _plan(simulation: Simulation, nodes: int) -> tuple[Fault, ...]:
@@ -267,6 +321,6 @@ REPLAY: Final = Scenario(
     nodes=1,
     plan=_plan,
     play=_play,
-    counted={kind: kind for kind in ("differed", "stuck", "interrupted")},
+    counted={kind: kind for kind in ("differed", "late", "skipped", "stuck", "interrupted")},
     summed=("outcomes", "replays"),
 )
