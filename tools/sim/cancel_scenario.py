@@ -2,8 +2,8 @@
 
 A seed draws steps with `undo=`, and what cancels them: an operator, a parent, a race, a time limit of `asyncio` or of
 the workflow, or a sibling's error in a task group or a `gather`. It runs one workflow for each *point*: the start, the
-middle and the end of each attempt, and a long wait after the last step. Some seeds also kill or stop the node, or cancel
-the workflow during an undo. An outside service, which knows effects by their stable keys, is the oracle:
+middle and the end of each attempt, and a long wait after the last step. Some seeds also kill or stop the node, or
+cancel the workflow during an undo. An outside service, which knows effects by their stable keys, is the oracle:
 
 - An effect is undone. A result that a succeeded workflow has received is never undone.
 - The effect of an interrupted step is unknown, so a problem names that step. Without a fault, only a step that hangs is
@@ -18,8 +18,8 @@ import asyncio
 import collections
 import contextlib
 import dataclasses
-import math
 import logging
+import math
 import random
 from collections.abc import Sequence
 from typing import Any, Final
@@ -133,7 +133,8 @@ class _Cancellations:
 
     async def _await_point(self, index: int) -> None:
         story = self._stories[index]
-        await (asyncio.sleep(_WAIT_S) if story.point == _WAIT else story.reached.wait())
+        with contextlib.suppress(TimeoutError):  # a step's timeout may end the branch before its point
+            await asyncio.wait_for(story.reached.wait(), _WAIT_S if story.point == _WAIT else _PATIENCE_S)
         for _ in range(story.iterations):
             await asyncio.sleep(0)
         story.cancelled_at = self._now()
@@ -223,8 +224,7 @@ class _Cancellations:
         async def follow(index: int) -> None:
             run = await client.submit("parent" if self._cause == "parent" else f"order{index}", index)
             if self._cause in ("operator", "parent"):
-                with contextlib.suppress(TimeoutError):  # a step's timeout may end the workflow before its point
-                    await asyncio.wait_for(self._await_point(index), _PATIENCE_S)
+                await self._await_point(index)
                 await run.cancel()
             elif self._cancels_undo:
                 with contextlib.suppress(TimeoutError):
