@@ -1,7 +1,8 @@
 """`sim retries`: generated pipelines fail in outages, and an operator retries them until they succeed.
 
 The oracle sees only the effects. After the last retry, they must be in the order of a run without failures.
-Only children and clean-ups may keep their earlier effects.
+Only a succeeded child may keep its earlier effects. fdn refuses a plain retry after the step of a `finally` block, and
+the operator then names the failed step.
 """
 
 import asyncio
@@ -33,7 +34,8 @@ class _Part:
 
     kind: str
     parts: list["_Part"]
-    may_stay: bool = False  # whether a plain retry keeps the effect: a child's, or a clean-up's
+    workflow_id: str = ""
+    is_rewound: bool = False  # whether the operator has named a step of this workflow, which repeats all later work
     may_be_cancelled: bool = False  # whether a sibling's failure can interrupt the step before it is stored
     finished: list[int] = dataclasses.field(default_factory=list)  # the logical times of its effects
     undone: list[int] = dataclasses.field(default_factory=list)  # the times of the effects that were undone
@@ -47,29 +49,36 @@ class _Part:
     def leaves(self) -> list["_Part"]:
         return [it for it in self.all() if not it.parts]
 
+    def own_steps(self) -> list["_Part"]:
+        """Return the leaves outside children."""
+        if self.kind in ("task", "workflow"):
+            return []
+        return [leaf for it in self.parts for leaf in it.own_steps()] if self.parts else [self]
+
 
 def _generate(rng: random.Random, depth: int, *, is_child: bool = False, is_parallel: bool = False) -> _Part:
     kinds = ["step", "task", "undoable"] * (depth < 3) + ["sequence", "sequence", "gather", "workflow"] * bool(depth)
     kind = rng.choice(kinds + ["guard"] * bool(depth and not is_parallel))
     if kind in ("step", "task", "undoable"):
         may_be_cancelled = is_parallel and (is_child or kind == "task")
-        return _Part(kind, [], may_stay=is_child or kind == "task", may_be_cancelled=may_be_cancelled)
+        return _Part(kind, [], may_be_cancelled=may_be_cancelled)
     is_child |= kind == "workflow"
     is_parallel |= kind == "gather"
     count = 1 if kind == "guard" else rng.randint(2, 3)
     parts = [_generate(rng, depth - 1, is_child=is_child, is_parallel=is_parallel) for _ in range(count)]
-    return _Part(kind, parts + [_Part("cleanup", [], may_stay=True)] * (kind == "guard"))
+    return _Part(kind, parts + [_Part("cleanup", [])] * (kind == "guard"))
 
 
 def _judge(root: _Part) -> Iterator[str]:
     """Yield what is wrong with the effects of a pipeline that has succeeded."""
     for part in (it for it in root.all() if it.kind != "gather"):
         for earlier, later in itertools.combinations(part.parts, 2):
-            for one, other in itertools.product(earlier.leaves(), later.leaves()):
-                if max(one.finished) > max(other.finished) and not other.may_stay:
+            for one, other in itertools.product(earlier.leaves(), later.own_steps()):
+                if max(one.finished) > max(other.finished):
                     yield f"stale: a {other.kind} has not run after the repeated {one.kind} before it"
     has_undone = any(it.undone for it in root.leaves())
-    for leaf in root.leaves():
+    rewound = {id(leaf) for it in root.all() if it.is_rewound for leaf in it.leaves()}
+    for leaf in (it for it in root.leaves() if id(it) not in rewound):
         if len(leaf.keys) > 1 + len(leaf.undone):
             yield f"repeated: a {leaf.kind} has a second key"
         if len(leaf.finished) > 1 and leaf.kind in ("step", "cleanup") and not (has_undone or leaf.may_be_cancelled):
@@ -88,6 +97,7 @@ class _Story:
         self._clock = itertools.count()
         self.findings: list[str] = []
         self.retried = 0
+        self.refused = 0
 
     def _note(self, *facts: object) -> None:
         self._world.now = asyncio.get_running_loop().time()
@@ -125,13 +135,14 @@ class _Story:
                 finally:
                     await run(flow, part.parts[1])
             elif not part.parts:
-                await flow.step(act, number, undo=undo if part.kind == "undoable" else None)
+                await flow.step(act, number, name=f"act{number}", undo=undo if part.kind == "undoable" else None)
             else:
                 for each in part.parts:
                     await run(flow, each)
 
         @app.workflow
         async def pipeline(number: int, flow: fdn.Flow) -> None:
+            self._parts[number].workflow_id = flow.id
             await run(flow, self._parts[number], is_root=True)
 
         @app.task(name="task")
@@ -151,10 +162,11 @@ class _Story:
         work = [self._numbers[id(it)] for it in root.leaves() if it.kind != "cleanup"]
         self._broken |= {it for it in work if rng.random() < 0.3}
         run = await node.submit("pipeline", number)
+        root.workflow_id = run.id
         # A branch that goes on during a `finally` block may have used a sibling's error, which then needs a retry more.
         spare = len(work) * any(it.kind == "guard" and "gather" in {p.kind for p in it.all()} for it in root.all())
         for outage in range(_OUTAGES + 1 + spare):
-            await asyncio.gather(run.result(_END_S), return_exceptions=True)
+            await self._await_end(node, root)
             if await run.status() != "failed" or outage == _OUTAGES + spare:
                 break
             await asyncio.sleep(rng.choice((0, 10)))
@@ -163,10 +175,34 @@ class _Story:
             self._broken -= {*work}
             self._broken |= {it for it in work if outage + 1 < _OUTAGES and rng.random() < 0.2}
             self._note("retry", number)
-            self.retried += await run.retry()
+            try:
+                self.retried += await run.retry()
+            except fdn.Conflict:
+                await self._retry_from_failure(node, root)
         info = await run.info()
         found = _judge(root) if info.state == "succeeded" else [f"stuck: it is {info.state} with {info.error}"]
         self.findings += [f"{it} (pipeline {number})" for it in found]
+
+    async def _await_end(self, node: fdn.Node, root: _Part) -> None:
+        """Wait for a pipeline's end. A child that refuses its parent's retry parks, and needs a retry of its own."""
+        for _ in range(_END_S):
+            for part in (it for it in root.all() if it.workflow_id):
+                info = await node.tasks.run("pipeline", part.workflow_id).info()
+                if part is root and info.is_finished:
+                    return
+                if info.state == "scheduled" and info.error.startswith("Error: parked"):
+                    await self._retry_from_failure(node, part)
+            await asyncio.sleep(1)
+
+    async def _retry_from_failure(self, node: fdn.Node, part: _Part) -> None:
+        if not any(it.kind == "cleanup" and it.finished for it in part.leaves()):
+            self.findings.append("stuck: a retry is refused, although no clean-up has run")
+        run = node.tasks.run("pipeline", part.workflow_id)
+        name = next(it.name for it in await run.steps() if it.state == "failed")
+        self._note("retry", self._numbers[id(part)], "from", name)
+        part.is_rewound = True
+        self.refused += 1
+        self.retried += await run.retry(step=name)
 
 
 def _play(simulation: Simulation, nodes: int, faults: Sequence[Fault]) -> Figures:
@@ -179,7 +215,7 @@ def _play(simulation: Simulation, nodes: int, faults: Sequence[Fault]) -> Figure
         logging.disable(disabled)
     if story.findings:
         raise Violation("\n".join(dict.fromkeys(story.findings)))
-    return {"retried": story.retried}
+    return {"retried": story.retried, "refused": story.refused}
 
 
 def _plan_no_faults(simulation: Simulation, nodes: int) -> tuple[Fault, ...]:
@@ -193,5 +229,5 @@ RETRIES: Final = Scenario(
     plan=_plan_no_faults,
     play=_play,
     counted={kind: kind for kind in _KINDS},
-    summed=("retried",),
+    summed=("retried", "refused"),
 )
