@@ -182,7 +182,13 @@ class _Story:
                 if info.state == "succeeded" or book.round or not goes_on:
                     break
                 book.round += 1
-                await run.retry()
+                try:
+                    await run.retry()
+                except fdn.Conflict:  # `sim retries` plays the remedy
+                    if not any(it.startswith("release") for it in book.done):
+                        book.findings.append("stuck: a retry is refused, although no clean-up has run")
+                    self._verdicts.pop(name, None)
+                    break
                 continue
             is_edited |= self._is_rolled_out and program.edit != "none"
             if self._now() > self._calm_from + _CALM_S:
