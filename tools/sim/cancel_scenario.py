@@ -165,7 +165,7 @@ class _Cancellations:
                 raise
 
         async def branch() -> None:
-            async with node.lock(f"lock{index}") if self._has_lock else contextlib.nullcontext():
+            async with node.lock(f"lock{index}", timeout=_PATIENCE_S) if self._has_lock else contextlib.nullcontext():
                 try:
                     if self._is_parallel:
                         await asyncio.gather(*map(step, range(len(self._steps))))
@@ -218,7 +218,7 @@ class _Cancellations:
             story = self._stories[index]
             with contextlib.suppress(TimeoutError):  # a time limit may end the branch before its first step
                 await asyncio.wait_for(story.begun.wait(), _WAIT_S)
-            async with client.lock(f"lock{index}"):
+            async with client.lock(f"lock{index}", timeout=3 * _PATIENCE_S):
                 story.rival_at = self._now()
 
         async def follow(index: int) -> None:

@@ -9,6 +9,7 @@ import concurrent.futures
 import contextlib
 import contextvars
 import dataclasses
+import itertools
 import random
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
@@ -16,7 +17,7 @@ from typing import Any, Final
 
 import fdn
 
-__all__ = ("COMPLETE", "CONSTRUCTS", "TIMER_S", "Interpreter", "Tree", "generate", "with_habits")
+__all__ = ("COMPLETE", "CONSTRUCTS", "TIMERS_S", "Interpreter", "Tree", "generate", "with_habits")
 
 _LEAVES: Final = ("equal", "equal", "step", "sleep", "signal", "update", "child", "now", "yields")
 # These run each of their parts to its end, whichever outcome comes first.
@@ -29,7 +30,9 @@ _NESTING: Final = (*COMPLETE, "race", "background", "wait", "branch")
 _HABITS: Final = ("thread", "scope", "tenacity", "finally", "bare_except", "limit", "pause", "unawaited", "captured")
 CONSTRUCTS: Final = (*dict.fromkeys(_LEAVES), *_NESTING, *_HABITS)
 _MOMENT_S: Final = 1e-4  # threads and time limits end long before the scenario's next action
-TIMER_S: Final = 1000  # the timers of asyncio outlast a run, unless the scenario lets them expire
+# The timers of asyncio outlast a run, unless the scenario lets them expire. No rule orders two timers that end at one
+# moment, so each takes the next of these durations.
+TIMERS_S: Final = tuple(1000 * (1 + 7 * it % 32) for it in range(32))
 _ERRORS: Final = (fdn.Error, ExceptionGroup)
 
 
@@ -116,6 +119,7 @@ class Interpreter:
         self.unawaited: dict[str, asyncio.Future[Any]] = {}
         self._flow: Any = flow
         self._function = step
+        self._durations_s = itertools.cycle(TIMERS_S)
         self._seen: list[Any] = []
         self._limited = asyncio.Lock()
         self._strays: list[asyncio.Future[Any]] = []
@@ -225,26 +229,26 @@ class Interpreter:
         await self._run(parts[0])
 
     @contextlib.contextmanager
-    def _timed(self, number: int) -> Iterator[None]:
+    def _timed(self, number: int) -> Iterator[int]:
         self.timers[number] = asyncio.current_task()
         try:
-            yield
+            yield next(self._durations_s)
         except TimeoutError:
             self._seen.append([number, "expired"])
         finally:
             del self.timers[number]
 
     async def _limit(self, number: int, parts: tuple[Tree, ...]) -> None:
-        with self._timed(number):
+        with self._timed(number) as seconds:
             if number % 2:
-                await asyncio.wait_for(self._run(parts[0]), TIMER_S)
+                await asyncio.wait_for(self._run(parts[0]), seconds)
             else:
-                async with asyncio.timeout(TIMER_S):
+                async with asyncio.timeout(seconds):
                     await self._run(parts[0])
 
     async def _pause(self, number: int, parts: tuple[Tree, ...]) -> None:
-        with self._timed(number):
-            await (asyncio.sleep(TIMER_S) if number % 2 else asyncio.wait_for(self._flow.signal("never"), TIMER_S))
+        with self._timed(number) as seconds:
+            await (asyncio.sleep(seconds) if number % 2 else asyncio.wait_for(self._flow.signal("never"), seconds))
         await self._run(parts[0])
 
     async def _unawaited(self, number: int, parts: tuple[Tree, ...]) -> None:

@@ -33,7 +33,7 @@ from fdn.services.tasks.worker.task_runner import RunnerHost, TaskRunner
 from fdn.services.workflows.workflow_runner import WorkflowRunner
 from fdn.testing.clock import VirtualLoop
 from tools.sim.faults import Fault
-from tools.sim.replay_programs import CONSTRUCTS, TIMER_S, Interpreter, Tree, generate, with_habits
+from tools.sim.replay_programs import CONSTRUCTS, TIMERS_S, Interpreter, Tree, generate, with_habits
 from tools.sim.report import Figures, Scenario, Violation
 from tools.sim.simulation import Simulation
 
@@ -232,8 +232,8 @@ class _Run:
             self._leader.on_clock()
         elif kind == "expire":
             self._expired |= self._timers()
-            self._now += TIMER_S
-            cast("VirtualLoop", asyncio.get_running_loop()).advance_clock(TIMER_S)
+            self._now += max(TIMERS_S)
+            cast("VirtualLoop", asyncio.get_running_loop()).advance_clock(max(TIMERS_S))
             self._leader.on_clock()
         elif kind == "cancel":
             await self._send_request(messages.SteerTasks("main", "cancel", ["one"]))
