@@ -237,13 +237,20 @@ class _Story:
         return []
 
     async def _is_ambiguous(self, name: str, source: str) -> bool:
-        """Whether the history has a step that the code lacks. A new call may be that step, renamed or changed."""
-        page = read_export(await self._tasks.run(name, name).export())
-        keys = {it.key for it in page.steps}
+        """Whether the history cannot tell a safe edit from one that would repeat a step."""
+        entries = sorted(read_export(await self._tasks.run(name, name).export()).steps, key=lambda it: it.sequence)
+        keys = {it.key for it in entries}
         if any(it.removeprefix(BEFORE) not in keys for it in keys):
             return True  # the step of an `undo_before` was interrupted, so the history lacks its label
-        steps = (it for it in page.steps if it.kind == "step" and it.arguments)
-        return any(not has_call(source, it.function, msgspec.msgpack.decode(it.arguments).get("what")) for it in steps)
+        # Only the order of the entries shows where the code has stopped, so any entry may be the last of a branch.
+        has_branches = "async def x" in source or "ensure_future" in source
+        for entry in (it for it in entries[0 if has_branches else -1 :] if it.kind == "step" and it.arguments):
+            label = msgspec.msgpack.decode(entry.arguments).get("what")
+            if not has_call(source, entry.function, label):
+                return True  # the next call may be this step, renamed or changed
+            if all(has_call(source, f":{it}.create", label) for it in ("Payments", "Screenings")) and label:
+                return True  # the second of two namesakes may have had the stable key of the first
+        return False
 
     async def _judge_check(self, name: str, has_misfit: bool) -> list[str]:
         verdict = self._verdicts[name]
