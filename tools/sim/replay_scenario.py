@@ -110,6 +110,7 @@ class _Run:
         self._generation = 0
         self._interpreter: Interpreter
         self._expired: set[int] = set()
+        self._has_thread = any(it.kind == "thread" for it in tree.nodes())
         # Only a program inside a `finally` block is cancelled. This is the argument of that block's step.
         self._cleanup = repr(["finally", tree.number]) if tree.kind == "finally" else None
         self._running: dict[str, tuple[str, asyncio.Future[int]]] = {}
@@ -257,7 +258,9 @@ class _Run:
         if self._mode == "killed" and action is not None and action[1] in self._running:  # its result was not stored
             await self._act(action, len(self.trace.actions) - 1)
             await asyncio.sleep(_QUIET_S)
-        self.trace.running.append({key: arguments for key, (arguments, _) in self._running.items()})
+        # No history orders a stray task's thread against the end of a cancelled function, which refuses later steps.
+        is_over = self._has_thread and ("cancel", "") in self.trace.actions and self._cleanup in self.trace.finished
+        self.trace.running.append({} if is_over else {key: it for key, (it, _) in self._running.items()})
 
 
 async def compare(tree: Tree, rng: random.Random) -> dict[str, int]:

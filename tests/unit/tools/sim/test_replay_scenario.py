@@ -10,7 +10,7 @@ from tools.sim.report import run_seeds
 
 def test_each_construct_replays_alike():
     runs = run_seeds(REPLAY, range(34))
-    assert [name for name in (*CONSTRUCTS, "replays") if not sum(it.figures[name] for it in runs)] == []
+    assert [name for name in (*CONSTRUCTS, "replays", "expiries", "cancels") if not sum(it.figures[name] for it in runs)] == []
 
 
 def test_timers_that_outlive_two_lost_races_keep_their_order():
@@ -28,6 +28,8 @@ PROGRAMS = {
     "a busy branch beside a wait": tree("gather", 1, tree("signal", 1), LATE_STEP),
     "as_completed": tree("as_completed", 1, *MANY),
     "a set of tasks": tree("wait", 0, *MANY),
+    "a time limit around a step": tree("limit", 0, tree("equal", 1)),
+    "a swallowed cancellation": tree("finally", 0, tree("bare_except", 1, tree("child", 2))),
     "timers that outlive two races": tree(
         "sequence",
         0,
