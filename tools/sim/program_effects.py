@@ -175,10 +175,9 @@ class Carrier:
         return await quote(self._run, self._what, node)
 
 
-async def accept(run: str, what: str, value: str) -> None:
-    """Use the result of `quote`."""
-    if value != what:
-        BOOKS[run].findings.append(f"confused: {what} has got the result of {value}")
+async def accept(run: str, quotes: dict[str, str]) -> None:
+    """Use the results of `quote`, which the code has collected by label."""
+    BOOKS[run].findings += [f"confused: {what} has got the result of {it}" for what, it in quotes.items() if it != what]
 
 
 async def hold(run: str, what: str, node: fdn.Context, task: fdn.TaskContext) -> None:

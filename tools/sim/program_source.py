@@ -49,6 +49,7 @@ def generate(rng: random.Random, *, is_plain: bool) -> Program:
         *_indented(
             [
                 *[("new", "BOOKS[run].is_edited = True")] * (edit == "twin"),
+                ("", "quotes = {}"),
                 *body,
                 *[("new", "unknown")] * (edit == "bug"),
             ]
@@ -90,7 +91,7 @@ class _Writer:
     def body(self) -> _Lines:
         head, number = self.block(2, "", 1, 3), next(self._numbers)
         guard = [("new", f"if run: return {number}")] * (self._edit == "guard")
-        return [*head, *guard, *self.block(2, "", 3, 4)]
+        return [*head, *guard, *self.block(2, "", 3, 4), *_both("if quotes: await flow.step(accept, run, quotes)")]
 
     def block(self, depth: int, turn: str, least: int = 1, most: int = 2, *, may_lose: bool = False) -> _Lines:
         count = self._rng.randint(least, most)
@@ -142,7 +143,7 @@ class _Writer:
         return _both(step)
 
     def _quotes(self, turn: str, new_order: list[int]) -> _Lines:
-        """Return steps that differ only inside their callables, and the use of their results after a wait.
+        """Return steps that differ only inside their callables. The workflow's last step uses one of their results.
 
         The old code calls the first two of three, and the new code those of `new_order`.
         """
@@ -152,7 +153,7 @@ class _Writer:
         lines = []
         for build, order in (("old", [0, 1]), ("new", new_order)):
             lines += [(build, f"{name}_{it} = await flow.step({form.format(labels[it])})") for it in order]
-        return [*lines, *_both("await flow.sleep(2)", f"await flow.step(accept, run, {labels[1]}, {name}_1)")]
+        return [*lines, *_both(f"quotes[{labels[1]}] = {name}_1")]
 
     def _habit(self, kind: str, depth: int, turn: str, may_lose: bool) -> _Lines:
         rng, label = self._rng, self._label(turn)
