@@ -206,9 +206,8 @@ class _Cancellations:
             return await self._order(index, flow, node)
 
         for index in range(len(self._stories)):
-            app.workflow(name=f"order{index}", timeout=self._limit_s(index) if self._cause == "timeout" else None)(
-                order
-            )
+            timeout_s = self._limit_s(index) if self._cause == "timeout" else None
+            app.workflow(name=f"order{index}", timeout=timeout_s)(order)
 
         @app.workflow
         async def parent(index: int, flow: fdn.Flow) -> None:
