@@ -10,7 +10,8 @@ from tools.sim.report import run_seeds
 
 def test_each_construct_replays_alike():
     runs = run_seeds(REPLAY, range(34))
-    assert [name for name in (*CONSTRUCTS, "replays", "expiries", "cancels") if not sum(it.figures[name] for it in runs)] == []
+    names = (*CONSTRUCTS, "replays", "expiries", "cancels")
+    assert [name for name in names if not sum(it.figures[name] for it in runs)] == []
 
 
 def test_timers_that_outlive_two_lost_races_keep_their_order():
