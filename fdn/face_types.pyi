@@ -1896,7 +1896,7 @@ class BlockingTaskRun(Generic[_R_]):
         start: Sequence[Any] | None = ...,
         reopen: bool = ...,
     ) -> None:
-        """Store a signal for the workflow's `flow.signal`. A signal with a known `id` changes nothing."""
+        """Store a signal for the workflow's `flow.signal`. A repetition with the same `id` changes nothing."""
     @overload
     def update(
         self,

@@ -18,16 +18,8 @@ from fdn.messages.encoding import encode_inline
 from fdn.messages.payloads import PLAIN
 from fdn.messages.type_descriptions import describe, types_in
 from fdn.values.type_notes import without_notes
-from fdn.warnings.kinds import Warn
-from fdn.warnings.work import NAME_CHANGED
 
-__all__ = (
-    "HINT",
-    "check_fields",
-    "has_defaults",
-    "renamed_fields",
-    "report_renamed_field",
-)
+__all__ = ("HINT", "check_fields", "has_defaults", "renamed_fields")
 
 HINT: Final = (
     "keep the stored name, as the new field's alias or as a field beside it; "
@@ -50,13 +42,6 @@ def _has_defaults(kind: Any) -> bool:
         or not all(field.required for field in getattr(it, "fields", ()))
         for it in types_in(describe(kind))
     )
-
-
-def report_renamed_field(warn: Warn, place: str, packed: bytes, value: Any) -> None:
-    """Warn if `value`, which was just decoded from the MessagePack `packed`, has lost a renamed field."""
-    with contextlib.suppress(Exception):  # a model's serializer may raise anything, and the read has succeeded
-        if encode_inline(value) != packed and (found := next(renamed_fields(PLAIN.decode(packed), value), None)):
-            warn(NAME_CHANGED, place, found)
 
 
 def check_fields(packed: bytes, value: Any, kind: Any = Any) -> None:

@@ -1,6 +1,6 @@
 """Warnings: fdn reports when it accepts a request, and then ignores, replaces or drops a part of it.
 
-`log` is the mechanism. `messages`, `state`, `values` and `work` declare the kinds, and `docs/reference/warnings.md`
+`log` is the mechanism. `messages`, `state` and `testing` declare the kinds, and `docs/reference/warnings.md`
 lists them.
 """
 

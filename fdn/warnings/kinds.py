@@ -13,7 +13,6 @@ __all__ = ("AREAS", "Warn", "WarningKind", "checked_ids", "kinds_of")
 AREAS: Final = {
     "messages": "Calls and events",
     "state": "Streams and shared state",
-    "work": "Tasks, workflows and actors",
     "testing": "Tests in memory",
 }
 

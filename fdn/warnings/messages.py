@@ -15,7 +15,6 @@ __all__ = (
     "MATCH_IGNORES_TAG",
     "MESSAGE_OPTION_IGNORED",
     "MQTT_WILDCARD",
-    "OLD_HANDLER_RUNS",
     "POLICY_VARIES",
     "PUBLISHED_WHILE_CUT_OFF",
     "RATE_MAX_EXCEEDED",
@@ -44,12 +43,6 @@ MATCH_IGNORES_TAG: Final = WarningKind(
     harm="The match of a call or a query compares a name that is a node's tag, and no instance's label. "
     "The match ignores the tag, so `zone!=us` selects a node with the tag `zone=us`.",
     remedy="pass the tag in the service's labels=",
-)
-OLD_HANDLER_RUNS: Final = WarningKind(
-    id="old_handler_runs",
-    harm="A notebook defines a handler again, and offers it beside the earlier one. "
-    "Old and new code share the calls and tasks, and both handle each event.",
-    remedy="close the earlier node, client or subscription before the cell runs again, or restart the kernel",
 )
 LIMIT_SKIPS_STREAMS: Final = WarningKind(
     id="limit_skips_streams",

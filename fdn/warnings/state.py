@@ -15,10 +15,6 @@ __all__ = (
     "EVENT_ID_REUSED",
     "GROUP_SKIPS_EVENTS",
     "GROUP_SPLITS_EVENTS",
-    "JOBLIB_IGNORES_THREADS",
-    "KEY_FIELD_RENAMED",
-    "MAP_IGNORES_OPTIONS",
-    "OUTBOX_NAME_SHARED",
     "PUT_WITHOUT_VALUE",
     "TXN_ALWAYS_TRUE",
     "TXN_IGNORES_FIELD",
@@ -88,12 +84,6 @@ UPDATE_DROPS_FIELDS: Final = WarningKind(
     "other items move, or an alias or validator would prefer them to the new value.",
     remedy="declare the stored fields, or keep the items in a dict",
 )
-KEY_FIELD_RENAMED: Final = WarningKind(
-    id="key_field_renamed",
-    harm="A typed key's value has a field that its class lacks, and lacks a declared field. "
-    "After a renaming, the new field starts from its default.",
-    remedy="keep the stored name as the field's alias, or rewrite the stored values",
-)
 PUT_WITHOUT_VALUE: Final = WarningKind(
     id="put_without_value",
     harm="A `put` in a transaction is a map without `value`. It replaces the key's value by empty text.",
@@ -106,26 +96,6 @@ TXN_IGNORES_FIELD: Final = WarningKind(
     "and a condition with `value` and `modified` compares only the value.",
     remedy="remove the field, and write one condition for each property",
     is_refused=True,
-)
-JOBLIB_IGNORES_THREADS: Final = WarningKind(
-    id="joblib_ignores_threads",
-    harm="joblib's `inner_max_num_threads` is above 1, and does not reach the workers.",
-    remedy="set OMP_NUM_THREADS for the nodes instead",
-    is_refused=True,
-)
-MAP_IGNORES_OPTIONS: Final = WarningKind(
-    id="map_ignores_options",
-    harm="`map`, an executor or joblib runs a task's function without storing a task. "
-    "Options such as `rate`, `concurrency` and `retries` do not apply. "
-    "`strict` refuses only the limits on starts and on runs at once.",
-    remedy="submit the task, or pass a function without these options",
-    is_refused=True,
-)
-OUTBOX_NAME_SHARED: Final = WarningKind(
-    id="outbox_name_shared",
-    harm="Two running relays use one outbox name for different database addresses. "
-    "Different databases then share their receipts, so a crash can store a row's task twice.",
-    remedy="pass name= to relay: one name for each database",
 )
 
 

@@ -35,10 +35,11 @@ KINDS: Final = (
     *("output_failing", "alert_settings_differ"),
     *("restart_storm", "tree_failed", "child_without_node", "child_not_stopped", "child_loses_nodes"),
     *("actor_mailbox_full", "actor_state_full", "actor_state_unreadable", "actor_node_full", "actor_alarm_failing"),
-    *("actor_state_inexact", "actor_state_undeclared"),
     *("consensus_full", "keys_ignored", "key_expiring"),
     *("queue_backlog", "queue_failed_items", "lock_held", "timer_failing", "events_dropped", "subscription_failing"),
 )
+# Stored settings outlive the kinds that they list.
+_RETIRED: Final = ("actor_state_inexact", "actor_state_undeclared", "task_name_conflict", "workflow_timer")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -125,7 +126,7 @@ class AlertSettings:
     def __post_init__(self) -> None:
         for field in ("builtin", "notices", "quiet"):
             names, key = getattr(self, field), f"alerts.{field}"  # the types are checked later
-            if isinstance(names, list | tuple) and (unknown := [it for it in names if it not in KINDS]):
+            if isinstance(names, list | tuple) and (unknown := [it for it in names if it not in KINDS + _RETIRED]):
                 hint = f"there are {', '.join(KINDS)}"
                 raise ConfigError(f"{key} names the unknown alert {unknown[0]!r}", hint=hint, key=key)
 

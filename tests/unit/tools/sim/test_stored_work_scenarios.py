@@ -25,11 +25,10 @@ def test_seeds_pass_until_a_fault_is_planted(scenario, target, fault, reason, mo
 @pytest.mark.parametrize(
     ("target", "fault", "reason"),
     [
-        ("tasks.face.signature.assumed_renaming", lambda *_: "", "silent"),
-        ("tasks.face.signature.report_renamed_field", lambda *_: None, "silent"),
+        ("tasks.face.signature.check_fields", lambda *_: None, "defaulted"),
         ("actors.declaration.rebind", lambda args, kwargs, *_: (args, kwargs), "call"),
     ],
-    ids=["parameter", "field", "actor call"],
+    ids=["field", "actor call"],
 )
 def test_the_signatures_oracle_catches_a_silent_change(target, fault, reason, monkeypatch):
     monkeypatch.setattr(f"fdn.services.{target}", fault)
