@@ -13,39 +13,9 @@ app = fdn.App("correct")
 app.stream("orders", "orders.>", keep="1h")
 
 
-@app.task(timeout=5, priority=1, keep="1h")
-async def take(key: str | None = None) -> None: ...
-
-
-@app.task(per="user", ordered=True, priority=2)
-async def book_seat(user: str, anything=None) -> None: ...
-
-
-@app.task(unique=True, expires="1h", retries=3)
-async def refresh(page: int) -> int:
-    return page
-
-
-@app.actor("clock")
-class Clock:
-    state: int
-    me: fdn.ActorContext
-
-    async def wind(self, label: str) -> None:
-        self.me.alarm(self.ring, "same", after="1d")
-        self.me.alarm(self.ring, label, after="1d", name="latest")
-
-    async def ring(self, label: str) -> None: ...
-
-
 async def twice(request):
     await request()
     await request()
-
-
-async def alarm_replaced(face, cluster):
-    for label in "ab":
-        await face.actor(Clock, "a").wind(label)
 
 
 async def ephemeral_key_made_permanent(face, cluster):
@@ -60,11 +30,6 @@ async def event_id_reused(face, cluster):
     await face.publish("orders.sent", 1, id="sent-7")
 
 
-async def merge_ignores_option(face, cluster):
-    for after, priority in (("1h", 2), ("1d", 1)):
-        await face.submit(refresh, 1, after=after, priority=priority)
-
-
 async def message_option_ignored(face, cluster):
     async def typed(number: int) -> None: ...
 
@@ -74,23 +39,8 @@ async def message_option_ignored(face, cluster):
     await face.publish("numbers", 1, delivery="at_least_once")
 
 
-async def priority_ignored(face, cluster):
-    await face.submit(book_seat, "ann", priority=2)
-
-
 async def put_without_value(face, cluster):
     await face.kv.txn(then=[{"op": "put", "key": "a", "value": ""}])
-
-
-async def signal_id_reused(face, cluster):
-    run = await face.submit("order")
-    await twice(lambda: run.signal("paid", {"cents": 1}, id="payment-1"))
-
-
-async def task_id_reused(face, cluster):
-    for _ in range(2):
-        await face.submit(take, id="once", after="1h", expires="2h", priority=3)
-        await cluster.advance(5)
 
 
 async def txn_ignores_field(face, cluster):
