@@ -20,10 +20,12 @@ import weakref
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeGuard, TypeVar
 
-__all__ = ("as_future", "before_cancel_all", "is_guarded", "is_internal", "is_task", "start_task")
+__all__ = ("as_future", "before_cancel_all", "child_run_var", "is_guarded", "is_internal", "is_task", "start_task")
 
 _T = TypeVar("_T")
 before_cancel_all: dict[asyncio.AbstractEventLoop, Callable[[], None]] = {}
+# The run of the supervised child that owns the running code; see `fdn.services.supervision.run_owner`.
+child_run_var = contextvars.ContextVar[Any]("fdn_child_run", default=None)
 
 
 def start_task(
@@ -33,7 +35,13 @@ def start_task(
     name: str | None = None,
     context: contextvars.Context | None = None,
 ) -> asyncio.Task[_T]:
-    """Do what `loop.create_task` does by default, under any task factory. None is the running loop."""
+    """Do what `loop.create_task` does by default, under any task factory. None is the running loop.
+
+    Without `context`, the task belongs to the node, even if a child's code starts it.
+    """
+    if context is None and child_run_var.get() is not None:
+        context = contextvars.copy_context()
+        context.run(child_run_var.set, None)
     if loop is None:
         loop = asyncio.get_running_loop()
     factory = loop.get_task_factory()

@@ -7,6 +7,7 @@ The blocking client's service and subscription derive from `BaseService` and `Ba
 generator that yields where it must wait.
 """
 
+import contextvars
 import functools
 from collections.abc import AsyncIterable, Callable, Coroutine, Iterable
 from typing import TYPE_CHECKING, Any, Final, Generic
@@ -425,7 +426,7 @@ class ClientSubscription(BaseSubscription[Decoded], OnLoop[ClientEvent[Decoded]]
         OnLoop._call(self, self._client._run_soon, function, *arguments)
 
     def _start_run(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        task = start_task(work(), name=f"fdn-client-{self.pattern}")
+        task = _load_starter()(work(), name=f"fdn-client-{self.pattern}", context=contextvars.copy_context())
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
 

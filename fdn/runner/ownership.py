@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from fdn.errors import Error
 from fdn.scopes.background import cancel, done_within, run_all
-from fdn.transports.task_start import is_internal
+from fdn.transports.task_start import child_run_var, is_internal
 
 if TYPE_CHECKING:
     from fdn.runner.thread_run import ThreadRun
@@ -71,6 +71,11 @@ class Owner:
             self._prune_at = 2 * len(self._receivers)
         self._receivers.append(receiver)
 
+    def add_task(self, task: "asyncio.Task[Any]") -> None:
+        """Record a task until it ends."""
+        self._tasks[task] = None
+        task.add_done_callback(self._tasks.pop)
+
     async def end(self, timeout_s: float) -> None:
         """Cancel the tasks, end the receivers, and wait for all. Handlers get `timeout_s` to finish.
 
@@ -91,6 +96,8 @@ _probe_var: Final = contextvars.ContextVar[object]("fdn_context_probe")
 
 def current_owner() -> Owner | None:
     """Return the owner of what the running code starts, or None if the node owns it."""
+    if (run := child_run_var.get()) is not None:
+        return run if asyncio._get_running_loop() is run.main.get_loop() else None
     if (owner := owner_var.get()) is None or asyncio._get_running_loop() is None:
         return None
     if (task := asyncio.current_task()) is None:
@@ -118,6 +125,5 @@ def track_task(factory: "Callable[..., asyncio.Task[Any]]", *arguments: Any, **o
     finally:
         owner._starting -= 1
     if task not in owner._tasks:  # a chain of task factories may hold two of fdn's
-        owner._tasks[task] = None
-        task.add_done_callback(owner._tasks.pop)
+        owner.add_task(task)
     return task

@@ -342,9 +342,9 @@ class ModelsPart(Part):
                     if is_busy and hosted.loaded_count < len(hosted.router.versions().get(version, ()))
                     else 0
                 )
-                revision = hosted.weights.revision if hosted.weights else 0
+                files = (hosted.weights.revision, hosted.weights.loaded_id) if hosted.weights else ()
                 # The node is left empty, because the label belongs to this node's own registry entry.
-                placed = ReplicaPlacement("", version, hosted.replica.state, wants, hosted.share, revision)
+                placed = ReplicaPlacement("", version, hosted.replica.state, wants, hosted.share, *files)
                 labels.update([placement.replica_label(placed)])
         # After `close` there is no replica, and nothing is published.
         if len(labels) > 1:

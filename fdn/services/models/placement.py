@@ -40,6 +40,7 @@ class ReplicaPlacement:
         wants: The number of replicas that this busy replica asks for, or 0.
         share: The version's declared share of the traffic, or None.
         revision: 0 unless the node has the declared path of the weights. It rises when the node loads changed files.
+        weights_id: Identifies the files that this node has loaded from the declared path for this version, or 0.
     """
 
     node: str
@@ -48,6 +49,7 @@ class ReplicaPlacement:
     wants: int = 0
     share: float | None = None
     revision: int = 0
+    weights_id: int = 0
 
 
 def replica_label(placed: ReplicaPlacement) -> tuple[str, str]:
@@ -55,7 +57,8 @@ def replica_label(placed: ReplicaPlacement) -> tuple[str, str]:
     wants = f" wants={placed.wants}" if placed.wants else ""
     share = "" if placed.share is None else f" share={placed.share:g}"
     revision = f" revision={placed.revision}" if placed.revision else ""
-    return f"{_LABEL}/{placed.version}".removesuffix("/"), placed.state + wants + share + revision
+    weights = f" weights={placed.weights_id}" if placed.weights_id else ""
+    return f"{_LABEL}/{placed.version}".removesuffix("/"), placed.state + wants + share + revision + weights
 
 
 def placements(model: str, instances: Iterable[Instance]) -> dict[str, list[ReplicaPlacement]]:
@@ -76,6 +79,7 @@ def placements(model: str, instances: Iterable[Instance]) -> dict[str, list[Repl
                     wants=int(numbers.get("wants", 0)),
                     share=numbers.get("share"),
                     revision=int(numbers.get("revision", 0)),
+                    weights_id=int(numbers.get("weights", 0)),
                 )
                 found[version].append(placed)
     return dict(sorted(found.items()))

@@ -59,6 +59,7 @@ class ModelWeights:
     Attributes:
         origin: Where the weights came from: `folder`, `hub`, `cache`, another node's name, or empty.
         revision: The value of `ReplicaPlacement.revision` for this node.
+        loaded_id: The value of `ReplicaPlacement.weights_id` for this node.
     """
 
     def __init__(
@@ -84,6 +85,7 @@ class ModelWeights:
         self._hashing: asyncio.Future[None] | None = None
         self._offered: tuple[_Listing, dict[str, Blob]] = ({}, {})
         self.revision = int(self._declared_path() is not None)
+        self.loaded_id = 0
         self._loaded_listing: _Listing = {}
         # samples of the declared path's files: for the last load, and for the last load that is known to have succeeded
         self._samples: dict[str, bytes] = {}
@@ -101,7 +103,7 @@ class ModelWeights:
 
         Raises:
             NotFound: No path, node, hub or cache has the weights.
-            Conflict: The files differ from those that this node has loaded for the model's version.
+            Conflict: The files differ from those that a running node has loaded for the model's version.
         """
         async with self._lock:
             if is_retry:
@@ -121,14 +123,24 @@ class ModelWeights:
                     raise
                 self._loaded_listing = listing
                 self.revision += 1
+            self._check_peers(self._samples)
             return path
 
     def on_loaded(self) -> None:
         """Note that the last fetched weights have loaded, so that the model's version keeps them."""
         self._good_samples = self._samples
+        self.loaded_id = self.loaded_id or _id_of(self._samples)
 
     def follow_source(self, on_replaced: Callable[[], None]) -> None:
-        """Begin to compare this node's copy with a holder's files, if that is due."""
+        """Begin to compare this node's copy with a holder's files, if that is due.
+
+        If two holders have loaded different files at the same time, the later one in rank order gives up its own.
+        """
+        first_id = next((it.weights_id for it in self._peers() if it.weights_id), 0) if self.loaded_id else 0
+        if first_id not in (0, self.loaded_id):
+            self.loaded_id = 0
+            self._good_samples = {}
+            on_replaced()
         is_busy = self._lock.locked() or (self._following is not None and not self._following.done())
         if not is_busy and (holder := self._holder_to_compare()) is not None:
             following = self._follow(holder, on_replaced)
@@ -183,6 +195,8 @@ class ModelWeights:
         listing = await offload(_listing, path, self._source.files)
         if path != self._path and listing != self._loaded_listing:
             await self._checked_samples(path, listing)
+        elif path != self._path:
+            self._check_peers(self._samples)
         while self._offered[0] != listing:  # a task that was started earlier may have hashed older files
             if self._hashing is None:
                 hashing = self._hash(path, listing)
@@ -238,7 +252,20 @@ class ModelWeights:
                 f"{changed[0]} has changed in {self._source.text} since version {self._model.version!r} was loaded",
                 hint="restore the file, or declare the new weights with a new version=",
             )
+        self._check_peers(samples)
         return samples
+
+    def _check_peers(self, samples: dict[str, bytes]) -> None:
+        """Before this version's first load, raise `Conflict` if another node has loaded other files for it."""
+        if self.loaded_id or not (own_id := _id_of(samples)):
+            return
+        for peer in self._peers():
+            if peer.weights_id not in (0, own_id) and peer.node != self._kernel.identity.node:
+                raise Conflict(
+                    f"node {peer.node} has loaded other weights than {self._source.text} "
+                    f"as version {self._model.version!r}",
+                    hint="give both nodes the same files, or declare the new weights with a new version=",
+                )
 
     def _verify(self, digests: dict[Path, bytes]) -> bool:
         """Return whether the copy in the cache is intact. Forget a damaged copy, so that the next load fetches it."""
@@ -379,6 +406,11 @@ class ModelWeights:
 
 def _holders(peers: Iterable[ReplicaPlacement]) -> set[tuple[str, int]]:
     return {(it.node, it.revision) for it in peers if it.revision}
+
+
+def _id_of(samples: dict[str, bytes]) -> int:
+    """Return a number for the files' contents, or 0 without samples. A label is read as a float, so it has 48 bits."""
+    return int.from_bytes(blake3.blake3(b"".join(sorted(samples.values()))).digest(6)) if samples else 0
 
 
 def _samples(path: Path, listing: _Listing) -> dict[str, bytes]:

@@ -30,6 +30,7 @@ from fdn.system_requests.typed import A, Port, Request, plain
 from fdn.system_requests.watch_iterator import WatchIterator
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.entropy import random_bytes
+from fdn.values.imported_modules import imported
 from fdn.values.type_notes import with_note
 from fdn.values.unset_marks import without_marks
 
@@ -249,6 +250,8 @@ class ChildTree(Handle):
     async def stop(self, timeout: Duration = "1m") -> None:
         """Stop the children, the last first, and return when all have ended.
 
+        A handler or task of one of these children cannot wait for itself, so its call returns when the stop has begun.
+
         Raises:
             NotFound: No tree has this name.
             DeadlineExceeded: A child has not ended within `timeout`. The stop goes on.
@@ -257,10 +260,12 @@ class ChildTree(Handle):
         def request_stop(wait_s: float) -> Awaitable[bool]:
             return self._send_request(StopTree(self.name, wait_s), _WAIT_S)
 
-        if not await self._port.poll(
-            request_stop, timeout_s=to_seconds("timeout", timeout), wait_s=_WAIT_S, outage_s=0
-        ):
+        timeout_s, run = to_seconds("timeout", timeout), _current_run()
+        if run is not None and not self._service and run.stops_itself(self.name):
+            await request_stop(0.0)
+        elif not await self._port.poll(request_stop, timeout_s=timeout_s, wait_s=_WAIT_S, outage_s=0):
             raise DeadlineExceeded(f"the tree {self.name} still stops", hint=f"see `fdn actor tree {self.name}`")
+        _taken_names(self._port).discard(self.name)
 
     async def _send_request(self, request: Request[A], wait_s: float = 0.0) -> A:
         """Send a request to this cluster, or call the exported service of the federated cluster that runs the tree."""
@@ -355,7 +360,7 @@ async def spawn(  # type: ignore[misc]  # mypy does not match `*args: Any` with 
         *args: The arguments of a function.
         name: The name of a single child's tree. The default is the function's name with a suffix. For a permanent
             child, the suffix follows from the arguments, the options, the headers, and the number of equal spawns by
-            this node or client. So a program that starts again adds no copy. For any other child, it is random.
+            this node, client or run of a child. So a restart adds no copy. For any other child, it is random.
         on: The name of the only node that may run a function. The default is the best node.
         match: An expression over the tags of the nodes that may run a function.
         restart: The restart type of a function; see `fdn.Child`.
@@ -376,8 +381,9 @@ async def spawn(  # type: ignore[misc]  # mypy does not match `*args: Any` with 
     if isinstance(child, Supervisor):
         return await _spawn_tree(port, child, cluster, headers, change=change)
     if not name and child._spec.restart == "permanent":
-        taken = port.cached_handle(free_names, lambda _: set[str]())
-        for derived in free_names(child._spec, [cluster, sorted(headers.items())], taken):
+        taken, run = _taken_names(port), _current_run()
+        purpose = [cluster, sorted(headers.items()), *([run.path] if run else [])]
+        for derived in free_names(child._spec, purpose, taken):
             taken.add(derived)
             try:
                 return await _spawn_tree(port, Supervisor(derived, child), cluster, headers, change=False)
@@ -388,6 +394,17 @@ async def spawn(  # type: ignore[misc]  # mypy does not match `*args: Any` with 
                 raise
     name = name or f"{child._spec.function}-{random_bytes(4).hex()}"
     return await _spawn_tree(port, Supervisor(name, child), cluster, headers, change=change)
+
+
+def _current_run() -> Any:
+    """Return the `RunOwner` of the calling child, or None. Only a node imports that class's module."""
+    module = imported("fdn.services.supervision.run_owner")
+    return module and module.current_run()
+
+
+def _taken_names(port: Port) -> set[str]:
+    """Return the derived names of the caller's trees. Each run of a child begins without any."""
+    return run.tree_names if (run := _current_run()) else port.cached_handle(free_names, lambda _: set[str]())
 
 
 async def _spawn_tree(

@@ -44,6 +44,7 @@ class ChildHost:
         generation: Returns the node's generation, which rises with each restart.
         started_at: The node's start time, from which the reports are numbered.
         send_request: Sends a message to the leader, with a timeout in seconds.
+        is_leaving: Returns whether the node drains or stops.
 
     Attributes:
         functions: The registered functions, by name.
@@ -57,7 +58,9 @@ class ChildHost:
         injected: Mapping[type, object],
         send_request: Callable[[bytes, float], Awaitable[bytes]],
         runner: Runner,
+        is_leaving: Callable[[], bool],
     ) -> None:
+        self._is_leaving = is_leaving
         self._runner = runner
         self._generation, self._settings, self._injected, self._send_request = (
             generation,
@@ -179,7 +182,14 @@ class ChildHost:
             self._hooks.release()  # the program may have set another factory since the last run
             self._hooks.wrap_task_factory(asyncio.get_running_loop(), track_task)
             self._runs[number] = LocalRun(
-                number, wanted, self.functions, self._injected, self._settings, self._runner, self._changed.set
+                number,
+                wanted,
+                self.functions,
+                self._injected,
+                self._settings,
+                self._runner,
+                self._changed.set,
+                self._is_leaving,
             )
             self._waiters[number] = start_task(self._record_end(number), context=contextvars.Context())
 

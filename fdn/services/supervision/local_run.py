@@ -12,12 +12,12 @@ from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import is_async_handler
 from fdn.runner.function_executor import FunctionExecutor
 from fdn.runner.function_runner import Runner
-from fdn.runner.ownership import Owner, owner_var
 from fdn.scopes.background import TaskSet, cancel, settle, start_task
 from fdn.scopes.context import Scope, scope_var
 from fdn.scopes.process_exits import ends_task
 from fdn.services.supervision.declaration import ChildContext, ChildFunction
 from fdn.services.supervision.messages import ChildRun, RunEnd
+from fdn.services.supervision.run_owner import RunOwner
 from fdn.services.supervision.settings import SupervisionSettings
 from fdn.services.supervision.worker_lease import WorkerLease
 from fdn.values.exception_reports import log_failure, summary_of
@@ -36,6 +36,7 @@ class LocalRun:
 
     Args:
         on_start: Called when a worker process has reached the function.
+        is_leaving: Returns whether the node drains or stops.
 
     Attributes:
         wanted: The leader's last description of the run.
@@ -51,12 +52,13 @@ class LocalRun:
         settings: SupervisionSettings,
         runner: Runner,
         on_start: Callable[[], None],
+        is_leaving: Callable[[], bool],
     ) -> None:
         self.wanted = wanted
         self._is_starting = False
         self._stop_end: RunEnd | None = None
         self.stragglers: set[asyncio.Future[Any]] = set()
-        self._owner = Owner()
+        self._owner = RunOwner(wanted.path, is_leaving)
         self._settings = settings
         self._runner = runner
         self._on_start = on_start
@@ -100,13 +102,14 @@ class LocalRun:
         left_s = max(ends_at - self._loop.time(), _CLOSE_S_MIN)
         closer = closers.spawn(self._owner.end(left_s))
         if not (await asyncio.wait([closer], timeout=left_s))[0]:
-            cancel(*self._owner.tasks())
+            self._owner.cancel_tasks()
             await asyncio.wait([closer], timeout=_CLOSE_S_MIN)  # the cancelled tasks and handlers unwind
         # Neither a child that has returned nor a node that leaves waits for threads.
         threads = [call.ended for call in self._owner.threads] if end.kind in ("raised", "stopped") else []
         if threads:
             await asyncio.wait(threads, timeout=max(ends_at - self._loop.time(), _CLOSE_S_MIN))
         self.stragglers = {it for it in (closer, *threads) if not it.done()}
+        self._owner.release_after([closer, *(call.ended for call in self._owner.threads)])
         return end
 
     def _on_task_done(self, task: "asyncio.Task[None]") -> None:
@@ -134,7 +137,7 @@ class LocalRun:
             if declared.is_isolated:
                 self._end = await self._call_in_process(declared, run, arguments)
             else:
-                owner_var.set(self._owner)
+                self._owner.enter()
                 executor = FunctionExecutor(self._runner, declared.name, function=declared.function)
                 await executor.run(run, declared.function, (), arguments)
                 self._end = _RETURNED

@@ -61,6 +61,7 @@ class SupervisionPart(Part):
             kernel.injected,
             self._request_leader,
             kernel.runner,
+            lambda: not kernel.is_ready(),
         )
         self._default_names = DefaultNames("child", kernel)
 

@@ -2,7 +2,8 @@
 
 The strategies, restart types and restart intensity are those of OTP's `supervisor`. Two rules are added for a cluster:
 restarts have exponential backoff, and the loss of a node does not count towards the intensity. A child may itself kill
-its nodes, so from the third loss of a series, each one counts, and delays the restart.
+its nodes, so from the third loss of a series, each one delays the restart. It also counts if it points to the child:
+it has come soon after the child's start, or on another node than the last loss.
 
 Children stop in reverse order and start in order, and no child starts while another must still stop. The copies of one
 `count` start and stop together.
@@ -31,8 +32,9 @@ from fdn.values.units import format_duration
 __all__ = ("ChildRecord", "SupervisionTree", "TreeEntry", "scaled")
 
 _LOSS_GAP_S: Final = 900.0  # the longest time between two losses of one series
-_LOSSES_FREE: Final = 2  # the losses of a series that do not count
-_LOSS_PAUSE_S: Final = 10.0  # the pause after the first loss that counts; it doubles up to `backoff_max`
+_LOSSES_FREE: Final = 2  # the losses of a series that neither count nor pause
+_LOSS_SOON_S: Final = 10.0  # a loss within this time of a child's start points to the child
+_LOSS_PAUSE_S: Final = 10.0  # the pause after the next loss; it doubles up to `backoff_max`
 
 
 class ChildRecord(msgspec.Struct, omit_defaults=True):
@@ -51,6 +53,8 @@ class ChildRecord(msgspec.Struct, omit_defaults=True):
             run fails if it raises, or if its loss counts.
         losses: The length of the last series of nodes that have died under the child.
         lost_at: The time of the last of these losses.
+        lost_on: The name of the node of that loss.
+        started_at: The time at which the last run was placed.
     """
 
     state: ChildState = "waiting"
@@ -66,6 +70,8 @@ class ChildRecord(msgspec.Struct, omit_defaults=True):
     failures: int = 0
     losses: int = 0
     lost_at: float = 0.0
+    lost_on: str = ""
+    started_at: float = 0.0
 
     def recent_losses(self, now: float) -> int:
         """Return the length of the present series of losses."""
@@ -150,9 +156,11 @@ class SupervisionTree:
         """Note that the child's node has ended without a drain."""
         record = self._edit(child)
         record.losses = record.recent_losses(now) + 1
+        points_to_child = now - record.started_at < _LOSS_SOON_S or record.lost_on not in ("", record.node_name)
         record.lost_at = now
+        record.lost_on = record.node_name
         is_awaited = record.then == "waiting"
-        self.on_death(child, "lost", reason, now, is_suspect=record.losses > _LOSSES_FREE)
+        self.on_death(child, "lost", reason, now, is_suspect=points_to_child and record.losses > _LOSSES_FREE)
         if is_awaited and _paused_until(child) > record.due_at:  # a sibling's death has set an earlier restart
             self._restart(child, now, counts=False, losses=record.failures)
 
@@ -218,6 +226,7 @@ class SupervisionTree:
                 is_next = _are_copies(first.setdefault(record.due_at, each), each)
                 if record.state == "waiting" and is_next and record.due_at <= now and place(each):
                     self._edit(each).state = "starting"
+                    record.started_at = now
 
     def describe(self) -> Iterator[ChildInfo]:
         """Yield a `ChildInfo` for each entry. A supervisor's state summarises those of its children."""

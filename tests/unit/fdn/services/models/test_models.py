@@ -455,6 +455,24 @@ async def test_a_version_keeps_its_weights_when_a_link_moves_and_refuses_others(
         assert (await cluster[0].call("read"))[0] == "r1"
 
 
+@pytest.mark.parametrize("is_together", [False, True])
+@virtual
+async def test_two_nodes_never_keep_other_weights_under_one_version(tmp_path: Path, is_together: bool) -> None:
+    for name in ("old", "newer"):
+        (tmp_path / name).write_text(name)
+    (tmp_path / "same").write_text("old")
+    async with Cluster(1) as cluster:
+        for name in ("old", "newer"):
+            await cluster.start(name, reader_app(tmp_path / name, version="1", replicas=3))
+            await cluster.advance(0 if is_together else 3)
+        [text] = await texts_served(cluster, 1)
+        [error] = [it.error for it in (await cluster[0].models.ls())[0].nodes if it.error]
+        assert "version=" in error
+        if not is_together:
+            await cluster.start("same", reader_app(tmp_path / "same", version="1", replicas=3))
+            assert await texts_served(cluster, 2) == {text} == {"old"}
+
+
 @virtual
 async def test_a_node_passes_on_no_other_weights_than_its_version_has_loaded(tmp_path: Path) -> None:
     weights = tmp_path / "w.bin"

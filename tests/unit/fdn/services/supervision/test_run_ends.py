@@ -11,6 +11,7 @@ import pytest
 
 import fdn
 from fdn.testing import Cluster, until, virtual
+from fdn.transports.task_start import child_run_var
 from tests.unit.fdn.services.supervision.test_supervision import Crew, kinds
 
 
@@ -106,6 +107,147 @@ async def test_tasks_subscriptions_and_services_end_with_the_run(ending, face):
                 assert event.payload == 1
 
 
+@pytest.mark.parametrize("face", ["node", "client"])
+@pytest.mark.parametrize("kind", ["plain", "async"])
+@virtual
+async def test_the_tasks_of_a_runs_own_handlers_end_with_it(kind, face):
+    app, tasks = fdn.App("a"), []
+
+    def start(number: int):
+        tasks.append(asyncio.create_task(forever()))
+
+    async def start_later(number: int):
+        await asyncio.sleep(0.1)
+        start(number)
+
+    @app.child
+    async def child(node: fdn.Node):
+        api, handler = node if face == "node" else client, start if kind == "plain" else start_later
+        node.serve("start", handler) if face == "node" else await client.serve("start", handler)
+        await api.subscribe("n", handler)
+        await api.subscribe("n", handler, concurrency=2 if kind == "async" else 1)
+        await api.subscribe("s.x", handler, durable="g")
+        await forever()
+
+    streams = {"s": {"subjects": ["s.>"], "copies": 1}}
+    async with Cluster(1, app=app, streams=streams) as cluster, cluster.client() as client:
+        tree = await cluster[0].spawn(child)
+        await cluster.advance(5)
+        await cluster[0].call("start", 1)
+        for subject in ("n", "s.x"):
+            await cluster[0].publish(subject, 1)
+        await cluster.advance(2)
+        await tree.stop()
+        assert [it.cancelled() for it in tasks] == [True] * 4
+
+
+@virtual
+async def test_tasks_from_threads_callbacks_and_the_task_class_end_with_the_run():
+    app, started = fdn.App("a"), []
+
+    async def poll():
+        started.append(asyncio.current_task())
+        await forever()
+
+    @app.child
+    async def child():
+        loop = asyncio.get_running_loop()
+        direct = asyncio.Task(poll())
+        loop.call_soon(lambda: loop.create_task(poll()))
+        await asyncio.to_thread(lambda: asyncio.run_coroutine_threadsafe(poll(), loop))
+        await asyncio.wait([direct])
+
+    async with Cluster(1, app=app) as cluster:
+        tree = await cluster[0].spawn(child)
+        await until(lambda: len(started) == 3, "the tasks run")
+        await tree.stop()
+        assert [it.cancelled() for it in started] == [True] * 3
+
+
+@pytest.mark.parametrize("face", ["node", "client"])
+@virtual
+async def test_a_run_releases_its_holds_after_its_tasks_have_ended(face):
+    app, log = fdn.App("a"), []
+
+    async def work():
+        try:
+            await forever()
+        finally:
+            await asyncio.sleep(2)
+            log.append("cleaned")
+
+    @app.child
+    async def child(node: fdn.Node):
+        api = node if face == "node" else client
+        await api.queue("q").put(b"1")
+        kept.extend([await it.acquire() for it in (api.lock("l"), api.semaphore("s", 1), api.queue("q"))])
+        kept.append(asyncio.create_task(work()))
+        await asyncio.sleep(1)
+        raise KeyError
+
+    kept = []
+    async with Cluster(1, app=app) as cluster, cluster.client() as client:
+        node = cluster[0]
+        await node.spawn(child, restart="temporary")
+        await until(lambda: kept, "the child holds all")
+        async with node.lock("l", timeout=20), node.semaphore("s", 1), node.queue("q") as item:
+            assert (log, item.value) == (["cleaned"], b"1")
+
+
+@virtual
+async def test_a_handler_can_stop_its_own_tree():
+    app = fdn.App("a")
+
+    @app.child
+    async def child(node: fdn.Node):
+        async def off():
+            await node.children.tree("t").stop()
+            return "ok"
+
+        node.serve("off", off)
+        await forever()
+
+    async with Cluster(1, app=app) as cluster:
+        tree = await cluster[0].spawn(child, name="t")
+        await cluster.advance(2)
+        assert await cluster[0].call("off", timeout=60) == "ok"
+        assert [it.kind async for it in tree.monitor()] == ["stopped"]
+
+
+@virtual
+async def test_each_run_of_a_child_finds_the_trees_that_it_has_spawned():
+    crew, names = Crew(), []
+
+    @crew.app.child
+    async def parent(node: fdn.Node):
+        names.extend([(await node.spawn(crew.worker)).name for _ in range(2)])
+        if len(names) < 10:
+            raise KeyError
+        await forever()
+
+    async with Cluster(2, app=crew.app) as cluster:
+        await cluster[0].spawn(fdn.Supervisor("t", fdn.Child(parent, count=2)))
+        await cluster.advance(30)
+        assert len({*names}) == 4 < len(names)
+
+
+@virtual
+async def test_a_service_of_fdn_does_not_belong_to_the_run_that_uses_it_first():
+    app = fdn.App("a")
+
+    @app.child
+    async def child(node: fdn.Node):
+        await node.eventual.map("m").put("a", "b")
+        async with node.lock("l"):
+            await node.kv.put("key", b"1")
+
+    async with Cluster(1, app=app) as cluster:
+        tree = await cluster[0].spawn(child, restart="temporary")
+        assert [it.kind async for it in tree.monitor()] == ["returned"]
+        services = cluster[0]._dispatcher._services
+        assert [name for name, it in services.items() if it.fresh_context().get(child_run_var)] == []
+
+
 @virtual
 async def test_the_branches_of_a_failed_gather_end_before_the_next_run():
     app, log = fdn.App("a"), []
@@ -195,7 +337,7 @@ async def test_the_handlers_of_an_ended_run_finish_within_the_stop_timeout(work_
 
     async def slow(number: int):
         try:
-            await asyncio.sleep(work_s)
+            await asyncio.gather(asyncio.sleep(work_s))  # the branch is a task of the run
         except asyncio.CancelledError:
             handled.append("cancelled")
             raise
@@ -223,7 +365,8 @@ async def test_a_drain_gives_the_handlers_of_a_child_its_whole_timeout():
     app, handled = fdn.App("a"), []
 
     async def slow(number: int):
-        await asyncio.sleep(8)
+        async with cluster[0].lock(f"l{number}"):
+            await asyncio.gather(asyncio.sleep(8))
         handled.append(number)
 
     @app.child

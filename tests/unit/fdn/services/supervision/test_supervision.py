@@ -12,6 +12,7 @@ import pytest
 
 import fdn
 from fdn.scopes.context import current_scope
+from fdn.services.supervision.restart_strategies import SupervisionTree
 from fdn.services.supervision.tree_store import TreeStore
 from fdn.services.supervision.worker_lease import WorkerLease
 from fdn.settings import ConsensusSettings
@@ -440,6 +441,40 @@ async def test_a_program_that_starts_again_adds_no_copy_of_an_unnamed_child(face
             await cluster.start("n1")
         await cluster.advance(5)
         assert (names[0], len(crew.running)) == (names[1], 3)
+
+
+@virtual
+async def test_a_stopped_tree_frees_its_derived_name():
+    crew = Crew()
+    async with Cluster(1, app=crew.app) as cluster:
+        first = await cluster[0].spawn(crew.worker)
+        await cluster[0].children.tree(first.name).stop()
+        assert (await cluster[0].spawn(crew.worker)).name == first.name
+
+
+@virtual
+async def test_a_tree_outlasts_a_node_that_keeps_dying_long_after_the_childs_start():
+    crew = Crew()
+    async with Cluster(1, app=crew.app) as cluster:
+        await cluster[0].spawn(fdn.Supervisor("t", *crew.children("a"), restarts_max=1))
+        for _ in range(6):
+            await until(lambda: "+a" in crew.log, "the child starts", timeout_s=60)
+            await cluster.advance(15)
+            cluster.kill("n1")
+            crew.log.clear()
+            await cluster.start("n1")
+        await until(lambda: "+a" in crew.log, "the child starts", timeout_s=60)
+
+
+def test_late_losses_count_if_they_follow_a_child_from_node_to_node():
+    spec = fdn.Supervisor("t", fdn.Child("f"), restarts_max=1)._spec
+    tree = SupervisionTree(spec, {})
+    for number in range(4):
+        assert tree.root.record.state != "failed"
+        tree.step(number * 40.0, lambda child: True)
+        tree.leaves[0].record.node_name = f"n{number % 2}"
+        tree.on_node_death(tree.leaves[0], "gone", number * 40.0 + 20)
+    assert tree.root.record.state == "failed"
 
 
 @virtual
