@@ -113,18 +113,19 @@ class FunctionExecutor:
             run = run._copy()._note(call=(function, args, kwargs))
         if run is None or run.kind not in _CONFIRMED_KINDS:
             return await self._begin(run, function, args, kwargs, limits)
-
-        async def work() -> Any:
-            return await self._begin(run, function, args, kwargs, limits)
-
+        work = self._await_begun(run, function, args, kwargs, limits)
         if run.kind not in _DURABLE_KINDS:
-            return await confirmed(work())
+            return await confirmed(work)
         current_run_var.set(current := CurrentRun(self._runner.node, set(), (run.name, run.id)))
         try:
-            return await confirmed(work())
+            return await confirmed(work)
         finally:
             if current.threads and (task := asyncio.current_task()) and task.cancelling():
                 self._abandon_threads(limits)
+
+    async def _await_begun(self, *arguments: Any) -> Any:
+        """Await `_begin`. In an error's traceback, a closure would keep the function and its object alive."""
+        return await self._begin(*arguments)
 
     def _begin(
         self,
