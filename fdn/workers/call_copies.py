@@ -4,18 +4,20 @@ Many calls may wait, and often they carry the same large value. A call therefore
 where their bytes are equal.
 """
 
+import functools
 import itertools
 import pickle
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from types import FunctionType
 from typing import Any, Final, NamedTuple
 
 from fdn.transports.buffer_ownership import can_change
 from fdn.values.arrays import is_array
-from fdn.workers.pickling import dumps, loads
+from fdn.workers.pickling import Definition, dumps, loads
 from fdn.workers.snapshots import snapshot
 from fdn.workers.worker_process import ProxiedObjects
 
-__all__ = ("CallCopies", "PickledCall", "run_pickled")
+__all__ = ("CallCopies", "PickledCall", "definitions_of", "run_batch", "run_pickled")
 
 _BLOCK_BYTES: Final = 64 * 1024
 
@@ -36,8 +38,22 @@ class PickledCall(NamedTuple):
 
 def run_pickled(buffers: Sequence[bytes | memoryview], proxied: object) -> Any:
     """Run a call in a worker. `proxied` only makes the pool serve the call's proxies."""
-    function, arguments, keywords = loads(buffers)
+    _, function, arguments, keywords = loads(buffers)
     return function(*arguments, **keywords)
+
+
+def run_batch(definitions: object, batch: Callable[[], Any]) -> Any:
+    """Run a batch of joblib in a worker. It is an argument, because it holds the arguments of its calls."""
+    return batch()
+
+
+def definitions_of(functions: Iterable[Any]) -> list[Definition]:
+    """Return the bound methods and callable objects among these functions. A partial's arguments stay arguments.
+
+    Put the result first in a pickle: each later reference then gets the copy that was made for the definition.
+    """
+    callees = (it.func if isinstance(it, functools.partial) else it for it in functions)
+    return [Definition(it) for it in callees if type(it) is not FunctionType]
 
 
 class CallCopies:
@@ -57,7 +73,8 @@ class CallCopies:
     ) -> PickledCall:
         """Return the pickle of a call, with the function's variables."""
         proxied, modules = ProxiedObjects(), set[str]()
-        whole, *views = dumps((function, arguments, keywords), proxied.replace, modules, stream="")
+        call = definitions_of([function]), function, arguments, keywords
+        whole, *views = dumps(call, proxied.replace, modules, stream="")
         blocks = [bytes(whole[at : at + _BLOCK_BYTES]) for at in range(0, len(whole), _BLOCK_BYTES)]
         buffers = [bytearray(it) if can_change(it) else it for it in views]
         blocks = self._blocks = _shared(blocks, self._blocks, bytes.__eq__)

@@ -13,7 +13,8 @@ A node is usable while it is in `_slots`. A probe puts it there, and `_exclude` 
 - Nothing has run (a `retryable` error, or `NotFound`): the whole chunk is sent again, and no attempt is counted.
 - The worker or the node was lost: the chunk is split in halves and retried, which isolates a call that kills its
   worker. A single call fails after `_ATTEMPTS_MAX` attempts.
-- `BadRequest` or `WorkerTimeout`: the chunk is split too, but a single call fails at once.
+- `BadRequest`, or `WorkerTimeout` from a node of the last release: the chunk is split too, but a single call fails at
+  once.
 
 A call may therefore run more than once.
 """
@@ -354,7 +355,8 @@ class ChunkScheduler:
         """Query a node for its number of workers for the function."""
         self._other_versions.discard(node)
         try:
-            reply = await self._node.call(f"fdn.map@{node}", {"name": self._name, "calls": ()}, retry=0)
+            request = {"name": self._name, "calls": (), "is_first": node not in self._busy}
+            reply = await self._node.call(f"fdn.map@{node}", request, retry=0)
             access = None if is_service else self._node._access  # the registry has checked a service's permission
             if access and (denied := access.permissions.denial(node, "serve", f"fdn.task.{self._name}")):
                 raise denied

@@ -1,7 +1,8 @@
 """The variables of the main program that a pickle copies to a worker process.
 
 A function of a script or notebook travels by value, with the global and enclosing variables that it reads. The pool
-checks them before each call, so that no worker computes with a value that the program has changed.
+checks them before each call, so that no worker computes with a value that the program has changed. That check
+is bounded. A map also compares a checksum of each whole variable, once at its start.
 """
 
 import collections
@@ -9,14 +10,17 @@ import contextlib
 import dataclasses
 import functools
 import operator
+import pickle
 import weakref
+import zlib
 from collections.abc import Callable, Mapping
-from types import CellType, FunctionType
+from types import CellType, FunctionType, ModuleType
 from typing import Any, Final, NamedTuple
 
 from fdn.values.arrays import is_array
 from fdn.workers.code_digest import enclosing_names, global_names, is_interactive
 from fdn.workers.pickling import LAZY_IMPORT
+from fdn.workers.random_streams import generator_types
 
 __all__ = ("CopiedGlobals",)
 
@@ -35,6 +39,7 @@ class _Variable(NamedTuple):
     read: Callable[[], Any]
     copied: Callable[[], Any]  # a weak reference if the value allows one
     contents: list[tuple[Any, tuple[Any, ...]]]  # each small container within the value, with its items
+    checksum: int | None
 
     def is_changed(self, *, has_contents: bool) -> bool:
         """Return whether the variable has another value. A deleted variable has none.
@@ -52,11 +57,16 @@ class _Variable(NamedTuple):
 class CopiedGlobals:
     """Records the variables of one pickle. Pass `record` to `fdn.workers.pickling.dumps`.
 
+    Args:
+        replace: Returns a true value for an object that stays in this process.
+
     Attributes:
         own_state: The variables that the functions change themselves. They differ between processes on purpose.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, replace: Callable[[Any], object] = lambda _: None) -> None:
+        self._replace = replace
+        self._differing: list[_Variable] = []  # by their checksums
         self.own_state: set[str] = set()
         self._variables: dict[object, _Variable] = {}  # by a global's name, or by the id of a cell
         self._assigned: set[str] = set()
@@ -80,11 +90,57 @@ class CopiedGlobals:
         for it in self._variables.values():
             if it.name not in self._assigned and it.is_changed(has_contents=it.name not in self.own_state):
                 return it.name
-        return ""
+        # the program may have restored a value since `compare_fully`
+        self._differing = [it for it in self._differing if _checksum(it.read(), self._replace) != it.checksum]
+        return self._differing[0].name if self._differing else ""
+
+    def compare_fully(self, checksums: dict[int, int | None]) -> None:
+        """Let `changed` report a change anywhere in a variable. A pool's workers share `checksums`, by a value's id."""
+        self._differing = []
+        for it in self._variables.values():
+            if it.name not in self.own_state and (value := it.read()) is not _UNDEFINED:
+                if id(value) not in checksums:
+                    checksums[id(value)] = _checksum(value, self._replace)
+                if checksums[id(value)] != it.checksum:
+                    self._differing.append(it)
 
     def _watch(self, key: object, name: str, read: Callable[[], Any]) -> None:
-        if type(value := read()) is not LAZY_IMPORT:  # its first use replaces it
-            self._variables[key] = _Variable(name, read, _reference(value), _contents_of(value))
+        if key not in self._variables and type(value := read()) is not LAZY_IMPORT:  # its first use replaces it
+            checksum = _checksum(value, self._replace)
+            self._variables[key] = _Variable(name, read, _reference(value), _contents_of(value), checksum)
+
+
+class _ChecksumPickler(pickle.Pickler):
+    """Computes the CRC of a pickle that nobody loads. Code, proxied objects and generators count by identity."""
+
+    def __init__(self, replace: Callable[[Any], object]) -> None:
+        self.checksum = 0
+        self._replace = replace
+        self._opaque = (type, FunctionType, ModuleType, *generator_types())
+        super().__init__(self, 5, buffer_callback=self.write)
+
+    def write(self, data: Any) -> None:
+        self.checksum = zlib.crc32(pickle.PickleBuffer(data).raw(), self.checksum)
+
+    def reducer_override(self, value: Any) -> Any:
+        if value is list or is_array(value):
+            return NotImplemented
+        if (items := _items_of(value)) is not None:
+            return list, (), None, iter((type(value), *items))
+        if not issubclass(type(value), self._opaque) and not self._replace(value):
+            with contextlib.suppress(Exception):  # some values need cloudpickle
+                if type(reduced := value.__reduce_ex__(5)) is tuple:
+                    return reduced
+        return list, (), None, iter((id(value),))
+
+
+def _checksum(value: object, replace: Callable[[Any], object]) -> int | None:
+    """Return the checksum of a whole value, or None if it cannot be read."""
+    pickler = _ChecksumPickler(replace)
+    with contextlib.suppress(Exception):
+        pickler.dump(value)
+        return pickler.checksum
+    return None
 
 
 def _value_in(cell: CellType) -> Any:

@@ -17,7 +17,7 @@ import contextlib
 import functools
 import logging
 import threading
-from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from fdn.errors import BadRequest, Cancelled, Error
@@ -103,6 +103,15 @@ class NodeExecutor(concurrent.futures.Executor):
             return next(iter(await run(begin)), None)
 
         return self._schedule(work)
+
+    def map(self, fn: Callable[..., _T], *iterables: Iterable[Any], **options: Any) -> Iterator[_T]:
+        """See `concurrent.futures.Executor.map`."""
+        self.begin_map()
+        return super().map(fn, *iterables, **options)
+
+    def begin_map(self) -> None:
+        """Let the nodes compare a function's variables in full before its next call."""
+        self._schedulers = {}  # a new scheduler's first probes do so
 
     def submit_batch(self, jobs: Sequence[Job]) -> concurrent.futures.Future[list[Any]]:
         """Schedule calls, which share chunks in a cluster. The future gets all results, or the first error."""

@@ -37,6 +37,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 from fdn.workers.pinned_code import PINNED
+from fdn.workers.random_streams import generator_types
 from fdn.workers.truncation_guard import TruncationGuard
 
 __all__ = ("ForkUnsafeObject", "ImportWatch", "open_descriptors")
@@ -109,7 +110,7 @@ class ImportWatch:
     def _leftover_object(self) -> ForkUnsafeObject | None:
         """Find a random generator, a child process or an open descriptor that workers must not share."""
         numpy_random = sys.modules.get("numpy.random")
-        generators = (random.Random, numpy_random.BitGenerator) if numpy_random else (random.Random,)
+        generators = generator_types()
         objects = gc.get_objects()
         # Each worker reseeds numpy's global generator, and `tempfile` reseeds its own.
         reseeded = {id(vars(it).get("_rng")) for it in objects if type(it) is _TEMPORARY_NAMES}

@@ -8,6 +8,7 @@ from joblib.parallel import AutoBatchingMixin, ParallelBackendBase
 
 from fdn.errors import BadRequest
 from fdn.transports.offload import EXECUTOR
+from fdn.workers.call_copies import definitions_of, run_batch
 from fdn.workers.executor import NodeExecutor
 from fdn.workers.task_options import task_of
 
@@ -39,6 +40,7 @@ class JoblibBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mis
         """Select the workers whose libraries have `inner_max_num_threads`. Refuse to block the node's loop."""
         executor, threads = self._executors[0], self.inner_max_num_threads or 0
         executor._check_thread()
+        executor.begin_map()
         if executor._pool is not None:
             if threads not in self._executors:
                 self._executors[threads] = executor._node._pools.local_executor(
@@ -55,9 +57,12 @@ class JoblibBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mis
         """Schedule a batch. An error goes into the future, because joblib also submits from its callbacks."""
         executor = self._executor
         try:
+            functions = [function for function, _, _ in func.items]
             # each call of a task has its own timeout and retries
-            is_unpacked = executor._pool is None or any(task_of(function) for function, _, _ in func.items)
-            future = executor.submit_batch(func.items) if is_unpacked else executor.submit(func)
+            if executor._pool is None or any(map(task_of, functions)):
+                future = executor.submit_batch(func.items)
+            else:
+                future = executor.submit(run_batch, definitions_of(functions), func)
         except Exception as error:
             future = concurrent.futures.Future()
             future.set_exception(error)

@@ -2,7 +2,8 @@
 
 A request is `{name, calls}`, and each call is `[arguments, keywords]`. The function's annotations decode the arguments,
 as they decode a call's payload. A request without calls only queries the number of the function's workers,
-and the digest of its code. `fdn.workers.chunk_scheduler` sends the requests.
+and the digest of its code. With `is_first`, a map begins, so the pool compares the function's variables in full.
+`fdn.workers.chunk_scheduler` sends the requests.
 """
 
 import asyncio
@@ -39,6 +40,7 @@ class _MapRequestName(msgspec.Struct):
     """A request, decoded only as far as the function's name."""
 
     name: str
+    is_first: bool = False
 
 
 class _RawMapCalls(msgspec.Struct):
@@ -201,7 +203,7 @@ class MapService:
 
     async def handle(self, body: Any, context: Context) -> Any:
         """Run a chunk, and return its results, its errors by index, its seconds, and the number of workers."""
-        name = decode(body, _read_name).name
+        name = (request := decode(body, _read_name)).name
         if (function := self._find(name)) is None:
             raise NotFound(
                 f"node {context.node!r} has no function {name[:200]!r}",
@@ -210,6 +212,8 @@ class MapService:
             )
         if self._allows is not None and not self._allows(context.caller, "call", function.subject):
             raise Denied(f"{context.caller} may not call {function.subject!r}", hint="`fdn acl ls` lists permissions")
+        if request.is_first:
+            function.target.compare_variables()
         calls = function.read(body, context, self._may_note())
         async with function.turns if calls else contextlib.nullcontext():
             results, errors, seconds = (

@@ -230,6 +230,12 @@ class WorkerPool:
         """Let only new workers take the following calls. Any thread may call it."""
         self._retired_serial = self._serial
 
+    def compare_variables(self) -> None:
+        """Let each worker's next call also notice a change in place of a large variable."""
+        checksums: dict[int, int | None] = {}
+        for worker in self._workers:
+            worker.copied.compare_fully(checksums)
+
     async def wait_idle(self) -> None:
         """Return when the running and waiting calls have ended."""
         async with contextlib.AsyncExitStack() as held:
@@ -435,7 +441,7 @@ class WorkerPool:
         self.start_failure = reason
 
     def _pack_function(self) -> _PackedFunction:
-        copied = CopiedGlobals()
+        copied = CopiedGlobals(ProxiedObjects().replace)
         self._serial += 1
         try:
             stream = f"worker {self._serial} of {self.name}"

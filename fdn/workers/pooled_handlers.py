@@ -19,8 +19,10 @@ from fdn.runner.function_executor import FunctionExecutor
 from fdn.runner.function_runner import Runner
 from fdn.runner.run_limits import RunLimits
 from fdn.values import annotations
+from fdn.values.exception_reports import traceback_text
 from fdn.values.units import format_duration
 from fdn.workers.code_digest import CodeDigest, digest_of
+from fdn.workers.pickling import PortableError
 from fdn.workers.pool_limits import PoolLimits
 from fdn.workers.snapshots import snapshot
 from fdn.workers.task_options import runnable, with_task_retries
@@ -39,8 +41,9 @@ ChunkOutcome = tuple[list[Any], dict[int, dict[str, Any]], float]
 class _PoolFunction:
     """The pool's function: it holds a function or an instance, and runs one call or a chunk of calls."""
 
-    def __init__(self, make: Callable[[], Any], *, is_in_process: bool) -> None:
+    def __init__(self, make: Callable[[], Any], *, is_in_process: bool, has_retries: bool) -> None:
         self._make = make
+        self._has_retries = has_retries
         self._is_in_process = is_in_process
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -58,7 +61,8 @@ class _PoolFunction:
             return function(*calls[0][0], **calls[0][1])
         # The next call may refill a result. A worker process sends a chunk's results before it takes another chunk.
         keep = _identity if self._is_in_process and len(calls) == 1 else snapshot
-        return (_run_async_chunk if is_async_handler(function) else _run_chunk)(function, calls, keep)
+        pack = (_portable if self._is_in_process else _identity) if self._has_retries else to_wire
+        return (_run_async_chunk if is_async_handler(function) else _run_chunk)(function, calls, keep, pack)
 
 
 class PooledTarget:
@@ -87,7 +91,7 @@ class PooledTarget:
         run_info: FunctionRun,
         task: Any = None,
     ) -> None:
-        self._task = task
+        self._retried = task if task is not None and task.retries else None
         self._run_info = run_info
         self._has_hooks = bool(runner.hooks)
         self.name, self.limits = name, limits
@@ -107,7 +111,7 @@ class PooledTarget:
         is_kept = limits.processes and namespace.get("__name__") != "__main__"
         self._kept_variables = digest_of(function, has_variables=True).variables if is_kept else ""
         # `make` returns the object whose methods run: a new instance of a class, or the target itself
-        self._run = _PoolFunction(make, is_in_process=bool(limits.processes))
+        self._run = _PoolFunction(make, is_in_process=bool(limits.processes), has_retries=self._retried is not None)
         self._run_limits = RunLimits(limits.timeout)
         self.pool: FunctionExecutor | None = None
         if limits.size:
@@ -121,6 +125,11 @@ class PooledTarget:
         """Return the version of the function that the pool runs. It is empty for a class."""
         return digest_of(self.functions.get(""))._replace(variables=self._kept_variables)
 
+    def compare_variables(self) -> None:
+        """See `WorkerPool.compare_variables`."""
+        if self.pool is not None and self.pool.pool is not None:
+            self.pool.pool.compare_variables()
+
     def make_stub(self) -> Any:
         """Return the stub function or object that the node serves instead of the target."""
         stubs = {method: self._method_stub(method, function) for method, function in self.functions.items()}
@@ -130,19 +139,32 @@ class PooledTarget:
 
     async def run_chunk(self, method: str, calls: Sequence[Call]) -> ChunkOutcome:
         """Run the calls of a chunk in order. Stop early after `_CHUNK_S_MAX`."""
-        if self.pool is None or (self._task is not None and self._task.retries):
+        losses = _LOSSES if self.pool else ()
+        # A timeout ends the worker, and would lose the results of the chunk's earlier calls.
+        if self.pool is None or self.limits.timeout is not None:
             alone: list[Call] = [((method, it), {}) for it in calls]
-            return await _run_async_chunk(self._run_alone, alone, snapshot, _LOSSES if self.pool else ())
-        outcome: ChunkOutcome = await self._in_pool(method, calls, is_chunk=True)
-        return outcome
+            return await _run_async_chunk(self._run_alone, alone, snapshot, to_wire, losses)
+        results, errors, seconds = await self._in_pool(method, calls, is_chunk=True)
+        if self._retried is not None:  # the errors are exceptions
+            began = (clock := asyncio.get_running_loop().time)()
+            for index in list(errors):
+                try:
+                    result = await self._run_alone(method, calls[index], errors.pop(index))
+                    results.insert(index - sum(it < index for it in errors), snapshot(result))
+                except losses:
+                    raise
+                except Exception as error:
+                    errors[index] = to_wire(error)
+            seconds += clock() - began
+        return results, errors, seconds
 
-    async def _run_alone(self, method: str, call: Call) -> Any:
-        """Run one call of a chunk with its own timeout and retries."""
+    async def _run_alone(self, method: str, call: Call, error: Exception | None = None) -> Any:
+        """Run one call of a chunk with its own timeout and retries. `error` is from its first attempt."""
         if self.pool is None:
             attempt = functools.partial(self._on_loop, method, call)
         else:
             attempt = functools.partial(self._in_pool, method, [call], is_chunk=False)
-        return await (with_task_retries(self._task, attempt) if self._task and self._task.retries else attempt())
+        return await (attempt() if self._retried is None else with_task_retries(self._retried, attempt, error))
 
     async def _on_loop(self, method: str, call: Call) -> Any:
         if self.limits.timeout is None:
@@ -200,13 +222,19 @@ def _identity(value: Any) -> Any:
     return value
 
 
-def _run_chunk(function: Callable[..., Any], calls: Sequence[Call], keep: Callable[[Any], Any]) -> ChunkOutcome:
+def _portable(error: Exception) -> PortableError:
+    return PortableError(error, traceback_text(error))
+
+
+def _run_chunk(
+    function: Callable[..., Any], calls: Sequence[Call], keep: Callable[[Any], Any], pack: Callable[[Exception], Any]
+) -> ChunkOutcome:
     results, errors, began = [], {}, time.perf_counter()
     for index, (arguments, keywords) in enumerate(calls):
         try:
             results.append(keep(function(*arguments, **keywords)))
         except Exception as error:
-            errors[index] = to_wire(error)
+            errors[index] = pack(error)
         if time.perf_counter() - began > _CHUNK_S_MAX:
             break
     return results, errors, time.perf_counter() - began
@@ -216,6 +244,7 @@ async def _run_async_chunk(
     function: Callable[..., Any],
     calls: Sequence[Call],
     keep: Callable[[Any], Any],
+    pack: Callable[[Exception], Any],
     raised: tuple[type[Exception], ...] = (),
 ) -> ChunkOutcome:
     results, errors, clock = [], {}, asyncio.get_running_loop().time
@@ -226,7 +255,7 @@ async def _run_async_chunk(
         except raised:
             raise
         except Exception as error:
-            errors[index] = to_wire(error)
+            errors[index] = pack(error)
         if clock() - began > _CHUNK_S_MAX:
             break
     return results, errors, clock() - began

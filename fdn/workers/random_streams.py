@@ -3,16 +3,23 @@
 A copy's seed derives from the original, so a seeded program stays repeatable.
 """
 
+import contextlib
 import copy
+import gc
 import hashlib
 import pickle
 import random
-from collections.abc import Iterable
+import sys
+import threading
+from collections.abc import Iterator
+from importlib.machinery import ModuleSpec, SourceFileLoader
+from types import ModuleType
 from typing import Any
 
+from fdn.runtime.diagnostics.loaded_code import is_library_name
 from fdn.values.imported_modules import imported
 
-__all__ = ("reduce_generator", "reseed")
+__all__ = ("ImportedStreams", "generator_types", "reduce_generator")
 
 
 def reduce_generator(value: Any, label: str) -> Any:
@@ -35,14 +42,66 @@ def reduce_generator(value: Any, label: str) -> Any:
     return (kind, (_seed_from(value, label),)) if issubclass(kind, numpy_random.BitGenerator) else None
 
 
-def reseed(values: Iterable[Any], label: str) -> None:
-    """Give each generator among `values` the stream of its copy with this label."""
+class ImportedStreams(threading.local):
+    """A worker's meta path finder. It gives the generators that an import creates or seeds the streams of this worker.
+
+    That happens when the outermost import ends, so the values that its modules draw are equal in all workers.
+    """
+
+    def __init__(self, label: str) -> None:
+        self._label = label
+        self._is_nested = False
+
+    def find_spec(self, name: str, path: Any = None, target: ModuleType | None = None) -> ModuleSpec | None:
+        """Return the spec that the other finders give, with a loader that runs the module within `importing`."""
+        if self._is_nested or is_library_name(name):
+            return None
+        with self._nested():
+            specs = (it.find_spec(name, path, target) for it in sys.meta_path if hasattr(it, "find_spec"))
+            spec = next(filter(None, specs), None)
+        if spec is not None and isinstance(loader := spec.loader, SourceFileLoader):
+            vars(loader)["exec_module"] = self.importing()(loader.exec_module)
+        return spec
+
+    @contextlib.contextmanager
+    def importing(self) -> Iterator[None]:
+        """Reseed the new generators at the end of the block, and the global ones if the block has changed them."""
+        older = _generators()
+        global_seeds = self._global_seeds()
+        with self._nested():
+            yield
+        changed = [it for it, seed in self._global_seeds().items() if global_seeds.get(it) != seed]
+        for it in {*changed, *(it for key, it in _generators().items() if key not in older)}:
+            if type(it) is random.Random:
+                it.seed(_seed_from(it, self._label))
+            elif not isinstance(it, random.Random):
+                it.state = type(it)(_seed_from(it, self._label)).state
+
+    @contextlib.contextmanager
+    def _nested(self) -> Iterator[None]:
+        was_nested, self._is_nested = self._is_nested, True
+        try:
+            yield
+        finally:
+            self._is_nested = was_nested
+
+    def _global_seeds(self) -> dict[Any, int]:
+        generators = [vars(random)["_inst"]]
+        if (numpy_random := imported("numpy.random")) is not None:
+            generators.append(numpy_random.get_bit_generator())
+        return {it: _seed_from(it, self._label) for it in generators}
+
+
+def generator_types() -> tuple[type, ...]:
+    """Return the base classes of the objects that hold a generator's state."""
     numpy_random = imported("numpy.random")
-    for value in values:
-        if (kind := type(value)) is random.Random:
-            value.seed(_seed_from(value, label))
-        elif numpy_random is not None and issubclass(kind, numpy_random.BitGenerator):
-            value.state = kind(_seed_from(value, label)).state
+    return (random.Random, numpy_random.BitGenerator) if numpy_random else (random.Random,)
+
+
+def _generators() -> dict[int, Any]:
+    """Return this process's generators by id, without the frozen ones of the forkserver."""
+    kinds = generator_types()
+    return {id(it): it for it in gc.get_objects() if issubclass(type(it), kinds)}
 
 
 def _seed_from(generator: Any, label: str) -> int:

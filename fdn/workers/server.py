@@ -40,7 +40,7 @@ from fdn.workers.fork_safety import ForkUnsafeObject, ImportWatch
 from fdn.workers.pickling import dumps, loads
 from fdn.workers.pinned_code import PINNED, pin
 from fdn.workers.pipe import WorkerPipe
-from fdn.workers.random_streams import reseed
+from fdn.workers.random_streams import ImportedStreams
 from fdn.workers.worker_exit import WorkerExit, guard_deletions
 
 __all__ = ("ForkRequest", "ServerRestart", "UnsafeImport", "serve")
@@ -133,12 +133,13 @@ class _ForkServerProcess:
         """In a new worker: import the modules that are not preloaded, serve the node, and exit normally."""
         gc.enable()
         made: set[str] = set()
+        sys.meta_path.insert(0, streams := ImportedStreams(f"worker {request.number}"))
         if missing := {name: file for name, file in request.modules.items() if name not in sys.modules}:
             watch = ImportWatch(is_worker=True)
-            watch.run(missing)
+            with streams.importing():
+                watch.run(missing)
             made = watch.made
             random.seed()  # as the fork does after a shared import
-            reseed(gc.get_objects(), f"worker {request.number}")  # the imports' objects; the older ones are frozen
         if (numpy_random := sys.modules.get("numpy.random")) is not None:
             numpy_random.seed()  # all workers would draw the same numbers
         # it runs after the exit handlers of the calls, and before those of the imports

@@ -46,13 +46,19 @@ def refuse_limits(name: str, options: Collection[str]) -> None:
         )
 
 
-async def with_task_retries(task: Any, attempt: Callable[[], Awaitable[Any]]) -> Any:
-    """Return the result of `attempt`, and repeat it after the errors that the task's options retry."""
+async def with_task_retries(task: Any, attempt: Callable[[], Awaitable[Any]], failed: Exception | None = None) -> Any:
+    """Return the result of `attempt`, and repeat it after the errors that the task's options retry.
+
+    Args:
+        failed: The error of a first attempt that has already run.
+    """
     counts = itertools.count()
 
     async def run() -> Any:
         errors = next(counts)
         try:
+            if failed is not None and not errors:
+                raise failed
             return await attempt()
         except Cancelled, WorkerDied:
             raise

@@ -105,6 +105,47 @@ async def test_the_limits_of_a_run_apply(way):
             await run(cluster[0], way, large, 1)
 
 
+@pytest.mark.parametrize("kind", ["task", "thread", "service"])
+@virtual
+async def test_a_timeout_fails_one_item_and_repeats_none(kind, tmp_path):
+    app, path = fdn.App(), tmp_path / "runs"
+
+    def send(x: int) -> int:
+        with path.open("a") as file:
+            print(x, file=file)
+        threading.Event().wait(3 if x == 30 else 0)
+        return x
+
+    if kind == "service":
+        send = app.service("send", processes=1, timeout="1s")(send)
+    else:
+        send = app.task(retries=0, processes=int(kind == "task"), timeout="1s")(send)
+    async with Cluster(1, app=app) as cluster:
+        results = [it async for it in cluster[0].map(send, range(40), return_exceptions=True)]
+    assert isinstance(results.pop(30), fdn.WorkerTimeout)
+    assert results == [*range(30), *range(31, 40)]
+    assert sorted(map(int, path.read_text().split())) == [*range(40)]
+
+
+@virtual
+async def test_a_task_with_retries_runs_in_chunks_and_repeats_only_its_failed_items():
+    app, runs = fdn.App(), []
+
+    @app.task(retries=1, backoff="1ms", processes=1)
+    def flaky(x: int) -> int:
+        runs.append(x)
+        if x == 250 or (x == 150 and runs.count(x) == 1):
+            raise ValueError(x)
+        return len(runs) if x < 0 else x
+
+    async with Cluster(1, app=app) as cluster:
+        results = [it async for it in cluster[0].map(flaky, range(300), return_exceptions=True)]
+        assert isinstance(results.pop(250), ValueError)
+        assert results == [*range(250), *range(251, 300)]
+        assert await run(cluster[0], "map", flaky, -1) == 303
+        assert cluster[0]._pools.stats()["flaky"]["runs"] < 150
+
+
 @virtual
 async def test_a_local_call_is_not_charged_for_the_memory_of_earlier_calls():
     @fdn.App().task(memory="100MiB", processes=1)

@@ -2,14 +2,17 @@
 
 import asyncio
 import dataclasses
+import functools
 import os
 import random
 import sys
 import types
 
+import joblib
 import pytest
 
 import fdn
+import fdn.sync
 from fdn.testing import Cluster, virtual
 from fdn.workers.copied_globals import CopiedGlobals
 from fdn.workers.pickling import dumps
@@ -154,6 +157,53 @@ def test_the_check_before_each_call_does_not_read_a_large_variable(value):
     assert sum(len(items) for _, items in copied._variables["data"].contents) <= 1024
 
 
+LARGE = """
+import functools, numpy, pandas, random
+app = fdn.App("cell")
+class Model:
+    table, rng = [1] * 2000, random.Random(1)
+    @functools.cached_property
+    def cached(self): return 1
+array, prices, frame, model = numpy.ones(10_000), dict.fromkeys(range(2000), 1), pandas.DataFrame({"a": [1]}), Model()
+def total(x): return int(array[-1] + prices[1999] + frame.a[0] + model.table[-1]) if node.name else 0
+class Stateful:
+    def total(self, x): return total(x)
+"""
+
+
+def test_each_kind_of_map_compares_large_variables_at_its_start(tmp_path):
+    with fdn.sync.Node(bind="tcp://127.0.0.1:0", data_dir=str(tmp_path)) as node:
+        cells = notebook(LARGE.replace("node.name", "True"), __file__="script.py")
+        node.serve("total", total := cells["app"].service("total")(cells["total"]), processes=1)
+        executor, parallel = node.executor(), joblib.Parallel(backend=node.joblib())
+        ways = [
+            lambda: node.map(total, [0]),
+            lambda: executor.map(total, [0]),
+            lambda: parallel([joblib.delayed(total)(0)]),
+            lambda: node.map("total", [0]),
+        ]
+        assert [list(it()) for it in ways] == [[4]] * 4
+        changes = ("array *= 2", "prices[1999] = 2", "Model.table[-1] = 2", "frame['a'] = 2")
+        for expected, (way, change) in enumerate(zip(ways, changes, strict=True), 5):
+            run(cells, change)
+            assert list(way()) == [expected], change
+
+
+@virtual
+async def test_a_worker_with_state_refuses_only_a_real_change_of_a_large_variable():
+    async with Cluster(1) as cluster:
+        cells = notebook(LARGE, node=(node := cluster[0]))
+        node.serve("stateful", cells["Stateful"], processes=1)
+        assert await mapped(node, "stateful.total") == [4]
+        run(cells, "total(0); model.cached; model.rng.random(); frame.describe(); array *= 1")
+        assert await mapped(node, "stateful.total") == [4]
+        run(cells, "array *= 2")
+        with pytest.raises(fdn.ConfigError, match="pass array as an argument"):
+            await mapped(node, "stateful.total")
+        run(cells, "array /= 2")
+        assert await node.call("stateful.total", 0) == 4
+
+
 GENERATORS = {
     "rng = numpy.random.default_rng(1)": "rng.random()",
     "rng = numpy.random.Generator(numpy.random.Philox(1))": "rng.spawn(1)[0].random()",
@@ -179,6 +229,51 @@ async def test_each_call_of_a_local_executor_has_a_repeatable_stream_of_its_own(
             assert (len({*numbers}), await drawn(cell)) == (4, numbers), made
         argument = random.Random(1)
         assert await asyncio.wrap_future(executor.submit(lambda it: it.random(), argument)) == argument.random()
+
+
+def test_the_object_of_a_submitted_method_has_a_stream_for_each_call(tmp_path):
+    cell = "class Dice:\n def __init__(self): self.rng = Random(1)\n def __call__(self, _): return self.rng.random()"
+    dice, argument = notebook(cell, Random=random.Random)["Dice"](), random.Random(1)
+    with fdn.sync.Node(bind="tcp://127.0.0.1:0", data_dir=str(tmp_path)) as node:
+        executor = node.executor(local=True, processes=1)
+        parallel = joblib.Parallel(2, backend=node.joblib(local=True, processes=1))
+        for draw in (dice, dice.__call__, functools.partial(dice.__call__), dice.rng.expovariate):
+            assert len({*executor.map(draw, [1] * 8)}) == 8
+            assert len({*parallel(joblib.delayed(draw)(1) for _ in range(8))}) == 8
+        first = random.Random(1).random()
+        assert executor.submit(functools.partial(random.Random.random, argument)).result() == first
+        assert parallel([joblib.delayed(random.Random.random)(argument)]) == [first]
+
+
+LATE = """
+import numpy, random
+from early import rng
+random.seed(1), numpy.random.seed(1)
+rngs, table = (rng, numpy.random.default_rng(1), random, numpy.random), rng.random()
+def draw(): return table, [it.random() for it in rngs]
+"""
+
+
+@pytest.mark.parametrize("is_inner", [False, True])
+@virtual
+async def test_a_module_that_a_running_worker_imports_has_streams_of_its_own(is_inner, module):  # noqa: F811
+    module("early", "import random\nrng = random.Random(1)", load=False)
+    module("late", LATE, load=False)
+
+    def importing():
+        own = random.Random(2)
+        import late
+
+        assert own.random() == random.Random(2).random()
+        return late.draw()
+
+    async with Cluster(1) as cluster:
+        executors = [cluster[0].executor(local=True, processes=it) for it in (1, 2)]
+        for executor in executors:
+            await asyncio.wrap_future(executor.submit(lambda: __import__("numpy.random") and None))
+        draw = importing if is_inner else module("late", LATE).draw
+        one, other = [await asyncio.wrap_future(it.submit(draw)) for it in executors]
+    assert (one[0], len({*one[1], *other[1]})) == (other[0], 8)
 
 
 DRAWING = """
