@@ -46,13 +46,14 @@ from fdn.errors import (
     from_wire,
 )
 from fdn.messages.expectations import Unfit
-from fdn.messages.payloads import decode, decoder_for, encode_value
+from fdn.messages.payloads import decode, decoder_for, encode, encode_value
 from fdn.runner.run_hooks import node_classes
 from fdn.scopes.background import cancel, done_within, start_task
 from fdn.values import annotations
 from fdn.values.argument_notes import Arguments, Form
 from fdn.values.imported_modules import clear_after_autoreload
 from fdn.values.stored_arguments import parameter_at
+from fdn.values.unset_marks import SCALARS
 from fdn.workers.code_digest import CodeDigest, digest_of
 from fdn.workers.task_options import refuse_limits
 
@@ -224,8 +225,12 @@ class ChunkScheduler:
         """Return the request for a chunk, or raise `BadRequest` if an argument would not arrive equal."""
         keywords = frozenset(name for _, named in calls for name in named)
         kind = _request_type(self._function, max(len(it) for it, _ in calls), keywords)
+        request = {"name": self._name, "calls": calls}
         try:
-            return encode_value({"name": self._name, "calls": calls}, self._may_note, kind)
+            # scalars need no note, and the search for one would double the cost of a tiny call
+            if not keywords and SCALARS.issuperset([type(it) for arguments, _ in calls for it in arguments]):
+                return encode(request)
+            return encode_value(request, self._may_note, kind)
         except BadRequest as error:
             cause = error.__cause__
             if isinstance(cause, Unfit):  # only the path within the call means something to the caller
