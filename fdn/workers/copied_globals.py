@@ -18,6 +18,7 @@ from types import CellType, FunctionType, ModuleType
 from typing import Any, Final, NamedTuple
 
 from fdn.values.arrays import is_array
+from fdn.values.imported_modules import imported
 from fdn.workers.code_digest import enclosing_names, global_names, is_interactive
 from fdn.workers.pickling import LAZY_IMPORT
 from fdn.workers.random_streams import generator_types
@@ -116,7 +117,9 @@ class _ChecksumPickler(pickle.Pickler):
     def __init__(self, replace: Callable[[Any], object]) -> None:
         self.checksum = 0
         self._replace = replace
-        self._opaque = (type, FunctionType, ModuleType, *generator_types())
+        self._opaque: tuple[type, ...] = (type, FunctionType, ModuleType, *generator_types())
+        if (numpy_random := imported("numpy.random")) is not None:
+            self._opaque += (numpy_random.RandomState,)  # its pickle repeats the state of its bit generator
         super().__init__(self, 5, buffer_callback=self.write)
 
     def write(self, data: Any) -> None:

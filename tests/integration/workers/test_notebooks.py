@@ -161,7 +161,8 @@ LARGE = """
 import functools, numpy, pandas, random
 app = fdn.App("cell")
 class Model:
-    table, rng = [1] * 2000, random.Random(1)
+    table = [1] * 2000
+    rngs = random.Random(1), numpy.random.RandomState(1), numpy.random.default_rng(1)
     @functools.cached_property
     def cached(self): return 1
 array, prices, frame, model = numpy.ones(10_000), dict.fromkeys(range(2000), 1), pandas.DataFrame({"a": [1]}), Model()
@@ -195,7 +196,7 @@ async def test_a_worker_with_state_refuses_only_a_real_change_of_a_large_variabl
         cells = notebook(LARGE, node=(node := cluster[0]))
         node.serve("stateful", cells["Stateful"], processes=1)
         assert await mapped(node, "stateful.total") == [4]
-        run(cells, "total(0); model.cached; model.rng.random(); frame.describe(); array *= 1")
+        run(cells, "total(0); model.cached; [it.random() for it in model.rngs]; frame.describe(); array *= 1")
         assert await mapped(node, "stateful.total") == [4]
         run(cells, "array *= 2")
         with pytest.raises(fdn.ConfigError, match="pass array as an argument"):
