@@ -1,5 +1,7 @@
 """Records the tasks, subscriptions and services that the run of a supervised child starts, and ends them with the run.
 
+An actor's object has such an owner too; see `fdn.services.actors.object_work`.
+
 Ownership follows the tasks that the child's code creates. A task of fdn or a called handler owns nothing for the child,
 even if it has inherited the child's context.
 """
@@ -27,16 +29,20 @@ class OwnedReceiver(NamedTuple):
         is_open: Returns whether the run must still end the receiver.
         drain: Ends the receiver, and waits for the messages that have arrived.
         abort: Cancels the handlers after `drain` has run out of time. None lets `drain` take as long as it needs.
+        refuse: Stops accepting messages at once, whereas `drain` first waits for the senders.
     """
 
     is_open: Callable[[], bool]
     drain: Callable[[], Awaitable[object]]
     abort: Callable[[], Awaitable[object]] | None = None
+    refuse: Callable[[], None] | None = None
 
-    async def end(self, timeout_s: float) -> None:
-        """End the receiver, and give its handlers `timeout_s`."""
+    async def end(self, timeout_s: float, *, is_abrupt: bool = False) -> None:
+        """End the receiver, and give its handlers `timeout_s`. With `is_abrupt`, they get no further message."""
         if not self.is_open():
             return
+        if is_abrupt and self.refuse is not None:
+            self.refuse()
         with contextlib.suppress(Error):  # a client may have lost its node
             if await done_within(None if self.abort is None else timeout_s, self.drain()):
                 return
@@ -63,6 +69,13 @@ class Owner:
     def tasks(self) -> "list[asyncio.Task[Any]]":
         """Return the unfinished tasks of the child's code, the oldest first."""
         return [it for it in self._tasks if not it.done() and not is_internal(it)]
+
+    def is_running(self, task: "asyncio.Task[Any]") -> bool:
+        """Return whether the code that runs in `task` belongs to this owner."""
+        return self._owns(task) and _is_in_context_of(task)
+
+    def _owns(self, task: "asyncio.Task[Any]") -> bool:
+        return task is self.main or self._starting > 0 or (task in self._tasks and not is_internal(task))
 
     def add(self, receiver: OwnedReceiver) -> None:
         """Record a new subscription or service."""
@@ -100,10 +113,8 @@ def current_owner() -> Owner | None:
         return run if asyncio._get_running_loop() is run.main.get_loop() else None
     if (owner := owner_var.get()) is None or asyncio._get_running_loop() is None:
         return None
-    if (task := asyncio.current_task()) is None:
-        return None
-    is_own = task is owner.main or owner._starting or (task in owner._tasks and not is_internal(task))
-    return owner if is_own and _is_in_context_of(task) else None
+    task = asyncio.current_task()
+    return owner if task is not None and owner.is_running(task) else None
 
 
 def _is_in_context_of(task: "asyncio.Task[Any]") -> bool:

@@ -36,11 +36,13 @@ from fdn.runner.call_admission import WAITED_SHARE, CallAdmission, admission_ref
 from fdn.scopes.background import start_task
 from fdn.scopes.context import Context, Scope, get_scope, new_span, new_trace, scope_var
 from fdn.scopes.process_exits import contain_exits
-from fdn.scopes.submissions import Submissions, confirmed
-from fdn.services.actors.actor_instance import ActorInstance, IsolatedInstance, TurnInput
+from fdn.scopes.submissions import Submissions, set_submissions
+from fdn.services.actors.actor_instance import MAY_BE_UNDONE, ActorInstance, IsolatedInstance, TurnInput
 from fdn.services.actors.call_deduplication import KeptReplies
 from fdn.services.actors.context import TurnEffects
+from fdn.services.actors.inner_calls import undone_prefix
 from fdn.services.actors.messages import (
+    INNER_PREFIX,
     ActorCall,
     ActorGrant,
     ActorRecord,
@@ -288,7 +290,8 @@ class Activation:
             self._committing = None
             if isinstance(self._instance, IsolatedInstance):
                 await self._instance.place.close()
-            self._end_object()
+            elif self._instance is not None:
+                self._instance.end()
 
     async def _serve(self) -> None:
         """Run the turns of the mailbox, until the actor leaves."""
@@ -366,8 +369,8 @@ class Activation:
         except BadRequest as error:
             _log.error("actor %s drops a change that was made outside its calls: %s", self.actor, error.message)
 
-    def _end_object(self) -> None:
-        if isinstance(self._instance, ActorInstance):
+    def _roll_back(self) -> None:
+        if isinstance(self._instance, ActorInstance) and self._host.declared.is_saved:
             self._instance.end()
 
     def _on_ended(self, task: "asyncio.Task[None]") -> None:
@@ -417,7 +420,7 @@ class Activation:
             turn.variables.run(work.send, None)
         except StopIteration:
             return
-        self._run_as_task(turn, work)  # it has paused in `_run_unsaved`
+        self._run_as_task(turn, work)  # it has paused in `_confirm`
 
     def _run_as_task(self, turn: ActorTurn, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.Task(work, loop=self._loop, name="fdn-actor-turn", context=turn.variables, eager_start=True)
@@ -500,14 +503,19 @@ class Activation:
             if call.is_repeated and call.handle is not None:
                 replies.keep_for_duplicates(call, digest, result, wall(), left_s, self._next_commit.replies)
             return result
+        # A handle's id with its number, and an inner call's id, stand for the arguments too.
+        origin = call.id, call.number or replies.mark_of(call.id)
+        is_inner = not call.number and call.id.startswith(INNER_PREFIX)
         try:
-            effects = await self._run_method(turn, (call.id, call.number or replies.mark_of(call.id), digest))
+            effects = await self._run_method(turn, origin if call.number or is_inner else (*origin, digest))
         except Exception as error:
-            if not call.number and _is_verdict(error):
+            if _pop_undone(error) and not call.number:
                 replies.keep_mark(call.id, turn.number, call.task, wall(), self._next_commit.replies)
             replies.keep_error(call, digest, error, wall(), left_s, self._next_commit.replies)
             raise
         is_read = self._host.declared.is_saved and effects.state is None and not effects.alarms and not effects.outbox
+        if is_inner and not is_read and (prefix := undone_prefix(call.id)):
+            replies.undo(prefix, turn.number, wall(), self._next_commit.replies)
         replies.keep(call, digest, headers, effects.result, is_read, wall(), left_s, self._next_commit.replies)
         return effects.result
 
@@ -520,7 +528,8 @@ class Activation:
         version = self.record.version
         given = TurnInput(turn.method, turn.arguments, self.state, self._notes, version, now, chain, turn.context)
         given.may_note = self._host.peers.may_note()
-        given.origin = origin
+        if given.may_note:  # until the upgrade is confirmed, another member may know no undoing
+            given.origin = origin
         given.task = turn.call.task
         given.alarms = self.record.alarms
         if turn.alarm:
@@ -530,12 +539,20 @@ class Activation:
         try:
             if self._host.declared.is_saved:
                 effects = await contain_exits(self._instance(given))
-            else:
-                submissions = Submissions()
-                effects = await confirmed(self._run_unsaved(given, submissions), submissions)
+            else:  # `delay` has no commit to join, so the reply waits for its tasks
+                set_submissions(submissions := Submissions())
+                try:
+                    effects = await contain_exits(self._instance(given))
+                except Exception:
+                    await _confirm(submissions)
+                    raise
+                finally:
+                    submissions.has_ended = True
+                if submissions.unstored:
+                    await _confirm(submissions)
             # The method has caught the cancellation, but its caller has an error. No caller waits for an alarm.
             if turn.is_overdue and not turn.alarm:
-                self._end_object()
+                self._roll_back()
                 raise asyncio.CancelledError
         except asyncio.CancelledError:
             raise Cancelled(f"{self.actor}.{turn.method} was cancelled, or has missed its deadline") from None
@@ -549,18 +566,9 @@ class Activation:
         try:
             self._apply(effects, turn.alarm)
         except BadRequest:
-            self._end_object()
+            self._roll_back()
             raise
         return effects
-
-    async def _run_unsaved(self, given: TurnInput, submissions: Submissions) -> TurnEffects:
-        """Run a method whose `delay` has no commit to join, so that the reply must wait for its tasks."""
-        assert self._instance is not None
-        try:
-            return await contain_exits(self._instance(given))
-        finally:
-            if submissions.unstored:
-                await asyncio.sleep(0)  # a plain method has no task yet, in which it could wait
 
     def _apply(self, effects: TurnEffects, fired: str) -> None:
         """Check the sizes of a turn's effects, and then apply them in memory and to the next commit.
@@ -610,7 +618,7 @@ class Activation:
             meter.ended(turn.began_at)
         except Exception as error:
             meter.ended(turn.began_at, error)
-            mark = turn.number if _is_verdict(error) else mark
+            mark = turn.number if _pop_undone(error) else mark
             self._replies.keep_mark(name, mark, None, host.peers.wall(), self._next_commit.replies)
             backoff_s = _ALARM_BACKOFF.delay_s(alarm.failures + 1)
             _log.error(
@@ -731,9 +739,16 @@ def _resolve(turn: ActorTurn, reply: _Reply | BaseException) -> None:
             turn.answer.set_result(reply)
 
 
-def _is_verdict(error: Exception) -> bool:
-    """Return whether a method has refused its call. It may have undone its inner calls, so a retry makes new ones."""
-    return isinstance(error, Conflict) and "is_inner_mismatch" not in getattr(error, "facts", ())
+async def _confirm(submissions: Submissions) -> None:
+    submissions.has_ended = True
+    if submissions.unstored:
+        await asyncio.sleep(0)  # a plain method has no task yet, in which it could wait
+        await submissions.confirm()
+
+
+def _pop_undone(error: Exception) -> bool:
+    """Return whether a refusal has the fact `MAY_BE_UNDONE`, and keep that fact from the caller."""
+    return isinstance(error, Conflict) and bool(getattr(error, "facts", {}).pop(MAY_BE_UNDONE, False))
 
 
 def _outbox_bytes(commit: CommitActor) -> int:

@@ -17,11 +17,12 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.errors import BadRequest, ConfigError
+from fdn.errors import BadRequest, ConfigError, Conflict
 from fdn.messages.interceptors import FunctionRun
 from fdn.metrics.error_share import blame_handler
 from fdn.runner.current_node import transaction_var
 from fdn.runner.function_runner import Runner
+from fdn.runner.ownership import owner_var
 from fdn.runner.run_hooks import Hooks, call_off_loop, call_with_hooks
 from fdn.scopes.context import Context
 from fdn.services.actors.construction import construct_fresh, construct_stored
@@ -33,8 +34,9 @@ from fdn.services.actors.state_codec import LoadedState
 from fdn.services.actors.state_parts import Content, own_copy
 from fdn.values.process_hooks import ProcessHooks
 
-__all__ = ("ActorInstance", "IsolatedInstance", "TurnInput")
+__all__ = ("MAY_BE_UNDONE", "ActorInstance", "IsolatedInstance", "TurnInput")
 
+MAY_BE_UNDONE: Final = "may_be_undone"  # a fact of a refusal, whose retry must derive new ids for its inner calls
 _WORKER_HOOKS: Final = ProcessHooks()  # those of an isolated actor, which last as long as its process
 
 
@@ -80,7 +82,7 @@ class ActorInstance:
         self._hooks = hooks
         self._needs_wrapper = bool(hooks or declared.nodes or declared.isolated)
         self._object: Any = None
-        self._work: ObjectWork | None = None  # only the object of a saved actor has it
+        self._work: ObjectWork | None = None
         self._state = LoadedState(None)
         self._stored = b"", b""  # the encoded state and the notes from which the object expects its next call to start
         self._has_unsaved_value = False  # whether the state may have a computed value that is not stored
@@ -111,6 +113,10 @@ class ActorInstance:
                     result = function(**arguments)
                 if method.waits and inspect.isawaitable(result):
                     result = await result
+            except Conflict as error:
+                if call.inner is not None and call.inner.may_be_undone(error):
+                    error.facts = {**getattr(error, "facts", {}), MAY_BE_UNDONE: True}
+                raise
             finally:
                 self._context._call = None
                 call.close()
@@ -123,19 +129,22 @@ class ActorInstance:
                 blame_handler(error)
                 raise
         except BaseException:
-            if self._work and (effects.deletes or is_constructor_pending or self._needs_rollback(call)):
+            if (
+                declared.is_saved
+                and self._work
+                and (effects.deletes or is_constructor_pending or self._needs_rollback(call))
+            ):
                 self.end()
             raise
         finally:
-            if self._work:
-                self._work.main = None
-                self._work.others.clear()
+            if self._work is not None:
+                self._work.pause()
         return effects
 
     def end(self) -> None:
-        """End the object of a saved actor, and cancel its tasks."""
+        """End the object and its work."""
         if self._work is not None:
-            self._work.end()
+            self._work.close(self._declared.target if self._declared.is_saved else object)
             self._object = self._work = None
 
     def late_change(self) -> TurnEffects | None:
@@ -148,11 +157,13 @@ class ActorInstance:
         return saved and TurnEffects(0.0, state=saved[0], notes=saved[1])
 
     def _begin(self, turn: TurnInput, effects: TurnEffects) -> RunningCall:
-        call = RunningCall(turn, effects, self._work)
+        call = RunningCall(turn, effects)
         call_var.set(call)
         if self._work is not None:
             self._work.main = asyncio.current_task()
-            transaction_var.set(call.add_task)
+            owner_var.set(self._work)
+            if self._declared.is_saved:
+                transaction_var.set(call.add_task)
         return call
 
     def _save(self, call: RunningCall, effects: TurnEffects) -> None:
@@ -203,7 +214,7 @@ class ActorInstance:
             return True
 
     def _create_object(self, turn: TurnInput, effects: TurnEffects) -> None:
-        if self._declared.is_saved:
+        if self._declared.has_work:
             self._work = ObjectWork()
             if self._declared.isolated:
                 watch_work(_WORKER_HOOKS)
@@ -218,7 +229,7 @@ class ActorInstance:
         finally:
             call.close()
         if self._work is not None:
-            self._work.others.clear()
+            self._work.pause()
 
     def _construct(self, turn: TurnInput) -> Any:
         declared, kind = self._declared, self._declared.target

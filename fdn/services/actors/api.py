@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar, o
 
 import msgspec
 
-from fdn.errors import BadRequest, Denied, Error, NotFound, Overloaded, Unreachable, may_have_run
+from fdn.errors import BadRequest, Conflict, Denied, Error, NotFound, Overloaded, Unreachable, may_have_run
 from fdn.messages.payloads import DECODE_ERRORS, decoder_for, validation_error
 from fdn.runner.call_admission import admission_refusal
 from fdn.services.actors.context import call_var
@@ -291,10 +291,16 @@ class ActorProxy(Handle):
             call.kwargs = {name: msgspec.Raw(it) for name, it in named.items()}
         if self._id:
             call.task = task_of(self._id)
-        elif outer is not None and outer.origin:
-            call.id = outer.inner_id(f"{self._name}/{self._key}.{method}")
-            call.task = outer.task
-        return await self._caller.send(self._name, method, call, self._timeout_s)
+        if self._id or outer is None or not outer.origin:
+            return await self._caller.send(self._name, method, call, self._timeout_s)
+        inner = outer.inner_calls()
+        call.task = outer.turn.task
+        call.id = inner.next_id(f"{self._name}/{self._key}", method, args, kwargs, outer.is_handling())
+        try:
+            return await self._caller.send(self._name, method, call, self._timeout_s)
+        except Conflict as error:
+            inner.refusals.append(error)
+            raise
 
 
 class _MethodProxy(ActorProxy):

@@ -7,7 +7,8 @@ one of two forms:
 - Without a user's id, `id` and `number` are the handle's.
 - With one, `id` is the user's, `number` is 0, and `handle` holds the handle's id and number.
 
-An *inner call*, which an actor's method makes, has the second form. Its id derives from the outer call's *origin*.
+An *inner call*, which an actor's method makes, has the second form. Its id already stands for its arguments, so no
+digest is compared; see `fdn.services.actors.inner_calls`.
 
 A handle reuses an id only after its call has ended. So the number of the kept reply decides; see `_find`:
 
@@ -42,6 +43,7 @@ _READ_BYTES_MAX: Final = 256  # a read-only call with a larger result keeps no r
 _REVIEWED_MAX: Final = 1000
 _REVIEW_S_MAX: Final = 86_400.0
 _MARK: Final = "\3"  # begins the key of a mark, and is no character of any id
+_INNER: Final = (INNER_PREFIX, _MARK + INNER_PREFIX)
 # The reply to store, by call id. None deletes the stored reply.
 _Changes = dict[str, KeptReply | None]
 
@@ -150,12 +152,10 @@ class KeptReplies:
         kept = self._kept(call_id)
         if kept is None or kept.number < number or (kept.expires_at <= now and (task is None or task != kept.task)):
             return None
+        if call_id.startswith(INNER_PREFIX):
+            digest = kept.digest
         # An inverted digest (`~digest`) marks a kept error; see `keep_error`.
         if kept.number != number or kept.digest not in (digest, ~digest):
-            if call_id.startswith(INNER_PREFIX):
-                message = f"a repeated method calls actor {self._actor} with other arguments than in its first run"
-                hint = "derive the arguments from the outer call and its state, and not from a clock or a random value"
-                raise Conflict(message, hint=hint, is_inner_mismatch=True)
             hint = "give each call its own id"
             raise Conflict(f"actor {self._actor} has run another call with the id {call_id!r}", hint=hint)
         if kept.result is None:
@@ -223,6 +223,14 @@ class KeptReplies:
         reply = KeptReply(0, mark, now + self._settings.dedup_window_s, b"", task, now)
         self._put(_MARK + name, reply, task is not None, now, changes)
 
+    def undo(self, prefix: str, mark: int, now: float, changes: _Changes) -> None:
+        """Drop the replies whose ids begin with `prefix`. Those calls run again, and so do their own inner calls."""
+        for cache in (self._inner, self._long_term):
+            for call_id, reply in [it for it in cache.replies.items() if it[0].startswith(prefix)]:
+                cache.drop(call_id)
+                changes[call_id] = None
+                self.keep_mark(call_id, mark, reply.task, now, changes)
+
     def prolong(self, call: ActorCall, now: float, changes: _Changes) -> None:
         """Make a call's kept outcome long-term, because a retry of the call has arrived."""
         call_id, number = call.handle or (call.id, call.number)
@@ -236,7 +244,7 @@ class KeptReplies:
 
         A result beyond the size limit is dropped from the reply.
         """
-        short_term = self._short_term_of(call_id)
+        short_term = self._short_term if reply.number else self._short_term_of(call_id)
         short_term.drop(call_id)
         if self._long_term.replies:
             self._long_term.drop(call_id)
@@ -259,7 +267,7 @@ class KeptReplies:
         return found or self._inner.replies.get(call_id)
 
     def _short_term_of(self, call_id: str) -> _ReplyCache:
-        return self._inner if call_id.startswith(INNER_PREFIX) else self._short_term
+        return self._inner if call_id.startswith(_INNER) else self._short_term
 
     @property
     def _bytes_max(self) -> int:

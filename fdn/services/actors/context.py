@@ -3,30 +3,32 @@
 import contextlib
 import contextvars
 import datetime
-import hashlib
 import itertools
 import math
-from collections.abc import Callable, Collection, Iterator, Mapping
+import sys
+from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from fdn.errors import BadRequest, ConfigError
 from fdn.scopes.context import get_scope, loop_time
-from fdn.services.actors.messages import INNER_PREFIX, ActorAlarm
+from fdn.services.actors.messages import ActorAlarm
 from fdn.values.durations import Duration, refuse_months, to_seconds
 from fdn.values.entropy import random_bytes
 
 if TYPE_CHECKING:
     from fdn.services.actors.actor_instance import TurnInput
     from fdn.services.actors.declaration import ActorClass
-    from fdn.services.actors.object_work import ObjectWork
+    from fdn.services.actors.inner_calls import InnerCalls
     from fdn.services.actors.state_parts import Content
 
-__all__ = ("ActorContext", "RunningCall", "TurnEffects", "call_var")
+__all__ = ("ActorContext", "RunningCall", "TurnEffects", "call_var", "handler_var")
 
 # The actor call that the running code stems from. It may have ended.
 call_var: Final = contextvars.ContextVar["RunningCall | None"]("fdn_actor_call", default=None)
+# The call whose code was handling an exception when it started the running task.
+handler_var: Final = contextvars.ContextVar["RunningCall | None"]("fdn_actor_handler", default=None)
 _FURTHER: Final = "~"  # between a method's name and a number, in the name of that method's further alarm
 
 
@@ -69,7 +71,7 @@ class RunningCall:
     Attributes:
         chain: The actor calls that wait for the code, each as (actor, method, turn number); see `ActorCall.chain`.
         origin: That of `TurnInput`; empty for a constructor, and after the call's end.
-        work: The tasks and threads of the object, if the actor is saved.
+        inner: The calls to other actors, from the first one on.
         deleted_parts: The content of the state at `ActorContext.delete`.
         has_new_state: Whether the method has assigned `state` since then.
     """
@@ -79,15 +81,14 @@ class RunningCall:
     deleted_parts: "Collection[Content]" = ()
     has_new_state = False
     _watch: contextlib.ExitStack | None = None
-    _ordinals: "dict[str, Iterator[int]] | None" = None
+    inner: "InnerCalls | None" = None
 
-    def __init__(self, turn: "TurnInput", effects: TurnEffects, work: "ObjectWork | None") -> None:
+    def __init__(self, turn: "TurnInput", effects: TurnEffects) -> None:
         self.turn = turn
         self.effects = effects
-        self.work = work
         self.chain = turn.chain
         self.origin = turn.origin
-        self.task = turn.task
+        self._ambient_error = sys.exception()  # a turn may begin within its caller's `except`
 
     def close(self) -> None:
         """End the call, and free its values."""
@@ -96,15 +97,20 @@ class RunningCall:
         if self._watch is not None:
             self._watch.close()
         del self.turn, self.effects
-        self.actor = None
+        self.actor = self.inner = self._ambient_error = None
 
-    def inner_id(self, target: str) -> str:
-        """Return the id of the next call to a method of another actor. Each attempt of this call gets the same ids."""
-        if self._ordinals is None:
-            self._ordinals = {}
-        ordinal = next(self._ordinals.setdefault(target, itertools.count()))
-        text = repr((self.chain[-1][0], self.origin, target, ordinal))
-        return INNER_PREFIX + hashlib.blake2b(text.encode(), digest_size=12).hexdigest()
+    def is_handling(self) -> bool:
+        """Return whether the running code handles an exception, as in `except`, `finally` or `__aexit__`."""
+        error = sys.exception()
+        return (error is not None and error is not self._ambient_error) or handler_var.get() is self
+
+    def inner_calls(self) -> "InnerCalls":
+        """Return `inner`, which the first use creates."""
+        if self.inner is None:
+            from fdn.services.actors.inner_calls import InnerCalls  # imported late: a client never needs it
+
+            self.inner = InnerCalls((self.chain[-1][0], self.origin))
+        return self.inner
 
     def add_task(self, name: str, new: Any) -> bool:
         """Add the `NewTask` of a `delay` to the call's commit. Return False if the call has ended."""
@@ -125,7 +131,7 @@ class RunningCall:
     def delete(self) -> None:
         """Drop the state and the alarms so far. Whatever the method sets afterwards belongs to a fresh actor."""
         # imported late: a client never needs them
-        from fdn.services.actors.construction import on_state_assignment
+        from fdn.services.actors.construction import on_assignment
         from fdn.services.actors.state_parts import snapshot
 
         self.effects.deletes = True
@@ -135,10 +141,10 @@ class RunningCall:
         self.deleted_parts = snapshot(getattr(self.actor, "state", None)).values()
         if self._watch is None:
             self._watch = contextlib.ExitStack()
-            self._watch.enter_context(on_state_assignment(self.actor, self._on_new_state))
+            self._watch.enter_context(on_assignment(self.actor, self._on_assignment))
 
-    def _on_new_state(self, value: Any) -> Any:
-        self.has_new_state = True
+    def _on_assignment(self, name: str, value: Any) -> Any:
+        self.has_new_state |= name == "state"
         return value
 
 
@@ -208,7 +214,13 @@ class ActorContext:
             is_constrained=effects.is_constrained,
             parameters=declared.parameter_list if args else "",
         )
-        if not name and alarm.displaces((pending := call.pending_alarms()).get(called)):
+
+        def displaces(earlier: ActorAlarm | None) -> bool:
+            return earlier is not None and not (
+                earlier.method == called and declared.is_called_by(earlier, args, packed)
+            )
+
+        if not name and displaces((pending := call.pending_alarms()).get(called)):
             if not call.turn.is_alarm:
                 message = f"actor {self.name}/{self.key} has a pending alarm {called} with other arguments"
                 raise BadRequest(
@@ -216,7 +228,7 @@ class ActorContext:
                 )
             # No caller could learn of a refusal, and the running alarm would fail for ever.
             further = (f"{called}{_FURTHER}{number}" for number in itertools.count(2))
-            name = next(it for it in further if not alarm.displaces(pending.get(it)))
+            name = next(it for it in further if not displaces(pending.get(it)))
         effects.alarms[name or called] = alarm
 
     def cancel_alarm(self, name: Callable[..., Any] | str) -> None:

@@ -17,7 +17,8 @@ from fdn.registry.match_expressions import parse_match
 from fdn.runner.run_hooks import node_classes, wraps_async
 from fdn.scopes.context import Context
 from fdn.services.actors.context import ActorContext
-from fdn.services.actors.messages import pack_value
+from fdn.services.actors.inner_calls import packed_by_value
+from fdn.services.actors.messages import ActorAlarm, pack_value
 from fdn.services.actors.state_codec import StateCodec
 from fdn.values import annotations
 from fdn.values.durations import Duration, to_seconds
@@ -138,6 +139,21 @@ class ActorMethod:
                 check_fields(encoded, values[name], self._types[name])
         return values
 
+    def is_called_by(self, alarm: ActorAlarm, args: Sequence[Any], packed: list[bytes]) -> bool:
+        """Return whether an alarm of this method has arguments equal to `args`, whose encoding is `packed`."""
+        try:
+            stored = self.name_arguments(alarm.args, {}, alarm.parameters)
+            if stored == (named := self.name_arguments(packed, {})):
+                return True
+            former, later = self.decode(stored, is_stored=True), self.decode(named, is_stored=True)
+        except BadRequest, VersionMismatch:
+            return False
+        for name, given in zip(self._positions, args, strict=False):
+            for values in (former, later):  # without an annotation or a note, a set arrives as a list
+                if isinstance(given, set | frozenset) and isinstance(values.get(name), list | set | frozenset):
+                    values[name] = {*map(packed_by_value, values[name])}
+        return packed_by_value(former) == packed_by_value(later)
+
 
 class ActorClass:
     """The checked declaration of an actor class. `fdn.App.actor` describes the options.
@@ -240,6 +256,11 @@ class ActorClass:
     def is_saved(self) -> bool:
         """Whether the class declares `state`."""
         return self.state_type is not None
+
+    @functools.cached_property
+    def has_work(self) -> bool:
+        """Whether fdn records what an object starts; see `fdn.services.actors.object_work`."""
+        return self.is_saved or bool(self.nodes)
 
     @functools.cached_property
     def has_constructor(self) -> bool:

@@ -8,7 +8,6 @@ from fdn.errors import BadRequest, Cancelled, Error, NotFound, Overloaded, Unrea
 from fdn.messages.encoding import to_encodable
 from fdn.messages.expectations import Unfit
 from fdn.messages.payloads import packed_value
-from fdn.values.type_notes import without_notes
 from fdn.values.unset_marks import SCALARS
 
 __all__ = (
@@ -111,12 +110,6 @@ class ActorAlarm(msgspec.Struct, frozen=True, omit_defaults=True):
     headers: dict[str, str] | None = None  # the headers of the call that set the alarm
     is_constrained: bool = False  # as in `TurnEffects`
     parameters: str = ""  # the names for `args`; see `fdn.values.stored_arguments`
-
-    def displaces(self, earlier: "ActorAlarm | None") -> bool:
-        """Return whether `earlier` is a different call, which this alarm would drop and not merely postpone."""
-        if earlier is None:
-            return False
-        return earlier.method != self.method or [*map(without_notes, earlier.args)] != [*map(without_notes, self.args)]
 
 
 class KeptReply(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):

@@ -1,49 +1,100 @@
-"""The tasks, threads and timers that the object of a saved actor starts.
+"""The tasks, subscriptions, services, threads and timers that an actor's object starts.
 
-The tasks end with the object. A thread cannot be cancelled, but it has only that object, whose state is then not saved.
-Ownership follows the tasks that the object's code creates. fdn's own tasks and their handlers own nothing for it.
+Subscriptions and services end with the object, and so do the tasks that run its class's own code. Any other task may
+serve other actors too, so it goes on. It has only the ended object, whose state is not saved.
 """
 
 import asyncio
 import contextvars
+import functools
+import inspect
 import threading
-from collections.abc import Callable
-from typing import Any
+import types
+from collections.abc import Callable, Iterator
+from typing import Any, Final
 
-from fdn.scopes.background import cancel
-from fdn.services.actors.context import RunningCall, call_var
-from fdn.transports.task_start import is_internal
+from fdn.runner.ownership import Owner, current_owner, owner_var, track_task
+from fdn.scopes.background import TaskSet
+from fdn.services.actors.context import RunningCall, call_var, handler_var
 from fdn.values.process_hooks import ProcessHooks
 
 __all__ = ("ObjectWork", "watch_work")
 
+_DRAIN_S: Final = 10.0  # the time that an ended object's handlers get for the messages that have arrived
+_closers: Final = TaskSet()
+_ancestors_var: Final = contextvars.ContextVar["tuple[asyncio.Task[Any], ...]"]("fdn_actor_ancestors", default=())
 
-class ObjectWork:
-    """The work of one object.
+
+class ObjectWork(Owner):
+    """The work of one object. `main` is the task of the running call.
 
     Attributes:
-        main: The task that runs the current call.
-        starting: The number of tasks that are being created. An eager task runs before it is in `tasks`.
-        tasks: The unfinished tasks, each with the call that it stems from.
-        others: For each thread, executor job or timer of the current call, a test of whether it may still run.
+        others: For each thread, executor job or timer of the running call, a test of whether it may still run.
     """
 
-    __slots__ = ("main", "others", "starting", "tasks")
-
     def __init__(self) -> None:
-        self.main: asyncio.Task[Any] | None = None
-        self.starting = 0
-        self.tasks: dict[asyncio.Task[Any], RunningCall] = {}
+        super().__init__()
         self.others: list[Callable[[], bool]] = []
+
+    def is_running(self, task: "asyncio.Task[Any]") -> bool:
+        return self._owns(task)  # a plain method runs in its caller's task, with a context of its own
+
+    def pause(self) -> None:
+        """Note the end of a call."""
+        self.main = None
+        self.others.clear()
 
     def outlives(self, call: RunningCall) -> bool:
         """Return whether the call that has just ended has left work running."""
-        tasks = (task for task, origin in self.tasks.items() if origin is call)
-        return any(not (it.done() or is_internal(it)) for it in tasks) or any(runs() for runs in self.others)
+        return any(it.get_context().get(call_var) is call for it in self.tasks()) or any(it() for it in self.others)
 
-    def end(self) -> None:
-        """Cancel the tasks."""
-        cancel(*(it for it in self.tasks if not (it.cancelling() or is_internal(it))))
+    def close(self, kind: type) -> None:
+        """End the subscriptions and services, and cancel the tasks that run the code of the class `kind`."""
+        for task in self.tasks():
+            work, context = task.get_coro(), task.get_context()
+            code = getattr(work, "cr_code", None), getattr(work, "__qualname__", "")
+            is_own = code in _code_of(kind) and context.get(owner_var) is self
+            if is_own and not (task.cancelling() or any(map(_is_shielded, (task, *context.get(_ancestors_var, ()))))):
+                task.cancel()
+        receivers, self._receivers = self._receivers, []
+        for receiver in receivers:  # eagerly, because the next object may subscribe or serve again at once
+            closing = receiver.end(_DRAIN_S, is_abrupt=True)
+            _closers.keep(
+                asyncio.Task(closing, loop=asyncio.get_running_loop(), context=contextvars.Context(), eager_start=True)
+            )
+
+
+@functools.lru_cache(maxsize=1024)
+def _code_of(kind: type) -> frozenset[tuple[types.CodeType, str]]:
+    """Return the code of a class's methods and of their nested functions.
+
+    Each comes with the name of its coroutines, because all functions that a decorator wraps share the wrapper's code.
+    """
+    found = set()
+    for member in (it for base in kind.__mro__ for it in vars(base).values() if inspect.isfunction(it)):
+        inner = inspect.unwrap(member)
+        found.add((member.__code__, member.__qualname__))
+        found.update((it, it.co_qualname) for it in _nested(getattr(inner, "__code__", member.__code__)))
+    return frozenset(found)
+
+
+def _nested(code: types.CodeType) -> Iterator[types.CodeType]:
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, types.CodeType):
+            yield from _nested(constant)
+
+
+def _is_shielded(future: Any) -> bool:
+    """Return whether `asyncio.shield` protects a future, or a `gather` of it. Only the callbacks show that."""
+    for callback, _ in getattr(future, "_callbacks", None) or ():
+        if getattr(callback, "__module__", "") == "asyncio.tasks":
+            name = callback.__qualname__.partition(".")[0]
+            if name in ("shield", "_log_on_exception"):
+                return True
+            if name == "gather" and _is_shielded(inspect.getclosurevars(callback).nonlocals.get("outer")):
+                return True
+    return False
 
 
 def watch_work(hooks: ProcessHooks) -> None:
@@ -55,51 +106,44 @@ def watch_work(hooks: ProcessHooks) -> None:
     hooks.wrap_method(threading.Thread, "start", _start_thread)
 
 
-def _own_call() -> RunningCall | None:
-    """Return the call that the running code stems from, if that code belongs to the call's object."""
-    if (call := call_var.get()) is None or (work := call.work) is None or asyncio._get_running_loop() is None:
+def _open_work() -> ObjectWork | None:
+    """Return the work of the object whose running call has started the running code."""
+    if (call := call_var.get()) is None or not call.is_open:
         return None
-    task = asyncio.current_task()
-    is_own_task = task is not None and task in work.tasks and not is_internal(task)
-    return call if is_own_task or work.starting or (call.is_open and task is work.main) else None
+    return work if isinstance(work := current_owner(), ObjectWork) else None
 
 
 def _create_task(factory: "Callable[..., asyncio.Task[Any]]", *arguments: Any, **options: Any) -> "asyncio.Task[Any]":
-    if (call := _own_call()) is None or (work := call.work) is None:
+    if (call := call_var.get()) is None or (work := current_owner()) is None:
         return factory(*arguments, **options)
-    context: contextvars.Context | None = options.get("context")
-    if context is not None and call_var not in context:  # the program has detached the task
-        return factory(*arguments, **options)
-    work.starting += 1
-    try:
-        task = factory(*arguments, **options)
-    finally:
-        work.starting -= 1
-    if task not in work.tasks:  # a chain of task factories may hold two of these
-        work.tasks[task] = call
-        task.add_done_callback(work.tasks.pop)
-    return task
+    if options.get("context") is None:
+        context = options["context"] = contextvars.copy_context()
+        if call.is_open and call.is_handling():
+            context.run(handler_var.set, call)
+        if (parent := asyncio.current_task()) is not work.main and parent is not None:
+            context.run(_ancestors_var.set, (*(it for it in _ancestors_var.get() if not it.done()), parent))
+    return track_task(factory, *arguments, **options)
 
 
 def _run_in_executor(run_in_executor: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
-    if (call := _own_call()) is None or call.work is None or not call.is_open:
+    if (work := _open_work()) is None:
         return run_in_executor(*arguments, **options)
-    count = len(call.work.others)
+    count = len(work.others)
     future = run_in_executor(*arguments, **options)
     # This replaces a new thread of the executor, which outlives the job. A cancelled job may still run.
-    call.work.others[count:] = [lambda: future.cancelled() or not future.done()]
+    work.others[count:] = [lambda: future.cancelled() or not future.done()]
     return future
 
 
 def _call_later(call_later: Callable[..., Any], loop: Any, delay: float, *arguments: Any, **options: Any) -> Any:
     timer = call_later(loop, delay, *arguments, **options)
-    if (call := _own_call()) is not None and call.work is not None and call.is_open and not options:
+    if not options and (work := _open_work()) is not None:
         due_at = loop.time() + delay
-        call.work.others.append(lambda: not timer.cancelled() and (delay <= 0 or loop.time() <= due_at))
+        work.others.append(lambda: not timer.cancelled() and (delay <= 0 or loop.time() <= due_at))
     return timer
 
 
 def _start_thread(start: Callable[[threading.Thread], None], thread: threading.Thread) -> None:
     start(thread)
-    if (call := _own_call()) is not None and call.work is not None and call.is_open:
-        call.work.others.append(thread.is_alive)
+    if (work := _open_work()) is not None:
+        work.others.append(thread.is_alive)

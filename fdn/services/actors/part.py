@@ -132,7 +132,7 @@ class ActorsPart(Part):
     def _serve(self, declared: ActorClass) -> DeclaredService:
         """Add an app's actor class, and return the service through which callers reach it."""
         host = self.hosts[declared.name] = ActorHost(declared, self._settings, self)
-        if declared.is_saved and not declared.isolated:
+        if declared.has_work and not declared.isolated:
             watch_work(self._hooks)
 
         def entry(method: str) -> Callable[..., Any]:

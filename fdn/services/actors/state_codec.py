@@ -2,8 +2,8 @@
 
 `fdn.services.actors.type_notes` describes the notes. They are a row of their own, with their state's checksum.
 
-Invariant: each saved state has first been decoded once, so a call cannot store a state that the next load would reject,
-or would give back in another form.
+Invariant: a call cannot store a state that the next load would reject, or would give back in another form. So each save
+decodes the state once, unless all its values have exactly their declared plain types.
 
 A stored field that the class's type lacks is never dropped silently:
 
@@ -39,7 +39,7 @@ from fdn.messages.read_back import ChangedValue
 from fdn.messages.renamed_fields import renamed_fields
 from fdn.migrations.actors import are_notes_outdated
 from fdn.services.actors.messages import pack
-from fdn.services.actors.state_parts import peculiarities, shared_places
+from fdn.services.actors.state_parts import has_exact_types, is_plain_type, peculiarities, shared_places
 from fdn.services.actors.type_notes import (
     SCALARS,
     EqualEnum,
@@ -128,6 +128,7 @@ class StateCodec:
         self._is_loose |= any(getattr(it, "__dictoffset__", 0) for it in named if _is_record_class(it))
         self._usual = {list, tuple, dict, *filter(_is_record_class, named)}  # `==` tells these classes apart
         self._has_hooks = any(map(_has_hooks, named))
+        self._is_plain = not self._has_hooks and all(map(is_plain_type, types))
         self._has_computed_fields = any(map(_is_computed, filter(_is_record_class, named)))
         self.has_computed_default = _is_computed(_origin(kind))
 
@@ -171,7 +172,8 @@ class StateCodec:
             if erased:  # a held value gives back the items that `__post_init__` has removed
                 still = _dropped_fields(stored, state.value, actor)[1]
                 erased = {path: it for path, it in erased.items() if path in still}
-        if state.unknown or erased:
+        state.encoded = _with_unknown(_pack(state.value, actor), state.unknown)
+        if state.unknown or erased or state.encoded != stored:  # a model may keep a former field as an extra one
             plain = PLAIN.decode(stored)
             if state.unknown:  # a field that was undeclared at the last save is not the source of a new one
                 plain = {key: it for key, it in plain.items() if not (key in state.unknown and key in notes.undeclared)}
@@ -186,7 +188,6 @@ class StateCodec:
             # are noted.
             nested = {path: value for path, value in notes.undeclared.items() if "." in path or "[" in path}
             notes.undeclared = nested | erased | dict.fromkeys(map(str, state.unknown))
-        state.encoded = _with_unknown(_pack(state.value, actor), state.unknown)
         state.may_be_computed = is_migrated or (self._has_computed_fields and _has_added(stored, state.encoded))
         return state
 
@@ -204,16 +205,8 @@ class StateCodec:
         # tuple under `Any`. Those cases go on, and compare the notes below.
         if not (is_changed or self._hides_fields or (self._is_loose and len(known_fields) <= _SMALL_BYTES)):
             return None
-        try:
-            copy = _decoder(self._kind).decode(encoded)
-        except DECODE_ERRORS as error:
-            raise _unloadable(actor, str(error)) from None
-        types = None
-        if type(value) is not type(copy) or type(value) not in SCALARS:
-            found = peculiarities(value, self._usual)
-            is_alike = found is not None and (not found or found == peculiarities(copy, self._usual))
-            if self._needs_notes or not (is_alike and self._is_equal(value, copy, known_fields)):
-                types = self._describe(actor, value, copy, encoded, found is None)
+        is_exact = self._is_plain and has_exact_types(value, _description(self._kind))
+        types = None if is_exact else self._compare(actor, value, encoded, known_fields)
         if not is_changed and types == notes.types:
             return None
         state.encoded, notes.types = encoded, types
@@ -222,6 +215,23 @@ class StateCodec:
         notes.checksum = zlib.crc32(encoded)
         # Level 1 is zlib's fastest compression.
         return encoded, zlib.compress(pack(notes), 1)
+
+    def _compare(self, actor: str, value: Any, encoded: bytes, known_fields: bytes) -> TypeNote | None:
+        """Decode a state, and return the note that the copy needs."""
+        try:
+            copy = _decoder(self._kind).decode(encoded)
+        except DECODE_ERRORS as error:
+            raise _unloadable(actor, str(error)) from None
+        found = peculiarities(value, self._usual)
+        is_alike = found is not None and (not found or found == peculiarities(copy, self._usual))
+        if (
+            is_alike
+            and type(value) is type(copy)
+            and not self._needs_notes
+            and self._is_equal(value, copy, known_fields)
+        ):
+            return None
+        return self._describe(actor, value, copy, encoded, found is None)
 
     def _is_equal(self, value: Any, copy: Any, encoded: bytes) -> bool:
         """Return whether a state surely equals its decoded copy. This takes far less time than `_describe`."""
@@ -396,5 +406,6 @@ def _pack(value: Any, actor: str) -> bytes:
         return pack(value, f"the state of actor {actor}")  # raises with the reason
 
 
+_description: Final = functools.lru_cache(maxsize=1024)(type_descriptions.describe)
 _encode: Final = msgspec.msgpack.Encoder(enc_hook=_to_encodable).encode
 _decode_notes: Final = msgspec.msgpack.Decoder(StateNotes, ext_hook=on_ext).decode

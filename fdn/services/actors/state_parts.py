@@ -11,17 +11,38 @@ from collections.abc import Collection, Iterable, Iterator
 from typing import Any, Final, NamedTuple
 
 import msgspec
+import msgspec.inspect
 
 from fdn.messages.read_back import is_record
 from fdn.values.arrays import is_array, is_array_type
 from fdn.values.unset_marks import MAPS, SCALARS
 
-__all__ = ("Content", "Snapshot", "content_of", "own_copy", "peculiarities", "shared_places", "snapshot")
+__all__ = (
+    "Content",
+    "Snapshot",
+    "content_of",
+    "has_exact_types",
+    "is_plain_type",
+    "own_copy",
+    "peculiarities",
+    "shared_places",
+    "snapshot",
+)
 
 _SEQUENCES: Final = (list, tuple, collections.deque)
 _MUTABLE: Final = (dict, list, set, collections.deque, bytearray)
 _NO_CONTENT: Final = ("__dict__", "__weakref__", "__pydantic_private__")  # the slots that hold nothing of a state
 _COLLECTIONS: Final[tuple[type, ...]] = (*MAPS, *_SEQUENCES, set, frozenset)
+_PLAIN: Final[dict[type, type]] = {
+    msgspec.inspect.NoneType: type(None),
+    msgspec.inspect.BoolType: bool,
+    msgspec.inspect.IntType: int,
+    msgspec.inspect.FloatType: float,
+    msgspec.inspect.StrType: str,
+    msgspec.inspect.BytesType: bytes,
+    msgspec.inspect.ListType: list,
+    msgspec.inspect.DictType: dict,
+}
 _flat: Final = itertools.chain.from_iterable
 
 
@@ -117,12 +138,48 @@ def own_copy(value: Any, copies: dict[int, Any], originals: Snapshot) -> Any:
     return made
 
 
+def is_plain_type(declared: Any) -> bool:
+    """Return whether a described type gives back each value of exactly its class, if its members' types do."""
+    if isinstance(declared, msgspec.inspect.StructType):
+        return not declared.cls.__dictoffset__
+    members = ("item_type", "key_type", "value_type")
+    has_limits = any(getattr(declared, it) is not None for it in declared.__struct_fields__ if it not in members)
+    return isinstance(declared, msgspec.inspect.UnionType) or (type(declared) in _PLAIN and not has_limits)
+
+
+def has_exact_types(state: Any, declared: Any) -> bool:
+    """Return whether each value in a state has exactly the class of its plain type, and no part is in two places.
+
+    The walk takes a *column* at a time, such as one field of all records in a list, so that its loops run in C.
+    """
+    parts: list[Any] = []
+    columns: list[tuple[list[Any], Any]] = [([state], declared)]
+    for column, declared in columns:
+        left = len(column)
+        for member in getattr(declared, "types", None) or (declared,):
+            kind = _PLAIN.get(type(member)) or member.cls
+            count = [*map(type, column)].count(kind)
+            left -= count
+            if not count or kind in SCALARS:
+                continue
+            values: list[Any] = column if count == len(column) else [it for it in column if type(it) is kind]
+            if kind is list:
+                columns.append((functools.reduce(operator.iadd, values, []), member.item_type))
+            elif kind is dict:
+                columns += ([*_flat(values)], member.key_type), ([*_flat(map(dict.values, values))], member.value_type)
+            else:
+                columns += [([*map(operator.attrgetter(it.name), values)], it.type) for it in member.fields]
+            if _traits(kind)[0]:
+                parts += values
+        if left:
+            return False
+    return len({*map(id, parts)}) == len(parts)
+
+
 def peculiarities(state: Any, usual: Collection[type]) -> list[Any] | None:
     """Return what `==` ignores in a state: undeclared attributes, time zones, and classes beyond the `usual` ones.
 
-    None means that the state may hold one mutable part in two places.
-
-    The walk takes a *column* at a time, such as one field of all records in a list, so that its loops run in C.
+    None means that the state may hold one mutable part in two places. The walk is that of `has_exact_types`.
     """
     found: list[Any] = []
     seen: set[int] = set()

@@ -227,6 +227,36 @@ def test_a_lost_field_beside_a_new_one_needs_a_migration(version, is_nested):
     assert load({"amount": 500, "cents": 1}, 2 if is_nested else version) == 1
 
 
+def test_a_model_s_extra_field_beside_a_new_one_needs_a_migration():
+    class Money(pydantic.BaseModel, extra="allow"):
+        cents: int = 0
+
+    with pytest.raises(fdn.VersionMismatch, match="lacks the stored field amount, and cents"):
+        StateCodec(Money, 1, {}).load("a/b", msgspec.msgpack.encode({"amount": 500}), 1)
+
+
+class Line(msgspec.Struct):
+    count: int | None = 0
+    tags: dict[str, list[str]] = {}
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        [Line()] * 2,
+        [Line(True)],
+        [Line(1, {"a": [1]})],
+        [Line(1, dict(zip("ab", [["x"]] * 2, strict=True)))],
+        [{"x": 1}],
+    ],
+)
+def test_a_state_of_plain_types_is_refused_if_a_load_would_change_it(lines):
+    codec = StateCodec(list[Line], 1, {})
+    assert codec.save("a/b", LoadedState([Line(None), Line(1, {"a": ["x"]})]))
+    with pytest.raises(fdn.BadRequest):
+        codec.save("a/b", LoadedState(lines))
+
+
 app, paid = fdn.App("bank"), list[int]()
 
 

@@ -3,7 +3,10 @@
 import asyncio
 import contextlib
 import pathlib
+from decimal import Decimal
+from typing import Any
 
+import pydantic
 import pytest
 
 import fdn
@@ -63,17 +66,16 @@ async def test_a_method_that_a_crash_repeats_changes_an_inner_actor_once(method,
         assert await client.actor("stock", "tea").take(0) == 4
 
 
-@pytest.mark.parametrize(("error", "taken"), [(OSError("no database"), 2), (fdn.Conflict("no funds"), 4)])
 @pytest.mark.parametrize("is_alarm", [False, True])
 @virtual
-async def test_a_retry_repeats_the_inner_calls_only_after_a_refusal(error, taken, is_alarm):
-    async with Cluster(1, app=shop(error)) as cluster:
+async def test_a_retry_after_an_error_repeats_no_inner_call(is_alarm):
+    async with Cluster(1, app=shop(OSError("no database"))) as cluster:
         order = cluster[0].actor("order", "a", id="order-1")
         with contextlib.suppress(fdn.Error):
             await (order.place_later() if is_alarm else order.place())
         await cluster[0].actors.stop("order", "a")
         await (cluster.advance(30) if is_alarm else order.place())
-        assert await cluster[0].actor("stock", "tea").take(0) == taken
+        assert await cluster[0].actor("stock", "tea").take(0) == 2
 
 
 @virtual
@@ -87,12 +89,148 @@ async def test_a_retry_reads_afresh():
 
 
 @virtual
-async def test_a_retry_with_other_inner_arguments_is_refused_each_time():
-    async with Cluster(1, app=shop(OSError("no database"), amounts=[4, 3, 2])) as cluster:
-        for text in ("no database", "other arguments", "other arguments"):
-            with pytest.raises(fdn.Error, match=text):
-                await cluster[0].actor("order", "a", id="order-1").place()
-        assert await cluster[0].actor("stock", "tea").take(0) == 3
+async def test_an_inner_call_with_other_arguments_is_another_call():
+    async with Cluster(1, app=shop(OSError("no database"), amounts=[30, 20])) as cluster:
+        order = cluster[0].actor("order", "a", id="order-1")
+        with pytest.raises(fdn.RemoteError):
+            await order.place()
+        assert await order.place() == 51
+
+
+class Basket(pydantic.BaseModel):
+    numbers: set[int]
+
+
+# Each pair is equal, and has two encodings. 0 and 8 collide in a small set, so their order is that of insertion.
+EQUAL_VALUES = [
+    (set[int], {0} | {8}, {8} | {0}),
+    (Any, {0} | {8}, {8} | {0}),
+    (dict[str, float], {"a": 1, "b": 2}, {"b": 2.0, "a": 1}),
+    (Decimal, Decimal("1.0"), Decimal("1.00")),
+    (list[Basket], [Basket(numbers={0} | {8})], [Basket(numbers={8} | {0})]),
+]
+
+
+@pytest.mark.parametrize(("kind", "first", "second"), EQUAL_VALUES)
+@virtual
+async def test_inner_calls_and_alarms_compare_their_arguments_by_value(kind, first, second):
+    app, runs = fdn.App(), [[(second, 2), (second, 1)], [(first, 1), (first, 2)]]
+
+    @app.actor("index")
+    class Index:
+        state: int
+        me: fdn.ActorContext
+        node: fdn.Node
+
+        def add(self, value: kind, amount: int) -> int:
+            self.state += amount
+            return self.state
+
+        async def publish(self) -> None:
+            for arguments in runs.pop():
+                await self.node.actor(Index, "inner").add(*arguments)
+            if runs:
+                raise OSError("no database")
+
+        def postpone(self, is_first: bool, amount: int = 10) -> None:
+            self.me.alarm(self.add, first if is_first else second, amount, after=5)
+
+    async with Cluster(1, app=app) as cluster:
+        node = cluster[0]
+        with pytest.raises(fdn.RemoteError):
+            await node.actor(Index, "outer", id="once").publish()
+        await node.actor(Index, "outer", id="once").publish()
+        inner = node.actor(Index, "inner")
+        await inner.postpone(True)
+        await inner.postpone(False)
+        with pytest.raises(fdn.BadRequest, match="other arguments"):
+            await inner.postpone(False, 11)
+        await cluster.advance(10)
+        assert await inner.add(first, 0) == 13
+
+
+def travel(handling: str) -> fdn.App:
+    """Return an app whose first booking takes a meal, holds a seat, and fails."""
+    app, failures = fdn.App(), [OSError("no bank")]
+
+    @app.actor("count")
+    class Count:
+        state: int
+        node: fdn.Node
+
+        async def add(self, amount: int, also: str = "") -> int:
+            self.state += amount
+            if also:
+                await self.node.actor(Count, also).add(amount)
+            return self.state
+
+        def refuse(self) -> None:
+            raise fdn.Conflict("no funds")
+
+    @app.actor("trip")
+    class Trip:
+        state: int
+        node: fdn.Node
+
+        def start(self) -> None:
+            self.state = 1
+
+        async def book(self) -> None:
+            await self.node.actor(Count, "meals").add(1)
+            await self._seats(1)
+            if not failures:
+                return
+            error = failures.pop()
+            if handling == "refusal":
+                await self._seats(-1)
+                raise fdn.Conflict("no funds")
+            if handling == "bare refusal":
+                raise fdn.Conflict("no funds")
+            if handling == "inner refusal":
+                await self._seats(0)
+                await self.node.actor(Count, "bank").refuse()
+            async with contextlib.AsyncExitStack() as stack:
+                if handling == "exit":
+                    stack.push_async_callback(self._seats, -1)
+                try:
+                    raise error
+                finally:
+                    if handling == "task":
+                        await asyncio.shield(asyncio.gather(self._seats(-1)))
+                    elif handling != "exit":
+                        await self._seats(0 if handling == "read" else -1)
+                    await asyncio.sleep(20 * (handling == "crash"))
+
+        async def _seats(self, amount: int) -> None:
+            await self.node.actor(Count, "seats").add(amount, "places")
+
+    return app
+
+
+@pytest.mark.parametrize("handling", ["finally", "exit", "task", "read", "refusal", "bare refusal", "inner refusal"])
+@virtual
+async def test_a_retry_acts_again_only_where_the_failed_run_has_undone_its_call(handling):
+    async with Cluster(1, app=travel(handling)) as cluster:
+        node = cluster[0]
+        with pytest.raises(fdn.Error):
+            await node.actor("trip", "a", id="once").book()
+        await node.actors.stop("count", "seats")
+        await node.actor("trip", "a", id="once").book()
+        counts = [await node.actor("count", it).add(0) for it in ("seats", "places", "meals")]
+        assert counts == [1, 1, 1 + (handling == "refusal")]
+
+
+@virtual
+async def test_an_undoing_outlasts_a_crash_of_its_caller():
+    async with Cluster(3, app=travel("crash")) as cluster, cluster.client() as client:
+        await cluster.advance(10)
+        await client.actor("trip", "a").start()
+        await client.actors.move("trip", "a", to="n3")
+        call = asyncio.create_task(client.actor("trip", "a", timeout=90).book())
+        await cluster.advance(5)
+        cluster.kill("n3")
+        await call
+        assert [await client.actor("count", it).add(0) for it in ("seats", "places", "meals")] == [1, 1, 1]
 
 
 @virtual
@@ -132,7 +270,13 @@ class Job:
         self.counts.append(self.node.actor(Counter, "all").add(1))
         if not (path := pathlib.Path(marker)).exists():
             path.touch()
-            raise OSError("no database")
+            undone = self.node.actor(Counter, marker[-1])
+            undone.add(1)
+            try:
+                raise OSError("no database")
+            finally:
+                undone.add(-1)
+        self.node.actor(Counter, marker[-1]).add(1)
         return self.state
 
 
@@ -143,3 +287,4 @@ def test_an_isolated_actor_rolls_back_and_its_inner_call_acts_once(tmp_path):
             with pytest.raises(fdn.RemoteError, match="no database"):
                 run(str(tmp_path / str(count)))
             assert run(str(tmp_path / str(count))) == [1, 2][:count]
+            assert node.actor(Counter, str(count)).add(0) == 1

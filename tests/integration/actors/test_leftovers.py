@@ -2,6 +2,7 @@
 
 import asyncio
 import contextvars
+import functools
 import threading
 from typing import Any
 
@@ -93,44 +94,131 @@ async def test_a_failed_call_ends_the_object_if_it_has_changed_the_state_or_left
     assert vars(Trip) == declared
 
 
+def traced(method):
+    @functools.wraps(method)
+    async def run(*arguments):
+        await method(*arguments)
+
+    return run
+
+
 @pytest.mark.parametrize("end", ["stop", "delete", "rollback"])
 @virtual
-async def test_an_object_s_tasks_outlast_a_harmless_failure_and_end_with_the_object(end):
-    app, tasks, events = fdn.App(), [], []
+async def test_only_the_tasks_of_the_class_s_own_code_end_with_the_object(end):
+    app, own, others = fdn.App(), [], []
 
     @app.actor("poller")
     class Poller:
         state: int
         me: fdn.ActorContext
-        node: fdn.Node
 
         def __init__(self) -> None:
-            tasks.append(asyncio.create_task(asyncio.sleep(1000)))
+            own.append(asyncio.create_task(self._poll()))
 
         def refuse(self, change: int) -> None:
             self.state += change
             raise fdn.Conflict("refused")
 
         async def start(self) -> None:
-            tasks.append(asyncio.create_task(asyncio.sleep(1000)))
-            tasks.append(asyncio.create_task(asyncio.sleep(1000), context=contextvars.Context()))
-            await self.node.subscribe("news", on_news)
+            async def nested() -> None:
+                await self._poll()
+
+            own.extend(map(asyncio.create_task, (nested(), self._traced())))
+            others.append(asyncio.create_task(asyncio.sleep(1000)))
+            others.append(asyncio.create_task(self._poll(), context=contextvars.Context()))
 
         def delete(self) -> None:
             self.me.delete()
 
-    async def on_news(number: int) -> None:
-        events.append(number)
+        async def _poll(self) -> None:
+            await asyncio.sleep(1000)
+
+        @traced
+        async def _traced(self) -> None:
+            await self._poll()
 
     async with Cluster(1, app=app) as cluster:
         node = cluster[0]
         poller = node.actor(Poller, "a")
         for call in (poller.refuse(0), poller.start(), poller.refuse(0)):
             await asyncio.gather(call, return_exceptions=True)
-        assert [it.done() for it in tasks] == [False] * 3
+        assert not any(it.done() for it in own)
         ends = {"stop": lambda: node.actors.stop(Poller, "a"), "delete": poller.delete}
         await asyncio.gather(ends.get(end, lambda: poller.refuse(1))(), return_exceptions=True)
-        await node.publish("news", 1)
         await cluster.advance(1)
-        assert ([it.cancelled() for it in tasks], events) == ([True, True, False], [1])
-        tasks[2].cancel()
+        assert [it.cancelled() for it in own + others] == [True, True, True, False, False]
+        for task in others:
+            task.cancel()
+
+
+@pytest.mark.parametrize("form", ["method", "gather", "parent"])
+@virtual
+async def test_shielded_work_finishes_and_changes_no_saved_state(form):
+    app, paid = fdn.App(), []
+
+    @app.actor("till")
+    class Till:
+        state: int
+
+        async def pay(self) -> None:
+            forms = {"method": self._credit, "gather": lambda: asyncio.gather(self._credit()), "parent": self._both}
+            await asyncio.shield(forms[form]())
+
+        async def _both(self) -> None:
+            await asyncio.gather(self._credit())
+
+        async def _credit(self) -> None:
+            await asyncio.sleep(2)
+            self.state += 1
+            paid.append(1)
+
+        def read(self) -> int:
+            return self.state
+
+    async with Cluster(1, app=app) as cluster:
+        with pytest.raises(fdn.DeadlineExceeded):
+            await cluster[0].actor(Till, "a", timeout=1).pay()
+        await cluster.advance(5)
+        assert (paid, await cluster[0].actor(Till, "a").read()) == ([1], 0)
+
+
+@pytest.mark.parametrize("is_saved", [True, False])
+@virtual
+async def test_an_object_s_subscriptions_and_services_end_with_it(is_saved):
+    app, events = fdn.App(), []
+
+    @app.actor("reader")
+    class Reader:
+        if is_saved:
+            state: int
+        node: fdn.Node
+        has_started = False
+
+        async def start(self) -> None:
+            if not self.has_started:
+                self.has_started = True
+                self.node.serve("desk", self._on_news)
+                await asyncio.gather(self.node.subscribe("news", self._on_news))
+
+        def refuse(self) -> None:
+            if is_saved:
+                self.state += 1
+            raise fdn.Conflict("refused")
+
+        async def _on_news(self, number: int) -> None:
+            events.append(number)
+
+    async with Cluster(1, app=app) as cluster:
+        node = cluster[0]
+        reader = node.actor(Reader, "a")
+        calls = (reader.start(), reader.refuse(), reader.start())
+        assert (await asyncio.gather(*calls, return_exceptions=True))[::2] == [None, None]
+        await node.publish("news", 0)
+        await node.call("desk", 1)
+        await node.actors.stop(Reader, "a")
+        await cluster.advance(1)
+        await node.publish("news", 2)
+        await cluster.advance(1)
+        assert sorted(events) == [0, 1]
+        with pytest.raises(fdn.NotFound):
+            await node.call("desk", 3)

@@ -79,16 +79,17 @@ async def test_a_value_that_the_constructor_puts_in_is_copied_and_a_change_of_th
         state: Books
 
         def __init__(self) -> None:
-            self.own = Books([7]) if self.me.key == "own" else template
+            own = Books([7]) if self.me.key == "own" else template
+            self.ledger = Ledger(own)
             if place == "field":
-                self.state.entries = self.own.entries
+                self.state.entries = own.entries
             else:
-                self.state = self.own if place == "state" else Books(self.own.entries)
+                self.state = own if place == "state" else Books(own.entries)
 
         me: fdn.ActorContext
 
         def book(self, through_original: bool = False) -> Any:
-            (self.own if through_original else self.state).entries.append(1)
+            (self.ledger.books if through_original else self.state).entries.append(1)
             return self.state.entries
 
     async with Cluster(1, app=app) as cluster:
@@ -100,6 +101,37 @@ async def test_a_value_that_the_constructor_puts_in_is_copied_and_a_change_of_th
                 assert await node.actor("account", key).book() == [7, *[1] * count]
                 await node.actors.stop("account", key)
         assert template == Books([7])
+
+
+@pytest.mark.parametrize("way", ["setdefault", "item", "later key"])
+@virtual
+async def test_an_attribute_leads_to_a_value_that_the_constructor_has_put_into_the_state(way):
+    app, shared, keys = fdn.App(), [], ["former" if way == "later key" else "entries"]
+
+    @app.actor("account")
+    class Account:
+        state: dict[str, list[int]]
+
+        def __init__(self) -> None:
+            assert type(self) is Account
+            if way == "item":
+                self.state["entries"] = shared
+            self.entries = self.state.setdefault(keys[0], shared)
+
+        def book(self, *, cents: int = 1) -> list[int]:
+            self.entries.append(cents)
+            return self.state[keys[0]]
+
+    async with Cluster(1, app=app) as cluster:
+        account = cluster[0].actor("account", "a")
+        if way == "later key":
+            await account.book(cents=9)
+            await cluster[0].actors.stop("account", "a")
+            keys[0] = "entries"
+        for count in (1, 2, 3):
+            assert await account.book() == [1] * count
+            await cluster[0].actors.stop("account", "a")
+        assert shared == []
 
 
 @virtual
