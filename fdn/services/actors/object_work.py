@@ -10,8 +10,9 @@ import functools
 import inspect
 import threading
 import types
+import weakref
 from collections.abc import Callable, Iterator
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from fdn.runner.ownership import Owner, current_owner, owner_var, track_task
 from fdn.scopes.background import TaskSet
@@ -22,6 +23,7 @@ __all__ = ("ObjectWork", "watch_work")
 
 _DRAIN_S: Final = 10.0  # the time that an ended object's handlers get for the messages that have arrived
 _closers: Final = TaskSet()
+_shielded: Final = weakref.WeakSet[Any]()
 _ancestors_var: Final = contextvars.ContextVar["tuple[asyncio.Task[Any], ...]"]("fdn_actor_ancestors", default=())
 
 
@@ -86,15 +88,32 @@ def _nested(code: types.CodeType) -> Iterator[types.CodeType]:
 
 
 def _is_shielded(future: Any) -> bool:
-    """Return whether `asyncio.shield` protects a future, or a `gather` of it. Only the callbacks show that."""
+    """Return whether `asyncio.shield` has protected a future, or a `gather` of it. Only the callbacks show that."""
     for callback, _ in getattr(future, "_callbacks", None) or ():
-        if getattr(callback, "__module__", "") == "asyncio.tasks":
-            name = callback.__qualname__.partition(".")[0]
-            if name in ("shield", "_log_on_exception"):
-                return True
-            if name == "gather" and _is_shielded(inspect.getclosurevars(callback).nonlocals.get("outer")):
-                return True
-    return False
+        maker = _maker_of(callback)
+        if maker == "shield" or (
+            maker == "gather" and _is_shielded(inspect.getclosurevars(callback).nonlocals.get("outer"))
+        ):
+            return True
+    return future is not None and future in _shielded
+
+
+def _maker_of(callback: Any) -> str:
+    """Return the name of the function of asyncio that has made a callback, or an empty string."""
+    return callback.__qualname__.partition(".")[0] if getattr(callback, "__module__", "") == "asyncio.tasks" else ""
+
+
+def _add_done_callback(reference: "weakref.ref[Any]", callback: Any, **options: Any) -> None:
+    """Add a callback to a task, and remember a shield, which removes its callbacks when its waiter is cancelled."""
+    task: Any = reference()
+    type(task).add_done_callback(task, callback, **options)
+    if _maker_of(callback) in ("shield", "gather"):
+        task.get_loop().call_soon(_note_shield, task, context=contextvars.Context())
+
+
+def _note_shield(task: "asyncio.Task[Any]") -> None:
+    if _is_shielded(task):
+        _shielded.add(task)
 
 
 def watch_work(hooks: ProcessHooks) -> None:
@@ -122,7 +141,9 @@ def _create_task(factory: "Callable[..., asyncio.Task[Any]]", *arguments: Any, *
             context.run(handler_var.set, call)
         if (parent := asyncio.current_task()) is not work.main and parent is not None:
             context.run(_ancestors_var.set, (*(it for it in _ancestors_var.get() if not it.done()), parent))
-    return track_task(factory, *arguments, **options)
+    task: Any = track_task(factory, *arguments, **options)
+    task.add_done_callback = functools.partial(_add_done_callback, weakref.ref(task))
+    return cast("asyncio.Task[Any]", task)
 
 
 def _run_in_executor(run_in_executor: Callable[..., Any], *arguments: Any, **options: Any) -> Any:

@@ -151,7 +151,7 @@ async def test_only_the_tasks_of_the_class_s_own_code_end_with_the_object(end):
             task.cancel()
 
 
-@pytest.mark.parametrize("form", ["method", "gather", "parent"])
+@pytest.mark.parametrize("form", ["method", "gather", "parent", "later"])
 @virtual
 async def test_shielded_work_finishes_and_changes_no_saved_state(form):
     app, paid = fdn.App(), []
@@ -161,8 +161,12 @@ async def test_shielded_work_finishes_and_changes_no_saved_state(form):
         state: int
 
         async def pay(self) -> None:
-            forms = {"method": self._credit, "gather": lambda: asyncio.gather(self._credit()), "parent": self._both}
-            await asyncio.shield(forms[form]())
+            work = self._both() if form == "parent" else self._credit()
+            if form in ("gather", "later"):
+                work = asyncio.gather(work) if form == "gather" else asyncio.create_task(work)
+            if form == "later":
+                await asyncio.sleep(0.1)
+            await asyncio.shield(work)
 
         async def _both(self) -> None:
             await asyncio.gather(self._credit())
