@@ -383,6 +383,7 @@ class NodeEventMethods(PoolOwner):
             lambda: self._state == "running" and not self._draining and not subscription.closed,
             subscription.drain,
             subscription._abort,
+            subscription._leave if isinstance(subscription, Subscription) else None,
         )
 
     def _check_payload_option(self, pattern: str, handler: Callable[..., Any], payload: Any) -> None:
