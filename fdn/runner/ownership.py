@@ -72,7 +72,7 @@ class Owner:
 
     def is_running(self, task: "asyncio.Task[Any]") -> bool:
         """Return whether the code that runs in `task` belongs to this owner."""
-        return self._owns(task) and _is_in_context_of(task)
+        return self._owns(task)
 
     def _owns(self, task: "asyncio.Task[Any]") -> bool:
         return task is self.main or self._starting > 0 or (task in self._tasks and not is_internal(task))
@@ -104,7 +104,6 @@ class Owner:
 
 
 owner_var: Final = contextvars.ContextVar[Owner | None]("fdn_owner", default=None)
-_probe_var: Final = contextvars.ContextVar[object]("fdn_context_probe")
 
 
 def current_owner() -> Owner | None:
@@ -115,15 +114,6 @@ def current_owner() -> Owner | None:
         return None
     task = asyncio.current_task()
     return owner if task is not None and owner.is_running(task) else None
-
-
-def _is_in_context_of(task: "asyncio.Task[Any]") -> bool:
-    """Return False in a copy of the task's context. A plain handler runs in one, inside its publisher's task."""
-    token = _probe_var.set(task)
-    try:
-        return _probe_var in task.get_context()
-    finally:
-        _probe_var.reset(token)
 
 
 def track_task(factory: "Callable[..., asyncio.Task[Any]]", *arguments: Any, **options: Any) -> "asyncio.Task[Any]":
