@@ -72,9 +72,6 @@ class Owner:
 
     def is_running(self, task: "asyncio.Task[Any]") -> bool:
         """Return whether the code that runs in `task` belongs to this owner."""
-        return self._owns(task)
-
-    def _owns(self, task: "asyncio.Task[Any]") -> bool:
         return task is self.main or self._starting > 0 or (task in self._tasks and not is_internal(task))
 
     def add(self, receiver: OwnedReceiver) -> None:

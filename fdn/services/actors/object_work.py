@@ -38,9 +38,6 @@ class ObjectWork(Owner):
         super().__init__()
         self.others: list[Callable[[], bool]] = []
 
-    def is_running(self, task: "asyncio.Task[Any]") -> bool:
-        return self._owns(task)  # a plain method runs in its caller's task, with a context of its own
-
     def pause(self) -> None:
         """Note the end of a call."""
         self.main = None
