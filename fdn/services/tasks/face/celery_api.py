@@ -13,7 +13,7 @@ import uuid
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, cast, overload
 
-from fdn.errors import BadRequest, Error, Overloaded
+from fdn.errors import BadRequest, DeadlineExceeded, Error, Overloaded
 from fdn.parts import resolve
 from fdn.receiving.cursor import reader_submissions
 from fdn.receiving.on_threads import run_at_once
@@ -125,12 +125,15 @@ class AsyncResult(Generic[_R]):
         if self._eager_run is not None or (node := _node_of_loop(self._node_id)) is None:
             return await asyncio.get_running_loop().run_in_executor(_WAITERS, lambda: self.get(timeout))
         if self._storing is not None:
-            try:
-                await asyncio.shield(self._storing)
-            except Exception:  # the program sees the error, so it decides the outcome of its run
+            began, timeout_s = node._loop.time(), to_seconds("timeout", timeout)
+            if not (await asyncio.wait([self._storing], timeout=timeout_s))[0]:
+                raise DeadlineExceeded(f"task {self.id} is not stored after {timeout_s:g} s", hint="wait again")
+            # A program that sees the error decides its run's outcome. But it reads a timeout as "no result yet".
+            if not isinstance(self._storing.exception(), DeadlineExceeded):
                 for submissions in self._waiting:
                     submissions.discard(self._storing)
-                raise
+            self._storing.result()
+            timeout = timeout_s and max(0.001, timeout_s - (node._loop.time() - began))
         return await (await self._run_at(node._port)).result(timeout)
 
     def revoke(

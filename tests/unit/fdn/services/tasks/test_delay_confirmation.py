@@ -315,3 +315,24 @@ async def test_a_handler_that_catches_the_refusal_decides_its_outcome(shop):
     async with shop.open() as cluster:
         await serve(cluster[0], "order", order)
         assert await cluster[0].call("order") == "known"
+
+
+@pytest.mark.parametrize("timeout", [1, 600])
+@virtual
+async def test_a_caught_timeout_of_aget_does_not_excuse_a_lost_task(shop, timeout):
+    waits = []
+
+    @shop.app.service("order")
+    async def order() -> None:
+        began = asyncio.get_running_loop().time()
+        with contextlib.suppress(fdn.DeadlineExceeded):
+            await shop.mail.delay(1).aget(timeout)
+        waits.append(asyncio.get_running_loop().time() - began)
+
+    async with Cluster(1) as cluster:
+        node = await cluster.start("shop", shop.app, stateless=True)
+        await cluster.advance(2)
+        cluster.cut(0, "shop")
+        with pytest.raises(fdn.Error):
+            await node.call("order", timeout=60)
+        assert all(it < timeout + 0.1 for it in waits)
