@@ -48,6 +48,7 @@ from fdn.messages.failure_log import flush_failure_logs
 from fdn.messages.interceptors import Interceptor
 from fdn.messages.observers import Observer, combined
 from fdn.messages.payloads import PLAIN
+from fdn.runner.current_node import node_id_var
 from fdn.runner.django_imports import check_web_imports
 from fdn.runtime.diagnostics.call_site import raise_site
 from fdn.runtime.links.address_watch import AddressWatch
@@ -263,7 +264,8 @@ class Node(
                     from fdn.assembly.lone_worker import end_wait  # imported late: only a stateless node needs it
 
                     await self._host.call(lambda: end_wait(self._control))
-                await self._start_apps()
+                with node_id_var.set(self.node_id):  # the apps' handlers inherit it
+                    await self._start_apps()
             except Exception:
                 if self._state != "giving up" and self._conflict is None:
                     await done_within(self.settings.drain_timeout_s, self._remaining.finish_early_work())

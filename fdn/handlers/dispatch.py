@@ -190,7 +190,8 @@ class Dispatcher(QueuedJobs):
         begin, end = (self.begin_job, self.end_job) if switch is None else (self.begin_relayed, self.end_relayed)
         if self._intercepts or self.observer is not None:
             switch = None
-        workers = switch or WorkerTasks(
+        workers = switch or service.fresh_context().run(
+            WorkerTasks,
             begin,
             end,
             service.concurrency,

@@ -34,6 +34,7 @@ from fdn.messages.offers import Offer, Variant
 from fdn.messages.payloads import is_async_handler
 from fdn.messages.retries_argument import valid_retries
 from fdn.runner.call_admission import CallAdmission
+from fdn.runner.current_node import node_id_var
 from fdn.runner.function_runner import Runner
 from fdn.scopes.context import scope_var
 from fdn.scopes.submissions import UNAWAITED, set_submissions
@@ -298,6 +299,7 @@ class Service:
         context = contextvars.copy_context()
         context.run(callees_var.set, self.callees)
         context.run(scope_var.set, None)
+        context.run(node_id_var.set, "" if self.runner.node is None else self.runner.node.node_id)
         context.run(set_submissions, UNAWAITED)
         self.fresh_context = context.copy
         self.methods: dict[str, Method] = {}

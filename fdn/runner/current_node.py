@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from fdn.runner.thread_run import ThreadRun
     from fdn.runtime.loops.fork import ForkGuard
 
-__all__ = ("CurrentNode", "CurrentRun", "current_node", "current_run_var", "transaction_var")
+__all__ = ("CurrentNode", "CurrentRun", "current_node", "current_run_var", "node_id_var", "transaction_var")
 
 
 class CurrentNode(Protocol):
@@ -42,6 +42,8 @@ class CurrentRun(NamedTuple):
 
 
 current_run_var = contextvars.ContextVar[CurrentRun | None]("fdn_current_run", default=None)
+# The id of the node whose handler or lifespan runs, or empty.
+node_id_var = contextvars.ContextVar("fdn_node_id", default="")
 # Takes the name and the `NewTask` of each `delay` into a commit of the running code, such as that of an actor's call.
 # It returns False if it has no commit to offer, and `delay` then submits the task itself.
 transaction_var = contextvars.ContextVar[Callable[[str, Any], bool] | None]("fdn_transaction", default=None)
@@ -50,11 +52,13 @@ transaction_var = contextvars.ContextVar[Callable[[str, Any], bool] | None]("fdn
 def current_node(node_id: str = "") -> CurrentNode | None:
     """Return the node of the running task, or else a running node of this process, or None.
 
-    Among running nodes, it prefers `node_id`, then a node on the current loop, then a node that is not draining.
+    Among running nodes, it prefers `node_id` or else the handler's node, then a node on the current loop, then a node
+    that is not draining.
     """
     if (run := current_run_var.get()) is not None and run.node is not None and not run.node._guard.forked:
         return run.node  # even a stopped node, so that a leftover thread reaches no other cluster
     loop = asyncio._get_running_loop()
+    node_id = node_id or node_id_var.get()
 
     def distance(node: CurrentNode) -> tuple[bool, bool, bool, str]:
         return node.node_id != node_id, node._loop is not loop, node._draining, node.name

@@ -336,3 +336,31 @@ async def test_a_caught_timeout_of_aget_does_not_excuse_a_lost_task(shop, timeou
         with pytest.raises(fdn.Error):
             await node.call("order", timeout=60)
         assert all(it < timeout + 0.1 for it in waits)
+
+
+@pytest.mark.parametrize("form", ["plain", "awaited", "thread", "late", "event", "timer"])
+@virtual
+async def test_delay_uses_the_node_of_its_handler(shop, form):
+    def plain() -> None:
+        shop.mail.delay(1)
+
+    async def awaited() -> None:
+        plain()
+
+    if form == "event":
+        shop.app.subscribe("order")(shop.handler("awaited"))
+        shop.orders.append(0)
+    elif form == "timer":
+        shop.app.every(2)(awaited)
+    elif form != "late":
+        shop.app.service("order", threads=int(form == "thread"))(awaited if form == "awaited" else plain)
+    async with Cluster(1) as cluster:
+        node = await cluster.start("shop", shop.app, stateless=True)
+        await cluster.start("a", stateless=True)
+        cluster.partition({"a"}, {0, "shop"})
+        if form == "late":
+            node.serve("order", awaited)
+        if form != "timer":
+            await (node.publish("order", 1) if form == "event" else node.call("order"))
+        await cluster.advance(3)
+        assert shop.mails == [1]
