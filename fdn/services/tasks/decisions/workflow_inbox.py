@@ -15,6 +15,7 @@ A space stands for `SEPARATOR`.
 """
 
 import collections
+import contextlib
 import zlib
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
@@ -22,10 +23,13 @@ from typing import Final, NamedTuple
 import msgspec
 
 from fdn.errors import Conflict, to_wire
+from fdn.messages.payloads import PLAIN
+from fdn.services.tasks.canonical_values import COMPARED_BYTES_MAX, canonical, plain_value
 from fdn.services.tasks.decisions.write_buffer import PendingRows
 from fdn.services.tasks.messages import DeliverSignal
 from fdn.services.tasks.records import SEPARATOR, UPDATE, WorkflowRow, prefix_end
 from fdn.services.tasks.requests import NewTask, WorkflowReply
+from fdn.values.type_notes import may_have_notes
 from fdn.values.unset_marks import without_marks
 
 __all__ = ("MisspeltSignal", "StoredSignal", "WorkflowInbox")
@@ -78,7 +82,8 @@ class WorkflowInbox:
         """Return whether the message's id was already used by a signal or an update with another name or value."""
         known = self._key_suffixes("d", message.id, message.signal_id, limit=1) if self.is_duplicate(message) else []
         # `known` holds the stored checksum. Without one, the message counts as a plain duplicate.
-        return bool(known) and known[0] != _checksum(message)
+        # 0.6.0 has stored a checksum of the bytes.
+        return bool(known) and known[0] not in (_checksum(message), _crc(message, without_marks(message.packed)))
 
     def add(self, message: DeliverSignal, head: WorkflowRow, now: float) -> None:
         """Store a new signal, and its id."""
@@ -209,7 +214,18 @@ class WorkflowInbox:
 
 
 def _checksum(message: DeliverSignal) -> str:
-    return f"{zlib.crc32(_encode((message.signal, without_marks(message.packed)))):08x}"
+    """Return a checksum of a message's name and value. Equal values have the same one, in any encoding."""
+    packed = without_marks(message.packed)
+    with contextlib.suppress(ValueError, TypeError, RecursionError):  # such a value keeps its order
+        if len(packed) <= COMPARED_BYTES_MAX and may_have_notes(message.packed):  # only a note reveals a set
+            packed = msgspec.msgpack.encode(PLAIN.decode(message.packed), order="deterministic")
+    with contextlib.suppress(RecursionError):
+        packed = repr(canonical(plain_value(packed), None, keeps_types=False)).encode()
+    return _crc(message, packed)
+
+
+def _crc(message: DeliverSignal, value: bytes) -> str:
+    return f"{zlib.crc32(_encode((message.signal, value))):08x}"
 
 
 def _number_of(suffix: str) -> int:

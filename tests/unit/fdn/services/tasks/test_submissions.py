@@ -260,3 +260,14 @@ async def test_only_a_retry_by_id_runs_an_expired_task(caplog):
         assert await client.tasks.retry_all(state="cancelled") == 1
         assert "spared 1 expired task" in caplog.text
         assert await expired.retry()
+
+
+@pytest.mark.parametrize("values", [({"a": 1, "b": 2}, {"b": 2, "a": 1}), ({0, 8}, {8, 0})], ids=str)
+@virtual
+async def test_a_repeated_signal_may_have_another_order(values):
+    async with Cluster(1) as cluster:
+        run = await cluster[0].submit("order")
+        for value in values:
+            await run.signal("paid", value, id="once")
+        with pytest.raises(fdn.Conflict):
+            await run.signal("paid", {"a": 2, "b": 1}, id="once")
