@@ -9,7 +9,7 @@ import uuid
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, overload
 
-from fdn.services.tasks.face.definition import define_task
+from fdn.services.tasks.face.definition import define_task, refuse_method
 from fdn.services.tasks.face.task_methods import add_delay
 from fdn.values.durations import Duration
 
@@ -112,6 +112,7 @@ def task_stub(function: Any = None, /, *, name: str = "") -> Any:
     """
 
     def mark(function: _F) -> _F:
+        refuse_method(function)
         add_delay(function, define_task(function, name=name).name)
         return function
 

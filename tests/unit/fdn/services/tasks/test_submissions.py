@@ -271,3 +271,11 @@ async def test_a_repeated_signal_may_have_another_order(values):
             await run.signal("paid", value, id="once")
         with pytest.raises(fdn.Conflict):
             await run.signal("paid", {"a": 2, "b": 1}, id="once")
+
+
+def test_a_stub_is_no_method():
+    with pytest.raises(fdn.ConfigError, match="method"):
+
+        class Shop:
+            @fdn.task_stub
+            def add(self, number: int) -> None: ...
