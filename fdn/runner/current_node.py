@@ -33,12 +33,10 @@ class CurrentRun(NamedTuple):
     Attributes:
         node: Its node, or None on a client.
         threads: The calls of `asyncio.to_thread` that still run although their await was cancelled.
-        task: The name and the id of the task or workflow.
     """
 
     node: CurrentNode | None
     threads: "set[ThreadRun]"
-    task: tuple[str, str] = ("", "")
 
 
 current_run_var = contextvars.ContextVar[CurrentRun | None]("fdn_current_run", default=None)

@@ -116,7 +116,7 @@ class FunctionExecutor:
         work = self._await_begun(run, function, args, kwargs, limits)
         if run.kind not in _DURABLE_KINDS:
             return await confirmed(work)
-        current_run_var.set(current := CurrentRun(self._runner.node, set(), (run.name, run.id)))
+        current_run_var.set(current := CurrentRun(self._runner.node, set()))
         try:
             return await confirmed(work)
         finally:

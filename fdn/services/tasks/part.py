@@ -293,7 +293,7 @@ class TasksPart(Part):
         name = valid_task_name(request.name)
         tasks = [await self._normalised(name, task) for task in request.tasks]
         # A worker process does not know its run, but its requests are handled in that run's context.
-        for task in (it for it in tasks if not it.run) if running_task_var.get() else ():
+        for task in (it for it in tasks if not it.parent) if running_task_var.get() else ():
             mark_submitter(name, task)
         reply = await self._send(messages.AddTasks(name, tasks, order=self._request_id(request)))
         merged = msgspec.msgpack.decode(reply) or {}

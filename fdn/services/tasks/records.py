@@ -330,7 +330,6 @@ class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
         paused_until: The end of a pause that `RetryAfter` has requested, or 0. Debounced submissions wait for it.
         submitter: The `submitter` of the submission.
         request: The digest of the id of the request that has submitted the task, which identifies its repetition.
-        run: The `run` of the submission.
     """
 
     id: str
@@ -388,7 +387,6 @@ class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
     submitter: str = ""
     is_input: bool = False
     request: bytes = b""
-    run: str = ""
 
     @property
     def ready_at(self) -> float:

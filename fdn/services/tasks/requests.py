@@ -143,7 +143,6 @@ class NewTask(msgspec.Struct, omit_defaults=True):
         filled: The defaults that the submitter has filled into received dataclasses. An equal task may lack them.
         parameters: The names for the positional arguments, or empty; see `fdn.values.stored_arguments`.
         submitter: The name of the gateway's token that has chosen `id`, or empty. Another token cannot reuse the id.
-        run: Identifies the run of a task or a step that submits this; see `fdn.services.tasks.submitting_run`.
         parent: The id of the submitting task, if it has the same name. The submission does not merge into that task.
         keeps_id: Whether `id` must find the task into which the submission merges.
     """
@@ -167,7 +166,6 @@ class NewTask(msgspec.Struct, omit_defaults=True):
     filled: Annotated[list[FilledDefault], msgspec.Meta(max_length=FILLED_MAX)] = []
     parameters: _Parameters = ""
     submitter: Annotated[str, msgspec.Meta(max_length=256)] = ""
-    run: Annotated[str, msgspec.Meta(max_length=64)] = ""
     parent: Annotated[str, msgspec.Meta(max_length=256)] = ""
     keeps_id: bool = False
 

@@ -212,6 +212,8 @@ class Model:
             return unfit | {"Conflict"}
         answers = {id}
         for option in given.keys() - {"after", "at"}:
+            if option == "expires" and option in known.given:
+                continue
             values = [getattr(it, option) for it in (options, known.declared)]
             if option == "unique":  # a debounced submission has a key
                 values = [
@@ -219,7 +221,8 @@ class Model:
                     for it, own in ((options, given), (known.declared, known.given))
                 ]
             if given[option] not in (values[0], known.given.get(option)):
-                if given[option] != values[1] or option in known.given:
+                may_be_stated = given[option] == values[1] or (option == "expires" and values[1] is not None)
+                if not may_be_stated or option in known.given:
                     return unfit | {"Conflict"}
                 answers.add("Conflict")  # only a submitter with the function has stated the former declared value
         return unfit | answers
@@ -228,6 +231,8 @@ class Model:
         def start_of(options: dict[str, Any], submitted_at: float) -> float:
             return max(self.now, submitted_at + options.get("after", 0.0), options.get("at", 0.0))
 
+        if given.get("at", 0.0) >= known.given.get("at", math.inf):  # it may come from the clock
+            return False
         is_changed = any(abs(given.get(it, 0.0) - known.given.get(it, 0.0)) >= 1 for it in ("after", "at"))
         return is_changed and abs(start_of(given, self.now) - start_of(known.given, known.submitted_at)) >= 1 - 1e-6
 

@@ -2,6 +2,9 @@
 
 An option that a submission omits, or that has its declared value, never differs. So a duplicate that is
 submitted by name equals one submitted through the function, even after a rollout has changed the declaration.
+
+A repetition may compute `at=` and `expires=` from the clock again, and nothing tells it from a new submission. So the
+first `at=` stands for each later time, and the first `expires=` for any other.
 """
 
 from typing import Any, Final
@@ -46,10 +49,13 @@ def differing_options(known: TaskRecord | NewTask, task: NewTask, policy: QueueP
         "debounce": policy.debounce_s,
         "expires": policy.expires_s,
     }
+    if "expires" in first:
+        given.pop("expires", None)
     lost = [f"{name}=" for name, it in declared.items() if given.get(name) not in (None, it, first.get(name))]
     after_s, at = first.get("after", 0.0), first.get("at", 0.0)
     moved_s = abs(max(now + task.after_s, task.at) - max(now, submitted_at + after_s, at))
-    if moved_s >= _SAME_START_S and max(abs(task.after_s - after_s), abs(task.at - at)) >= _SAME_START_S:
+    is_changed = max(abs(task.after_s - after_s), at - task.at if at else task.at) >= _SAME_START_S
+    if is_changed and moved_s >= _SAME_START_S:
         lost.append("start")
     for header, _ in sorted((task.headers or {}).items() - (known.headers or {}).items()):
         if HEADER + header == policy.per:

@@ -29,7 +29,6 @@ from fdn.services.tasks.decisions.unique_keys import QUEUED_MAX, UniqueKeys, deb
 from fdn.services.tasks.records import TaskRecord
 from fdn.services.tasks.requests import NewSchedule, NewTask, TaskState
 from fdn.services.tasks.settings import TaskSettings
-from fdn.services.tasks.submitting_run import is_rerun
 from fdn.services.tasks.value_encoding import is_inline, outline_of
 
 __all__ = ("TaskAdmission",)
@@ -155,7 +154,6 @@ class TaskAdmission:
         record.group_size = task.group_size
         record.options = submitted_options(task)
         record.request = request
-        record.run = task.run
         task.at = store.break_tie(task.at, now)
         due_at, target = max(now + task.after_s, task.at), None
         if policy.has_unique_or_expiry or task.has_merge_or_expiry:
@@ -262,16 +260,11 @@ class TaskAdmission:
     def _reuse(self, known: TaskRecord | NewTask, task: NewTask, request: bytes, now: float) -> Conflict | None:
         """Return the error for a submission that the task with its id would not fulfil, despite equal arguments.
 
-        The repetition of a request is no reuse, and neither is that of a task's or a step's run.
+        The repetition of a request is no reuse.
         """
         taken = f"task {self._store.name} has the id {task.id!r} already"
         if isinstance(known, TaskRecord):
             if request and request == known.request:
-                return None
-            # A record of 0.6.0 has no `request`, and does not say which run has submitted it.
-            if task.run and (is_rerun(task.run, known.run) or not known.request):
-                known.request, known.run = request, task.run
-                self._store.touch(known)
                 return None
             if known.state == "cancelled" and not 0 < known.expires_at <= known.finished_at:
                 return Conflict(f"{taken}, and that task is cancelled", hint="use a new id, or run it with retry()")

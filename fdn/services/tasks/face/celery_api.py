@@ -240,10 +240,8 @@ def apply_async(
     # `node` is set only on that node's own loop, where the call cannot block.
     node = None if eager_ports else _node_of_loop()
     port = eager_ports[-1] if eager_ports else _blocking_port() if node is None else node._port
-    chosen, expires_s = _submit_options(options, port.wall())
+    chosen = _submit_options(options, port.wall())
     new = new_task(name, definition, valid_arguments(args), kwargs, port.wall, **chosen)
-    # `expires_at` takes precedence, but differs in each call; only the duration lets the leader recognise a duplicate
-    new.expires_s = expires_s or new.expires_s
     handle = AsyncResult[Any](new.id)
     handle._task = function
     if (add_to_commit := transaction_var.get()) is not None and not eager_ports and add_to_commit(name, new):
@@ -270,13 +268,8 @@ def _definition(function: Callable[..., Any], name: str) -> TaskDefinition | Non
         return define_task(function, name=name)
 
 
-def _submit_options(options: ApplyOptions, now: float) -> tuple[dict[str, Any], float]:
-    """Translate Celery's options. In Celery, `countdown` overrides `eta`, and `expires` counts from the call.
-
-    Returns:
-        The options of `submit`, and the original seconds of an `expires` that was converted to a time, or 0.
-    """
-    expires_s = 0.0
+def _submit_options(options: ApplyOptions, now: float) -> dict[str, Any]:
+    """Translate Celery's options. In Celery, `countdown` overrides `eta`, and `expires` counts from the call."""
     after = options.get("countdown") or None
     at = None if after else _in_utc(options.get("eta"))
     expires = _in_utc(options.get("expires"))
@@ -284,15 +277,12 @@ def _submit_options(options: ApplyOptions, now: float) -> tuple[dict[str, Any], 
         refuse_months("expires", expires)
         expires = to_seconds("expires", expires, required=True)
         if after or at or expires <= 0:
-            # fdn counts a duration from the due time, so convert it to a time. The duration stays above 0, which means
-            # none.
-            expires_s = min(max(0.001, expires), 1e9)
+            # fdn counts a duration from the due time, so convert it to a time.
             expires = datetime.datetime.fromtimestamp(now + expires, datetime.UTC)
     if (task_id := options.get("task_id")) in (None, ""):
         # Programs keep Celery's ids in UUID columns. Like fdn's other ids, these sort by time.
         task_id = uuid.UUID(f"{wall_ms():012x}{random_bytes(10).hex()}", version=4)
-    chosen = {"id": task_id, "after": after, "at": at, "expires": expires, "priority": options.get("priority")}
-    return chosen, expires_s
+    return {"id": task_id, "after": after, "at": at, "expires": expires, "priority": options.get("priority")}
 
 
 def _in_utc(moment: Any) -> Any:

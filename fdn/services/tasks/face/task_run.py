@@ -279,7 +279,7 @@ class TaskRun(Handle, Generic[_R]):
         if args is None:
             return None
         first = new_task(self.name, self._definition, args, {}, self._port.wall, id=self.id)
-        first.run = first.parent = ""  # they have no effect here, and a node of 0.6.0 refuses them
+        first.parent = ""  # it has no effect here, and a node of 0.6.0 refuses it
         return first
 
     async def _await_reply(

@@ -175,8 +175,8 @@ class TaskSender:
         for task in filter(_is_undecided, tasks):
             await self.choose_form(task)
         # A node of 0.6.0 refuses the fields that it does not know.
-        if not self._port.is_local and any(it.run or it.keeps_id for it in tasks) and not await self._may_note():
-            tasks = [msgspec.structs.replace(it, run="", parent="", keeps_id=False) for it in tasks]
+        if not self._port.is_local and any(it.parent or it.keeps_id for it in tasks) and not await self._may_note():
+            tasks = [msgspec.structs.replace(it, parent="", keeps_id=False) for it in tasks]
         return await self.send_request(SubmitTasks(name, list(tasks)))
 
     async def _upload(self, name: str, task: NewTask) -> None:

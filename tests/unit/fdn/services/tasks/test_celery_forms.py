@@ -88,8 +88,8 @@ async def test_a_repeated_apply_async_is_no_new_request(options, caplog):
         for _ in range(2):
             await in_thread(echo_key.apply_async, (KEY,), task_id="once", **options)
             await cluster.advance(5)
-        with pytest.raises(fdn.Conflict, match="another expires="):
-            await in_thread(echo_key.apply_async, (KEY,), task_id="once", **options | {"expires": 900})
+        with pytest.raises(fdn.Conflict, match="another priority="):
+            await in_thread(echo_key.apply_async, (KEY,), task_id="once", **options | {"priority": 9})
     assert "fdn warning" not in caplog.text
 
 

@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-import time
+import datetime
 
 import msgspec
 import pytest
@@ -58,7 +58,8 @@ PAIRS = [
     ({}, {"priority": 2}, True),
     ({}, {"unique": True}, True),
     ({"unique": "a"}, {"unique": "b"}, True),
-    ({"expires": "1d"}, {"expires": "2d"}, True),
+    ({"at": FAR}, {"at": FAR - 60}, True),
+    ({}, {"expires": "2d"}, True),
     ({"expires": 1}, {"expires": 1}, False),
     ({}, {"debounce": 0}, True),
 ]
@@ -117,31 +118,39 @@ async def test_a_repeated_message_is_no_conflict_after_a_cancellation(kind):
         assert [it.state for it in await cluster[0].tasks.list("mail")] == ["cancelled"]
 
 
-def remind_and_fail(task: fdn.TaskContext, node: fdn.sync.Node) -> str:
-    run = node.submit("remind", id="once", at=time.time() + 3600 * task.attempt)
-    if task.attempt == 1:
-        run.cancel()
-        raise fdn.RetryAfter(1)
-    try:
-        node.submit("remind", id="once")
-    except fdn.Conflict:
-        return "refused"
-    return "dropped"
-
-
-@pytest.mark.parametrize("place", ["thread", "process", "step"])
+@pytest.mark.parametrize("place", ["task", "step", "event", "call"])
 @virtual
-async def test_a_retry_may_repeat_its_submission_and_one_run_may_not(place):
-    jobs = fdn.App("jobs")
-    if place == "step":
+async def test_a_repetition_may_compute_its_times_from_the_clock_again(place):
+    jobs, starts, done = fdn.App("jobs"), [], []
 
-        @jobs.workflow(name="job")
-        async def job(flow: fdn.Flow) -> str:
-            return await flow.step(remind_and_fail, retries=1)
-    else:
-        jobs.task(name="job", retries=1, processes=int(place == "process"))(remind_and_fail)
+    async def remind(number: int, node: fdn.Node) -> None:
+        now = cluster.now
+        starts.append(now + datetime.timedelta(days=1))
+        await node.tasks.submit("remind", id="a", at=starts[-1], expires=now + datetime.timedelta(days=2))
+        await node.tasks.submit("remind", id="b", expires=FAR / 2 - now.timestamp())
+        if len(starts) == 1:
+            await asyncio.sleep(5)
+            raise OSError
+        done.append(number)
+
+    jobs.task(name="task", retries=1)(remind)
+    jobs.service("call")(remind)
+    jobs.stream("orders", "event")
+    jobs.subscribe("event", durable="reminders")(remind)
+
+    @jobs.workflow
+    async def step(flow: fdn.Flow, number: int) -> None:
+        await flow.step(remind, number, retries=1)
+
     async with Cluster(1, app=jobs) as cluster:
-        assert await (await cluster[0].submit("job")).result(60) == "refused"
+        node = cluster[0]
+        if place == "call":
+            with pytest.raises(fdn.RemoteError):
+                await node.call(place, 1, timeout=10)
+        await {"event": node.publish, "call": node.call}.get(place, node.submit)(place, 1)
+        await cluster.advance(60)
+        assert done == [1]
+        assert (await node.tasks.get("a")).due_at == pytest.approx(starts[0].timestamp(), abs=0.1, rel=0)
 
 
 def fetch(account: str, page: int, node: fdn.sync.Node) -> int:
