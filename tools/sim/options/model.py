@@ -265,13 +265,16 @@ class Model:
         first_due_at = scheduled_at + (debounce or 0.0) if scheduled_at else due_at
         expires_at = math.inf if expires is None else first_due_at + expires
         line = [it for it in self._line(name, key) if it.call.tenant == call.tenant]
+        if line and line[-1].has_begun and debounce is None:
+            is_later = line[-1].state == "running" and start_at > self.now
+            line = [] if is_later or not any(map(call.has_arguments_of, (line[-1].call, line[-1].first_call))) else line
         if not scheduled_at and line and line[-1].id != parent and (debounce is None or not line[-1].is_fixed):
             twin = line[-1]
             twin.expires_at = max(twin.expires_at, expires_at)
             if debounce is not None:
                 self._replace(twin, call, start_at, debounce)
-            elif twin.state == "scheduled" and not twin.has_begun and start_at < twin.due_at:
-                self._delay(twin, start_at)
+            elif twin.state == "scheduled" and max(start_at, twin.paused_until) < twin.due_at:
+                self._delay(twin, max(start_at, twin.paused_until))
                 self._overtake(twin)
             if priority > twin.priority and not options.ordered:
                 self._leave_queue(twin)

@@ -161,6 +161,11 @@ class TaskAdmission:
             target = self._unique.merge_target(task) if task.unique and may_merge else None
             if target is not None and task.keeps_id and target.merges >= self._settings.unfinished_max:
                 target = None  # this bounds the ids that one task keeps
+            if target is not None and target.started_at and task.debounce_s is None:
+                # A task that has begun keeps its arguments, and its present run cannot stand for a later one.
+                is_later = task.after_s > 0 or record.start_at > now
+                if (is_later and not self._awaits_retry(target)) or not self._is_duplicate(target, task):
+                    target = None
             # Give a whole batch the same expiry. Otherwise each task's expiry would let the next start, with
             # microseconds left.
             record.expires_at = expiry_of(msgspec.structs.replace(task, at=record.start_at), target, received_at)
@@ -289,6 +294,10 @@ class TaskAdmission:
             return True
         return has_equal_files(known, task, self._store.row.policy, self._store.files.content)
 
+    def _awaits_retry(self, record: TaskRecord) -> bool:
+        """Return whether a task that has begun will run from its beginning again."""
+        return not (record.holder or self._store.workflows.head(record.id).is_workflow)
+
     def _merge(self, task: NewTask, target: TaskRecord, own: TaskRecord, due_at: float, now: float) -> None:
         """Merge a submission into the unfinished task `target`. `own` is the record that it would have had.
 
@@ -304,8 +313,10 @@ class TaskAdmission:
         if task.keeps_id:
             self._queue.merged_ids.add(task.id, target, now)
         priority = target.priority if store.row.policy.is_ordered else max(own.priority, target.priority)
-        # A task that has begun keeps its due time, which is a backoff or the end of a workflow's wait.
-        is_earlier = target.state == "scheduled" and not target.started_at and due_at < target.ready_at
+        # A merge shortens a backoff, but neither the pause of `RetryAfter` nor a workflow's wait.
+        due_at = max(due_at, target.paused_until)
+        is_movable = not target.started_at or self._awaits_retry(target)
+        is_earlier = target.state == "scheduled" and is_movable and due_at < target.ready_at
         is_raised = priority > target.priority
         if task.debounce_s is None and own.expires_at == target.expires_at and not (is_earlier or is_raised):
             return

@@ -4,7 +4,7 @@ A submission normally *merges* into the unfinished task with the same key, and n
 that task takes the new arguments and a later start.
 
 Some tasks cannot merge: a submission with other headers, a schedule's run, a workflow's child, a retried task, or a
-debounced submission whose predecessor is running. So each key has a stored FIFO queue of its unfinished tasks.
+submission that a task which has begun would not fulfil. So each key has a stored FIFO queue of its unfinished tasks.
 Invariant: only the first task of that queue may run, so two tasks with one key never run at once.
 
 `resolve_key` finds a submission's key from its `unique`:

@@ -288,3 +288,48 @@ def test_a_stub_is_no_method():
         class Shop:
             @fdn.task_stub
             def add(self, number: int) -> None: ...
+
+
+@virtual
+async def test_a_next_page_runs_although_a_service_submits_it():
+    jobs, pages = fdn.App("jobs"), []
+
+    @jobs.task(unique="account")
+    async def sync(account: str, page: int, node: fdn.Node) -> None:
+        pages.append(page)
+        if page < 3:
+            await node.call("next", page + 1)
+
+    @jobs.service("next")
+    async def submit_next(page: int) -> None:
+        sync.delay("ann", page)
+
+    async with Cluster(1, app=jobs) as cluster:
+        await cluster[0].submit(sync, "ann", 1)
+        await cluster.advance(10)
+    assert pages == [1, 2, 3]
+
+
+@pytest.mark.parametrize(
+    ("error", "given", "seconds"),
+    [(None, {}, [0]), (None, {"after": 60}, [0, 61]), (OSError(), {}, [0, 1]), (fdn.RetryAfter(30), {}, [0, 30])],
+    ids=["running", "delayed", "backoff", "pause"],
+)
+@virtual
+async def test_a_submission_keeps_its_start_beside_a_task_that_has_begun(error, given, seconds):
+    jobs, starts = fdn.App("jobs"), []
+
+    @jobs.task(unique=True, retries=1, backoff="1h", backoff_max="1h")
+    async def sync() -> None:
+        starts.append(asyncio.get_running_loop().time())
+        if error and len(starts) == 1:
+            raise error
+        await asyncio.sleep(5)
+
+    async with Cluster(1, app=jobs) as cluster:
+        await cluster.advance(2)
+        await cluster[0].submit(sync)
+        await cluster.advance(1)
+        await cluster[0].submit(sync, **given)
+        await cluster.advance(100)
+    assert [round(it - starts[0]) for it in starts] == seconds
