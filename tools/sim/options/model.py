@@ -112,6 +112,7 @@ class _Name:
     options: Declared
     tasks: dict[str, Task] = dataclasses.field(default_factory=dict)
     unfinished: list[Task] = dataclasses.field(default_factory=list)  # in the order of each unique key's queue
+    merged: dict[str, tuple[Task, dict[str, Any]]] = dataclasses.field(default_factory=dict)  # with its own fields
     schedules: dict[str, _Schedule] = dataclasses.field(default_factory=dict)
     last_runs: dict[str, Task] = dataclasses.field(default_factory=dict)  # by schedule
     starts: list[tuple[float, Any]] = dataclasses.field(default_factory=list)  # the time and the key of each
@@ -122,6 +123,12 @@ class _Name:
 
     def having(self, state: str) -> list[Task]:
         return [it for it in self.unfinished if it.state == state]
+
+    def known(self, id: str) -> Task | None:
+        """Return the task with an id, or the stored task into which it has merged, as that submission saw it."""
+        twin, own = self.merged.get(id, (None, {}))
+        is_merged = twin is not None and id not in self.tasks and self.tasks.get(twin.id) is twin
+        return dataclasses.replace(twin, **own) if twin and is_merged else self.tasks.get(id)
 
     def key_of(self, task: Task) -> Any:
         """An absent header is None, like the default of `key`."""
@@ -200,7 +207,7 @@ class Model:
 
         An empty set means that it takes effect. `given` has the options of `submit`.
         """
-        options, known = self.names[title].options, self.names[title].tasks.get(id)
+        options, known = self.names[title].options, self.names[title].known(id)
         unfit = (
             {"BadRequest"} if options.ordered and given.get("priority", options.priority) != options.priority else set()
         )
@@ -210,7 +217,7 @@ class Model:
         is_cancelled = known.state == "cancelled" and known.entered_at < known.expires_at
         if not is_repeated or call.tenant != known.call.tenant or is_cancelled or self._moves_start(known, given):
             return unfit | {"Conflict"}
-        answers = {id}
+        answers = {known.id}
         for option in given.keys() - {"after", "at"}:
             if option == "expires" and option in known.given:
                 continue
@@ -253,8 +260,8 @@ class Model:
         """
         name = self.names[title]
         options = name.options
-        if id in name.tasks:
-            return id
+        if known := name.known(id):
+            return known.id
         start_at = given.get("at", self.now + given.get("after", 0.0))
         priority, unique = given.get("priority", options.priority), given.get("unique", False)
         debounce, expires = given.get("debounce", options.debounce), given.get("expires", options.expires)
@@ -270,6 +277,7 @@ class Model:
             line = [] if is_later or not any(map(call.has_arguments_of, (line[-1].call, line[-1].first_call))) else line
         if not scheduled_at and line and line[-1].id != parent and (debounce is None or not line[-1].is_fixed):
             twin = line[-1]
+            name.merged[id] = twin, {"first_call": call, "given": given, "declared": options, "submitted_at": self.now}
             twin.expires_at = max(twin.expires_at, expires_at)
             if debounce is not None:
                 self._replace(twin, call, start_at, debounce)

@@ -5,7 +5,7 @@ its work after a merge. It lasts as long as the task does.
 """
 
 import math
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -17,13 +17,21 @@ from fdn.services.tasks.records import SEPARATOR, TaskRecord
 __all__ = ("MergedIds", "merged_key")
 
 _REVIEW_S_MIN: Final = 60.0
+_OWN_FIELDS: Final = ("submitted_at", "first_arguments", "options", "request", "submitter")
 
 
 class _Link(msgspec.Struct, array_like=True):
-    """The id of a merged submission's task. `submitted_at` tells that task from a later one with its id."""
+    """The id of a merged submission's task. `submitted_at` tells that task from a later one with its id.
+
+    `own` has the fields of a `TaskRecord` that describe the submission itself, and so identify its repetition.
+    """
 
     id: str
     submitted_at: float
+    own: dict[str, Any] = {}
+
+
+_decode: Final = msgspec.msgpack.Decoder(_Link).decode
 
 
 def merged_key(task_id: str, name: str) -> str:
@@ -43,12 +51,20 @@ class MergedIds:
         self._rows = rows
         self.reviews = TimeIndex(rows, f"merged-review/{store.name}{SEPARATOR}")
 
-    def add(self, task_id: str, target: TaskRecord, now: float) -> None:
-        """Let an id lead to the task into which its submission has merged."""
-        key = merged_key(task_id, self._store.name)
+    def add(self, own: TaskRecord, target: TaskRecord, now: float) -> None:
+        """Let an id lead to the task into which its submission has merged. `own` is the record that it would have."""
+        key = merged_key(own.id, self._store.name)
         if self._rows.get(key) is None:
-            self._plan_review(task_id, now)
-        self._rows.put(key, msgspec.msgpack.encode(_Link(target.id, target.submitted_at)))
+            self._plan_review(own.id, now)
+        fields = {name: getattr(own, name) for name in _OWN_FIELDS}
+        self._rows.put(key, msgspec.msgpack.encode(_Link(target.id, target.submitted_at, fields)))
+
+    def known(self, task_id: str) -> TaskRecord | None:
+        """Return a copy of a merged id's task, with the options and the first arguments of that id's submission."""
+        if self.reviews.earliest == math.inf or (target := self._target(task_id)) is None:
+            return None
+        link = _decode(self._rows.get(merged_key(task_id, self._store.name)) or b"")
+        return msgspec.structs.replace(target, **link.own)
 
     def resolve(self, task_id: str) -> str:
         """Return the id of the task that stands for an id. A task that has the id itself comes first."""
@@ -72,6 +88,6 @@ class MergedIds:
     def _target(self, task_id: str) -> TaskRecord | None:
         if (stored := self._rows.get(merged_key(task_id, self._store.name))) is None:
             return None
-        link = msgspec.msgpack.decode(stored, type=_Link)
+        link = _decode(stored)
         target = self._store.get(link.id)
         return target if target is not None and target.submitted_at == link.submitted_at else None

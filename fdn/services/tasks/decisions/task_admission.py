@@ -91,9 +91,11 @@ class TaskAdmission:
         """
         self.name_arguments(tasks)
         store, new = self._store, dict[str, NewTask]()
-        request_of = dict[str, bytes]()
+        request_of, stored = dict[str, bytes](), dict[str, str]()
         for task, request in zip(tasks, itertools.cycle(requests or (b"",))):
             known = new.get(task.id) or store.get(task.id)
+            if known is None and may_merge and (known := self._queue.merged_ids.known(task.id)) is not None:
+                stored[task.id] = known.id
             if known is None:
                 new[task.id], request_of[task.id] = task, request
             elif conflict := self._conflict(known, task) or self._reuse(known, task, request, now):
@@ -104,7 +106,7 @@ class TaskAdmission:
                     self.store_task(msgspec.structs.replace(task, id=own_id), now, error=error)
         if new and not is_promised:
             self._admit(new.values(), refusal)
-        stored = {
+        stored |= {
             key: self.store_task(task, now, may_merge=may_merge, is_constrained=is_constrained, request=request_of[key])
             for key, task in new.items()
         }
@@ -311,7 +313,8 @@ class TaskAdmission:
             target.merges += 1
             store.touch(target)
         if task.keeps_id:
-            self._queue.merged_ids.add(task.id, target, now)
+            own.first_arguments, own.submitter = self.digest_of(task), task.submitter
+            self._queue.merged_ids.add(own, target, now)
         priority = target.priority if store.row.policy.is_ordered else max(own.priority, target.priority)
         # A merge shortens a backoff, but neither the pause of `RetryAfter` nor a workflow's wait.
         due_at = max(due_at, target.paused_until)

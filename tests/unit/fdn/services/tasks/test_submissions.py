@@ -333,3 +333,19 @@ async def test_a_submission_keeps_its_start_beside_a_task_that_has_begun(error, 
         await cluster[0].submit(sync, **given)
         await cluster.advance(100)
     assert [round(it - starts[0]) for it in starts] == seconds
+
+
+@faces
+@virtual
+async def test_a_merged_id_is_known_while_its_task_is_stored(face):
+    async with Cluster(1, app=app) as cluster:
+        tasks = face_of(cluster, face).tasks
+        await cluster.advance(1)
+        await tasks.submit(report, ("May",), unique="key", after=5, id="first")
+        for _ in range(2):
+            assert (await tasks.submit(report, ("June",), unique="key", priority=1, id="merged")).id == "first"
+            await cluster.advance(10)
+        for month, priority in [("July", 1), ("June", 2)]:
+            with pytest.raises(fdn.Conflict):
+                await tasks.submit(report, (month,), unique="key", priority=priority, id="merged")
+        assert len(await tasks.list()) == 1
