@@ -153,6 +153,10 @@ async def test_a_repetition_may_compute_its_times_from_the_clock_again(place):
         assert (await node.tasks.get("a")).due_at == pytest.approx(starts[0].timestamp(), abs=0.1, rel=0)
 
 
+def fetch_in_step(account: str, page: int, node: fdn.sync.Node) -> int:
+    return fetch(account, page, node)  # other tests give `fetch` a unique key, which a step cannot keep
+
+
 def fetch(account: str, page: int, node: fdn.sync.Node) -> int:
     if page < 3:
         node.tasks.submit("fetch", (account, page + 1), unique=account)
@@ -168,7 +172,7 @@ async def test_a_task_that_submits_its_own_key_runs_again(place):
 
         @jobs.workflow(name="fetch")
         async def pages(flow: fdn.Flow, account: str, page: int) -> int:
-            return await flow.step(fetch, account, page)
+            return await flow.step(fetch_in_step, account, page)
     elif place in ("thread", "process"):
         declare(fetch)
     else:
