@@ -107,7 +107,7 @@ class TaskBackend(BaseBackend):  # type: ignore[misc]
 
         Raises:
             ImproperlyConfigured: The transaction's database has no outbox, and `ENQUEUE_ON_COMMIT` is not set.
-            BadRequest: Several databases have a transaction.
+            BadRequest: Several databases have a transaction, and `OUTBOX` does not name exactly one of them.
         """
         self.validate_task(task)
         result = new_result(task, secrets.token_hex(16), "READY", args, kwargs)
@@ -119,7 +119,7 @@ class TaskBackend(BaseBackend):  # type: ignore[misc]
         new = new_task(name, definition, result.args, result.kwargs, time.time, **options)
         function = name if definition is None else definition.function
         waits_for_commit = self.options.get("ENQUEUE_ON_COMMIT", True)
-        database = open_database(name) if waits_for_commit else ""
+        database = open_database(name, self.options) if waits_for_commit else ""
         outboxes = self.outboxes
         if database and database not in outboxes and "ENQUEUE_ON_COMMIT" not in self.options:
             raise _no_outbox(self.alias, name, database)

@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from django.apps import apps
+from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, connections, router, transaction
 from django.utils import translation
 
@@ -32,17 +33,23 @@ def submit_on_commit(name: str, submit: Callable[[], object]) -> None:
     transaction.on_commit(on_commit, using)
 
 
-def open_database(name: str) -> str:
+def open_database(name: str, options: Mapping[str, Any] | None = None) -> str:
     """Return the alias of the database whose transaction a task must follow, or an empty text without a transaction.
 
+    Of several, it is the one that `OUTBOX` names: in a backend's `options`, or by default in any backend.
+
     Raises:
-        BadRequest: Several databases have a transaction.
+        BadRequest: Several databases have a transaction, and `OUTBOX` does not name exactly one of them.
     """
     aliases: list[str] = [it.alias for it in connections.all(initialized_only=True) if _has_transaction(it)]
     if len(aliases) > 1:
+        backends = (it.get("OPTIONS", {}) for it in getattr(settings, "TASKS", {}).values())
+        stated = [it for it in (backends if options is None else [options]) if it.get("OUTBOX")]
+        if len(chosen := {alias for it in stated for alias in outboxes_of(it) if alias in aliases}) == 1:
+            return chosen.pop()
         raise BadRequest(
             f"task {name} cannot follow the open transactions of both {aliases[0]!r} and {aliases[1]!r}",
-            hint="submit it in transaction.on_commit(..., using=ALIAS) of the inner transaction",
+            hint="name one of them in the option OUTBOX of TASKS, or submit in transaction.on_commit(..., using=ALIAS)",
         )
     return aliases[0] if aliases else ""
 

@@ -100,13 +100,22 @@ class CommitTests(TransactionTestCase):
                     transaction.set_rollback(is_undone, "orders")
                 assert [it.result for it in self.tasks] == ([] if is_undone else [1, "on commit", "row"])
 
+    def test_the_option_outbox_picks_one_of_several_transactions(self):
+        for is_undone in (True, False):
+            with self.options(OUTBOX="default"), transaction.atomic(using="orders"), transaction.atomic():
+                jobs.echo.enqueue(1)
+                jobs.greet.delay_on_commit("on commit")
+                outbox.submit(jobs.greet, "row")
+                transaction.set_rollback(is_undone)
+            assert [it.result for it in self.tasks] == ([] if is_undone else [1, "on commit", "row"])
+
     def test_a_task_that_cannot_follow_its_transaction_is_refused(self):
         with transaction.atomic(using="orders"):
             with pytest.raises(ImproperlyConfigured, match='list "orders" in the option OUTBOX'):
                 jobs.echo.enqueue(1)
             with pytest.raises(fdn.BadRequest, match="no relay"):
                 outbox.submit(jobs.greet, "row")
-            with transaction.atomic():
+            with self.options(OUTBOX=["default", "orders"]), transaction.atomic():
                 for submit in (jobs.echo.enqueue, jobs.greet.delay_on_commit, lambda it: outbox.submit(jobs.greet, it)):
                     with pytest.raises(fdn.BadRequest, match="both"):
                         submit("ambiguous")
