@@ -86,8 +86,9 @@ class TaskWorker(ServedName):
         self._options["slots"] = slots_of(definition, TaskSettings())[0]
         self._options["parameters"] = definition.policy().parameters
         self._options["packed"] = True
-        app_name = "app" if definition.app == shared_tasks.name else definition.app  # a client has no app of its own
-        self._origin = "" if definition.is_named else origin_of(function, app_name)
+        is_shared = definition.app == shared_tasks.name
+        app_name = "app" if is_shared else definition.app  # a client has no app of its own
+        self._origin = "" if definition.is_named else origin_of(function, app_name, is_shared=is_shared)
         if definition.pool.timeout is not None and not issubclass(DeadlineExceeded, definition.retry_on):
             # the node enforces the timeout, and cannot evaluate `retry_on`, whose classes live in this process
             self._options["retry_timeouts"] = False

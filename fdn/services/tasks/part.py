@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
+from fdn.declarations import shared_tasks
 from fdn.errors import BadRequest, ConfigError, Conflict, DeadlineExceeded, NotFound, Unreachable
 from fdn.parts import PartOf
 from fdn.runner.origins import origin_of
@@ -145,7 +146,9 @@ class TasksPart(Part):
             self._runners[definition.name] = runner(definition, self._host)
             if not definition.is_named:
                 apps = (it.name for it in self.kernel.node._apps if it.tasks.get(definition.name) is definition)
-                self._runners[definition.name].name_origin = origin_of(definition.function, next(apps, definition.app))
+                is_shared = definition.app == shared_tasks.name
+                origin = origin_of(definition.function, next(apps, definition.app), is_shared=is_shared)
+                self._runners[definition.name].name_origin = origin
             if self._is_ready:
                 self._runners[definition.name].start()
         # Start the service `fdn.map`, through which other nodes' `node.map` runs this node's tasks.

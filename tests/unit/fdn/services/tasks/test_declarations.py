@@ -3,11 +3,13 @@
 import asyncio
 import contextlib
 import itertools
+import runpy
 import time
 
 import pytest
 
 import fdn
+from fdn.declarations import shared_tasks
 from fdn.services.tasks import part
 from fdn.services.tasks.records import QueuePolicy
 from fdn.services.tasks.schedules import first_due
@@ -60,6 +62,33 @@ async def test_a_default_name_has_one_running_origin(first, second, options, is_
         await stop()
         await cluster.advance(2)
         await run_on(cluster, places[1], version(*second, **options))
+
+
+@pytest.mark.parametrize("decorator", ["app.task", "app.every(3, singleton=True)", "app.child", "fdn.shared_task"])
+@pytest.mark.parametrize(
+    ("names", "bodies", "differ"),
+    [
+        (("billing", "shop"), "12", True),
+        (("shop", "renamed"), "11", False),
+        (("shop", "shop"), "12", False),
+        (("app", "app"), "12", False),
+    ],
+    ids=str,
+)
+@virtual
+async def test_modules_of_one_name_conflict_if_apps_and_sources_differ(
+    decorator, names, bodies, differ, tmp_path, monkeypatch
+):
+    async with Cluster(1) as cluster:
+        for number, (name, body) in enumerate(zip(names, bodies, strict=True)):
+            monkeypatch.setattr(shared_tasks, "tasks", {})
+            file, app = tmp_path / f"{number}.py", fdn.App(name)
+            file.write_text(f"@{decorator}\nasync def cleanup(): await asyncio.sleep({body})\n")
+            runpy.run_path(str(file), {"app": app, "fdn": fdn, "asyncio": asyncio}, "tasks")
+            is_refused = number and differ and decorator != "fdn.shared_task"
+            with pytest.raises(fdn.ConfigError, match="name=") if is_refused else contextlib.nullcontext():
+                await run_on(cluster, "node", app)
+            await cluster.advance(2)
 
 
 @virtual
