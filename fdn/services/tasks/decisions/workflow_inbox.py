@@ -80,15 +80,15 @@ class WorkflowInbox:
 
     def is_id_reused(self, message: DeliverSignal) -> bool:
         """Return whether the message's id was already used by a signal or an update with another name or value."""
-        known = self._key_suffixes("d", message.id, message.signal_id, limit=1) if self.is_duplicate(message) else []
-        # `known` holds the stored checksum. Without one, the message counts as a plain duplicate.
-        # 0.6.0 has stored a checksum of the bytes.
-        return bool(known) and known[0] not in (_checksum(message), _crc(message, without_marks(message.packed)))
+        known = self._key_suffixes("d", message.id, message.signal_id, limit=2) if self.is_duplicate(message) else []
+        # `known` holds the stored checksums. Without one, the message counts as a plain duplicate.
+        return bool(known) and {it.lstrip("~") for it in known}.isdisjoint(it.lstrip("~") for it in _checksums(message))
 
     def add(self, message: DeliverSignal, head: WorkflowRow, now: float) -> None:
         """Store a new signal, and its id."""
         self._rows.put(self._key("d", message.id, message.signal_id), _encode(now))
-        self._rows.put(self._key("d", message.id, message.signal_id, _checksum(message)), _encode(now))
+        for checksum in _checksums(message):
+            self._rows.put(self._key("d", message.id, message.signal_id, checksum), _encode(now))
         head.sequence += 1
         self.post(message.id, head, message.signal, StoredSignal(head.sequence, now, message.packed))
         if message.reopens:
@@ -213,19 +213,20 @@ class WorkflowInbox:
             start = prefix_end(prefix + name + SEPARATOR)
 
 
-def _checksum(message: DeliverSignal) -> str:
-    """Return a checksum of a message's name and value. Equal values have the same one, in any encoding."""
-    packed = without_marks(message.packed)
-    with contextlib.suppress(ValueError, TypeError, RecursionError):  # such a value keeps its order
-        if len(packed) <= COMPARED_BYTES_MAX and may_have_notes(message.packed):  # only a note reveals a set
-            packed = msgspec.msgpack.encode(PLAIN.decode(message.packed), order="deterministic")
-    with contextlib.suppress(RecursionError):
-        packed = repr(canonical(plain_value(packed), None, keeps_types=False)).encode()
-    return _crc(message, packed)
+def _checksums(message: DeliverSignal) -> list[str]:
+    """Return the checksum of a message's name and bytes, and that of its canonical encoding if it differs.
 
-
-def _crc(message: DeliverSignal, value: bytes) -> str:
-    return f"{zlib.crc32(_encode((message.signal, value))):08x}"
+    The second one begins with `~`, so that it sorts last. 0.6.0 reads only the first.
+    """
+    packed = ordered = without_marks(message.packed)
+    if len(packed) <= COMPARED_BYTES_MAX:
+        with contextlib.suppress(ValueError, TypeError, OverflowError, RecursionError):  # such a value keeps its order
+            if may_have_notes(message.packed):  # only a note reveals a set
+                ordered = msgspec.msgpack.encode(PLAIN.decode(message.packed), order="deterministic")
+        with contextlib.suppress(RecursionError):
+            ordered = _encode(canonical(plain_value(ordered), None, keeps_types=True))
+    first, second = (f"{zlib.crc32(_encode((message.signal, it))):08x}" for it in (packed, ordered))
+    return [first] if first == second else [first, f"~{second}"]
 
 
 def _number_of(suffix: str) -> int:

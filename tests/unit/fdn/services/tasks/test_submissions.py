@@ -275,12 +275,13 @@ async def test_only_a_retry_by_id_runs_an_expired_task(caplog):
         assert await expired.retry()
 
 
+@pytest.mark.parametrize("step", [1, -1])
 @pytest.mark.parametrize("values", [({"a": 1, "b": 2}, {"b": 2, "a": 1}), ({0, 8}, {8, 0})], ids=str)
 @virtual
-async def test_a_repeated_signal_may_have_another_order(values):
+async def test_a_repeated_signal_may_have_another_order(values, step):
     async with Cluster(1) as cluster:
         run = await cluster[0].submit("order")
-        for value in values:
+        for value in values[::step]:
             await run.signal("paid", value, id="once")
         with pytest.raises(fdn.Conflict):
             await run.signal("paid", {"a": 2, "b": 1}, id="once")

@@ -237,7 +237,7 @@ async def stored_keys(node, sender, value):
     await asyncio.sleep(5)
     keys = [it.key for it in msgspec.msgpack.decode(await runs[-1].export(), type=WorkflowExport).steps]
     for leader in (await node._kernel.load(TasksPart))._leaders():
-        keys += leader._rows.scan("d/", "d0", 10)
+        keys += [it for it in leader._rows.scan("d/", "d0", 10) if "~" not in it]  # 0.6.0 reads no second checksum
         records = filter(None, (it.store.get(name) for name, it in leader.queues.items()))
         keys += [f"{it.id} {it.unique} {it.canonical} {it.key} {it.first_arguments}" for it in records]
     return sorted(keys)
