@@ -83,10 +83,11 @@ async def test_one_unfinished_task_stands_for_all_with_its_unique_key():
         assert [ids[0], ids[2], ids[4]] == [early[1].id, ids[1], ids[3]]
         await node.tasks.group(index, ids).results()
         assert not (await node.submit(index, 1)).is_merged
-        keyed = [await node.submit(index, page, unique="all") for page in (4, 5)]
+        keyed = [await node.submit(index, page, unique="all", after=0.1) for page in (4, 5)]
         await keyed[1].result()
         assert runs == [1, 2, 3, 1, 4]
-        assert [await it.result() for it in [await node.submit(digest, "ann", expires=it) for it in (7, 8)]] == [7, 7]
+        keyed = [await node.submit(digest, "ann", expires=it, after=0.1) for it in (7, 8)]
+        assert [await it.result() for it in keyed] == [7, 7]
         for _ in range(2):
             with pytest.raises(fdn.RemoteError):
                 await (await node.submit(index, 9)).result()
