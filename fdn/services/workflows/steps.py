@@ -16,6 +16,7 @@ from fdn.runner.slot_lending import holding_var
 from fdn.runner.slots import HeldSlots, Slots
 from fdn.scopes.process_exits import contain_exits
 from fdn.services.tasks.context import RetryAfter, TaskContext
+from fdn.services.tasks.face.decorator import options_of
 from fdn.services.tasks.face.definition import TaskDefinition, define_task
 from fdn.services.tasks.face.retries import pack_values, replaced_values, stored_values
 from fdn.services.tasks.face.signature import TaskSignature
@@ -60,12 +61,14 @@ def interrupt_step(task: "asyncio.Task[Any]") -> bool:
 
 
 def define_step(function: Callable[..., Any], name: str, **options: Any) -> TaskDefinition:
-    """Check the options of a step, which are those of a task.
+    """Check the options of a step, which are those of a task. A task's function brings its own `timeout`.
 
     Raises:
         BadRequest: `function` cannot be called.
         ConfigError: An option is invalid.
     """
+    if (timeout := options_of(function).get("timeout")) is not None:
+        options.setdefault("timeout", timeout)
     if inspect.isfunction(function) and type(name) is str and not options:
         return _plain_step(function, name or function.__name__.strip("<>"))
     return _checked_step(function, name, options)

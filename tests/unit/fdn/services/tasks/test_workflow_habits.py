@@ -380,3 +380,23 @@ async def test_a_history_without_the_checksums_of_objects_parks_when_a_call_is_g
     source = "prices = [await flow.step(Carrier(it).quote) for it in {}]; await flow.signal('go'); return prices"
     monkeypatch.setattr("fdn.services.workflows.captured_values._state", lambda *_: None)
     assert "has fewer calls" in await after_edit(app_of(source.format("'ab'")), app_of(source.format("'b'")))
+
+
+@pytest.mark.parametrize(("options", "outcome"), [({}, "late"), ({"timeout": 60}, "done")])
+@virtual
+async def test_a_step_has_the_timeout_of_its_task_unless_it_gives_its_own(options, outcome):
+    app = fdn.App()
+
+    @app.task(timeout=1)
+    async def slow() -> str:
+        return await asyncio.sleep(50, "done")
+
+    @app.workflow
+    async def order(flow: fdn.Flow) -> str:
+        try:
+            return await flow.step(slow, **options)
+        except fdn.DeadlineExceeded:
+            return "late"
+
+    async with Cluster(1, app=app) as cluster:
+        assert await (await cluster[0].submit(order)).result(100) == outcome
