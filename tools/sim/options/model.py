@@ -219,7 +219,9 @@ class Model:
             return unfit | {"Conflict"}
         answers = {known.id}
         for option in given.keys() - {"after", "at"}:
-            if option == "expires" and option in known.given:
+            if option == "expires" and self._follows_clock(
+                known, abs(given[option] - known.given.get(option, math.inf))
+            ):
                 continue
             values = [getattr(it, option) for it in (options, known.declared)]
             if option == "unique":  # a debounced submission has a key
@@ -234,11 +236,15 @@ class Model:
                 answers.add("Conflict")  # only a submitter with the function has stated the former declared value
         return unfit | answers
 
+    def _follows_clock(self, known: Task, moved_s: float) -> bool:
+        """Return whether an option has moved by the time since the first submission, within 5 s."""
+        return moved_s >= 0 and abs(moved_s - (self.now - known.submitted_at)) < 5
+
     def _moves_start(self, known: Task, given: dict[str, Any]) -> bool:
         def start_of(options: dict[str, Any], submitted_at: float) -> float:
             return max(self.now, submitted_at + options.get("after", 0.0), options.get("at", 0.0))
 
-        if given.get("at", 0.0) >= known.given.get("at", math.inf):  # it may come from the clock
+        if self._follows_clock(known, given.get("at", 0.0) - known.given.get("at", math.inf)):
             return False
         is_changed = any(abs(given.get(it, 0.0) - known.given.get(it, 0.0)) >= 1 for it in ("after", "at"))
         return is_changed and abs(start_of(given, self.now) - start_of(known.given, known.submitted_at)) >= 1 - 1e-6

@@ -3,8 +3,8 @@
 An option that a submission omits, or that has its declared value, never differs. So a duplicate that is
 submitted by name equals one submitted through the function, even after a rollout has changed the declaration.
 
-A repetition may compute `at=` and `expires=` from the clock again, and nothing tells it from a new submission. So the
-first `at=` stands for each later time, and the first `expires=` for any other.
+A repetition may compute `at=` and `expires=` from the clock again. So a value that has moved by the time since the
+first submission does not differ either.
 """
 
 from typing import Any, Final
@@ -17,6 +17,7 @@ from fdn.services.tasks.requests import NewTask
 __all__ = ("differing_options", "submitted_options")
 
 _SAME_START_S: Final = 1.0  # a submitter may compute a delay from a fixed time, or a time from a fixed delay
+_TRANSIT_S: Final = 5.0  # by which the ways of two submissions to the leader may differ
 
 
 def submitted_options(task: NewTask) -> dict[str, Any]:
@@ -49,12 +50,17 @@ def differing_options(known: TaskRecord | NewTask, task: NewTask, policy: QueueP
         "debounce": policy.debounce_s,
         "expires": policy.expires_s,
     }
-    if "expires" in first:
-        given.pop("expires", None)
+
+    def follows_clock(moved_s: float) -> bool:
+        return moved_s >= 0 and abs(moved_s - (now - submitted_at)) < _TRANSIT_S
+
+    if "expires" in first and "expires" in given and follows_clock(abs(given["expires"] - first["expires"])):
+        del given["expires"]
     lost = [f"{name}=" for name, it in declared.items() if given.get(name) not in (None, it, first.get(name))]
     after_s, at = first.get("after", 0.0), first.get("at", 0.0)
     moved_s = abs(max(now + task.after_s, task.at) - max(now, submitted_at + after_s, at))
-    is_changed = max(abs(task.after_s - after_s), at - task.at if at else task.at) >= _SAME_START_S
+    shift_s = 0.0 if at and follows_clock(task.at - at) else abs(task.at - at)
+    is_changed = max(abs(task.after_s - after_s), shift_s) >= _SAME_START_S
     if is_changed and moved_s >= _SAME_START_S:
         lost.append("start")
     for header, _ in sorted((task.headers or {}).items() - (known.headers or {}).items()):

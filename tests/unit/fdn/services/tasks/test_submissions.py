@@ -59,6 +59,8 @@ PAIRS = [
     ({}, {"unique": True}, True),
     ({"unique": "a"}, {"unique": "b"}, True),
     ({"at": FAR}, {"at": FAR - 60}, True),
+    ({"at": FAR}, {"at": FAR + 60}, True),
+    ({"expires": "1d"}, {"expires": "2d"}, True),
     ({}, {"expires": "2d"}, True),
     ({"expires": 1}, {"expires": 1}, False),
     ({}, {"debounce": 0}, True),
