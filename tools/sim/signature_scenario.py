@@ -33,8 +33,8 @@ from tools.sim.simulation import Simulation
 __all__ = ("SIGNATURES",)
 
 _Names = dict[str, int]  # the meanings by name, in the order of their declaration
-_WAIT_S: Final = 600
-_AUDIT_S: Final = 100  # the wait of a stored record, which the next release reads
+_WAIT_S: Final = 3600
+_AUDIT_S: Final = 400  # the wait of a stored record, which the next release reads; above an alarm's longest backoff
 _TASKS: Final = ("task", "by-name", "retried")
 _WORKFLOWS: Final = ("workflow", "restarted", "step")
 _HOLDERS: Final = ("argument", "result", "signal")  # where a workflow has its record

@@ -86,9 +86,6 @@ class Queue(Claimable):
         """
         return WatchIterator(lambda: self._iterate(self._wait_for_item), self._claim_service.port.is_closed)
 
-    async def __aenter__(self) -> Hold:
-        return await (await super().__aenter__()).__aenter__()
-
     def batches(self, size: int, within: Duration = 0.1) -> AsyncIterator[ItemBatch]:
         """Yield lists of items, which `async with batch` settles as one. The rules of `async for item` apply.
 

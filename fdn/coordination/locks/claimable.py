@@ -94,7 +94,7 @@ class Claimable(Handle):
                 hint="release it first; a shared hold cannot be upgraded to an exclusive one",
             )
         self._blocks.add(block_place(task), hold := await self.acquire())
-        return hold
+        return hold if hold._drop_guard is None else await hold.__aenter__()  # a queue's item awaits its tasks
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None

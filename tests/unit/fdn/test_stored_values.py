@@ -176,7 +176,7 @@ async def test_each_write_of_a_key_refuses_a_change_and_keeps_a_partial_update()
                 lambda it, kv=kv: kv.update("k", type(it), lambda _: it),
             ):
                 await write(Patch(age=3))
-                assert (await kv.get("k")).value == b'{"age":3}'
+                assert (await kv.get("k", returns=Patch)).model_fields_set == {"age"}
                 await kv.delete("k")
                 with pytest.raises(fdn.BadRequest, match=r"\$\.item"):
                     await write(Box(PRICE))

@@ -54,10 +54,10 @@ async def test_a_received_dataclass_repeats_its_id_and_finds_its_twin():
                 twin = await face.submit(task, again(sent), after="1h")
                 assert (twin.id == first.id) == is_equal, sent
                 if is_equal:
-                    await face.submit(task, again(sent), id=first.id)
+                    await face.submit(task, again(sent), id=first.id, after="1h")
                 else:
                     with pytest.raises(fdn.Conflict):
-                        await face.submit(task, again(sent), id=first.id)
+                        await face.submit(task, again(sent), id=first.id, after="1h")
 
 
 async def book(lines: Any) -> None: ...
