@@ -36,6 +36,7 @@ __all__ = (
     "function_of",
     "is_other_function",
     "is_same",
+    "source_of",
     "tag_of",
 )
 
@@ -139,7 +140,7 @@ def is_same(one: Any, other: Any) -> bool:
 
 
 def build_of(workflow: Callable[..., Any]) -> str:
-    """Return the build id: a digest of the application's source and of the workflow's function.
+    """Return the build id: a digest of the application's source and of the workflow's function, a dot, and `source_of`.
 
     The function's closure counts too, because a factory may make several workflows from the same source.
     """
@@ -147,9 +148,17 @@ def build_of(workflow: Callable[..., Any]) -> str:
     checksum = LOADED.remember({(workflow.__module__ or "").partition(".")[0]})
     function = inspect.unwrap(workflow)
     captured = [it if type(it) in _SCALARS else getattr(it, "__qualname__", "") for it in closure_of(function)]
-    return _hash(
-        repr((checksum, tag_of(function), _body_digest(function), function.__code__.co_code, captured)).encode()
-    )
+    parts = checksum, tag_of(function), _body_digest(function), function.__code__.co_code, captured
+    return f"{_hash(repr(parts).encode())}.{source_of(function)}"
+
+
+@functools.lru_cache(maxsize=256)
+def source_of(workflow: Callable[..., Any]) -> str:
+    """Return a short digest of the workflow's function alone. Its text, unlike its bytecode, outlasts a new Python."""
+    try:
+        return _hash(inspect.getsource(workflow).encode())[:8]
+    except OSError:
+        return _body_digest(inspect.unwrap(workflow))[:8]
 
 
 def _lookup(tag: str) -> tuple[Any, Any]:

@@ -6,6 +6,9 @@ stores two checksums of them, and changed code must show that it has kept the or
 
 The low half of `StepRow.captured` covers the plain values. The high half covers the state of all other objects. An
 object may change, so it keeps the checksum of its first step.
+
+A checksum also changes with a token or a counter, so a difference alone proves nothing. It counts if the call has the
+checksum of another entry, or if the code shows an edit in some other way.
 """
 
 import dataclasses
@@ -31,23 +34,32 @@ _ITEMS_MAX: Final = 16
 _TEXT_CHARACTERS_MAX: Final = 1024
 _DEPTH_MAX: Final = 3
 _LOW: Final = 2**32 - 1
+_UNSTEADY: Final = (
+    1  # as a high half: the group's objects have differed between two passes of one build, as a pool's do
+)
 
 
 class CapturedValues:
     """The stored steps of one pass, by their captured values. A *group* has the calls with one name and arguments.
 
+    Args:
+        is_edited: Whether the source of the workflow's own function differs from that of the build that wrote last.
+
     Attributes:
-        taken: For each group and checksum, up to two of the results that changed code has given to objects.
+        taken: For each group and checksum, up to two of the results that changed code has given to objects. Only
+            that part of the checksum counts which the call shares with its entry.
     """
 
-    def __init__(self, steps: Iterable[StepRow]) -> None:
+    def __init__(self, steps: Iterable[StepRow], *, is_edited: bool) -> None:
+        self._is_edited = is_edited
         self.taken: dict[tuple[str, int], set[bytes]] = {}
         self._groups: dict[str, dict[int, list[StepRow]]] = {}
         # The high half, by the objects' ids. It is kept with the objects, so that no other object gets such an id.
         self._labels: dict[tuple[int, ...], tuple[int, list[Any]]] = {}
+        steps = [it for it in steps if it.captured]
+        self._unsteady = {_group_of(it) for it in steps if it.captured >> 32 == _UNSTEADY}
         for step in steps:
-            if step.captured:
-                self._groups.setdefault(_group_of(step), {}).setdefault(step.captured, []).append(step)
+            self._groups.setdefault(_group_of(step), {}).setdefault(step.captured, []).append(step)
 
     def enter(
         self, call: Call, known: StepRow | None, calls: Mapping[str, Call], *, is_changed: bool
@@ -65,19 +77,27 @@ class CapturedValues:
         objects = _objects(function)
         ids = tuple(map(id, objects))
         label = self._labels.get(ids, (0,))[0] or _checksum(lambda: [_state(it, _DEPTH_MAX) for it in objects]) >> 1
-        row.captured = label << 32 | _plain_checksum(function)
-        # Unchanged code may capture objects that its own steps change.
-        found = self._confused(call, known, calls, is_changed, is_changed or inspect.ismethod(function))
+        if known is not None and not is_changed and known.captured >> 32 != label:
+            self._unsteady.add(_group_of(row))
+        is_steady = _group_of(row) not in self._unsteady
+        row.captured = (label if is_steady else _UNSTEADY) << 32 | _plain_checksum(function)
+        found = self._confused(call, known, calls, is_changed, is_changed and is_steady)
         if objects:
             self._labels[ids] = (known.captured >> 32 if known is not None else 0) or label, objects
-        if objects and is_changed and known is not None:
-            results = self.taken.setdefault((_group_of(known), known.captured), set())
+        if is_changed and known is not None and (objects or known.captured not in (0, row.captured)):
+            low = row.captured & _LOW
+            shared = (
+                row.captured if is_steady and known.captured == row.captured else low * (known.captured & _LOW == low)
+            )
+            results = self.taken.setdefault((_group_of(known), shared), set())
             results |= {known.packed} if len(results) < 2 else set()
         return found
 
     def may_be_confused(self, omitted: StepRow) -> bool:
-        """Return whether a call has taken another result than that of an entry with the same checksums."""
-        return any(it != omitted.packed for it in self.taken.get((_group_of(omitted), omitted.captured), ()))
+        """Return whether a call has taken another result than that of an omitted entry, which may be its own."""
+        parts = omitted.captured, omitted.captured & _LOW, 0
+        results = (it for key in parts for it in self.taken.get((_group_of(omitted), key), ()))
+        return any(it != omitted.packed for it in results)
 
     def _confused(
         self, call: Call, known: StepRow | None, calls: Mapping[str, Call], is_changed: bool, has_states: bool
@@ -99,7 +119,7 @@ class CapturedValues:
             taker = calls.get(entry.key)
             if known is not None if taker is None else not is_equal(taker):
                 return entry
-        if known is None or not is_changed:
+        if known is None or not (is_changed and self._is_edited):
             return None
         # No entry has the call's checksums. Its plain values may still tell its entry from all others.
         is_plain_equal = known.captured & _LOW == row.captured & _LOW

@@ -26,6 +26,7 @@ from fdn.services.tasks.decisions.workflow_retries import WAIT_FOR_TASKS
 from fdn.services.tasks.face.definition import TaskDefinition, definition_of
 from fdn.services.tasks.records import WorkflowExport
 from fdn.services.tasks.value_encoding import pack_value
+from fdn.services.workflows.call_identity import source_of
 from fdn.services.workflows.flow import Flow
 from fdn.services.workflows.history_cursor import FlowCursor
 from fdn.services.workflows.rehearsal import Rehearsal, StoredOnlyRehearsal, has_wait_for_tasks
@@ -103,9 +104,9 @@ async def check_history(
         return await workflow.function(*args, **kwargs)
 
     given = {name: pack_value(f"the result of step {name}", it, always_note) for name, it in results.items()}
-    # This pass never runs; it only carries the history. The build "check" equals no stored build, so the code counts as
-    # changed.
-    real = WorkflowPass(stored.name, stored.id, "check", FlowCursor(head, stored.steps, "check"))
+    # This pass never runs; it only carries the history. Its build equals no stored one, so the code counts as changed.
+    build = f"check.{source_of(workflow.function)}"
+    real = WorkflowPass(stored.name, stored.id, build, FlowCursor(head, stored.steps, build))
     if await has_wait_for_tasks(real, play):
         real.history.head = msgspec.structs.replace(head, timers=head.timers | {WAIT_FOR_TASKS: (0, 0.0)})
     rehearsal, stored_only = await _rehearse(real, play, {})

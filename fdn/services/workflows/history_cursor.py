@@ -65,7 +65,8 @@ class FlowCursor:
         self.calls: dict[str, Call] = {}
         self.call_count = 0
         self.races = RaceOwners(self.steps.values())
-        self.captured = CapturedValues(self.steps.values())
+        is_edited = head.build.partition(".")[2] not in ("", build.partition(".")[2])
+        self.captured = CapturedValues(self.steps.values(), is_edited=is_edited)
         # An *origin* is the text from which a step's idempotency key, its stable key, is derived.
         self._unclaimed_origins = dict(head.origins)
         for key, step in self.unmatched.items() if head.origins else ():

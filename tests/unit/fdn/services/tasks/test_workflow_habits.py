@@ -7,7 +7,9 @@ import contextvars
 import dataclasses
 import functools
 import gc
+import itertools
 import textwrap
+import uuid
 from typing import Any
 from unittest import mock
 
@@ -400,3 +402,56 @@ async def test_a_step_has_the_timeout_of_its_task_unless_it_gives_its_own(option
 
     async with Cluster(1, app=app) as cluster:
         assert await (await cluster[0].submit(order)).result(100) == outcome
+
+
+class Session(Carrier):
+    """A client whose token differs in each process."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(name)
+        self.token = uuid.uuid4().hex
+
+
+def deployed(source: str, **names: Any) -> fdn.App:
+    """Make a build that differs from all others, but not in the workflow's own function."""
+    app = app_of(source, **names)
+    app.tasks["order"].function.__qualname__ = uuid.uuid4().hex
+    return app
+
+
+@pytest.mark.parametrize("step", ["Session(it).quote", "functools.partial(note, Session(it).token)"])
+@virtual
+async def test_a_new_token_does_not_park_an_unedited_workflow(step):
+    source = f"[await flow.step({step}) for it in 'ab']; await flow.signal('go'); return 7"
+    assert (await after_edit(deployed(source), deployed(source)), len(effects)) == (7, 2)
+
+
+@virtual
+async def test_a_pool_may_hand_out_another_member_in_each_replay():
+    source = """
+        for turn in range(5):
+            await flow.step(next(pool).quote)
+            await (flow.signal('go') if turn == 3 else flow.sleep(0.1))
+    """
+    old, new = (deployed(source, pool=itertools.cycle([*map(Carrier, "abc")])) for _ in range(2))
+    async with Cluster(1, app=old, parts=UNCACHED) as cluster:
+        await cluster[0].submit("order", id="7")
+        await cluster.advance(5)
+        await cluster.stop(0)
+        await cluster.start(0, new)
+        await (run := cluster[0].tasks.run("order", "7")).signal("go")
+        await run.result(10)
+    assert len(effects) == 5
+
+
+@pytest.mark.parametrize(("kind", "names"), [(Carrier, "b"), (Carrier, "ba"), (Session, "b")])
+@virtual
+async def test_an_edit_outside_the_workflows_function_gives_no_step_another_result(kind, names):
+    source = "prices = [await flow.step(kind(it).quote) for it in names]; await flow.signal('go'); return prices"
+    assert "differ only" in await after_edit(*(deployed(source, kind=kind, names=it) for it in ("ab", names)))
+
+
+@virtual
+async def test_an_edit_that_replaces_one_of_several_objects_parks():
+    source = "[await flow.step(Carrier(it).quote) for it in {!r}]; await flow.signal('go')"
+    assert "differ only" in await after_edit(app_of(source.format("ab")), app_of(source.format("xb")))
