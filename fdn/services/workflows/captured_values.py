@@ -9,6 +9,8 @@ object may change, so it keeps the checksum of its first step.
 
 A checksum also changes with a token or a counter, so a difference alone proves nothing. It counts if the call has the
 checksum of another entry, or if the code shows an edit in some other way.
+
+A step that captures nothing stores a negative checksum of its function's code instead, which outlasts a renaming.
 """
 
 import dataclasses
@@ -19,10 +21,13 @@ import functools
 import inspect
 import itertools
 import os
+import types
 import uuid
 import zlib
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
+
+import msgspec
 
 from fdn.services.tasks.records import StepRow
 from fdn.services.workflows.call_identity import Call, closure_of
@@ -44,19 +49,21 @@ class CapturedValues:
 
     Args:
         is_edited: Whether the source of the workflow's own function differs from that of the build that wrote last.
+        rewound: The sequence number up to which a retry has disturbed the entries' order.
 
     Attributes:
         taken: For each group and checksum, up to two of the results that changed code has given to objects. Only
             that part of the checksum counts which the call shares with its entry.
     """
 
-    def __init__(self, steps: Iterable[StepRow], *, is_edited: bool) -> None:
+    def __init__(self, steps: Iterable[StepRow], *, is_edited: bool, rewound: int) -> None:
+        self._rewound = rewound
         self._is_edited = is_edited
         self.taken: dict[tuple[str, int], set[bytes]] = {}
         self._groups: dict[str, dict[int, list[StepRow]]] = {}
         # The high half, by the objects' ids. It is kept with the objects, so that no other object gets such an id.
         self._labels: dict[tuple[int, ...], tuple[int, list[Any]]] = {}
-        steps = [it for it in steps if it.captured]
+        steps = [it for it in steps if it.captured > 0]
         self._unsteady = {_group_of(it) for it in steps if it.captured >> 32 == _UNSTEADY}
         for step in steps:
             self._groups.setdefault(_group_of(step), {}).setdefault(step.captured, []).append(step)
@@ -73,7 +80,10 @@ class CapturedValues:
         """
         row, function = call.row, call.function
         if inspect.isfunction(function) and not function.__closure__ and "<" not in function.__qualname__:
+            row.captured = _code_checksum(call)
             return None
+        if known is not None and known.captured < 0:
+            known = msgspec.structs.replace(known, captured=0)
         objects = _objects(function)
         ids = tuple(map(id, objects))
         label = self._labels.get(ids, (0,))[0] or _checksum(lambda: [_state(it, _DEPTH_MAX) for it in objects]) >> 1
@@ -91,6 +101,7 @@ class CapturedValues:
             )
             results = self.taken.setdefault((_group_of(known), shared), set())
             results |= {known.packed} if len(results) < 2 else set()
+        row.captured = row.captured or _code_checksum(call)
         return found
 
     def may_be_confused(self, omitted: StepRow) -> bool:
@@ -119,7 +130,11 @@ class CapturedValues:
             taker = calls.get(entry.key)
             if known is not None if taker is None else not is_equal(taker):
                 return entry
-        if known is None or not (is_changed and self._is_edited):
+        if known is None or not is_changed:
+            return None
+        if call.position > known.sequence > self._rewound:  # the entry's own call came before that position
+            return known
+        if not self._is_edited:
             return None
         # No entry has the call's checksums. Its plain values may still tell its entry from all others.
         is_plain_equal = known.captured & _LOW == row.captured & _LOW
@@ -137,6 +152,19 @@ def _checksum(texts: Callable[[], list[Any]]) -> int:
         return zlib.crc32(repr(found).encode()) if (found := texts()) else 0
     except Exception:  # a value without a text, such as a huge integer, must not fail the step
         return 0
+
+
+def _code_checksum(call: Call) -> int:
+    """Return the negative checksum of a plain function's code; 0 for any other callable, or a step with `name=`."""
+    function: Any = call.function
+    function = inspect.unwrap(function) if hasattr(function, "__wrapped__") else function
+    return -_checksum_of_code(function.__code__) if inspect.isfunction(function) and not call.row.is_named else 0
+
+
+@functools.lru_cache(maxsize=1024)
+def _checksum_of_code(code: types.CodeType) -> int:
+    literals = [it for it in code.co_consts if not isinstance(it, types.CodeType | frozenset)]
+    return _checksum(lambda: [code.co_code, code.co_names, literals]) >> 1
 
 
 def _plain_checksum(function: Any) -> int:

@@ -176,6 +176,7 @@ class Flow:
             )
             hint = (
                 "restore the calls, and let new workflows pass those values as arguments, under flow.patched; "
+                "a call with its own name= runs as a new step; "
                 f"`fdn task resume {self.id} --keep` assigns the results in their order"
             )
             await self._replay.park(reason, hint, is_mismatch=True)

@@ -66,7 +66,7 @@ class FlowCursor:
         self.call_count = 0
         self.races = RaceOwners(self.steps.values())
         is_edited = head.build.partition(".")[2] not in ("", build.partition(".")[2])
-        self.captured = CapturedValues(self.steps.values(), is_edited=is_edited)
+        self.captured = CapturedValues(self.steps.values(), is_edited=is_edited, rewound=head.rewound)
         # An *origin* is the text from which a step's idempotency key, its stable key, is derived.
         self._unclaimed_origins = dict(head.origins)
         for key, step in self.unmatched.items() if head.origins else ():
@@ -179,8 +179,8 @@ class FlowCursor:
     def replaced_entry(self, call: Call, *, is_inserted: bool, among: Container[str] | None = None) -> StepRow | None:
         """Return an unmatched finished step or child that a new one may repeat, under another name or arguments.
 
-        A call that extends the history can replace only a newer entry. An inserted call may also have moved. `among`
-        limits the entries by key.
+        A call that extends the history can replace only a newer entry. An inserted call may also have moved, and so
+        may one whose function has the code of the entry's function. `among` limits the entries by key.
         """
         head, row = self.head, call.row
         if call.function is None and row.kind != "child":
@@ -189,8 +189,11 @@ class FlowCursor:
         # A call that a retry has removed comes again unchanged, so it replaces no entry that has followed its failure.
         is_repeated = self._is_repeated(row)
         for it in self.unmatched.values():
+            is_renamed = it.captured == row.captured < 0 and it.name != row.name
             # `skipped_by_same_build` judges the entries of unchanged code.
-            if not (after < it.sequence <= self._same_build_from and is_finished_work(it)):
+            if not (
+                (head.accepted if is_renamed else after) < it.sequence <= self._same_build_from and is_finished_work(it)
+            ):
                 continue
             is_excused = head.intact < it.sequence <= head.rewound and (is_repeated or it.is_in_handler)
             is_excused |= it.is_in_handler and it.sequence <= head.kept

@@ -86,6 +86,19 @@ async def pay(amount: Any) -> str:
     return await charge(amount)
 
 
+async def settle(amount: Any) -> str:
+    effects.append("charge")
+    return "payment"
+
+
+class Account:
+    def __init__(self, owner: str) -> None:
+        self.owner = owner
+
+    async def charge(self) -> None:
+        effects.append("charge")
+
+
 def app_of(lines: str) -> fdn.App:
     """Make a build. A line such as `charge, 1` is a step, and the workflow ends with the signal `go`."""
     body = [it if " " in it.split(",")[0] else f"await flow.step({it})" for it in lines.split("; ") if it]
@@ -135,6 +148,8 @@ SAFE = {
         ["charge"],
     ),
     "reordered": ("screen; charge, 1", "charge, 1; screen", ["screen", "charge"]),
+    "method moved behind the wait": ("Account('a').charge", "await flow.signal('go'); Account('a').charge", ["charge"]),
+    "equal function added": ("charge, 1", "await flow.signal('go'); settle, 2; charge, 1", ["charge"] * 2),
     "namesake": ("Payments.create, 'a'", "Screenings.create, 'a'; Payments.create, 'a'", ["charge", "screen"]),
     "lambda": ("lambda:effects.append(1)", "lambda:effects.append(2); lambda:effects.append(1)", [1, 2]),
     "edited lambda": ("lambda:effects.append(1)", "lambda:effects.append(2)", [1]),
@@ -180,6 +195,8 @@ MISFITS = {
     "renamed": ("async def bill(amount): await charge(1); bill, 1", "pay, 1"),
     "renamed, with other arguments": ("charge, 1", "pay, 2"),
     "renamed and moved": ("charge, 1; await flow.sleep(1)", "await flow.sleep(1); pay, 2"),
+    "renamed and moved behind the wait": ("charge, 1", "await flow.signal('go'); settle, 2"),
+    "the call of another object removed": ("Account('a').charge", "await flow.signal('go'); Account('b').charge"),
     "renamed as a child": ("charge, 1", "await flow.child('pay', 2)"),
     "added, with a result that the code needs": ("charge, 1", "assert (await flow.step(screen))[0]; charge, 1"),
     "arguments": ("charge, 1, undo=refund", "charge, 2, undo=refund"),
