@@ -17,10 +17,6 @@ __all__ = ("RESTORE_HINT", "ChangeReview")
 
 _log = logging.getLogger(__name__)
 RESTORE_HINT: Final = "start a node with code that fits"
-_OVERRIDE_HINT: Final = (
-    RESTORE_HINT
-    + "; `fdn task resume {0} --keep` takes the stored result, and `fdn task resume {0} --force` runs a new step"
-)
 
 
 class ChangeReview:
@@ -49,8 +45,10 @@ class ChangeReview:
             await (rehearsal := Rehearsal(replay)).run(body)
             self.adopted |= rehearsal.adopted
             mismatches = (rehearsal.mismatch(it) for it in suspect if it.row.key not in self.adopted)
-            if reason := next(filter(None, mismatches), "") or rehearsal.certain_mismatch():
-                replay.request_park(reason, _OVERRIDE_HINT.format(replay.id), is_mismatch=True)
+            # A cancellation has stopped the calls before the clean-up, so these cannot repeat an effect.
+            ahead = "" if replay.ending.is_cancelled else rehearsal.certain_mismatch()
+            if reason := next(filter(None, mismatches), ahead):
+                replay.request_park(reason, rehearsal.remedy(reason, RESTORE_HINT), is_mismatch=True)
                 return
             # The second list has the skipped entries that are not harmless.
             if rehearsal.history.skipped_by_same_build(new)[1]:

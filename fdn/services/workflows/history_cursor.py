@@ -197,6 +197,7 @@ class FlowCursor:
                 continue
             is_excused = head.intact < it.sequence <= head.rewound and (is_repeated or it.is_in_handler)
             is_excused |= it.is_in_handler and it.sequence <= head.kept
+            is_excused |= head.is_cancelling and row.is_in_handler and not it.is_in_handler
             # A losing branch stops at an added step, and so leaves its later entries unmatched.
             is_excused |= self._has_lost(it) and not it.key.startswith(_branch_of(call) or "/")
             if not is_excused and UNDO + it.key not in self.steps and (among is None or it.key in among):
@@ -224,12 +225,20 @@ class FlowCursor:
                     _may_share_function(it, call.row) or not is_other_function(it.function, call.function)
                 ):
                     return it
-        if not self.head.kept or self._is_repeated(call.row):
+        return self._kept_entry(call, self.head.kept) if self.head.kept else None
+
+    def can_keep(self, call: Call) -> bool:
+        """Return whether `resume(keep=True)` would give a new call a stored result."""
+        return call.row.kind != "race" and self._kept_entry(call, self.head.sequence) is not None
+
+    def _kept_entry(self, call: Call, until: int) -> StepRow | None:
+        if self._is_repeated(call.row):
             return None
+        same_named = self.with_same_name(call)
         candidates = (
             it for it in (*same_named, *self._with_same_arguments(call)) if it.is_in_handler <= call.row.is_in_handler
         )
-        kept = (it for it in candidates if call.position < it.sequence <= self.head.kept)
+        kept = (it for it in candidates if call.position < it.sequence <= until)
         return next((it for it in kept if it.kind == call.row.kind or not it.is_open), None)
 
     def mismatch(self, call: Call, *, is_inserted: bool, is_admitted: bool, unreached: Container[str]) -> str:

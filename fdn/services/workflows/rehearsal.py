@@ -155,6 +155,15 @@ class Rehearsal(WorkflowPass):
         calls = (it for key, it in self.new.items() if key not in self._never_started)
         return next(filter(None, map(self.mismatch, calls)), end_mismatch)
 
+    def remedy(self, reason: str, restoring: str) -> str:
+        """Return the hint for a mismatch: `restoring`, and the commands that would resolve it."""
+        if reason == self._park_reason:
+            return self._park_hint
+        calls, resume = [it for it in self.new.values() if self.mismatch(it) == reason], f"fdn task resume {self.id}"
+        can_keep = calls and all(map(self.history.can_keep, calls))
+        keep = f"`{resume} --keep` takes the stored result, and " if can_keep else ""
+        return f"{restoring}; {keep}`{resume} --force` runs a new step"
+
     def missing_undo(self) -> str:
         """Return why a failure or a cancellation would not find an undo that is owed, or an empty string."""
         registered = {it.row.key for it in self.undos}
@@ -299,10 +308,16 @@ def _with_mark[R: Rehearsal](rehearsal: R, key: str, position: int) -> R:
 
 
 async def reaches_cleanup(real: WorkflowPass, body: Body) -> bool:
-    """Return whether a cancellation at the end of the history would run a clean-up step."""
+    """Return whether the code must catch up, so that a cancellation at the end of the history runs its clean-up.
+
+    Code that does not fit cannot catch up. It need not, if it has stopped inside the clean-up's block.
+    """
     rehearsal = _with_mark(Rehearsal(real), CANCELLATION, real.history.head.sequence)
     await rehearsal.run(body)
-    return rehearsal.has_cleanup
+    if not (rehearsal.has_cleanup and any(rehearsal.mismatch(it) for it in rehearsal.new.values())):
+        return rehearsal.has_cleanup
+    await (stopped := _with_mark(StoredOnlyRehearsal(real, {}), CANCELLATION, real.history.head.sequence)).run(body)
+    return next(key for key, it in rehearsal.new.items() if it.row.is_in_handler) not in stopped.history.calls
 
 
 async def position_before_finally(real: WorkflowPass, body: Body, keys: Collection[str]) -> int | None:

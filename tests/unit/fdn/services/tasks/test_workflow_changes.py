@@ -660,3 +660,39 @@ async def test_a_stored_failure_that_overtakes_an_added_step_fails_the_workflow_
         await run.signal("go")
         await cluster.advance(2)
         assert (await run.status(), (await run.info()).error) == ("failed", "ValueError: declined")
+
+
+@pytest.mark.long(keep_one_in=8)
+@pytest.mark.parametrize("how", ["keep", "force"])
+@pytest.mark.parametrize("edit", [it for it in MISFITS if it != "late NameError"])
+@virtual
+async def test_each_command_that_a_parked_workflow_offers_works(edit, how):
+    async with rollout(*MISFITS[edit]) as (cluster, run):
+        await run.signal("go")
+        await cluster.advance(15)
+        error = (await run.info()).error
+        if f"{run.id} --{how}" in str(await cluster[0].problems.ls()):
+            await run.resume(**{how: True})
+            await cluster.advance(3)
+            assert (await run.info()).error != error
+        else:
+            assert (edit, how) not in (("arguments", "keep"), ("renamed", "keep"), ("renamed", "force"))
+
+
+@pytest.mark.parametrize("is_inside", [True, False])
+@virtual
+async def test_the_undoing_of_a_mismatched_workflow_skips_no_clean_up(is_inside):
+    first = "await flow.step(do, 'book', undo=refund)"
+    step, wait = "await flow.step({}, 1)", "await flow.signal('go')"
+    block = f"try: {step};{wait}" if is_inside else f"{step}; try: {wait}"
+    lines = f"{first}; {block}; finally: await flow.step(do, 'return')"
+    async with rollout(lines.format("charge"), lines.format("pay")) as (cluster, run):
+        await run.signal("go")
+        await cluster.advance(3)
+        await run.resume(undo=True)
+        await cluster.advance(3)
+        if not is_inside:
+            assert (effects, await run.status()) == (["book", "charge"], "scheduled")
+            await run.resume(keep=True)
+            await cluster.advance(3)
+        assert (effects, await run.status()) == (["book", "charge", "return", "refund book"], "cancelled")
