@@ -45,6 +45,7 @@ from fdn.services.workflows.steps import (
     pop_function,
     split_options,
     step_signature,
+    supplied_to_partial,
     with_replaced,
 )
 from fdn.services.workflows.visibility import display_arguments
@@ -651,13 +652,17 @@ class Flow:
         """Add the injected parameters to `values`, and call a step's function on a worker."""
         signature = step_signature(step.name, step.function)
         context = TaskContext(self._stable_key(row), step.name, row.attempts)
-        for key, kind in signature.supplied.items():
-            values[key] = register_context(context, self.name, self.id) if kind is TaskContext else self._supply(kind)
+
+        def supply(kind: type) -> object:
+            return register_context(context, self.name, self.id) if kind is TaskContext else self._supply(kind)
+
+        values |= {key: supply(kind) for key, kind in signature.supplied.items()}
         assert self._workers is not None  # only a rehearsal has no workers
         on_start = functools.partial(self._replay.begin_step, row)
         has_undo_before = BEFORE + row.key in self._history.steps
         on_blocked = functools.partial(self._replay.note_blocked, row) if row.has_undo or has_undo_before else None
         args, kwargs = signature.call_with(values)
+        kwargs = kwargs | {key: supply(it) for key, it in supplied_to_partial(step.function, args, kwargs).items()}
         return await self._workers.call(step, args, kwargs, context, on_start, on_blocked, has_undo_before)
 
     async def _undo_at_once(self, row: StepRow, undo: TaskDefinition, result: Any) -> str:

@@ -12,8 +12,10 @@ from fdn.errors import BadRequest, Error, from_wire, to_wire
 from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import is_async_handler
 from fdn.runner.function_executor import FunctionExecutor
+from fdn.runner.run_hooks import node_classes
 from fdn.runner.slot_lending import holding_var
 from fdn.runner.slots import HeldSlots, Slots
+from fdn.scopes.context import Context
 from fdn.scopes.process_exits import contain_exits
 from fdn.services.tasks.context import RetryAfter, TaskContext
 from fdn.services.tasks.face.decorator import options_of
@@ -23,6 +25,7 @@ from fdn.services.tasks.face.signature import TaskSignature
 from fdn.services.tasks.records import StepRow
 from fdn.services.tasks.worker.execution import limits_of
 from fdn.services.workflows.step_errors import ErrorClasses, pack_error, pop_classes
+from fdn.values import annotations
 
 if TYPE_CHECKING:
     from fdn.services.tasks.worker.task_runner import RunnerHost
@@ -37,6 +40,7 @@ __all__ = (
     "pop_function",
     "split_options",
     "step_signature",
+    "supplied_to_partial",
     "with_replaced",
 )
 
@@ -134,6 +138,20 @@ def step_signature(name: str, function: Callable[..., Any], noun: str = "step") 
     return TaskSignature(name, function if is_plain else lambda *args, **kwargs: None, noun)
 
 
+def supplied_to_partial(function: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, type]:
+    """Return the classes of a partial's parameters that fdn supplies, and that have no value yet, by name."""
+    if not isinstance(function, functools.partial):
+        return {}
+    try:
+        hints, signature = annotations.hints_of(function.func), annotations.signature(function)
+        given = {*signature.bind_partial(*args, **kwargs).arguments, *function.keywords}
+    except TypeError, NameError, ValueError:  # a built-in function, or a call that is about to fail by itself
+        return {}
+    missing = (key for key in signature.parameters if key in hints and key not in given)
+    kinds = (Context, TaskContext, *node_classes())
+    return {key: kind for key in missing for kind in kinds if hints[key] in (kind, kind | None)}
+
+
 def with_replaced(step: TaskDefinition, values: dict[str, Any], replaced: bytes) -> dict[str, Any]:
     """Return a step's arguments, overridden by the values that `fdn.RetryAfter` has given in earlier attempts."""
     if not replaced:
@@ -170,7 +188,7 @@ class StepWorkers:
         """
         task = asyncio.current_task()
         assert task is not None
-        if step_signature(step.name, step.function).supplied:
+        if step_signature(step.name, step.function).supplied or isinstance(step.function, functools.partial):
             _contexts[task] = context
         # `context.id` is the step's stable key, its idempotency key. Wait for the thread of an earlier attempt.
         if context.id in self._blocked and self._workflow.limits.concurrency:

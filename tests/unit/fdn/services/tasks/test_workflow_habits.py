@@ -455,3 +455,14 @@ async def test_an_edit_outside_the_workflows_function_gives_no_step_another_resu
 async def test_an_edit_that_replaces_one_of_several_objects_parks():
     source = "[await flow.step(Carrier(it).quote) for it in {!r}]; await flow.signal('go')"
     assert "differ only" in await after_edit(app_of(source.format("ab")), app_of(source.format("xb")))
+
+
+@pytest.mark.parametrize("step", ["partial(ask, air), 1", "partial(ask, air, 1)", "partial(ask, count=1), 'air'"])
+@virtual
+async def test_a_partial_gets_the_parameters_that_fdn_supplies(step):
+    async def ask(who: Any, count: int, context: fdn.Context, task: fdn.TaskContext, node: fdn.Node | None) -> list:
+        return [count, isinstance(context, fdn.Context), task.name, isinstance(node, fdn.Node)]
+
+    app = app_of(f"return await flow.step({step})", partial=functools.partial, ask=ask, air=Carrier("air"))
+    async with Cluster(1, app=app) as cluster:
+        assert await (await cluster[0].submit("order")).result(10) == [1, True, "ask", True]
