@@ -13,6 +13,7 @@ import hashlib
 import inspect
 import itertools
 import sys
+import tokenize
 import types
 from collections.abc import Callable, Iterator
 from typing import Any, Final
@@ -152,12 +153,11 @@ def build_of(workflow: Callable[..., Any]) -> str:
     return f"{_hash(repr(parts).encode())}.{source_of(function)}"
 
 
-@functools.lru_cache(maxsize=256)
 def source_of(workflow: Callable[..., Any]) -> str:
     """Return a short digest of the workflow's function alone. Its text, unlike its bytecode, outlasts a new Python."""
     try:
         return _hash(inspect.getsource(workflow).encode())[:8]
-    except OSError:
+    except OSError, SyntaxError, tokenize.TokenError:  # the file is missing, or has changed since its import
         return _body_digest(inspect.unwrap(workflow))[:8]
 
 
