@@ -551,7 +551,7 @@ class StepRow(msgspec.Struct, array_like=True, gc=False):
         until: The end of a sleep as a time, which replaces the duration that a run sends as `due_at`; or 0.
         is_too_large: Whether a child has succeeded, and its entry has failed because the result is too large to store.
         is_last_run: Set only in the leader's reply to a run: the workflow is revoked, so no further call may start.
-        captured: A checksum of the plain values that a step's lambda, closure or partial holds; 0 for none.
+        captured: The checksums of what a step's callable holds, or if negative, of its code; 0 for none.
         is_in_handler: Whether the code has made the call in an `except` or `finally` block, during an error.
     """
 
