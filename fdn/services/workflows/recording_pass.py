@@ -1,21 +1,26 @@
 """The part of a replay that keeps its history equal to the leader's: batched writes, polls and visible changes."""
 
 import asyncio
+import contextvars
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 import msgspec
 
+from fdn.scopes.background import done_within, start_task
 from fdn.services.tasks import messages
 from fdn.services.tasks.messages import RunReport, StepPage, TaskGrant
 from fdn.services.tasks.records import StepRow, WorkflowRow
 from fdn.services.tasks.requests import STEP_BYTES_MAX, NewTask
 from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.worker.run_state import RunInterrupted
+from fdn.services.workflows.deterministic_scheduler import owner_var
 from fdn.services.workflows.history_cursor import FlowCursor
+from fdn.services.workflows.past_holds import Request
+from fdn.services.workflows.rehearsal import StoredOnlyRehearsal
 from fdn.services.workflows.unsettled_steps import UnsettledSteps
 from fdn.services.workflows.waits import OpenWaits
-from fdn.services.workflows.workflow_pass import WorkflowPass
+from fdn.services.workflows.workflow_pass import Body, WorkflowPass
 
 __all__ = ("AFTER_ALL_KEYS", "BATCH_MAX", "RecordingPass")
 
@@ -23,6 +28,17 @@ __all__ = ("AFTER_ALL_KEYS", "BATCH_MAX", "RecordingPass")
 AFTER_ALL_KEYS: Final = "\U0010ffff"
 BATCH_MAX: Final = 500
 _ROWS: Final = list[StepRow]
+
+
+class _EndedBlocks(StoredOnlyRehearsal):
+    async def find_all(self, body: Body) -> set[Request]:
+        """Return the requests for locks that the stored outcomes alone lead the code to release."""
+        task = self._begin(body)
+        try:
+            await self._run_until_idle()
+            return {*self.holds.ended} if self.holds else set()
+        finally:
+            await self._unload(task)
 
 
 class RecordingPass(WorkflowPass):
@@ -60,11 +76,22 @@ class RecordingPass(WorkflowPass):
         # Whether this run ends with the undos: after a cancellation, a timeout, or begun undos.
         self._must_undo = False
         self._is_last_run = False  # whether the end of this run cancels the workflow
+        self._past_holds: asyncio.Task[set[Request]] | None = None  # finds the requests whose block has ended
 
     def write_unawaited(self, step: StepRow) -> None:
         (unawaited := self._new_future()).cancel()
         self._writes.append((step, None, unawaited))
         self.wake_driver()
+
+    async def is_past(self, request: Request, body: Body) -> bool:
+        if not self.history.unmatched:
+            return False
+        if self._past_holds is None or self._past_holds.cancelled():
+            (context := contextvars.copy_context()).run(owner_var.set, None)
+            self._past_holds = start_task(_EndedBlocks(self, {}).find_all(body), context=context)
+        if not self._past_holds.done():
+            await done_within(None, asyncio.shield(self._past_holds))  # counts as external work, as the lock would
+        return request in self._past_holds.result()
 
     async def _load_page(self, after: str) -> StepPage:
         return msgspec.convert(await self._send_request(messages.LoadSteps(self.name, self.id, after)), StepPage)

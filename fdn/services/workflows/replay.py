@@ -318,6 +318,7 @@ class Replay(RecordingPass):
         finally:
             cancel(self._limit_timer)
             cancel(self._watch)
+            cancel(self._past_holds)
             await self._end_run(tasks, is_node_stopping)
 
     def freeze(self, on_callback: Callable[[], None]) -> None:

@@ -14,9 +14,12 @@ import functools
 import heapq
 import math
 import sys
+import weakref
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn
 
+from fdn.coordination.locks.claim_ticket import ClaimSpec
+from fdn.coordination.locks.claims import Hold, stand_in_var
 from fdn.scopes.background import done_within
 from fdn.scopes.process_exits import contain_exits
 from fdn.services.tasks.decisions.workflow_retries import cancelled_after
@@ -30,6 +33,7 @@ from fdn.services.workflows.deterministic_scheduler import Scheduler, owner_var
 from fdn.services.workflows.endings import Ending
 from fdn.services.workflows.external_awaits import ExternalAwaitTracker
 from fdn.services.workflows.history_cursor import FlowCursor
+from fdn.services.workflows.past_holds import PastHolds, Request
 from fdn.services.workflows.steps import interrupt_step
 from fdn.services.workflows.visibility import VisibleState
 from fdn.values.exception_reports import message_of
@@ -114,6 +118,7 @@ class WorkflowPass:
         "handled_updates",
         "highest_turn",
         "history",
+        "holds",
         "id",
         "interrupted_replies",
         "name",
@@ -130,6 +135,7 @@ class WorkflowPass:
         self.history = history
         self.flow: Flow | None = None
         self.ending = Ending()
+        self.holds: PastHolds | None = None  # set at the code's first request for a lock
         self.dead_ends: set[str] = set()
         self.undos: dict[Call, Undo] = {}
         self.raised: dict[str, BaseException] = {}
@@ -267,6 +273,13 @@ class WorkflowPass:
         """Run a step's function outside the workflow's scheduler, and then commit its entry as `write` does."""
         raise NotImplementedError
 
+    async def is_past(self, request: Request, body: Body) -> bool:
+        """Return whether a request for a lock gets a stand-in, because the history has left its block.
+
+        A rehearsal takes no real hold, and stops a branch that has nothing left to match.
+        """
+        return bool(self.history.unmatched) or await self.block_until_unload()
+
     async def result_of(self, step: StepRow) -> bytes:
         """Return the encoded result for an entry's undo. Fetch a child's result that was too large for the entry."""
         raise NotImplementedError
@@ -332,6 +345,7 @@ class WorkflowPass:
 
         async def play() -> Any:
             self.history.begin()
+            stand_in_var.set(functools.partial(_stand_in, weakref.ref(self), body))
             try:
                 result = await contain_exits(body(self))
             except (Exception, asyncio.CancelledError) as error:
@@ -592,6 +606,19 @@ class WorkflowPass:
             self._waits_for_lag = lagged_s < self._lag_s_max
             self._scheduler.wake()
         self._changed.clear()
+
+
+async def _stand_in(owner: "weakref.ref[WorkflowPass]", body: Body, spec: ClaimSpec) -> Hold | None:
+    """Return the stand-in for a lock or a semaphore that the code awaits outside a step, or None for a real hold."""
+    run = owner()
+    is_own = run is not None and owner_var.get() is run._scheduler and not run._is_unloaded
+    if run is None or not (is_own and spec.waits and spec.kind in ("lock", "semaphore")):
+        return None
+    holds = run.holds = run.holds or PastHolds()
+    if await run.is_past(request := holds.enter(spec), body):
+        return await holds.stand_in(request)
+    await holds.await_room(spec)
+    return None
 
 
 def _code_of(task: "asyncio.Task[Any]") -> object:

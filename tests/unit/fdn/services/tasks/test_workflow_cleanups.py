@@ -227,3 +227,26 @@ async def test_a_signal_of_another_type_is_skipped_and_one_with_a_lost_field_par
             await run.signal(name, value)
             await cluster.advance(1)
         assert (effects, "parked: in the signal refund" in (await run.info()).error) == ([5], True)
+
+
+@pytest.mark.parametrize("lock", ["node.lock('device')", "node.semaphore('devices', 1)"])
+@pytest.mark.parametrize("is_cancelled", [False, True])
+@virtual
+async def test_a_replay_does_not_wait_for_a_lock_whose_block_has_ended(lock, is_cancelled):
+    source = f"""
+        async def job():
+            async with {lock}: await step('in'); await step('in')
+        await asyncio.gather(job(), job())
+        try: await flow.signal('go')
+        finally: await step('stop')
+    """
+    async with Cluster(1, app=app_of(source), parts=UNCACHED) as cluster:
+        run = await cluster[0].submit("order")
+        await cluster.advance(3)
+        async with eval(lock, {"node": cluster[0]}):  # noqa: S307
+            await (run.cancel() if is_cancelled else run.signal("go"))
+            await cluster.advance(2)
+            assert (await run.status(), effects) == (
+                "cancelled" if is_cancelled else "succeeded",
+                ["in"] * 4 + ["stop"],
+            )
