@@ -25,13 +25,14 @@ import msgspec
 from fdn.services.tasks.arguments import key_digests
 from fdn.services.tasks.decisions.key_aliases import KeyAliases
 from fdn.services.tasks.decisions.task_store import KEY_TIMER, TaskStore
-from fdn.services.tasks.records import HEADER, TaskRecord
+from fdn.services.tasks.records import HEADER, WHOLE_NAME, TaskRecord
 from fdn.services.tasks.requests import ENDED
 
 __all__ = ("KeyLimits",)
 
 # The most tasks that one call of `unblock` moves to the ready queue.
 _UNBLOCKED_MAX: Final = 256
+_FIRST: Final = " first"  # follows the key of a blocked task that has a share, and so waits only for a run's end
 
 
 class KeyLimits:
@@ -113,7 +114,7 @@ class KeyLimits:
         if self._running and record.state == "waiting" and not self._store.row.policy.has_lanes:
             record.key = self.key_of(record)
             if self.is_full(record.key):
-                self._move(record, is_blocked=True)
+                self._block(record)
 
     def admits(self, record: TaskRecord) -> bool:
         """Return whether the limits of a task's key let it start now."""
@@ -133,20 +134,21 @@ class KeyLimits:
                 self._move(record, is_blocked=False)
             record.key = key
             if is_blocked := not self.admits(record):
-                self._move(record, is_blocked=True)
+                self._block(record)
         if old_key != key:  # `per` has changed, so this task's end would not release the former key
             self.unblock(old_key)
         return is_blocked
 
     def unblock(self, key: str) -> None:
         """Move as many of a key's blocked tasks to the ready queue as its limits allow."""
-        if not key:
+        if not (key := key.removesuffix(_FIRST)):
             return
         self._aliases.release(key)
         store, policy = self._store, self._store.row.policy
         if not policy.has_lanes:
             capacity = policy.concurrency - self._running[key] if policy.per else _UNBLOCKED_MAX
-            records = store.blocked(min(capacity, _UNBLOCKED_MAX), key) if capacity > 0 else []
+            count = min(capacity, _UNBLOCKED_MAX)
+            records = [*store.blocked(count, key + _FIRST), *store.blocked(count, key)][:count] if count > 0 else []
         elif self._is_limited(key) or store.front(key) is not None:
             return
         else:
@@ -231,19 +233,31 @@ class KeyLimits:
     def _is_owned_by_others(self, record: TaskRecord) -> bool:
         """Return whether other tasks use up the `concurrency` of a task's key by owning the key or running under it.
 
-        A task that owns the key itself is never held back.
+        A task that has a share is never held back.
         """
         store, concurrency = self._store, self._store.row.policy.concurrency
         owners = store.workflows.owners(record.key, concurrency + 1) if concurrency else []
-        if not owners or store.workflows.head(record.id).key == record.key:
+        if not owners or self._has_share(record):
             return False
         running = (it.id for it in store.held.values() if it.key == record.key)
         return len({*owners, *running}) >= concurrency
+
+    def _has_share(self, record: TaskRecord) -> bool:
+        """Return whether a task owns its key, or is a child that uses its parent's share of the name's limit."""
+        store, head = self._store, self._store.workflows.head(record.id)
+        is_own_child = head.parent is not None and head.parent.name == store.name
+        return head.key == record.key or (is_own_child and store.row.policy.per == WHOLE_NAME)
+
+    def _block(self, record: TaskRecord) -> None:
+        if self._store.row.policy.per == WHOLE_NAME and self._has_share(record):
+            record.key += _FIRST
+        self._move(record, is_blocked=True)
 
     def _move(self, record: TaskRecord, *, is_blocked: bool) -> None:
         store = self._store
         store.unindex(record)
         record.is_blocked = is_blocked
+        record.key = record.key if is_blocked else record.key.removesuffix(_FIRST)
         # Even for the time 0, a new stamp exceeds all earlier ones, so the task joins at the tail.
         record.turn = store.next_stamp(0.0) if store.row.policy.has_lanes and not is_blocked else 0
         store.index(record)

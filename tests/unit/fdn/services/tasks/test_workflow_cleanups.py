@@ -250,3 +250,22 @@ async def test_a_replay_does_not_wait_for_a_lock_whose_block_has_ended(lock, is_
                 "cancelled" if is_cancelled else "succeeded",
                 ["in"] * 4 + ["stop"],
             )
+
+
+@virtual
+async def test_a_workflows_children_of_its_own_name_use_its_share_of_concurrency():
+    app, running = fdn.App("shop"), list[int]()
+
+    async def work() -> None:
+        running.append(1)
+        await do(len(running), 1)
+        running.pop()
+
+    @app.workflow(concurrency=2)
+    async def tree(depth: int, flow: fdn.Flow) -> int:
+        await flow.step(work)
+        return 1 + sum(await asyncio.gather(*(flow.child(tree, depth - 1) for _ in range(3 * bool(depth)))))
+
+    async with Cluster(1, app=app) as cluster:
+        runs = [await cluster[0].submit("tree", 2) for _ in range(5)]
+        assert ([await it.result(99) for it in runs], max(effects)) == ([13] * 5, 2)
