@@ -2,13 +2,16 @@
 
 import asyncio
 import contextvars
+import itertools
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 import msgspec
 
+from fdn.coordination.locks.claim_ticket import ClaimTicket
 from fdn.scopes.background import done_within, start_task
 from fdn.services.tasks import messages
+from fdn.services.tasks.decisions.workflow_retries import LOCK_HOLDER, is_finished_work
 from fdn.services.tasks.messages import RunReport, StepPage, TaskGrant
 from fdn.services.tasks.records import StepRow, WorkflowRow
 from fdn.services.tasks.requests import STEP_BYTES_MAX, NewTask
@@ -76,6 +79,8 @@ class RecordingPass(WorkflowPass):
         # Whether this run ends with the undos: after a cancellation, a timeout, or begun undos.
         self._must_undo = False
         self._is_last_run = False  # whether the end of this run cancels the workflow
+        # The locks that the code has taken outside steps, each with the number of the calls before it.
+        self._tickets: dict[ClaimTicket, int] = {}
         self._past_holds: asyncio.Task[set[Request]] | None = None  # finds the requests whose block has ended
 
     def write_unawaited(self, step: StepRow) -> None:
@@ -113,6 +118,27 @@ class RecordingPass(WorkflowPass):
                 f"{what} would exceed tasks.steps_max or tasks.history_bytes_max", hint, is_mismatch=False
             )
         return bool(self._park_reason)
+
+    def _park_if_hold_was_lost(self) -> None:
+        """Park the workflow if it holds a lock again, in whose block an earlier run has finished a step.
+
+        Tokens are not consecutive, so nothing proves that no other holder has come between.
+        """
+        head, steps = self.history.head, self.history.steps
+        held = next((it for it in self._tickets if not it.is_released), None)
+        # 0.6.0 writes no `LOCK_HOLDER`, and keeps no lock over a wait.
+        if held is None or LOCK_HOLDER not in head.timers or self.ending.is_cancelled or self._is_undoing:
+            return
+        for call in itertools.islice(self.history.calls.values(), self._tickets[held], None):
+            step = steps.get(call.row.key)
+            if step is not None and head.accepted < step.sequence <= self._stored_until and is_finished_work(step):
+                self.request_park(
+                    f"{held.spec} was lost after the {step.kind} {step.name}, so another holder may have acted since",
+                    f"`fdn task retry {self.id} --step {step.name}` repeats the steps of the lock's block; "
+                    f"`fdn task resume {self.id} --force` goes on with their results",
+                    is_mismatch=False,
+                )
+                return
 
     async def _flush(self) -> None:
         """Commit one batch of the queued writes, and queue the turns of their outcomes."""

@@ -115,7 +115,6 @@ class Replay(RecordingPass):
         self.is_loaded = False
         self._limit_timer: asyncio.TimerHandle | None = None
         self._has_timed_out = False  # whether the workflow's timeout has expired during this run
-        self._tickets: list[ClaimTicket] = []  # the locks that the code has taken outside steps
         self._watch: asyncio.Task[None] | None = None  # set while the leader knows this run as a `LOCK_HOLDER`
         self._has_overdue_timer = False  # whether a loaded timer has expired, so that it precedes any new call
         self._begins_steps: Callable[[], bool]  # set by `run`
@@ -273,7 +272,7 @@ class Replay(RecordingPass):
             has_undone |= bool(self.history.head.undoing_from)
             self._must_undo = has_undone or must_cancel or was_cancelled
             # Each lock that the code takes is then noted in `_tickets`.
-            on_hold_var.set(functools.partial(_note_hold, self._tickets))
+            on_hold_var.set(functools.partial(_note_hold, self._tickets, self.history.calls))
             code = self._begin(body)
         head, tasks = self.history.head, [code]
         self.is_loaded = False
@@ -652,7 +651,7 @@ class Replay(RecordingPass):
         """Return whether this run must cancel its code itself, because the end of the run would free a lock."""
         holds_lock = self._holds_lock() and not task.done()
         if not (holds_lock or self._watch):
-            self._tickets[:] = [it for it in self._tickets if not it.is_released]
+            _drop_released(self._tickets)
             return False
         if holds_lock != bool(self._watch):
             await self._record(timers={LOCK_HOLDER: (self._token * holds_lock, 0.0)})
@@ -735,6 +734,8 @@ class Replay(RecordingPass):
                 starts, new = adopting, []
         if new:
             self._park_if_full(f"the step {new[0].row.name}", len(new))
+        if self._tickets and any(it.row.kind in ("step", "child") and it.handled is None for it, _ in starts):
+            self._park_if_hold_was_lost()
         if not self._park_reason and any(call.function for call, _ in starts):
             rows = (call.row for call, future in starts if call.is_attempting and not future.done())
             self._unsettled.announced |= {
@@ -748,9 +749,15 @@ class Replay(RecordingPass):
                 future.set_result(None)
 
 
-def _note_hold(tickets: list[ClaimTicket], ticket: ClaimTicket) -> None:
+def _note_hold(tickets: dict[ClaimTicket, int], calls: dict[str, Call], ticket: ClaimTicket) -> None:
     if owner_var.get() is not None:  # `owner_var` is None inside a step's function
-        tickets[:] = [*(it for it in tickets if not it.is_released), ticket]
+        _drop_released(tickets)
+        tickets[ticket] = len(calls)
+
+
+def _drop_released(tickets: dict[ClaimTicket, int]) -> None:
+    for ticket in [it for it in tickets if it.is_released]:
+        del tickets[ticket]
 
 
 def _control_state(head: WorkflowRow) -> tuple[object, ...]:

@@ -269,3 +269,28 @@ async def test_a_workflows_children_of_its_own_name_use_its_share_of_concurrency
     async with Cluster(1, app=app) as cluster:
         runs = [await cluster[0].submit("tree", 2) for _ in range(5)]
         assert ([await it.result(99) for it in runs], max(effects)) == ([13] * 5, 2)
+
+
+@pytest.mark.parametrize("remedy", [{"force": True}, {"step": "read"}, None])
+@virtual
+async def test_a_workflow_parks_before_it_acts_on_what_it_read_under_a_lost_hold(remedy):
+    source = """
+        async with node.lock('device', timeout=99):
+            await step('read', name='read')
+            try: await flow.sleep(8); await step('write')
+            except asyncio.CancelledError: await step('stop')
+    """
+    async with Cluster(1) as cluster:
+        worker = await cluster.start("worker", app_of(source), stateless=True, drain_timeout_s=1)
+        run = await cluster[0].submit("order")
+        await cluster.advance(2)
+        await worker.stop()
+        await cluster.start("worker")
+        await cluster.advance(1 if remedy is None else 20)
+        if remedy is None:
+            await run.cancel()
+        else:
+            assert ("--step read" in (await run.info()).error, effects) == (True, ["read"])
+            await (run.retry if "step" in remedy else run.resume)(**remedy)
+        await cluster.advance(20)
+        assert effects == ["read"] * (1 + ("step" in (remedy or ()))) + ["write" if remedy else "stop"]
