@@ -82,9 +82,10 @@ class ExternalAwaitTracker:
         self._awaiting = {it for it in (*stepped, *self._awaiting) if self._is_external(it) and self._is_branch(it)}
         return bool(self._awaiting)
 
-    def keeps_loaded(self) -> bool:
-        """Return whether a branch awaits external work, or holds a shared lock."""
-        return self.is_awaiting() or bool(self._holding)
+    def holds_lock(self) -> bool:
+        """Return whether a branch holds a shared lock."""
+        self.is_awaiting()
+        return bool(self._holding)
 
     def _tasks(self) -> Iterator[Any]:
         return itertools.chain([self._body], self._scheduler.tasks)

@@ -116,6 +116,8 @@ class Replay(RecordingPass):
         self._limit_timer: asyncio.TimerHandle | None = None
         self._has_timed_out = False  # whether the workflow's timeout has expired during this run
         self._watch: asyncio.Task[None] | None = None  # set while the leader knows this run as a `LOCK_HOLDER`
+        self._has_shared_lock = False  # whether the code was seen inside a module's lock
+        self._lock_check: asyncio.TimerHandle | None = None  # looks for such a lock while steps run
         self._has_overdue_timer = False  # whether a loaded timer has expired, so that it precedes any new call
         self._begins_steps: Callable[[], bool]  # set by `run`
         self._has_withheld = False  # whether a step has not begun, because this run must end first
@@ -214,6 +216,8 @@ class Replay(RecordingPass):
         task = start_task(work(), context=context)
         task.add_done_callback(functools.partial(self._on_step_done, future), context=context)
         self._step_tasks[task] = step
+        if self._lock_check is None:  # one timer serves many fast steps
+            self._lock_check = contextvars.Context().run(task.get_loop().call_later, _POLL_S, self._check_shared_lock)
         return task
 
     def _on_step_done(self, future: "asyncio.Future[None]", task: "asyncio.Task[str]") -> None:
@@ -318,6 +322,8 @@ class Replay(RecordingPass):
             cancel(self._limit_timer)
             cancel(self._watch)
             cancel(self._past_holds)
+            cancel(self._lock_check)
+            self._lock_check = None
             await self._end_run(tasks, is_node_stopping)
 
     def freeze(self, on_callback: Callable[[], None]) -> None:
@@ -558,7 +564,7 @@ class Replay(RecordingPass):
         """
         while True:
             await self._run_until_idle()
-            if (self._tickets or self._watch) and not (self._must_undo or self._is_undoing):
+            if (self._tickets or self._watch or self._has_shared_lock) and not (self._must_undo or self._is_undoing):
                 if await self._is_cancelled_under_lock(task):
                     return
                 await self._run_until_idle()
@@ -645,7 +651,17 @@ class Replay(RecordingPass):
             await self._changed.wait()
 
     def _holds_lock(self) -> bool:
-        return any(not it.is_released for it in self._tickets)
+        self._has_shared_lock = (
+            self._has_shared_lock and (tracker := self._tracker()) is not None and tracker.holds_lock()
+        )
+        return self._has_shared_lock or any(not it.is_released for it in self._tickets)
+
+    def _check_shared_lock(self) -> None:
+        cancel(self._lock_check)
+        self._lock_check = None
+        if not self._has_shared_lock and (tracker := self._tracker()) is not None and tracker.holds_lock():
+            self._has_shared_lock = True
+            self.wake_driver()
 
     async def _is_cancelled_under_lock(self, task: "asyncio.Task[Any]") -> bool:
         """Return whether this run must cancel its code itself, because the end of the run would free a lock."""
@@ -667,10 +683,11 @@ class Replay(RecordingPass):
 
     def _needs_loading(self) -> bool:
         """Whether the code has a lock or a timer that its unloading would lose."""
-        if (tracker := self._tracker()) is None:
+        if self._tracker() is None:
             return False
+        self._check_shared_lock()
         has_timer = bool(self._scheduler.timers.pending()) and self._has_timer_in_memory()
-        return has_timer or self._holds_lock() or tracker.keeps_loaded()
+        return has_timer or self._holds_lock() or self._awaits_external()
 
     def _new_timers(self) -> list[tuple[StepRow, Timer]]:
         may_store = self._may_store_timers() and not (self._is_undoing or self._scheduler.is_busy)

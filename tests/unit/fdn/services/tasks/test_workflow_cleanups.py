@@ -290,7 +290,23 @@ async def test_a_workflow_parks_before_it_acts_on_what_it_read_under_a_lost_hold
         if remedy is None:
             await run.cancel()
         else:
-            assert ("--step read" in (await run.info()).error, effects) == (True, ["read"])
+            assert ("was lost" in (await run.info()).error, effects) == (True, ["read"])
             await (run.retry if "step" in remedy else run.resume)(**remedy)
         await cluster.advance(20)
         assert effects == ["read"] * (1 + ("step" in (remedy or ()))) + ["write" if remedy else "stop"]
+
+
+@pytest.mark.parametrize("timeout", [None, "3s"])
+@pytest.mark.parametrize("wait", ["flow.sleep(8)", "step('slow', 8)"])
+@virtual
+async def test_a_cancellation_keeps_a_modules_lock_until_the_cleanup_has_ended(wait, timeout):
+    source = f"async with LOCK:\n try: await {wait}\n finally: await step('stop', 1)"
+    async with Cluster(1, app=app_of(source, timeout, LOCK=(lock := asyncio.Lock()))) as cluster:
+        run = await cluster[0].submit("order")
+        await cluster.advance(2)
+        rival = asyncio.create_task(lock.acquire())
+        if timeout is None:
+            await run.cancel()
+        await asyncio.wait_for(rival, 5)
+        assert effects == ["stop"]
+        lock.release()
