@@ -364,6 +364,8 @@ class Replay(RecordingPass):
             # Changed code has stopped at an added step. It must catch up, or it would miss the clean-up.
             await self._drive(code, body, catches_up=True)
         keys = [call.row.key for call, start in self._starts if not start.done() and call.handled is None]
+        pauses = (it.key for it in self.history.steps.values() if it.is_open and it.kind in ("step", "sleep"))
+        keys += [it for it in pauses if (call := self.history.calls.get(it)) is not None and call.handled is None]
         if keys and not self._holds_lock() and (earlier := await position_before_finally(self, body, keys)) is not None:
             await self._record(timers={CANCELLATION: (earlier, 0.0)}, stops_children=True)
             raise RunInterrupted(RunReport(self._token, "stopped"))

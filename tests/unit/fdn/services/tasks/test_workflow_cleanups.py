@@ -310,3 +310,20 @@ async def test_a_cancellation_keeps_a_modules_lock_until_the_cleanup_has_ended(w
         await asyncio.wait_for(rival, 5)
         assert effects == ["stop"]
         lock.release()
+
+
+@pytest.mark.parametrize(
+    ("cleanup", "expected"),
+    [
+        ("await step('stop'); await flow.sleep(10); await step('free')", ["stop", "free"]),
+        ("await step('fail', retries=1, backoff=20)", ["fail", "fail"]),
+    ],
+)
+@virtual
+async def test_a_cancellation_lets_a_finally_block_finish_its_sleep_and_its_backoff(cleanup, expected):
+    async with Cluster(1, app=app_of(f"try: await step('work')\nfinally: {cleanup}")) as cluster:
+        run = await cluster[0].submit("order")
+        await cluster.advance(2)
+        await run.cancel()
+        await cluster.advance(40)
+        assert (await run.status(), effects) == ("cancelled", ["work", *expected])
