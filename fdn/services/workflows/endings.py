@@ -26,6 +26,7 @@ class Ending:
         lasting: The keys of the steps that were open when the function ended. A cancellation does not interrupt them.
         limits: The task and the due time of each time limit that was pending then.
         is_cancelled: Whether the workflow's cancellation or its timeout has reached the code.
+        children: The keys of the children that the workflow had started by then. Its clean-up waits for their ends.
         has_returned: Whether the function has returned or raised.
         error: The error that the function has raised.
         calls_before: The number of the pass's calls when the function ended.
@@ -41,6 +42,7 @@ class Ending:
         "_victims",
         "awaited",
         "calls_before",
+        "children",
         "error",
         "has_returned",
         "is_cancelled",
@@ -56,6 +58,7 @@ class Ending:
         self.lasting: frozenset[str] = frozenset()
         self.limits: list[tuple[object, float]] = []
         self.is_cancelled = False
+        self.children: list[str] = []
         self.has_returned = False
         self.error: BaseException | None = None
         self.calls_before = 0

@@ -33,7 +33,7 @@ import contextvars
 import functools
 import logging
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -605,6 +605,8 @@ class Replay(RecordingPass):
             elif self._has_overdue_timer:
                 self._scheduler.timers.pending()
                 self._has_overdue_timer = bool(awaited := self._waits.next_keys()) and await self._poll(awaited)
+            elif self._starts and (children := self._stopping_children()):
+                await self._await_waits(children)
             elif self._starts and not self._stopping:
                 await self._start_all(body)
             elif self._starts:
@@ -612,15 +614,20 @@ class Replay(RecordingPass):
             else:
                 await self._await_waits()
 
-    async def _await_waits(self) -> None:
-        """Poll the awaited entries. If none is over, store the timers, suspend the workflow, or pause.
+    def _stopping_children(self) -> list[str]:
+        """Return the keys of the children that the workflow's cancellation has stopped, and that have yet to end."""
+        steps = self.history.steps
+        return [it for it in self.ending.children if it in steps and steps[it].is_open and not self._is_undoing]
+
+    async def _await_waits(self, children: Sequence[str] = ()) -> None:
+        """Poll the awaited entries and `children`. If none is over, store the timers, suspend the workflow, or pause.
 
         Raises:
             RunInterrupted: The workflow is suspended.
         """
         timers = self._scheduler.timers
         pending, now = timers.pending(), asyncio.get_running_loop().time
-        awaited = self._waits.next_keys()
+        awaited = [*dict.fromkeys((*self._waits.next_keys(), *children))] if children else self._waits.next_keys()
         has_wait = not all(it.startswith(TIMER) for it in awaited)
         due_at = 0.0 if has_wait else min((it.due_at for it in pending if it.turn is not None), default=math.inf)
         is_polled = awaited and (due_at <= now() or not self._step_tasks)

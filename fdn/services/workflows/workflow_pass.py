@@ -375,6 +375,8 @@ class WorkflowPass:
 
         def cancel(_: object) -> None:
             self.ending.is_cancelled = True
+            calls = (it.row for it in self.history.calls.values() if it.handled is None)
+            self.ending.children = [it.key for it in calls if it.kind == "child"]
             self._park_reason = ""
             self.wake_driver()
             if self._body is not None and not (self.ending.has_returned or self._is_unloaded):

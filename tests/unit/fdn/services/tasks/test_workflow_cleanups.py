@@ -327,3 +327,25 @@ async def test_a_cancellation_lets_a_finally_block_finish_its_sleep_and_its_back
         await run.cancel()
         await cluster.advance(40)
         assert (await run.status(), effects) == ("cancelled", ["work", *expected])
+
+
+@pytest.mark.parametrize("parts", [{}, UNCACHED])
+@virtual
+async def test_a_cancelled_parent_cleans_up_after_its_child(parts):
+    app = app_of("try: await flow.child('mount')\nfinally: await step('delete')")
+
+    @app.workflow
+    async def mount(flow: fdn.Flow) -> None:
+        try:
+            await flow.signal("never")
+        finally:
+            await flow.step(do, "unmount", 5)
+
+    async with Cluster(1, app=app, parts=parts) as cluster:
+        run = await cluster[0].submit("order")
+        await cluster.advance(3)
+        await run.cancel()
+        await cluster.advance(3)
+        assert await run.status() == "scheduled"
+        await cluster.advance(5)
+        assert (await run.status(), effects) == ("cancelled", ["unmount", "delete"])
