@@ -402,7 +402,9 @@ class WorkflowPass:
 
         def has_caught_up() -> bool:
             has_turn = any(not it[-1].done() for it in self._turns)
-            return not has_turn or all(it.is_in_handler for it in self.history.unmatched.values())
+            # Unchanged code has stored its further entries after this end.
+            later = (it for it in self.history.unmatched.values() if not self.history.is_same_build(it.sequence))
+            return not has_turn or all(it.is_in_handler for it in later)
 
         def has_drained() -> bool:
             unfinished = (key for key in ending.open_steps if key in ending.lasting)

@@ -349,3 +349,21 @@ async def test_a_cancelled_parent_cleans_up_after_its_child(parts):
         assert await run.status() == "scheduled"
         await cluster.advance(5)
         assert (await run.status(), effects) == ("cancelled", ["unmount", "delete"])
+
+
+@pytest.mark.parametrize("parts", [{}, UNCACHED])
+@virtual
+async def test_a_replay_cancels_a_stray_branch_at_the_same_step_as_the_first_run(parts):
+    source = """
+        async def stray():
+            try: await step('first', 2); await step('not cancelled')
+            except asyncio.CancelledError: pass
+            else: return
+            await step("late")
+            await step("fail", retries=1, backoff=5)
+        it = asyncio.create_task(stray())
+        await step('main', 1)
+    """
+    async with Cluster(1, app=app_of(source), parts=parts) as cluster:
+        await (await cluster[0].submit("order")).result(30)
+        assert effects == ["main", "first", "late", "fail", "fail"]
