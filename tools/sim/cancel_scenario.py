@@ -234,6 +234,15 @@ class _Cancellations:
             with contextlib.suppress(fdn.Error):
                 await client.tasks.run(f"order{index}", ids[index]).result()
 
+        async def accept_lost_holds() -> None:
+            """Act as the operator of the workflows that the fault has parked inside their lock's block."""
+            while not followed.done():
+                await asyncio.sleep(10)
+                for index, task_id in [*ids.items()]:
+                    run = client.tasks.run(f"order{index}", task_id)
+                    if f"parked: lock 'lock{index}' was lost" in ((await run.info()).error or ""):
+                        await run.resume(force=True)
+
         cluster = Cluster(1, app=app, seed=seed)
         if self._rng.random() < 0.5:
             cluster.use_latencies()
@@ -248,7 +257,8 @@ class _Cancellations:
                     await cluster.stop(0)
                 await cluster.start(0)
             try:
-                await asyncio.wait_for(followed, 3 * _PATIENCE_S)
+                operator = [accept_lost_holds()] if self._fault and self._has_lock else []
+                await asyncio.wait_for(asyncio.gather(followed, *operator), 3 * _PATIENCE_S)
             except TimeoutError:
                 raise Violation(f"stuck: a workflow has not ended, or keeps its lock\n{self}") from None
             await asyncio.sleep(2)
