@@ -39,7 +39,9 @@ class _EndedBlocks(StoredOnlyRehearsal):
         task = self._begin(body)
         try:
             await self._run_until_idle()
-            return {*self.holds.ended} if self.holds else set()
+            # A stand-in may have caused an early error, as a guard's refusal.
+            has_failed = self.ending.error is not None and self.history.unmatched and not self.ending.is_cancelled
+            return {*self.holds.ended} if self.holds and not has_failed else set()
         finally:
             await self._unload(task)
 
