@@ -34,7 +34,13 @@ import msgspec
 from fdn.errors import Conflict, DeadlineExceeded, NotFound, Overloaded, to_wire
 from fdn.services.tasks import messages
 from fdn.services.tasks.decisions.workflow_inbox import StoredSignal, WorkflowInbox
-from fdn.services.tasks.decisions.workflow_retries import TIMER, WAIT_FOR_TASKS, finished_cleanups, forgotten_entries
+from fdn.services.tasks.decisions.workflow_retries import (
+    LOCK_HOLDER,
+    TIMER,
+    WAIT_FOR_TASKS,
+    finished_cleanups,
+    forgotten_entries,
+)
 from fdn.services.tasks.decisions.write_buffer import PendingRows
 from fdn.services.tasks.records import (
     BEFORE,
@@ -393,7 +399,7 @@ class WorkflowStore:
             head.is_cancelling, head.undoing_from = False, 0
             if not undoes:
                 forgotten = forgotten_entries(head, steps)
-                head.timers = {key: it for key, it in head.timers.items() if key == WAIT_FOR_TASKS}
+                head.timers = {key: it for key, it in head.timers.items() if key in (WAIT_FOR_TASKS, LOCK_HOLDER)}
         start = min((it.sequence for it in steps if it in named or it.key in undone), default=math.inf)
         start = 0 if from_start else start
         has_undos = any(it.kind == "undo" for it in steps)

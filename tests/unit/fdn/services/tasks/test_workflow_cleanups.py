@@ -367,3 +367,24 @@ async def test_a_replay_cancels_a_stray_branch_at_the_same_step_as_the_first_run
     async with Cluster(1, app=app_of(source), parts=parts) as cluster:
         await (await cluster[0].submit("order")).result(30)
         assert effects == ["main", "first", "late", "fail", "fail"]
+
+
+@virtual
+async def test_a_replay_takes_the_lock_if_an_ended_block_needs_the_real_hold():
+    source = """
+        async with node.lock("a") as hold: await node.kv.put("b", b"", guard=hold); await step(1)
+        await flow.sleep(5)
+    """
+    async with Cluster(1, app=app_of(source), parts=UNCACHED) as cluster:
+        await (await cluster[0].submit("order")).result(20)
+        assert effects == [1]
+
+
+@virtual
+async def test_a_retry_parks_before_it_acts_on_what_it_read_under_its_former_hold():
+    async with Cluster(1, app=app_of("async with node.lock('a'): await step('read'); await step('fail')")) as cluster:
+        run = await cluster[0].submit("order")
+        await cluster.advance(2)
+        await run.retry()
+        await cluster.advance(2)
+        assert ("was lost" in (await run.info()).error, effects) == (True, ["read", "fail"])
