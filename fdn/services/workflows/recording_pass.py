@@ -39,6 +39,10 @@ class _EndedBlocks(StoredOnlyRehearsal):
         task = self._begin(body)
         try:
             await self._run_until_idle()
+            while self.history.unmatched and not task.done() and self._awaits_external():
+                if not await done_within(self._lag_s_max, self._changed.wait()):
+                    break
+                await self._run_until_idle()
             # A stand-in may have caused an early error, as a guard's refusal.
             has_failed = self.ending.error is not None and self.history.unmatched and not self.ending.is_cancelled
             return {*self.holds.ended} if self.holds and not has_failed else set()

@@ -231,12 +231,13 @@ async def test_a_signal_of_another_type_is_skipped_and_one_with_a_lost_field_par
 
 @pytest.mark.parametrize("lock", ["node.lock('device')", "node.semaphore('devices', 1)"])
 @pytest.mark.parametrize("is_cancelled", [False, True])
+@pytest.mark.parametrize("jobs", ["await asyncio.gather(job(), job())", "await job(); await job()"])
 @virtual
-async def test_a_replay_does_not_wait_for_a_lock_whose_block_has_ended(lock, is_cancelled):
+async def test_a_replay_does_not_wait_for_a_lock_whose_block_has_ended(lock, is_cancelled, jobs):
     source = f"""
         async def job():
-            async with {lock}: await step('in'); await step('in')
-        await asyncio.gather(job(), job())
+            async with {lock}: await step('in'); await node.kv.put('a', b''); await step('in')
+        {jobs}
         try: await flow.signal('go')
         finally: await step('stop')
     """
