@@ -220,11 +220,15 @@ class _Cancellations:
             async with client.lock(f"lock{index}", timeout=3 * _PATIENCE_S):
                 story.rival_at = self._now()
 
+        async def has_lost_hold(run: Any) -> bool:
+            return bool(self._fault and self._has_lock) and "' was lost after the" in ((await run.info()).error or "")
+
         async def follow(index: int) -> None:
             run = await client.submit("parent" if self._cause == "parent" else f"order{index}", index)
             if self._cause in ("operator", "parent"):
                 await self._await_point(index)
-                await run.cancel()
+                # A cancellation would skip the undos of a parked workflow.
+                await (run.resume(undo=True) if await has_lost_hold(run) else run.cancel())
             elif self._cancels_undo:
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(self._stories[index].undoing.wait(), 5)
@@ -240,7 +244,7 @@ class _Cancellations:
                 await asyncio.sleep(10)
                 for index, task_id in [*ids.items()]:
                     run = client.tasks.run(f"order{index}", task_id)
-                    if f"parked: lock 'lock{index}' was lost" in ((await run.info()).error or ""):
+                    if await has_lost_hold(run):
                         await run.resume(force=True)
 
         cluster = Cluster(1, app=app, seed=seed)
