@@ -630,6 +630,8 @@ class Replay(RecordingPass):
         awaited = [*dict.fromkeys((*self._waits.next_keys(), *children))] if children else self._waits.next_keys()
         has_wait = not all(it.startswith(TIMER) for it in awaited)
         due_at = 0.0 if has_wait else min((it.due_at for it in pending if it.turn is not None), default=math.inf)
+        # A poll ends one timer. As in a replay, the other expired ones precede any new call too.
+        self._has_overdue_timer = sum(it.turn is not None and it.due_at <= now() for it in pending) > 1
         is_polled = awaited and (due_at <= now() or not self._step_tasks)
         if is_polled and (await self._poll(awaited) or self._changed.is_set() or self._scheduler.is_busy):
             return

@@ -18,6 +18,10 @@ def test_timers_that_outlive_two_lost_races_keep_their_order():
     assert run_seeds(REPLAY, [902689])[0].failure is None
 
 
+def test_timers_that_expire_together_precede_a_new_call():
+    assert run_seeds(REPLAY, [44])[0].failure is None
+
+
 def tree(kind, number, *parts):
     return Tree(kind, number, parts)
 
