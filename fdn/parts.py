@@ -238,6 +238,7 @@ PARTS: Final = [
             "fdn.coordination.locks.claims",
             "fdn.coordination.locks.claim_ticket",
             "fdn.coordination.locks.fenced_lease",
+            "fdn.coordination.locks.lease",
             "fdn.coordination.key_value.watch_cursor",
             "fdn.coordination.key_value.metadata_store",
             "fdn.coordination.key_value.paging",
