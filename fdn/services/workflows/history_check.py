@@ -22,14 +22,14 @@ import msgspec
 from fdn.errors import BadRequest
 from fdn.scopes.context import Context
 from fdn.services.tasks.context import TaskContext
-from fdn.services.tasks.decisions.workflow_retries import WAIT_FOR_TASKS
+from fdn.services.tasks.decisions.workflow_retries import CANCELLATION, WAIT_FOR_TASKS
 from fdn.services.tasks.face.definition import TaskDefinition, definition_of
 from fdn.services.tasks.records import WorkflowExport
 from fdn.services.tasks.value_encoding import pack_value
 from fdn.services.workflows.call_identity import source_of
 from fdn.services.workflows.flow import Flow
 from fdn.services.workflows.history_cursor import FlowCursor
-from fdn.services.workflows.rehearsal import Rehearsal, StoredOnlyRehearsal, has_wait_for_tasks
+from fdn.services.workflows.rehearsal import Rehearsal, StoredOnlyRehearsal, has_wait_for_tasks, reaches_cleanup
 from fdn.services.workflows.workflow_pass import Body, WorkflowPass
 from fdn.values.type_notes import always_note
 
@@ -82,11 +82,12 @@ async def check_history(
     """Return whether a replay with this code would fit the history.
 
     `results` supplies the results of new steps, by name. A workflow that is being cancelled or undone only needs to
-    find its undos.
+    find its clean-up and its undos.
     """
     signature, node = workflow.signature, _NodeStub()
     head = stored.head
-    only_undoes = head.is_cancelling or head.undoing_from or any(it.kind == "undo" for it in stored.steps)
+    has_undone = head.undoing_from or any(it.kind == "undo" for it in stored.steps)
+    only_undoes = head.is_cancelling or has_undone
     try:
         signature.read_stored(stored.packed, stored.parameters)
     except BadRequest as error:
@@ -117,6 +118,10 @@ async def check_history(
         return HistoryVerdict(uncertainty="the workflow's own code uses the node")
     mismatch = rehearsal.missing_undo()
     if only_undoes:
+        # `stored_only` has run if there is a mismatch.
+        may_park = not (has_undone or CANCELLATION in head.timers) and rehearsal.any_mismatch()
+        if may_park and stored_only.history.ahead() and await reaches_cleanup(stored_only, play):
+            return HistoryVerdict(may_park)
         return HistoryVerdict(mismatch)
     parks = rehearsal.any_mismatch() or (rehearsal.uncertainty and stored_only.certain_mismatch())
     mismatch = parks or _renamed_signal(rehearsal) or _unknown_name(workflow.function) or mismatch

@@ -81,6 +81,7 @@ class FlowCursor:
         self._same_build_from = max(self._exempt_until, head.built_from) if head.build == build else math.inf
         self._reached_on_path = 0  # like `reached`, but without the outcomes of astray calls
         self.reached = 0  # includes the outcomes of astray calls
+        self._returned_at: tuple[int, int] | None = None  # both numbers when the function returned
 
     def begin(self) -> None:
         """Prepare the current task to run the workflow's function."""
@@ -137,6 +138,10 @@ class FlowCursor:
             self._reached_on_path = max(self._reached_on_path, outcome.sequence)
             if own is not None:
                 _branch_position.set(max(own, outcome.sequence))
+
+    def note_return(self) -> None:
+        """Record that the function has returned. The later outcomes of unawaited steps excuse no skipped entry."""
+        self._returned_at = self._reached_on_path, self.reached
 
     def goes_on(self, branch: str, after: int) -> bool:
         """Return whether a race's branch has made a call outside an error's handler, since the call number `after`."""
@@ -310,7 +315,8 @@ class FlowCursor:
             continues: Whether the code receives an outcome before its end that is newer than the whole history.
         """
         called = {(it.row.kind, it.row.name) for it in self.calls.values()}
-        skipped = self._unmatched_after(self._reached_on_path)
+        on_path, reached = self._returned_at or (self._reached_on_path, self.reached)
+        skipped = self._unmatched_after(on_path)
         # If a change has only removed a step, the code still reaches the wait after it, or continues with new steps.
         leaves_wait = any(it.is_open for it in skipped)
         for it in skipped:
@@ -319,7 +325,7 @@ class FlowCursor:
             is_lost = (is_looped or restarts) if it.kind == "signal" else (is_looped and restarts)
             is_done = it.has_effect or (it.is_owed_if_done and it.is_open)
             is_effect = it.kind in _EFFECTS and not it.key.startswith(MARKER) and not self._has_lost(it)
-            is_stranded = is_effect and (leaves_wait or (it.has_undo and it.sequence > self.reached and not continues))
+            is_stranded = is_effect and (leaves_wait or (it.has_undo and it.sequence > reached and not continues))
             if is_done and (is_lost or is_stranded):
                 return f"the code {'restarts' if restarts else 'ends'} before the {it.kind} {it.name} of its history"
         return self._confusion()

@@ -307,16 +307,35 @@ def _with_mark[R: Rehearsal](rehearsal: R, key: str, position: int) -> R:
     return rehearsal
 
 
+class _CatchingUp(Rehearsal):
+    """Goes as far as the history did, and is cancelled there. Stand-ins would lead it past the clean-up's block."""
+
+    async def admit(self, call: Call) -> StepRow | None:
+        if not self.history.ahead():
+            self._admitted.add(call.row.key)
+            await self.block_until_unload()
+        return await super().admit(call)
+
+
 async def reaches_cleanup(real: WorkflowPass, body: Body) -> bool:
     """Return whether the code must catch up, so that a cancellation at the end of the history runs its clean-up.
 
     Code that does not fit cannot catch up. It need not, if it has stopped inside the clean-up's block.
     """
-    rehearsal = _with_mark(Rehearsal(real), CANCELLATION, real.history.head.sequence)
+    if not real.history.calls:  # the function cannot start, and the history names the undos
+        return False
+    end, is_parked = real.history.head.sequence, bool(real._park_reason)
+    rehearsal = _with_mark(_CatchingUp(real), CANCELLATION, end)
+    if is_parked:  # look past the mismatch, as `resume(keep=True)` would
+        rehearsal.history.head = msgspec.structs.replace(rehearsal.history.head, kept=end)
     await rehearsal.run(body)
-    if not (rehearsal.has_cleanup and any(rehearsal.mismatch(it) for it in rehearsal.new.values())):
+    is_unfit = is_parked or any(map(rehearsal.mismatch, rehearsal.new.values()))
+    # Each new call may stand for one entry.
+    if is_unfit and len(rehearsal.history.ahead()) > len(rehearsal.new) and not rehearsal.has_cleanup:
+        return True  # the code takes another path, so nothing shows that the history ends outside a `try` block
+    if not (rehearsal.has_cleanup and is_unfit):
         return rehearsal.has_cleanup
-    await (stopped := _with_mark(StoredOnlyRehearsal(real, {}), CANCELLATION, real.history.head.sequence)).run(body)
+    await (stopped := _with_mark(StoredOnlyRehearsal(real, {}), CANCELLATION, end)).run(body)
     return next(key for key, it in rehearsal.new.items() if it.row.is_in_handler) not in stopped.history.calls
 
 

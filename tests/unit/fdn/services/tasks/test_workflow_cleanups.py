@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import textwrap
 from typing import Any
 
@@ -11,6 +12,7 @@ import pytest
 
 import fdn
 from fdn.services.workflows import timer_replay
+from fdn.services.workflows.history_check import check_history, read_export
 from fdn.testing import Cluster, replay, virtual
 
 UNCACHED = {"tasks": {"cache_bytes_max": 0}}
@@ -35,7 +37,7 @@ async def undo(what: str) -> None:
 
 
 def app_of(source: str, timeout: str | None = None, **names: Any) -> fdn.App:
-    app, names = fdn.App("shop"), globals() | {"anyio": anyio, "contextlib": contextlib} | names
+    app, names = fdn.App("shop"), globals() | {"anyio": anyio, "contextlib": contextlib, "functools": functools} | names
     source = f"step = lambda *args, **options: flow.step(do, *args, **options)\n{textwrap.dedent(source)}"
     exec(f"async def order(flow: fdn.Flow, node: fdn.Node):\n{textwrap.indent(source, '    ')}", names)  # noqa: S102
     app.workflow(timeout=timeout)(names["order"])
@@ -90,6 +92,56 @@ async def test_a_cancellation_runs_the_cleanup_behind_an_added_step():
         await cluster.start("new", app_of(f"await flow.step(undo, 'added')\n{source}"), stateless=True)
         await cluster.advance(3)
         assert (await run.status(), effects) == ("cancelled", ["rent", "-added", "stop"])
+
+
+RENTED = "try: await step('rent'); {}\nfinally: await step('stop')"
+QUOTE = "await flow.step(functools.partial(do, {}))\n"
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "wait"),
+    [
+        ("await step(1)\n", "await flow.step(undo, 1)\n", "await step('slow', 99)"),
+        (QUOTE.format(1) + QUOTE.format(2), QUOTE.format(2) + QUOTE.format(1), "await flow.signal('go')"),
+        (
+            QUOTE.format(1) + QUOTE.format(2),
+            f"if {QUOTE.format(2)[:-1]} != 2: await flow.sleep(99)\n",
+            "await step(3, 99)",
+        ),
+        ("await step(1)\n", "(await flow.step(undo, 1)).real\n", "await flow.signal('go')"),
+    ],
+    ids=["renamed", "swapped", "astray", "raising"],
+)
+@virtual
+async def test_a_cancellation_parks_if_changed_code_would_miss_the_cleanup(before, after, wait):
+    old_app, new_app = (app_of(it + RENTED.format(wait)) for it in (before, after))
+    async with Cluster(1) as cluster:
+        old = await cluster.start("old", old_app, stateless=True)
+        run = await cluster[0].submit("order")
+        await cluster.advance(2)
+        await old.stop()
+        await run.cancel()
+        assert (await check_history(new_app.tasks["order"], read_export(await run.export()))).mismatch
+        await cluster.start("new", new_app, stateless=True)
+        await cluster.advance(3)
+        assert ("parked" in (await run.info()).error, effects[-1]) == (True, "rent")
+        await cluster.start("rescuer", old_app, stateless=True)
+        await cluster.advance(3)
+        assert (await run.status(), effects[-2:]) == ("cancelled", ["rent", "stop"])
+
+
+@virtual
+async def test_an_unawaited_step_does_not_hide_an_early_return():
+    source = "asyncio.ensure_future(step('late', 1))\n{}await step('pay'); await flow.signal('go')"
+    async with Cluster(1) as cluster:
+        old = await cluster.start("old", app_of(source.format("")), stateless=True)
+        run = await cluster[0].submit("order")
+        await cluster.advance(2)
+        await old.stop()
+        await cluster.start("new", app_of(source.format("if flow: return\n")), stateless=True)
+        await run.signal("other")
+        await cluster.advance(3)
+        assert "parked: the code ends before the step do" in (await run.info()).error
 
 
 JOB = "async def job():\n try: {}\n finally: await step('stop', 1); await flow.sleep(5); await step('free')\n"
