@@ -360,8 +360,8 @@ class Replay(RecordingPass):
 
     async def _cancel_code(self, code: "asyncio.Task[Any]", body: Body) -> None:
         """Cancel the code that has replayed its history, and run its clean-up. The position is stored first."""
-        if self._starts and self.history.ahead() and await reaches_cleanup(self, body):
-            # Changed code has stopped at an added step. It must catch up, or it would miss the clean-up.
+        if (self._starts or self._park_reason) and self.history.ahead() and await reaches_cleanup(self, body):
+            # Changed code has stopped at an added step or a mismatch. It must catch up, or it would miss the clean-up.
             await self._drive(code, body, catches_up=True)
         keys = [call.row.key for call, start in self._starts if not start.done() and call.handled is None]
         pauses = (it.key for it in self.history.steps.values() if it.is_open and it.kind in ("step", "sleep"))

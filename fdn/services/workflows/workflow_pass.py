@@ -352,6 +352,7 @@ class WorkflowPass:
                 if not (self._is_unloaded or isinstance(error, RunInterrupted) or is_broken_code(error)):
                     await self._end_branches(error)
                 raise
+            self.history.note_return()
             await self._end_branches(None)
             self._interrupt_handlers()
             return result
