@@ -29,13 +29,14 @@ if TYPE_CHECKING:
     from fdn.coordination.requests.messages import LineShown, WaitQueueReply
     from fdn.system_requests.typed import Port
 
-__all__ = ("ClaimService", "Hold", "on_hold_var", "stand_in_var")
+__all__ = ("Acquire", "ClaimService", "Hold", "on_hold_var", "stand_in_var")
 
 _EXPLAIN_S: Final = 0.5  # the time limit for finding the holders, which the error of a failed wait names
 # Called with each new hold's ticket. A workflow sets it, because unloading a workflow ends the holds of its code.
 on_hold_var: Final = contextvars.ContextVar[Callable[[ClaimTicket], None] | None]("fdn_on_hold", default=None)
-# May return a hold in place of the cluster. A workflow sets it, because its replay passes blocks that have ended.
-stand_in_var: Final = contextvars.ContextVar["Callable[[ClaimSpec], Awaitable[Hold | None]] | None"](
+type Acquire = Callable[[], Awaitable[Hold | None]]
+# Acquires a hold, or returns a stand-in. A workflow sets it, because its replay passes blocks that have ended.
+stand_in_var: Final = contextvars.ContextVar["Callable[[ClaimSpec, Acquire], Awaitable[Hold | None]] | None"](
     "fdn_stand_in", default=None
 )
 
@@ -220,8 +221,17 @@ class ClaimService(abc.ABC):
             NoQuorum: No majority can be reached.
             Conflict: Other users give this name different parameters, or the waiting claim was revoked.
         """
-        if (stand_in := stand_in_var.get()) is not None and (past := await stand_in(spec)) is not None:
-            return past
+        acquire = functools.partial(self._acquire, spec, ttl, delay, timeout, before_entry)
+        return await (acquire() if (stand_in := stand_in_var.get()) is None else stand_in(spec, acquire))
+
+    async def _acquire(
+        self,
+        spec: ClaimSpec,
+        ttl: float | None,
+        delay: float,
+        timeout: float | None,
+        before_entry: Callable[[ClaimTicket, float], Awaitable[None]] | None,
+    ) -> Hold | None:
         ends_at = self.ends_at(timeout)
         enters_by = self.ends_at(None) if timeout == 0 else ends_at
         while (ticket := await self._new_ticket(spec, ttl, delay, enters_by)) is not None:

@@ -19,7 +19,7 @@ from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.worker.run_state import RunInterrupted
 from fdn.services.workflows.deterministic_scheduler import owner_var
 from fdn.services.workflows.history_cursor import FlowCursor
-from fdn.services.workflows.past_holds import Request
+from fdn.services.workflows.past_holds import Marks, Request
 from fdn.services.workflows.rehearsal import StoredOnlyRehearsal
 from fdn.services.workflows.unsettled_steps import UnsettledSteps
 from fdn.services.workflows.waits import OpenWaits
@@ -101,8 +101,16 @@ class RecordingPass(WorkflowPass):
             (context := contextvars.copy_context()).run(owner_var.set, None)
             self._past_holds = start_task(_EndedBlocks(self, {}).find_all(body), context=context)
         if not self._past_holds.done():
-            await done_within(None, asyncio.shield(self._past_holds))  # counts as external work, as the lock would
+            assert self.holds is not None
+            self.holds.undecided += 1
+            try:
+                await done_within(None, asyncio.shield(self._past_holds))  # counts as external work, as the lock would
+            finally:
+                self.holds.undecided -= 1
         return request in self._past_holds.result()
+
+    def _take_marks(self) -> Marks:
+        return {} if self.holds is None else self.holds.take_marks()
 
     async def _load_page(self, after: str) -> StepPage:
         return msgspec.convert(await self._send_request(messages.LoadSteps(self.name, self.id, after)), StepPage)

@@ -680,8 +680,8 @@ class Replay(RecordingPass):
         if not (holds_lock or self._watch):
             _drop_released(self._tickets)
             return False
-        if holds_lock != bool(self._watch):
-            await self._record(timers={LOCK_HOLDER: (self._token * holds_lock, 0.0)})
+        if (marks := self._take_marks()) or holds_lock != bool(self._watch):
+            await self._record(timers=marks | {LOCK_HOLDER: (self._token * holds_lock, 0.0)})
             cancel(self._watch)
             self._watch = start_task(self._keep_waking()) if holds_lock else None
         self.history.head.is_cancelling = (await self._reload_head()).is_cancelling

@@ -19,7 +19,7 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn
 
 from fdn.coordination.locks.claim_ticket import ClaimSpec
-from fdn.coordination.locks.claims import Hold, stand_in_var
+from fdn.coordination.locks.claims import Acquire, Hold, stand_in_var
 from fdn.scopes.background import done_within
 from fdn.scopes.process_exits import contain_exits
 from fdn.services.tasks.decisions.workflow_retries import cancelled_after
@@ -531,7 +531,7 @@ class WorkflowPass:
         # Once the function has ended, a step that finishes late must not change the result.
         has_turn = bool(turns and (not self._has_ended() or self._is_undoing or self.history.unmatched))
         may_lag = self._waits_for_lag and bool(self.history.unmatched or self._scheduler.timers.cancelled)
-        self._is_lagging = may_lag and self._lags(turns[0][0] if has_turn else math.inf)
+        self._is_lagging = self._lacks_hold() or (may_lag and self._lags(turns[0][0] if has_turn else math.inf))
         has_turn &= not self._is_lagging
         # Infinity means that no turn is next, so a turn with an infinite order is passed as `sys.maxsize`.
         if self._fire_timer(min(turns[0][0], sys.maxsize) if has_turn else math.inf):
@@ -577,6 +577,12 @@ class WorkflowPass:
             self._doubts_until = min(self._doubts_until, now + _DOUBT_S)
         return is_due
 
+    def _lacks_hold(self) -> bool:
+        """Whether outcomes and timers must wait until a branch is back inside the block of a lock."""
+        if self.holds is None or self._is_undoing:
+            return False
+        return self._waits_for_lag and self.holds.is_behind(self.highest_turn)
+
     def _has_timer_in_memory(self) -> bool:
         return bool(self._scheduler.timers.in_memory({*self.history.races.tasks()}))
 
@@ -593,7 +599,8 @@ class WorkflowPass:
 
     def _fire_timer(self, upcoming: float = math.inf) -> bool:
         timers = self._scheduler.timers
-        return timers.has_work and timers.fire_next(self.highest_turn, upcoming, is_in_operation=bool(self._futures))
+        may_fire = timers.has_work and not self._lacks_hold()
+        return may_fire and timers.fire_next(self.highest_turn, upcoming, is_in_operation=bool(self._futures))
 
     async def _run_until_idle(self) -> None:
         """Run the code until it has received all queued outcomes and is idle."""
@@ -613,17 +620,18 @@ class WorkflowPass:
         self._changed.clear()
 
 
-async def _stand_in(owner: "weakref.ref[WorkflowPass]", body: Body, spec: ClaimSpec) -> Hold | None:
-    """Return the stand-in for a lock or a semaphore that the code awaits outside a step, or None for a real hold."""
+async def _stand_in(owner: "weakref.ref[WorkflowPass]", body: Body, spec: ClaimSpec, acquire: Acquire) -> Hold | None:
+    """Return a hold. Outside a step, that of a lock or a semaphore may be a stand-in."""
     run = owner()
     is_own = run is not None and owner_var.get() is run._scheduler and not run._is_unloaded
     if run is None or not (is_own and spec.waits and spec.kind in ("lock", "semaphore")):
-        return None
-    holds = run.holds = run.holds or PastHolds()
+        return await acquire()
+    holds = run.holds = run.holds or PastHolds(run.history.head.timers)
     if await run.is_past(request := holds.enter(spec), body):
         return await holds.stand_in(request)
-    await holds.await_room(spec)
-    return None
+    if (hold := await holds.take(request, acquire)) is not None:
+        holds.mark(request, hold, run.highest_turn)
+    return hold
 
 
 def _code_of(task: "asyncio.Task[Any]") -> object:
