@@ -34,7 +34,7 @@ __all__ = ("Acquire", "ClaimService", "Hold", "on_hold_var", "stand_in_var")
 _EXPLAIN_S: Final = 0.5  # the time limit for finding the holders, which the error of a failed wait names
 # Called with each new hold's ticket. A workflow sets it, because unloading a workflow ends the holds of its code.
 on_hold_var: Final = contextvars.ContextVar[Callable[[ClaimTicket], None] | None]("fdn_on_hold", default=None)
-type Acquire = Callable[[], Awaitable[Hold | None]]
+type Acquire = Callable[[float], Awaitable[Hold | None]]  # takes the least timeout
 # Acquires a hold, or returns a stand-in. A workflow sets it, because its replay passes blocks that have ended.
 stand_in_var: Final = contextvars.ContextVar["Callable[[ClaimSpec, Acquire], Awaitable[Hold | None]] | None"](
     "fdn_stand_in", default=None
@@ -222,7 +222,7 @@ class ClaimService(abc.ABC):
             Conflict: Other users give this name different parameters, or the waiting claim was revoked.
         """
         acquire = functools.partial(self._acquire, spec, ttl, delay, timeout, before_entry)
-        return await (acquire() if (stand_in := stand_in_var.get()) is None else stand_in(spec, acquire))
+        return await (acquire(0.0) if (stand_in := stand_in_var.get()) is None else stand_in(spec, acquire))
 
     async def _acquire(
         self,
@@ -231,7 +231,10 @@ class ClaimService(abc.ABC):
         delay: float,
         timeout: float | None,
         before_entry: Callable[[ClaimTicket, float], Awaitable[None]] | None,
+        least_s: float,
     ) -> Hold | None:
+        if least_s:
+            timeout = max(least_s, self.port.timeout_s if timeout is None else timeout)
         ends_at = self.ends_at(timeout)
         enters_by = self.ends_at(None) if timeout == 0 else ends_at
         while (ticket := await self._new_ticket(spec, ttl, delay, enters_by)) is not None:

@@ -23,6 +23,7 @@ type Marks = dict[str, tuple[int, float]]  # as in `WorkflowRow.timers`: the las
 
 _MARK: Final = "hold "  # followed by a slot, which later holds reuse
 _MARKS_MAX: Final = 32
+_FREE: Final = (0, -1.0)  # matches no digest
 
 
 class PastHolds:
@@ -42,7 +43,7 @@ class PastHolds:
         self._granted_after = {digest: after for key, (after, digest) in timers.items() if key.startswith(_MARK)}
         self._retaking: dict[Request, int] = {}  # the marked requests that wait for the cluster, with their positions
         self._held: dict[ClaimTicket, tuple[int, float]] = {}
-        self._has_new_mark = False
+        self._sent: Marks = {}
         self._counts = collections.Counter[ClaimSpec]()
         self._gates: dict[tuple[str, str], asyncio.Semaphore] = {}
 
@@ -59,8 +60,11 @@ class PastHolds:
         await gate.acquire()
         return Hold(cast("ClaimTicket", _PastTicket(request, gate, self.ended)))
 
-    async def take(self, request: Request, acquire: Acquire) -> Hold | None:
-        """Return a real hold, once the earlier stand-ins leave room for it."""
+    async def take(self, request: Request, acquire: Acquire, patience_s: float) -> Hold | None:
+        """Return a real hold, once the earlier stand-ins leave room for it.
+
+        A marked request waits for at least `patience_s`, because it has not timed out in the earlier run.
+        """
         spec = request[0]
         if (gate := self._gates.get((spec.kind, spec.name))) is not None:
             await gate.acquire()
@@ -68,7 +72,7 @@ class PastHolds:
         if (after := self._granted_after.get(_digest(request))) is not None:
             self._retaking[request] = after
         try:
-            return await acquire()
+            return await acquire(0.0 if after is None else patience_s)
         finally:
             self._retaking.pop(request, None)
 
@@ -77,13 +81,12 @@ class PastHolds:
         self._held = {ticket: it for ticket, it in self._held.items() if not ticket.is_released}
         digest = _digest(request)
         self._held[hold._ticket] = self._granted_after.get(digest, position), digest
-        self._has_new_mark = True
 
     def take_marks(self) -> Marks:
-        """Return the marks that the leader must store, if there is a new one."""
-        marks = self._held.values() if self._has_new_mark else ()
-        self._has_new_mark = False
-        return {f"{_MARK}{slot}": it for slot, it in zip(range(_MARKS_MAX), marks, strict=False)}
+        """Return the marks that the leader must store, because a hold has begun or ended."""
+        held = [it for ticket, it in self._held.items() if not ticket.is_released][:_MARKS_MAX]
+        sent, self._sent = self._sent, {f"{_MARK}{slot}": it for slot, it in enumerate(held)}
+        return {key: it for key, it in (dict.fromkeys(sent, _FREE) | self._sent).items() if sent.get(key) != it}
 
     def is_behind(self, position: int) -> bool:
         """Return whether a branch waits for a hold that an earlier run may have had at the outcome `position`.

@@ -219,25 +219,30 @@ class ReplayedTimers:
         """Return whether the cancellation of a step is stored."""
         return self.cancelled.get(key, _OVERRIDDEN) != _OVERRIDDEN
 
-    def fire_next(self, last: int, upcoming: float, *, is_in_operation: bool) -> bool:
+    def fire_next(self, last: int, upcoming: float, *, is_in_operation: bool, holds_own: bool) -> bool:
         """Fire one timer whose turn has come, and return whether there was one.
 
         Args:
             last: The highest sequence number that the code has received.
             upcoming: The order of the next outcome that waits for its turn, or infinity.
             is_in_operation: Whether an operation is in flight. Only then does the position of a library's timer matter.
+            holds_own: Whether only a library's timer may fire, as the pause between two attempts to reach a lock.
         """
         # A stored timer has fired after the outcome `after`. It is due once the code has received that outcome. It is
         # also due if the next outcome and all entries that the code must still reach are newer.
         for timer, (_, after, _) in sorted(self._replayed.items(), key=lambda it: it[1]):
             if timer.handle.cancelled():
                 del self._replayed[timer]
+            elif holds_own and timer.slot:
+                continue
             elif after <= last or (after < upcoming and all(after < it.sequence for it in self._history.ahead())):
                 del self._replayed[timer]
                 return _fire(timer)
         # A timer whose real time has passed waits until no outcome is next.
         while self._expired and upcoming == math.inf and not self.is_held:
-            if not (timer := self._expired.pop(0)).handle.cancelled():
+            if (index := next((i for i, it in enumerate(self._expired) if not (holds_own and it.slot)), None)) is None:
+                break
+            if not (timer := self._expired.pop(index)).handle.cancelled():
                 if timer.slot or (is_in_operation and self._count + len(self.unsent) < FIRED_TIMERS_MAX):
                     self.unsent[timer.key] = last, timer.delay_s
                 return _fire(timer)

@@ -578,7 +578,7 @@ class WorkflowPass:
         return is_due
 
     def _lacks_hold(self) -> bool:
-        """Whether outcomes and timers must wait until a branch is back inside the block of a lock."""
+        """Whether outcomes and the code's own timers must wait until a branch is back inside the block of a lock."""
         if self.holds is None or self._is_undoing:
             return False
         return self._waits_for_lag and self.holds.is_behind(self.highest_turn)
@@ -599,8 +599,9 @@ class WorkflowPass:
 
     def _fire_timer(self, upcoming: float = math.inf) -> bool:
         timers = self._scheduler.timers
-        may_fire = timers.has_work and not self._lacks_hold()
-        return may_fire and timers.fire_next(self.highest_turn, upcoming, is_in_operation=bool(self._futures))
+        return timers.has_work and timers.fire_next(
+            self.highest_turn, upcoming, is_in_operation=bool(self._futures), holds_own=self._lacks_hold()
+        )
 
     async def _run_until_idle(self) -> None:
         """Run the code until it has received all queued outcomes and is idle."""
@@ -625,11 +626,11 @@ async def _stand_in(owner: "weakref.ref[WorkflowPass]", body: Body, spec: ClaimS
     run = owner()
     is_own = run is not None and owner_var.get() is run._scheduler and not run._is_unloaded
     if run is None or not (is_own and spec.waits and spec.kind in ("lock", "semaphore")):
-        return await acquire()
+        return await acquire(0.0)
     holds = run.holds = run.holds or PastHolds(run.history.head.timers)
     if await run.is_past(request := holds.enter(spec), body):
         return await holds.stand_in(request)
-    if (hold := await holds.take(request, acquire)) is not None:
+    if (hold := await holds.take(request, acquire, LAG_S_MAX)) is not None:
         holds.mark(request, hold, run.highest_turn)
     return hold
 

@@ -11,7 +11,7 @@ from fdn.testing import Cluster, virtual
 UNCACHED = {"tasks": {"cache_bytes_max": 0}}
 
 
-def shop(effects: list[str], cause: str, *, locks: str = "a") -> fdn.App:
+def shop(effects: list[str], cause: str, *, locks: str = "a", timeout: float = 999) -> fdn.App:
     """Return an app whose workflow begins a step of 3 s under `locks`. A time limit or a race ends it after 1 s."""
     app = fdn.App("shop")
 
@@ -28,7 +28,7 @@ def shop(effects: list[str], cause: str, *, locks: str = "a") -> fdn.App:
         async def branch() -> None:
             async with contextlib.AsyncExitStack() as stack:
                 for name in locks:
-                    await stack.enter_async_context(node.lock(name, timeout=999))
+                    await stack.enter_async_context(node.lock(name, timeout=timeout))
                 try:
                     await flow.step(do, "rent", 3, undo=undo if cause == "undone" else None)
                 finally:
@@ -72,3 +72,22 @@ async def test_a_time_limit_ends_the_wait_for_a_lock_that_the_workflow_never_had
     async with Cluster(1, app=shop(effects := [], "limit"), parts=UNCACHED) as cluster, cluster[0].lock("a"):
         await (await cluster[0].submit("order")).result(10)
         assert effects == []
+
+
+@virtual
+async def test_the_cleanup_outwaits_a_rival_that_has_got_the_lock_after_a_crash():
+    app = shop(effects := [], "operator", timeout=1)
+    async with Cluster(1, app=app) as cluster, cluster.client(timeout=60) as client:
+        run = await client.submit("order")
+        await cluster.advance(1)
+        rival = asyncio.create_task((lock := client.lock("a", timeout=999)).acquire())
+        await run.cancel()
+        await cluster.advance(1)
+        cluster.crash(0)
+        await cluster.start(0)
+        await rival
+        await cluster.advance(20)
+        assert effects == []
+        await lock.release()
+        await cluster.advance(5)
+        assert (await run.status(), effects) == ("cancelled", ["stop"])
