@@ -60,10 +60,10 @@ class PastHolds:
         await gate.acquire()
         return Hold(cast("ClaimTicket", _PastTicket(request, gate, self.ended)))
 
-    async def take(self, request: Request, acquire: Acquire, patience_s: float) -> Hold | None:
+    async def take(self, request: Request, acquire: Acquire, wait_limit_s: float) -> Hold | None:
         """Return a real hold, once the earlier stand-ins leave room for it.
 
-        A marked request waits for at least `patience_s`, because it has not timed out in the earlier run.
+        A marked request waits for at least `wait_limit_s`, because it has not timed out in the earlier run.
         """
         spec = request[0]
         if (gate := self._gates.get((spec.kind, spec.name))) is not None:
@@ -72,7 +72,7 @@ class PastHolds:
         if (after := self._granted_after.get(_digest(request))) is not None:
             self._retaking[request] = after
         try:
-            return await acquire(0.0 if after is None else patience_s)
+            return await acquire(0.0 if after is None else wait_limit_s)
         finally:
             self._retaking.pop(request, None)
 
