@@ -54,6 +54,7 @@ BY_NAME = {
 MAY_IMPORT = {
     "fdn/workers/pickling.py": {"pickle", "cloudpickle", "marshal"},
     "fdn/workers/call_copies.py": {"pickle"},
+    "fdn/workers/copied_globals.py": {"pickle"},
     "fdn/workers/random_streams.py": {"pickle"},
     "fdn/workers/joblib_backend.py": {"joblib"},
 }

@@ -342,7 +342,7 @@ async def test_a_map_uses_the_nodes_with_the_notebooks_values_or_refuses(contain
             await cluster.start("", cells["app"])
         await asyncio.sleep(2)
         assert {*await mapped(cluster[0], second["simulate"], 20)} == {2}
-        assert {*await mapped(cluster[0], "simulate", 20)} == {1, 2}
+        assert {*await mapped(cluster[0], "simulate", 20)} == {2}  # the redefinition has replaced the first
         with pytest.raises(fdn.VersionMismatch, match="by the name 'simulate'"):
             await mapped(cluster[0], third["simulate"])
 

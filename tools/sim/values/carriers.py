@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 import fdn
+from fdn.messages.validated_input import refusal_of
 from tools.sim.values.draws import LARGE
 from tools.sim.values.parties import CLASSES, NODES, PATIENCE_S
 from tools.sim.values.rule import Excuse, Reading, exact, is_record
@@ -413,7 +414,15 @@ def _signal(trip: Trip) -> Send:
     trip.expect(_BY_NAME)
 
     async def body(flow: fdn.Flow) -> None:
-        trip.arrive(await flow.signal("value", **_typed(trip, "type")))
+        try:
+            value = await flow.signal("value", timeout=PATIENCE_S / 2, **_typed(trip, "type"))
+        except fdn.DeadlineExceeded:
+            # A wait skips a signal that does not fit. The history keeps that signal with its refusal.
+            stored = (it.packed for it in flow._history.steps.values() if it.kind == "signal" and it.packed)
+            if reason := next(filter(None, map(refusal_of, stored)), ""):
+                raise fdn.BadRequest(reason) from None
+            raise
+        trip.arrive(value)
 
     return _workflow(trip, body, lambda run: run.signal("value", trip.value))
 
