@@ -335,14 +335,16 @@ async def simulate(x):
 
 @pytest.mark.parametrize("container", ["list", "numpy.array"])
 @virtual
-async def test_a_map_uses_the_nodes_with_the_notebooks_values_or_refuses(container):
+async def test_a_map_uses_the_nodes_with_the_notebooks_values_or_refuses(container, monkeypatch):
+    # These stand for three processes. In one interactive session, the second definition would replace the first.
+    monkeypatch.setattr(sys.modules["__main__"], "__file__", "script.py", raising=False)
     first, second, third = (notebook(f"import numpy\nscale = {container}([{it}])\n{SIMULATION}") for it in (1, 2, 3))
     async with Cluster(1) as cluster:
         for cells in (first, second):
             await cluster.start("", cells["app"])
         await asyncio.sleep(2)
         assert {*await mapped(cluster[0], second["simulate"], 20)} == {2}
-        assert {*await mapped(cluster[0], "simulate", 20)} == {2}  # the redefinition has replaced the first
+        assert {*await mapped(cluster[0], "simulate", 20)} == {1, 2}
         with pytest.raises(fdn.VersionMismatch, match="by the name 'simulate'"):
             await mapped(cluster[0], third["simulate"])
 
