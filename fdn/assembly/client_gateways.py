@@ -6,17 +6,17 @@ from typing import TYPE_CHECKING
 
 from fdn.assembly.kernel import Kernel
 from fdn.calls.arrivals import Arrivals
-from fdn.calls.client_goodbyes import SILENCE_S, ClientGoodbyes
-from fdn.calls.client_handover import ClientHandover
-from fdn.calls.client_probe import ClientProbe
-from fdn.calls.client_services import ClientServices
 from fdn.calls.flow_queues import FlowQueues
 from fdn.calls.frame_router import by_channel
-from fdn.calls.gateway import Gateway
-from fdn.calls.late_subscribers import LateSubscribers
 from fdn.calls.send_barrier import SendBarrier
-from fdn.calls.stall_fence import StallFence
-from fdn.events.gateway import EventGateway
+from fdn.forwarding.call_gateway import Gateway
+from fdn.forwarding.client_goodbyes import SILENCE_S, ClientGoodbyes
+from fdn.forwarding.client_handover import ClientHandover
+from fdn.forwarding.client_probe import ClientProbe
+from fdn.forwarding.client_services import ClientServices
+from fdn.forwarding.event_gateway import EventGateway
+from fdn.forwarding.late_subscribers import LateSubscribers
+from fdn.forwarding.stall_fence import StallFence
 from fdn.handlers.holdup_watch import HoldupWatch
 from fdn.handlers.stream_flow_control import StreamSender
 from fdn.messages.holdups import HOLDUP, MARK
@@ -25,8 +25,8 @@ from fdn.runtime.links.sessions import Session
 from fdn.transports.wire.envelope import Envelope
 
 if TYPE_CHECKING:
-    from fdn.calls.client_workers import ClientWorkers
     from fdn.events.delivery.acked_delivery import AckedDelivery
+    from fdn.forwarding.client_workers import ClientWorkers
 
 __all__ = ("ClientGateways",)
 
@@ -169,7 +169,7 @@ class ClientGateways:
         return any(it.node != self._kernel.identity.node for it in self._kernel.directory.index.serving(name))
 
     def _make_workers(self) -> "ClientWorkers":
-        from fdn.calls.client_workers import ClientWorkers
+        from fdn.forwarding.client_workers import ClientWorkers
 
         kernel = self._kernel
 

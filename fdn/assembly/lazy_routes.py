@@ -4,8 +4,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from fdn.assembly.lazy import Lazy
-from fdn.calls.client_notices import BEGUN, CLIENT_MOVED, OVERTAKES, RESUBSCRIBED
 from fdn.calls.frame_router import by_channel
+from fdn.forwarding.client_notices import BEGUN, CLIENT_MOVED, OVERTAKES, RESUBSCRIBED
 from fdn.handlers.dispatch import Dispatcher
 from fdn.runtime.data.data_plane import DataPlane, Origin, Ticket
 from fdn.runtime.links.sessions import Session

@@ -34,7 +34,7 @@ from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.runs import run_length
 
 if TYPE_CHECKING:
-    from fdn.calls.stall_fence import StallFence
+    from fdn.forwarding.stall_fence import StallFence
 
 __all__ = ("INTAKE", "FlowKeys", "FlowQueues", "WaitingMessage")
 

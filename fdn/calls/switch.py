@@ -6,7 +6,7 @@ switched calls share one timer.
 
 Any other outcome *promotes* the call: an ERROR, a streamed reply, a lost callee, or a caller whose queue is full. The
 call becomes an `OpenCall` with the same id, and a task continues it on the general path. Retries, windows and errors
-therefore have one implementation. `fdn.calls.gateway` switches the calls from clients, and `fdn.calls.client_jobs` the
+therefore have one implementation. `call_gateway` switches the calls from clients, and `client_jobs` the
 calls to clients.
 """
 

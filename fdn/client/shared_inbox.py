@@ -27,7 +27,7 @@ __all__ = ("SharedInbox",)
 
 _BYTES_MAX: Final = 128 * 1024 * 1024  # how far a reader may lag, in the bytes that the marks count
 _RELIABLE_MAX: Final = 131_072  # the capacity of a reader's queue with at-least-once events
-# Both are shorter than the node's limits in `fdn.events.client_subscriptions`.
+# Both are shorter than the node's limits in `fdn.forwarding.client_subscriptions`.
 _STALL_GRACE_S: Final = 1.5  # how long the marks wait for a reader that passes none
 _BURST_GRACE_S: Final = 28.0  # how long the marks wait for a reader that passes some, but does not catch up
 

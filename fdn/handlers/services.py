@@ -7,7 +7,7 @@ method runs in one of these ways:
 - Any other local method waits in the mailbox for a worker task of `fdn.handlers.worker_tasks`. With an `executor`, that
   task awaits a thread.
 - A method with a `relay` is served by a client or another cluster. If its mailbox is a
-  `fdn.calls.client_jobs.ClientJobs`, it `is_switched`: that mailbox forwards jobs without a task.
+  `fdn.forwarding.client_jobs.ClientJobs`, it `is_switched`: that mailbox forwards jobs without a task.
 
 `fdn.handlers.dispatch` completes each method when it adds the service: it sets `workers` and `is_switched`. On a node
 with interceptors, it also clears `inline`, `fast_decode` and `decode_run`.

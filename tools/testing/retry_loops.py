@@ -20,7 +20,7 @@ STAYING: Final = {
     "Harnesses wait for other programs, and measure or cause the failures.": ("bench/", "demo/", "soak/", "testing/"),
     "Calls, casts and events keep their own paths and policies.": (
         "calls/caller:call",
-        "calls/gateway:_call",
+        "forwarding/call_gateway:_call",
         "client/client_operations:call_encoded",
         "client/client_operations:connect",
         "client/publish_operations:_fetch_stream_subjects",
@@ -74,7 +74,7 @@ STAYING: Final = {
         "services/tasks/worker/task_runner:_pull_all",
     ),
     "Periodic rounds and heartbeats skip a failed round.": (
-        "calls/client_workers:_probe",
+        "forwarding/client_workers:_probe",
         "client/unclosed_clients:close_dropped",
         "services/streams/consumers/holdups:watch",
         "coordination/key_value/read_replica:_run",

@@ -14,9 +14,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from fdn.calls.client_probe import PROBE
 from fdn.coordination.requests.messages import WaitQueueReply, WaitQueueRequest
 from fdn.errors import Error
+from fdn.forwarding.client_probe import PROBE
 from fdn.runtime.control.control_requests import session_var
 from fdn.runtime.control.request_fields import bounded
 from fdn.runtime.links.sessions import Session

@@ -21,8 +21,8 @@ from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 
-from fdn.calls.client_workers import RemoteWorker, WorkerGone, WorkerRun
 from fdn.errors import BadRequest, DeadlineExceeded, Error
+from fdn.forwarding.client_workers import RemoteWorker, WorkerGone, WorkerRun
 from fdn.messages.payloads import decode, decoder_for
 from fdn.scopes.context import Scope
 from fdn.services.tasks.arguments import split_arguments

@@ -4,8 +4,8 @@ import inspect
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
-from fdn.calls.client_workers import RemoteWorker, WorkerGone, WorkerRun
 from fdn.errors import BadRequest, Error
+from fdn.forwarding.client_workers import RemoteWorker, WorkerGone, WorkerRun
 from fdn.messages.subject_matching import valid_pattern
 from fdn.receiving.delivery import DeliveryInterrupted
 from fdn.services.client_workers.client_task_runner import refuse_unknown

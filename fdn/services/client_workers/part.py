@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.calls.client_workers import RemoteWorker, inline_body, join_chunks, split_into_chunks
 from fdn.errors import BadRequest, Conflict, Overloaded
+from fdn.forwarding.client_workers import RemoteWorker, inline_body, join_chunks, split_into_chunks
 from fdn.handlers.jobs import STREAMED
 from fdn.handlers.stream_flow_control import StreamReceiver, StreamSender
 from fdn.messages.payloads import DECODE_ERRORS, encode

@@ -13,7 +13,6 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from fdn.calls.client_workers import inline_body
 from fdn.client.client import Client
 from fdn.client.client_operations import Steps
 from fdn.client.connection import Phase
@@ -22,6 +21,7 @@ from fdn.client.signals import Wait
 from fdn.client.streams import ClientStream
 from fdn.client.typed import node_body
 from fdn.errors import DeadlineExceeded, Error, Unreachable
+from fdn.forwarding.client_workers import inline_body
 from fdn.messages.payloads import decoder_of
 from fdn.runtime.data.outlets import body_without_notes
 from fdn.scopes.context import DEADLINE_S_MAX

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
-from fdn.calls.client_workers import WorkerGone
 from fdn.errors import BadRequest, Denied, Error, Unreachable, from_wire
 from fdn.events.queue import Gap
+from fdn.forwarding.client_workers import WorkerGone
 from fdn.handlers.services import valid_name
 from fdn.keys.request_permissions import is_audited
 from fdn.messages.json_forms.json_schema import Schema

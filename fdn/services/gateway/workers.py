@@ -23,8 +23,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.calls.client_workers import RemoteWorker, WorkerGone, WorkerRun
 from fdn.errors import BadRequest, Error, NotFound, Overloaded
+from fdn.forwarding.client_workers import RemoteWorker, WorkerGone, WorkerRun
 from fdn.messages.encoding import encode_inline
 from fdn.messages.payloads import PLAIN
 from fdn.parts import TASK_PREFIX

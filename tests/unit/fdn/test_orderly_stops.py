@@ -9,8 +9,8 @@ import msgspec
 import pytest
 
 import fdn
-from fdn.events.client_subscriptions import ClientSubscriptions
-from fdn.events.gateway import EventGateway
+from fdn.forwarding.client_subscriptions import ClientSubscriptions
+from fdn.forwarding.event_gateway import EventGateway
 from fdn.runtime.data.data_plane import NoTicket
 from fdn.settings import DataSettings
 from fdn.testing import Cluster, virtual
@@ -228,7 +228,7 @@ async def test_a_moving_subscriber_gets_no_late_copy_that_arrives_together_with_
 @pytest.mark.parametrize("size", [1, 2])
 @virtual
 async def test_a_client_without_handover_gets_its_backlog_before_its_node_stops(size, monkeypatch):
-    monkeypatch.setattr("fdn.calls.client_window._EVENTS_MAX", 64)
+    monkeypatch.setattr("fdn.forwarding.client_window._EVENTS_MAX", 64)
     async with slow_cluster(size) as cluster, cluster.client("n1", reconnect=False) as reader:
         events = await reader.subscribe("a")
         for number in range(500):

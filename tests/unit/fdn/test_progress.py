@@ -225,9 +225,9 @@ async def test_small_casts_wait_for_a_client_whose_queue_is_short(sender, option
 )
 @virtual
 async def test_casts_to_a_hung_client_raise_nothing_within_its_window_of_bytes(sender, options, is_silent, monkeypatch):
-    monkeypatch.setattr("fdn.calls.client_window._CASTS_WITH_PROGRESS_MAX", 64)
+    monkeypatch.setattr("fdn.forwarding.client_window._CASTS_WITH_PROGRESS_MAX", 64)
     if is_silent:
-        monkeypatch.setattr("fdn.calls.client_window.ClientWindow._on_report", lambda *report: None)
+        monkeypatch.setattr("fdn.forwarding.client_window.ClientWindow._on_report", lambda *report: None)
     async with Cluster(2, warnings_off=("delivery_ends_early",)) as cluster:
         await attach(cluster.client(0), "cast", "work", worker := Worker(1000))
         await send_all(peer(cluster, sender).cast, 500, bytes(100_000), **options)
@@ -239,8 +239,8 @@ async def test_casts_to_a_hung_client_raise_nothing_within_its_window_of_bytes(s
 @pytest.mark.parametrize("is_client", [False, True])
 @virtual
 async def test_a_sender_with_a_fixed_timeout_outlasts_a_hung_client(verb, options, is_client, monkeypatch):
-    monkeypatch.setattr("fdn.calls.client_window._CASTS_WITH_PROGRESS_MAX", 64)
-    monkeypatch.setattr("fdn.calls.client_window._EVENTS_MAX", 64)
+    monkeypatch.setattr("fdn.forwarding.client_window._CASTS_WITH_PROGRESS_MAX", 64)
+    monkeypatch.setattr("fdn.forwarding.client_window._EVENTS_MAX", 64)
     async with Cluster(2, calls=CallSettings(timeout_s=4), events=EventSettings(queue_max=10)) as cluster:
         await attach(cluster.client(0), verb, "work", worker := Worker(1000))
         sender = cluster.client(1, timeout=4.0) if is_client else cluster[1]

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 import fdn
-from fdn.events.unconfirmed_events import LostSubscriptions, SentEvents, UnconfirmedEvents
+from fdn.forwarding.unconfirmed_events import LostSubscriptions, SentEvents, UnconfirmedEvents
 from fdn.testing import Cluster, until, virtual
 from fdn.transports.wire.envelope import Envelope, Kind
 
@@ -183,7 +183,7 @@ async def test_a_returning_client_gets_no_expired_event(caplog):
 
 @virtual
 async def test_a_node_names_no_cast_of_a_client_that_cannot_confirm_any(caplog, monkeypatch):
-    monkeypatch.setattr("fdn.calls.client_window.MARKS", "a feature that the client lacks")
+    monkeypatch.setattr("fdn.forwarding.client_window.MARKS", "a feature that the client lacks")
     casts = []
     async with Cluster(1) as cluster, cluster.client() as client:
         await client.serve("motor", casts.append)

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 import fdn
-from fdn.calls.client_jobs import ClientJobs
+from fdn.forwarding.client_jobs import ClientJobs
 from fdn.testing import Cluster, virtual
 
 CASTS = [(number, {"part": f"{number // 150}"} if number % 450 < 300 else {}) for number in range(900)]

@@ -3,7 +3,7 @@ from typing import Any
 
 import msgspec
 
-from fdn.calls.client_probe import ClientProbe
+from fdn.forwarding.client_probe import ClientProbe
 from fdn.transports.wire.envelope import Kind
 from tests.unit.fdn.harness import virtual
 from tests.unit.fdn.runtime.harness import FakeListener

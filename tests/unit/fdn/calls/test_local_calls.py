@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 import fdn
-from fdn.calls import gateway
 from fdn.calls.loopback import Loopback
 from fdn.calls.pending_calls import PendingCalls
+from fdn.forwarding import call_gateway as gateway
 from fdn.scopes.context import current_scope
 from fdn.testing import Cluster, virtual
 from tests.unit.fdn.calls.streaming import no_streams_left

@@ -4,9 +4,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from fdn.calls.reply_relay import relay
 from fdn.calls.stream_calls import OpenCall
 from fdn.errors import DeadlineExceeded, Denied, Error, Unreachable
+from fdn.forwarding.reply_relay import relay
 from fdn.handlers.jobs import STREAMED
 from fdn.handlers.stream_flow_control import REPLY_STREAM, StreamReceiver, StreamSender, Window
 from fdn.transports.wire.envelope import Envelope, Kind

@@ -184,8 +184,8 @@ async def test_the_subscription_of_a_cancelled_task_ends_when_it_is_collected():
 async def test_a_reader_that_reads_nothing_is_named_and_stops_no_other(monkeypatch, caplog):
     monkeypatch.setattr("fdn.client.inbox._WAITING_MAX", 400)
     monkeypatch.setattr("fdn.client.shared_inbox._RELIABLE_MAX", 400)
-    monkeypatch.setattr("fdn.calls.client_window._EVENTS_MAX", 64)
-    monkeypatch.setattr("fdn.events.client_subscriptions.CLIENT_RUN_BYTES_MAX", 16)
+    monkeypatch.setattr("fdn.forwarding.client_window._EVENTS_MAX", 64)
+    monkeypatch.setattr("fdn.forwarding.client_subscriptions.CLIENT_RUN_BYTES_MAX", 16)
     async with Cluster(1) as cluster, cluster.client() as client:
         got = []
         stuck = await client.subscribe("room")
@@ -205,7 +205,7 @@ async def test_a_reader_that_reads_nothing_is_named_and_stops_no_other(monkeypat
 @pytest.mark.parametrize(("delivery", "size"), [("at_least_once", 1), (None, 100_000)])
 @virtual
 async def test_an_iterator_drains_a_backlog_beyond_its_window_before_it_reads(others, delivery, size, monkeypatch):
-    monkeypatch.setattr("fdn.calls.client_window._EVENTS_MAX", 64)
+    monkeypatch.setattr("fdn.forwarding.client_window._EVENTS_MAX", 64)
     async with Cluster(1, data=DataSettings(client_window_bytes=2**20)) as cluster, cluster.client() as client:
         reader, *rest = [await client.subscribe("room") for _ in range(1 if others == "none" else 2)]
         if others == "closed":
@@ -242,7 +242,7 @@ async def test_a_burst_of_large_events_waits_briefly_for_a_slow_handler(work_s, 
 @pytest.mark.parametrize("lagging", [1, 2])
 @virtual
 async def test_a_reader_gets_no_event_that_waits_at_the_node_for_lagging_ones(lagging, monkeypatch):
-    monkeypatch.setattr("fdn.calls.client_window._EVENTS_MAX", 64)
+    monkeypatch.setattr("fdn.forwarding.client_window._EVENTS_MAX", 64)
     async with Cluster(1) as cluster, cluster.client() as client:
         before = at_node(cluster[0])
         earlier = [await client.subscribe("room") for _ in range(lagging)]

@@ -1,6 +1,6 @@
 import asyncio
 
-from fdn.events.client_receipts import ClientReceipts
+from fdn.forwarding.client_receipts import ClientReceipts
 from fdn.messages.delivery_receipt import Receipt
 from fdn.settings import DeliverySettings
 from fdn.transports.wire.envelope import Envelope

@@ -259,7 +259,7 @@ async def test_a_slow_client_is_named_while_it_holds_up_other_subscribers(other,
     async def slow_ones():
         return [it for it in await cluster[0]._kernel.problems("data") if it.kind == "subscriber_slow"]
 
-    monkeypatch.setattr("fdn.calls.client_window._EVENTS_MAX", 32)
+    monkeypatch.setattr("fdn.forwarding.client_window._EVENTS_MAX", 32)
     async with Cluster(2, events=EventSettings(queue_max=32)) as cluster, cluster.client("n1") as monitor:
         slow = await monitor.subscribe(">", lambda _: asyncio.sleep(0.2))
         if other != "none":

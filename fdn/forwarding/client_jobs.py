@@ -15,7 +15,7 @@ replies to the other half. With a single batch, each of the two processes would 
 A *run* is consecutive casts in one envelope. While nothing waits here, a run goes on to a name's only client as a run,
 and its casts get no jobs. Otherwise each cast becomes a job, so the order and the limits have one implementation.
 
-Casts have no reply, so the client's window counts them: see `fdn.calls.client_window`. Behind a closed window they fill
+Casts have no reply, so the client's window counts them: see `client_window`. Behind a closed window they fill
 the mailbox and hold their credit, which makes their senders wait. A client with the feature `event_runs` stops reading
 while it is behind. For any other client, the node buffers a burst, and sends it in paced *rounds*. Pings follow each
 round, because rounds that pile up in the connection would reach the client's queue together.
@@ -33,10 +33,10 @@ import contextlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from fdn.calls.serving_clients import ServingClient, ServingClients, routing_meta
 from fdn.calls.stream_calls import OpenCall, StreamCaller
 from fdn.calls.switch import SwitchedCall
 from fdn.errors import BadRequest
+from fdn.forwarding.serving_clients import ServingClient, ServingClients, routing_meta
 from fdn.handlers.dispatch import Dispatcher
 from fdn.handlers.jobs import SMALL_JOB_BYTES_MAX, CallJob, Job, scope_of
 from fdn.handlers.worker_tasks import GRACE_S, WorkerTasks

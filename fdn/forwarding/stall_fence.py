@@ -14,7 +14,7 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from fdn.calls.client_probe import PROBE
+from fdn.forwarding.client_probe import PROBE
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import cancel, settle
 

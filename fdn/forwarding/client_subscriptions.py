@@ -26,17 +26,17 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.calls.client_probe import ClientProbe
-from fdn.calls.client_window import ClientWindow
 from fdn.errors import BadRequest, Error, Overloaded, Unreachable, to_wire
-from fdn.events.client_queue import ClientEventQueue
-from fdn.events.client_receipts import ClientReceipts
 from fdn.events.delivery.wire_format import HANDLED, read_message_id
 from fdn.events.event_runs import CLIENT_RUN_BYTES_MAX, SharedRun
 from fdn.events.pubsub import Events
 from fdn.events.queue import Gap, OverflowPolicy, QueuedEvent
 from fdn.events.subscriptions import Subscription, meta_to_forward
-from fdn.events.unconfirmed_events import LostSubscriptions, SentEvents, UnconfirmedEvents
+from fdn.forwarding.client_probe import ClientProbe
+from fdn.forwarding.client_queue import ClientEventQueue
+from fdn.forwarding.client_receipts import ClientReceipts
+from fdn.forwarding.client_window import ClientWindow
+from fdn.forwarding.unconfirmed_events import LostSubscriptions, SentEvents, UnconfirmedEvents
 from fdn.handlers.holdup_watch import Bottleneck, WatchedReceiver
 from fdn.messages.conflation import LATEST
 from fdn.messages.holdups import Holdup

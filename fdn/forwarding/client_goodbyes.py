@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
-from fdn.calls.client_probe import PROBE
+from fdn.forwarding.client_probe import PROBE
 from fdn.messages.holdups import HURRY
 from fdn.messages.payloads import encode
 from fdn.runtime.links.sessions import Session

@@ -1,6 +1,6 @@
 """Drops a client's messages that were in flight at its former node when that node froze or was cut off.
 
-Such messages have passed `fdn.calls.stall_fence`, and lie in the former node's sockets. So only their receiver can keep
+Such messages have passed `stall_fence`, and lie in the former node's sockets. So only their receiver can keep
 them from arriving behind the client's newer messages:
 
 1. While the former node is silent, the client's new node announces each of the client's targets to its receivers.
@@ -18,8 +18,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from fdn.calls.client_notices import OVERTAKES
 from fdn.errors import Error
+from fdn.forwarding.client_notices import OVERTAKES
 from fdn.messages.payloads import encode
 from fdn.runtime.data.data_plane import DataPlane, Origin, Ticket
 from fdn.runtime.links.sessions import Session

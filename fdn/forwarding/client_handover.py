@@ -3,7 +3,7 @@
 There are two cases. A client that leaves a draining node holds its new messages back until the earlier ones have
 arrived: see `report_waiting` and `when_arrived`. A client that has lost its connection names that connection at its
 next node. That node notifies the former node, and lets the client go on when the former node has dropped the client's
-queued messages. If the former node is silent, `fdn.calls.overtaken_messages` takes over.
+queued messages. If the former node is silent, `fdn.forwarding.overtaken_messages` takes over.
 Wire format: spec 0001, sections 6.2 and 6.4.
 """
 
@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from fdn.calls.caller import Caller
-from fdn.calls.client_notices import CLIENT_MOVED, RESUBSCRIBED
-from fdn.calls.overtaken_messages import LostConnection, OvertakenMessages
 from fdn.calls.send_barrier import SendBarrier
 from fdn.errors import Error
+from fdn.forwarding.client_notices import CLIENT_MOVED, RESUBSCRIBED
+from fdn.forwarding.overtaken_messages import LostConnection, OvertakenMessages
 from fdn.messages.offers import decode_offers
 from fdn.messages.payloads import encode
 from fdn.runtime.data.data_plane import DataPlane, Origin, Ticket

@@ -8,7 +8,7 @@ import asyncio
 import collections
 from typing import NamedTuple
 
-from fdn.calls.client_window import warn_of_unconfirmed
+from fdn.forwarding.client_window import warn_of_unconfirmed
 from fdn.scopes.background import cancel
 from fdn.transports.wire.envelope import Envelope
 

@@ -15,8 +15,8 @@ import collections
 from collections.abc import Callable
 from typing import Final
 
-from fdn.calls.client_window import ClientWindow
 from fdn.events.queue import Dropped, EventQueue, OverflowPolicy, QueuedEvent
+from fdn.forwarding.client_window import ClientWindow
 from fdn.runtime.data.data_plane import NoTicket, Ticket
 from fdn.settings import Settings
 from fdn.values.progress import EXHAUSTED

@@ -1,4 +1,4 @@
-"""The event gateway: it publishes on behalf of clients. `fdn.events.client_subscriptions` subscribes for them.
+"""The event gateway: it publishes on behalf of clients. `fdn.forwarding.client_subscriptions` subscribes for them.
 
 The node publishes a client's events in their order, with the client's expiry and trace. Consecutive events without
 meta, or with only the same headers, travel in one RUN envelope (a *run*). A receiver that cannot take a whole run gets
@@ -28,16 +28,16 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.calls.client_probe import ClientProbe
 from fdn.calls.flow_queues import INTAKE, FlowKeys, FlowQueues, WaitingMessage
 from fdn.errors import BadRequest, Error, Overloaded, to_wire
-from fdn.events.client_runs import ID_REUSED_ACK, ClientRuns
-from fdn.events.client_subscriptions import ClientSubscriptions
 from fdn.events.delivery.guarantees import DeliveryGuarantees
 from fdn.events.delivery.wire_format import read_message_id
 from fdn.events.event_runs import SharedRun
 from fdn.events.flows import ClientSender
 from fdn.events.pubsub import Events
+from fdn.forwarding.client_probe import ClientProbe
+from fdn.forwarding.client_runs import ID_REUSED_ACK, ClientRuns
+from fdn.forwarding.client_subscriptions import ClientSubscriptions
 from fdn.messages.drop_log import EXPIRED
 from fdn.messages.observers import observed
 from fdn.messages.payloads import encode

@@ -11,9 +11,9 @@ import contextvars
 from collections.abc import Callable, Coroutine, Sized
 from typing import Any, Final
 
-from fdn.calls.client_notices import BEGUN
 from fdn.calls.stream_calls import OpenCall, StreamCaller
 from fdn.errors import Error
+from fdn.forwarding.client_notices import BEGUN
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import cancel, start_task
 from fdn.values.transit_time import CLOCK, clock_ms

@@ -2,7 +2,7 @@
 
 A *job* is one received call or cast, and a *provider* is one of these clients. A job goes to the least loaded client. A
 call that has been sent is never revoked. So a client that has been silent must first reply to a ping, if another client
-could take the call. `fdn.calls.client_jobs` has the fast path without tasks, whose calls are *switched*. Wire format:
+could take the call. `client_jobs` has the fast path without tasks, whose calls are *switched*. Wire format:
 spec 0001, section 4.7.
 
 A cast never waits for a ping while later jobs pass, because it would be late at any other client. It goes to a client
@@ -22,11 +22,11 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.calls.client_liveness import ClientLiveness
-from fdn.calls.client_window import ClientWindow
-from fdn.calls.reply_relay import relay
 from fdn.calls.stream_calls import OpenCall, StreamCaller
 from fdn.errors import BadRequest, Unreachable, to_wire
+from fdn.forwarding.client_liveness import ClientLiveness
+from fdn.forwarding.client_window import ClientWindow
+from fdn.forwarding.reply_relay import relay
 from fdn.handlers.dispatch import no_longer_served
 from fdn.handlers.jobs import CallJob, Job
 from fdn.handlers.request_stream import RequestItems
@@ -73,7 +73,7 @@ class ServingClient:
         is_draining: Whether it gets jobs only while no other client of this node serves the name.
         queued: The number of jobs that have selected this client, and wait for it. No later job may overtake them.
         turn: Held by the oldest of the queued jobs.
-        refill_at: The value of `running` at which waiting jobs are sent at once, or None. See `fdn.calls.client_jobs`.
+        refill_at: The value of `running` at which waiting jobs are sent at once, or None. See `client_jobs`.
     """
 
     session: Session

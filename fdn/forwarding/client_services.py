@@ -1,11 +1,11 @@
 """Services that clients serve: this node announces them to the cluster as its own, and forwards their calls.
 
 A client registers a service with a SUBSCRIBE on the `data` channel. The id of that SUBSCRIBE, called `number` here,
-identifies the registration within its session. This module keeps the registrations. `fdn.calls.serving_clients` and
-`fdn.calls.client_jobs` forward the calls. Wire format: spec 0001, section 4.7.
+identifies the registration within its session. This module keeps the registrations. `serving_clients` and
+`client_jobs` forward the calls. Wire format: spec 0001, section 4.7.
 
 A *provider* is one client that serves one name. A *mark* is a byte count that the client returns as its flow-control
-acknowledgement. A *holdup* is a running handler that blocks queued messages. See `fdn.calls.client_window` for both.
+acknowledgement. A *holdup* is a running handler that blocks queued messages. See `client_window` for both.
 """
 
 import asyncio
@@ -18,14 +18,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.calls.client_jobs import ClientJobs
-from fdn.calls.client_liveness import ClientLiveness
-from fdn.calls.client_probe import ClientProbe
-from fdn.calls.client_window import ClientWindow, warn_of_unconfirmed
 from fdn.calls.returned_casts import ReturnedCasts
-from fdn.calls.serving_clients import ServingClient, ServingClients
 from fdn.calls.stream_calls import StreamCaller
 from fdn.errors import BadRequest, Error, Overloaded, Unreachable, to_wire
+from fdn.forwarding.client_jobs import ClientJobs
+from fdn.forwarding.client_liveness import ClientLiveness
+from fdn.forwarding.client_probe import ClientProbe
+from fdn.forwarding.client_window import ClientWindow, warn_of_unconfirmed
+from fdn.forwarding.serving_clients import ServingClient, ServingClients
 from fdn.handlers.dispatch import Dispatcher
 from fdn.handlers.holdup_watch import WatchedReceiver
 from fdn.handlers.jobs import Job
@@ -42,7 +42,7 @@ from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.values.unfit_arguments import REFUSED_BY, refusers_of
 
 if TYPE_CHECKING:
-    from fdn.calls.client_workers import ClientWorkers
+    from fdn.forwarding.client_workers import ClientWorkers
 
 __all__ = ("ClientServiceOptions", "ClientServices")
 

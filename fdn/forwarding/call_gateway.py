@@ -31,20 +31,20 @@ from typing import Any, Final
 import msgspec
 
 from fdn.calls.caller import Caller
-from fdn.calls.cast_flows import CastFlows
-from fdn.calls.cast_senders import CastSenders
-from fdn.calls.client_handover import ClientHandover
-from fdn.calls.client_jobs import ClientJobs
-from fdn.calls.client_probe import ClientProbe
 from fdn.calls.flow_queues import FlowQueues, WaitingMessage
 from fdn.calls.loopback import UNCOUNTED_BYTES_MAX
 from fdn.calls.pending_calls import decode_error
-from fdn.calls.reply_relay import relay
 from fdn.calls.retry import Retry, RetryDecider
 from fdn.calls.returned_casts import node_is_chosen_var
 from fdn.calls.stream_calls import OpenCall, StreamCaller
 from fdn.calls.switch import SwitchedCall
 from fdn.errors import BadRequest, DeadlineExceeded, Denied, Error, Overloaded, Unreachable, to_wire
+from fdn.forwarding.cast_flows import CastFlows
+from fdn.forwarding.cast_senders import CastSenders
+from fdn.forwarding.client_handover import ClientHandover
+from fdn.forwarding.client_jobs import ClientJobs
+from fdn.forwarding.client_probe import ClientProbe
+from fdn.forwarding.reply_relay import relay
 from fdn.handlers.dispatch import PING
 from fdn.handlers.jobs import STREAMED
 from fdn.handlers.request_stream import RequestItems, deliver_item, has_request_stream, receive_items

@@ -17,10 +17,10 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.calls.client_liveness import ClientLiveness
-from fdn.calls.client_probe import PROBE
 from fdn.calls.stream_calls import OpenCall, StreamCaller
 from fdn.errors import BadRequest, Cancelled, Conflict, Error, NotFound, Overloaded, Unreachable, to_wire
+from fdn.forwarding.client_liveness import ClientLiveness
+from fdn.forwarding.client_probe import PROBE
 from fdn.handlers.stream_flow_control import StreamReceiver
 from fdn.messages.payloads import decode, decoder_for, encode
 from fdn.runner.slots import HeldSlots
