@@ -78,6 +78,7 @@ class MetaKey(enum.IntEnum):
     CLOCK = 33
     REFUSED_BY = 34
     REASON = 35
+    INSTANCE = 36
 
 
 class Envelope(msgspec.Struct, array_like=True, gc=False):

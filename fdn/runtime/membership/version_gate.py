@@ -29,8 +29,11 @@ __all__ = (
 
 OLDEST_VERSION: Final = "0.6.0"  # the last release
 
-Format: TypeAlias = Literal["data_on_disks", "ids_of_tokens", "redacted_errors", "task_rules", "type_notes"]
+Format: TypeAlias = Literal[
+    "client_instances", "data_on_disks", "ids_of_tokens", "redacted_errors", "task_rules", "type_notes"
+]
 _SINCE: Final[dict[Format, str]] = {
+    "client_instances": "0.7.0",  # members know the clients that serve, subscribe and send
     "data_on_disks": "0.7.0",  # no member holds stored data in memory
     "ids_of_tokens": "0.7.0",  # a gateway derives a request's id from its token and its key
     "redacted_errors": "0.7.0",  # a leader of tasks redacts the errors that it describes
