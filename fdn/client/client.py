@@ -96,7 +96,10 @@ class Client(ClientMethods):
     Use a client on one event loop only.
 
     Args:
-        *seeds: Base addresses of nodes, `tcp://HOST:PORT`, tried in order. The default is `FDN_JOIN`.
+        *seeds: Base addresses of nodes, `tcp://HOST:PORT`, tried in order. One text may list several, with commas. The
+            default is `FDN_JOIN`.
+        name: The name by which operators see this client, and callers address it: `service@NAME`. It has 1 to 64
+            letters, digits, dots, hyphens and underscores, and need not be unique. The default shows the process id.
         cluster: The cluster's name. `FDN_CLUSTER` replaces the default.
         timeout: The time limit of the handshake, and the default time limit of every method.
         reconnect: Reconnect after losing the node. If false, pending work fails at once, and the next call dials the

@@ -68,7 +68,7 @@ class Core(CoreJobs, ConnectionListener):
         seeds: Coordination endpoints of nodes.
         cluster: The cluster's name.
         node: The client's id.
-        name: The client's name for display.
+        name: The client's name.
         timeout_s: The handshake timeout.
         reconnect: Whether to connect to another node after losing the current one.
         rand: Returns a random number from 0 to 1.
@@ -110,7 +110,7 @@ class Core(CoreJobs, ConnectionListener):
         self._rand = rand
         self._number = number
         self.node = node
-        self._identity = {"node": node, "name": name}
+        self._identity: dict[str, Any] = {"node": node, "name": name, "tags": {"language": "python"}}
         self.connection = ClientConnection(
             SeedAddresses(seeds, rand),
             cluster=cluster,

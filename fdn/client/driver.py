@@ -27,6 +27,7 @@ from fdn.client.environment import (
     key_file_of,
     seeds_of,
     strict_of,
+    valid_client_name,
     warnings_off_of,
 )
 from fdn.client.inbox import Inbox
@@ -92,6 +93,7 @@ class Driver:
     def __init__(
         self,
         *seeds: str,
+        name: str = "",
         cluster: str | None = DEFAULT_CLUSTER,
         timeout: Duration = _DEFAULT_TIMEOUT_S,
         reconnect: bool = True,
@@ -118,13 +120,14 @@ class Driver:
             self._clock, rand = loop_clock, seeded_rand()
         self._keys = _keys_of(key_file) if key_file else None
         self.id = self._new_id()
+        self._given_name = valid_client_name(name)
         self._seeds = seeds
         self._pid = os.getpid()
         self._core = Core(
             seeds,
             cluster=cluster,
             node=self.id,
-            name=f"client pid {self._pid}",
+            name=self.name,
             timeout_s=timeout,
             reconnect=reconnect,
             rand=rand,
@@ -171,7 +174,7 @@ class Driver:
         connection = self._core.connection
         if not connection.connected and connection.phase is Phase.IDLE:
             self.id = self._new_id()
-            self._core.rename(self.id, f"client pid {os.getpid()}", random_bits(56))
+            self._core.rename(self.id, self.name, random_bits(56))
             vars(self._operations).pop("warnings", None)
             self._set_up()
             self._forked_pid = os.getpid()
@@ -376,8 +379,8 @@ class Driver:
 
     def _receiver(self) -> Callable[[], tuple[str, str]]:
         """Return the source of the name and the id in a handler's `Context`. A fork changes them."""
-        core = self._core
-        return lambda: (core.node, core.node)
+        core, name = self._core, self._given_name
+        return lambda: (name or core.node, core.node)
 
     def _offer_task(self, task: Callable[..., Any]) -> Steps[ServedName]:
         """Validate a task, and return the steps that offer its worker."""
@@ -437,6 +440,11 @@ class Driver:
     def __repr__(self) -> str:
         phase = self._core.connection.phase.name.lower()
         return f"<Client {self.endpoint} cluster={self.cluster!r} node={self.node_name!r} {phase}>"
+
+    @property
+    def name(self) -> str:
+        """This client's name. Callers append it to a service's name, as in `math.add@worker-1`."""
+        return self._given_name or f"client pid {os.getpid()}"
 
     @property
     def node(self) -> dict[str, Any]:

@@ -8,7 +8,16 @@ from typing import Final
 from fdn.errors import BadRequest, ConfigError
 from fdn.values.text import TRUTH_WORDS, full_address, unquote
 
-__all__ = ("DEFAULT_CLUSTER", "NO_KEY", "cluster_of", "key_file_of", "seeds_of", "strict_of", "warnings_off_of")
+__all__ = (
+    "DEFAULT_CLUSTER",
+    "NO_KEY",
+    "cluster_of",
+    "key_file_of",
+    "seeds_of",
+    "strict_of",
+    "valid_client_name",
+    "warnings_off_of",
+)
 
 
 class _Default(str):
@@ -22,21 +31,33 @@ NO_KEY: Final[str] = _Default("")
 
 
 def seeds_of(given: Sequence[str], env: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the given addresses, or else those of `FDN_JOIN`.
+    """Return the given addresses, or else those of `FDN_JOIN`. Each text may list several addresses.
 
     Raises:
         BadRequest: There is no address, or an address is not text.
     """
-    given = given or _entries(env.get("FDN_JOIN", ""))
-    if not given:
-        raise BadRequest(
-            "Client() needs an address", hint="name a node: Client('tcp://127.0.0.1:7400'), or set FDN_JOIN"
-        )
     if not all(isinstance(seed, str) for seed in given):
         raise BadRequest(
             f"Client{tuple(given)!r}: expected addresses as text", hint="unpack a list: Client(*addresses)"
         )
-    return tuple(map(full_address, given))
+    # An empty argument stays, so that its error names it.
+    seeds = [seed for text in given for seed in _entries(text) or [text]] or _entries(env.get("FDN_JOIN", ""))
+    if not seeds:
+        raise BadRequest(
+            "Client() needs an address", hint="name a node: Client('tcp://127.0.0.1:7400'), or set FDN_JOIN"
+        )
+    return tuple(map(full_address, seeds))
+
+
+def valid_client_name(name: str) -> str:
+    """Return `name` if it is empty, or can follow the `@` of a target.
+
+    Raises:
+        ConfigError: The name has another form.
+    """
+    if not isinstance(name, str) or (name and not re.fullmatch(r"[A-Za-z0-9._-]{1,64}", name)):
+        raise ConfigError(f"client name {name!r} is not a name", hint="use 1 to 64 letters, digits, ., - and _")
+    return name
 
 
 def cluster_of(given: str | None, env: Mapping[str, str], seeds: Sequence[str] = ()) -> str:

@@ -189,7 +189,7 @@ class Cluster(Hardware):
 
         Args:
             *nodes: The client's seeds. The default is all running nodes, and all nodes under `under_faults`.
-            name: The name of the client's machine, for faults. The default is the next of c1, c2 and so on.
+            name: The name of the client, and of its machine for faults. The default is the next of c1, c2 and so on.
             **options: The keyword arguments of `fdn.Client`. `strict` and `warnings_off` default to the nodes' values.
         """
         seeds = [*map(self._find, nodes)] or (self._running() if self._trial is None else self.nodes)
@@ -198,9 +198,10 @@ class Cluster(Hardware):
             raise BadRequest(f"a node or client is named {name!r} already", hint="pass another name")
         defaults: dict[str, Any] = {"cluster": seeds[0].settings.cluster, "key_file": ""}
         defaults |= {name: getattr(seeds[0].settings, name) for name in ("strict", "warnings_off")}
-        client = Client(*map(self._address, seeds), **defaults | options)
+        name = name or f"c{len(self.network.clients) + 1}"
+        client = Client(*map(self._address, seeds), name=name, **defaults | options)
         self._clients.append(client)
-        machine = SimulatedMachine(name or f"c{len(self.network.clients) + 1}")
+        machine = SimulatedMachine(name)
         self._machines[machine.name] = self.network.clients[client.id] = machine
         return client
 
