@@ -10,7 +10,9 @@ import msgspec
 
 __all__ = (
     "FULL_GROUP_SUFFIX",
+    "OWN_HANDLER",
     "Beyond",
+    "ClientOffer",
     "Interest",
     "Offer",
     "Offers",
@@ -49,7 +51,7 @@ class Beyond(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Variant(msgspec.Struct, frozen=True, omit_defaults=True, order=True):
-    """The version and the capabilities with which a client serves a name.
+    """The version and the capabilities of one instance behind an offer.
 
     Attributes:
         version: The version of the service.
@@ -58,6 +60,38 @@ class Variant(msgspec.Struct, frozen=True, omit_defaults=True, order=True):
 
     version: str = ""
     capabilities: tuple[str, ...] = ()
+
+
+class ClientOffer(msgspec.Struct, frozen=True, omit_defaults=True, array_like=True):
+    """One serving client in its node's offer. It is an array on the wire, because a record may hold thousands.
+
+    Attributes:
+        id: The client's id. It is empty for the node's own handler, if that serves beside clients.
+        name: The client's name.
+        concurrency: The number of calls that it runs at once; 0 if it sets no bound.
+        keeps_keys: Whether it is critical only for the moment, so that the messages of its keys wait for it.
+
+    The other attributes are those of `Offer`, for this instance alone.
+    """
+
+    id: str
+    name: str = ""
+    concurrency: int = 0
+    version: str = ""
+    capabilities: tuple[str, ...] = ()
+    methods: tuple[str, ...] = ()
+    idempotent: tuple[str, ...] = ()
+    labels: dict[str, str] = {}
+    weight: int = 1
+    ready: bool = True
+    health: str = "passing"
+    note: str = ""
+    endpoint: str = ""
+    load: int = 0
+    keeps_keys: bool = False
+
+
+OWN_HANDLER: Final = ClientOffer("")  # in a declared offer, the place of the node's own handler among its clients
 
 
 class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -79,7 +113,9 @@ class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
         note: A human-readable reason for the health.
         beyond: The route to a federated service, or None. Instances in the local cluster take precedence.
         idempotent: The names of the idempotent handlers.
-        variants: The versions and capabilities of the node's serving clients, if they differ.
+        variants: The versions and capabilities of the instances behind this offer, if they differ.
+        clients: The instances, if clients serve the name. The other fields then summarise them, for members that
+            route by node. An offer without clients is one instance.
     """
 
     name: str
@@ -98,6 +134,7 @@ class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
     beyond: Beyond | None = None
     idempotent: tuple[str, ...] = ()
     variants: tuple[Variant, ...] = ()
+    clients: tuple[ClientOffer, ...] = ()
 
 
 class Interest(msgspec.Struct, frozen=True, omit_defaults=True):

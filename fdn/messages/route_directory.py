@@ -131,6 +131,13 @@ class Directory(Protocol):
             BadRequest: The match cannot be parsed, or the target names a node.
         """
 
+    def choices_on(self, node: str, target: str, meta: Mapping[int, Any] | None) -> list[str]:
+        """Return the instances of a node that may take a message that has reached it: client ids, or "" for its own.
+
+        The message's refusers and match exclude instances. Of the others, the ready and healthy ones are preferred.
+        A key leaves only its owner.
+        """
+
     def check_ready(self, target: str) -> None:
         """Raise `Unreachable` if only this draining node serves the target.
 

@@ -6,7 +6,8 @@ cost little.
 """
 
 import types
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
+from typing import TypeAlias
 
 import msgspec
 
@@ -15,6 +16,8 @@ from fdn.registry.instance import Instance, targets_of
 from fdn.values.tables import TableTuple
 
 __all__ = ("Change", "InstanceIndex")
+
+_Places: TypeAlias = dict[tuple[str, str], Instance]  # by node id and client id, in the order of their appearance
 
 
 class Change(msgspec.Struct, frozen=True):
@@ -46,39 +49,42 @@ class InstanceIndex:
     def __init__(self) -> None:
         self.revision = 0
         self.hints = NameHints()  # the target names, for "did you mean" hints
-        self._by_node: dict[str, dict[str, Instance]] = {}
-        self._by_service: dict[str, dict[str, Instance]] = {}
-        self._by_target: dict[str, dict[str, Instance]] = {}
+        self._by_node: dict[str, dict[str, dict[str, Instance]]] = {}  # by node, service and client id
+        self._by_service: dict[str, _Places] = {}
+        self._by_target: dict[str, _Places] = {}
+        self._by_id: dict[str, dict[str, Instance]] = {}  # cached per target, until one of its instances changes
         self._sorted: dict[str, tuple[Instance, ...]] = {}  # cached per service, until one of its instances changes
         self._all: Mapping[str, tuple[Instance, ...]] | None = None
 
     def put(self, node: str, instances: Iterable[Instance]) -> list[Change]:
-        """Replace all instances of a node, and return the changes. Of two instances of one service, the last counts."""
-        former = self._by_node.get(node, {})
-        now = {instance.service: instance for instance in instances}
+        """Replace all instances of a node, and return the changes. Of two with one service and id, the last counts."""
+        by_service: dict[str, list[Instance]] = {}
+        for instance in instances:
+            by_service.setdefault(instance.service, []).append(instance)
+        return self.put_services(node, by_service | {it: [] for it in self.services_of(node) if it not in by_service})
+
+    def put_services(self, node: str, by_service: Mapping[str, Iterable[Instance]]) -> list[Change]:
+        """Replace a node's instances of some services, and return the changes."""
+        held = self._by_node.setdefault(node, {})
         changes = []
-        for service, instance in now.items():
-            before = former.get(service)
-            if before is instance:
-                continue
-            if before == instance:
-                now[service] = before
-            else:
-                changes.append(Change(before, instance))
-        changes += [Change(before, None) for service, before in former.items() if service not in now]
-        if now:
-            self._by_node[node] = now
-        else:
-            self._by_node.pop(node, None)
+        for service, instances in by_service.items():
+            former = held.pop(service, {})
+            now = {instance.client: instance for instance in instances}
+            for client, instance in now.items():
+                if (before := former.pop(client, None)) is not None and before == instance:
+                    now[client] = before
+                else:
+                    changes.append(Change(before, instance))
+            changes += [Change(before, None) for before in former.values()]
+            if now:
+                held[service] = now
+        if not held:
+            del self._by_node[node]
         return self._apply(changes)
 
-    def put_one(self, node: str, service: str, instance: Instance | None) -> list[Change]:
-        """Replace one instance of a node, or remove it with None. Returns the change, if there is one."""
-        held = self._by_node.setdefault(node, {})
-        before = held.pop(service, None)
-        if instance is not None:
-            held[service] = instance
-        return self._apply([] if before == instance else [Change(before, instance)])
+    def services_of(self, node: str) -> Collection[str]:
+        """Return the services of which a node has an instance."""
+        return self._by_node.get(node, {}).keys()
 
     def _apply(self, changes: list[Change]) -> list[Change]:
         for change in changes:
@@ -95,27 +101,38 @@ class InstanceIndex:
         return self._all
 
     def instances(self, service: str) -> tuple[Instance, ...]:
-        """Return the instances of a service, sorted by node id."""
+        """Return the instances of a service, sorted by node id and client id. A client that moves counts once."""
         found = self._sorted.get(service)
         if found is None:
             held = self._by_service.get(service)
             if held is None:
                 return ()
-            found = self._sorted[service] = TableTuple([held[node] for node in sorted(held)])
+            found = self._sorted[service] = TableTuple(_distinct(held).values())
         return found
 
+    def on_node(self, node: str, service: str) -> Collection[Instance]:
+        """Return a node's instances of a service, with the clients that have also reached another node."""
+        return self._by_node.get(node, {}).get(service, {}).values()
+
     def get(self, node: str, service: str) -> Instance | None:
-        """Return a node's instance of a service, or None."""
-        return self._by_service.get(service, {}).get(node)
+        """Return a node's own instance of a service, or else that of one of its clients, or None."""
+        return min(self.on_node(node, service), key=lambda it: it.client, default=None)
 
     def every(self) -> Iterable[Instance]:
         """Iterate over all instances, in no particular order."""
-        return (instance for held in self._by_node.values() for instance in held.values())
+        return (instance for service in self._by_service for instance in self.instances(service))
 
     def serving(self, target: str) -> tuple[Instance, ...]:
-        """Return the instances that serve this name, by node id, in any health."""
-        held = self._by_target.get(target)
-        return () if held is None else tuple([held[node] for node in sorted(held)])
+        """Return the instances that serve this name, in any health, in the order of `instances`."""
+        return tuple(self.serving_by_id(target).values())
+
+    def serving_by_id(self, target: str) -> Mapping[str, Instance]:
+        """Return `serving` by `Instance.id`."""
+        if (found := self._by_id.get(target)) is None:
+            if (held := self._by_target.get(target)) is None:
+                return {}
+            found = self._by_id[target] = _distinct(held)
+        return found
 
     def service_of(self, target: str) -> str:
         """Return the service that has this method or function, or `target` itself if no instance serves it."""
@@ -123,24 +140,38 @@ class InstanceIndex:
         return next(iter(held.values())).service if held else target
 
     def _apply_one(self, change: Change) -> None:
-        service, node = change.instance.service, change.instance.node
+        before, after = change.before, change.after
+        service, place = change.instance.service, (change.instance.node, change.instance.client)
         self._sorted.pop(service, None)
-        if change.before is not None:
-            _remove(self._by_service, service, node)
-            for target in targets_of(change.before):
-                _remove(self._by_target, target, node)
-                if target not in self._by_target:
-                    self.hints.remove(target)
-        if change.after is not None:
-            self._by_service.setdefault(service, {})[node] = change.after
-            for target in targets_of(change.after):
-                if target not in self._by_target:
-                    self.hints.add(target)
-                self._by_target.setdefault(target, {})[node] = change.after
+        targets = () if after is None else targets_of(after)
+        for target in () if before is None else targets_of(before):
+            self._by_id.pop(target, None)
+            if target not in targets and _remove(self._by_target, target, place):
+                self.hints.remove(target)
+        if after is None:
+            _remove(self._by_service, service, place)
+            return
+        self._by_service.setdefault(service, {})[place] = after
+        for target in targets:
+            self._by_id.pop(target, None)
+            if target not in self._by_target:
+                self.hints.add(target)
+            self._by_target.setdefault(target, {})[place] = after
 
 
-def _remove(table: dict[str, dict[str, Instance]], key: str, node: str) -> None:
+def _distinct(held: _Places) -> dict[str, Instance]:
+    """Return instances by id, in order. Of a client's two nodes, the better one counts, and else the later one."""
+    best: dict[str, Instance] = {}
+    for it in held.values():
+        if (other := best.get(it.id)) is None or (it.ready, it.is_well) >= (other.ready, other.is_well):
+            best[it.id] = it
+    return {it.id: it for it in sorted(best.values(), key=lambda it: (it.node, it.client))}
+
+
+def _remove(table: dict[str, _Places], key: str, place: tuple[str, str]) -> bool:
+    """Remove an instance, and return whether it was the last one of its key."""
     held = table[key]
-    del held[node]
+    held.pop(place, None)
     if not held:
         del table[key]
+    return not held

@@ -1,4 +1,4 @@
-"""A service instance: one service on one node, as every member sees it."""
+"""A service instance: a node's own handler of a service, or a serving client, as every member sees it."""
 
 import enum
 from collections.abc import Mapping
@@ -6,10 +6,10 @@ from typing import Final
 
 import msgspec
 
-from fdn.messages.offers import Beyond, Offer, Variant
+from fdn.messages.offers import OWN_HANDLER, Beyond, ClientOffer, Offer, Variant
 from fdn.runtime.membership.view import Member, NodeState
 
-__all__ = ("HEALTH_RANK", "Health", "Instance", "instance_of", "targets_of", "unavailable_reason", "with_variant")
+__all__ = ("HEALTH_RANK", "Health", "Instance", "instances_of", "targets_of", "unavailable_reason", "with_variant")
 
 
 class Health(enum.StrEnum):
@@ -30,7 +30,7 @@ HEALTH_RANK: Final = {health: rank for rank, health in enumerate(Health)}  # the
 
 
 class Instance(msgspec.Struct, frozen=True):
-    """One service on one node, as that node reports it.
+    """A node's own handler of a service, or a client that serves it, as the node reports it.
 
     Attributes:
         service: The service's dotted name.
@@ -47,11 +47,15 @@ class Instance(msgspec.Struct, frozen=True):
         ready: Whether the instance accepts work. It is false while the instance starts, drains or is held.
         status: The node's membership status: `alive` or `suspect`.
         external: Whether the service runs outside fdn, and cannot be called through it.
-        revision: The node's boot generation and change count at the instance's last change.
+        revision: The node's boot generation and change count at the last change of its own instance.
         note: A human-readable reason for the health.
         beyond: The route to a federated service, or None. Instances in the local cluster take precedence.
         idempotent: The names of the idempotent handlers.
-        variants: The versions and capabilities of the node's serving clients, if they differ. `match` tests each one.
+        variants: The versions and capabilities behind a gateway, if they differ. `match` tests each one.
+        client: The id of the serving client; empty for a node's own handler.
+        client_name: The name of the serving client.
+        concurrency: The number of calls that a serving client runs at once; 0 for a node's own handler.
+        keeps_keys: Whether the instance is critical only for the moment, so that the messages of its keys wait for it.
     """
 
     service: str
@@ -73,6 +77,10 @@ class Instance(msgspec.Struct, frozen=True):
     beyond: Beyond | None = None
     idempotent: frozenset[str] = frozenset()
     variants: tuple[Variant, ...] = ()
+    client: str = ""
+    client_name: str = ""
+    concurrency: int = 0
+    keeps_keys: bool = False
 
     _columns = ("service", "node_name", "version", "health", "ready", "load", "labels")
 
@@ -80,6 +88,11 @@ class Instance(msgspec.Struct, frozen=True):
     def is_well(self) -> bool:
         """Whether the instance is ready, alive and not critical. Load balancing prefers such instances."""
         return self.ready and self.status == "alive" and self.health is not Health.CRITICAL
+
+    @property
+    def id(self) -> str:
+        """The id of the serving client, or else of the node. `TARGET@ID` addresses the instance."""
+        return self.client or self.node
 
     @property
     def node_id(self) -> str:
@@ -98,8 +111,13 @@ def unavailable_reason(instance: Instance) -> str:
     return "" if instance.is_well else instance.note or "its checks say that it is critical"
 
 
-def instance_of(member: Member, offer: Offer) -> Instance:
-    """Build an instance from a member's offer of one service, and from that member's status."""
+def instances_of(member: Member, offer: Offer) -> list[Instance]:
+    """Build the instances of a member's offer of one service, with that member's status."""
+    return [_instance_of(member, offer, it) for it in offer.clients or [offer]]
+
+
+def _instance_of(member: Member, offer: Offer, own: Offer | ClientOffer) -> Instance:
+    client = own if isinstance(own, ClientOffer) else OWN_HANDLER
     trouble = ""
     if member.state in (NodeState.STALLED, NodeState.WEDGED):
         trouble = "its event loop is blocked"
@@ -109,28 +127,32 @@ def instance_of(member: Member, offer: Offer) -> Instance:
         service=offer.name,
         node=member.node,
         node_name=member.name,
-        methods=offer.methods,
-        version=offer.version,
-        capabilities=frozenset(offer.capabilities),
-        labels=offer.labels,
-        weight=min(max(offer.weight, 1), 1000),
-        health=Health.CRITICAL if trouble else _health(offer.health),
-        load=min(max(offer.load, 0), 10) / 10,
-        endpoint=offer.endpoint,
+        methods=own.methods,
+        version=own.version,
+        capabilities=frozenset(own.capabilities),
+        labels=own.labels,
+        weight=min(max(own.weight, 1), 1000),
+        health=Health.CRITICAL if trouble else _health(own.health),
+        load=min(max(own.load, 0), 10) / 10,
+        endpoint=own.endpoint,
         # A stalled node's instance stays ready, but is critical, so it gets calls only as a fallback.
-        ready=offer.ready and member.state in (NodeState.SERVING, NodeState.STALLED),
+        ready=own.ready and member.state in (NodeState.SERVING, NodeState.STALLED),
         status=member.status,
         external=offer.external,
-        revision=(member.generation, offer.revision),
-        note=trouble or offer.note,
+        revision=(member.generation, 0 if client.id else offer.revision),
+        note=trouble or own.note,
         beyond=offer.beyond,
-        idempotent=frozenset([f"{offer.name}.{one}" if offer.methods else one for one in offer.idempotent]),
-        variants=offer.variants,
+        idempotent=frozenset([f"{offer.name}.{one}" if own.methods else one for one in own.idempotent]),
+        variants=() if offer.clients else offer.variants,
+        client=client.id,
+        client_name=client.name,
+        concurrency=max(client.concurrency, 0),
+        keeps_keys=client.keeps_keys and not trouble and member.status == "alive",
     )
 
 
 def with_variant(instance: Instance, variant: Variant) -> Instance:
-    """Return an instance as one of its serving clients offers it."""
+    """Return an instance as one of its variants."""
     capabilities = frozenset(variant.capabilities)
     return msgspec.structs.replace(instance, version=variant.version, capabilities=capabilities, variants=())
 

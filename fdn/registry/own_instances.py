@@ -4,16 +4,20 @@ An *offer* is the entry of one service in the record that this node gossips to a
 """
 
 from collections.abc import Iterable
+from typing import Any, Final
 
 import msgspec
 
 from fdn.errors import NotFound
-from fdn.messages.offers import Offer, Offers
+from fdn.messages.offers import ClientOffer, Offer, Offers, Variant
 from fdn.registry.check_status import ServiceCheckStatus
 from fdn.registry.description import ServiceDescription
+from fdn.registry.instance import HEALTH_RANK
 from fdn.registry.load import QuantisedLoad
 
 __all__ = ("InstanceCondition", "OwnInstances")
+
+_INSTANCE_FIELDS: Final = tuple(it for it in ClientOffer.__struct_fields__[2:] if it in Offer.__struct_fields__)
 
 
 class InstanceCondition(msgspec.Struct):
@@ -143,7 +147,7 @@ class OwnInstances:
         description = self._described.get(offer.name, _PLAIN)
         condition = self.conditions.get(offer.name, _HEALTHY)
         trouble = "members cannot dial its data port" if self.is_port_closed and not offer.external else offer.note
-        return msgspec.structs.replace(
+        own = msgspec.structs.replace(
             offer,
             labels={**offer.labels, **description.labels},
             weight=description.weight,
@@ -159,6 +163,32 @@ class OwnInstances:
             and not condition.is_ejected,
             load=condition.load.published,
         )
+        if not offer.clients:
+            return own
+        overrides: dict[str, Any] = {}  # what holds for all clients of the node
+        if self.is_port_closed:
+            overrides |= {"health": "critical", "note": trouble, "keeps_keys": False}
+        if condition.is_held or condition.is_ejected:
+            overrides |= {"ready": False, "note": own.note}
+        own_handler = ClientOffer("", **{field: getattr(own, field) for field in _INSTANCE_FIELDS})
+        clients = [msgspec.structs.replace(it, **overrides) if it.id else own_handler for it in offer.clients]
+        return _summary(offer.name, clients)
+
+
+def _summary(service: str, clients: list[ClientOffer]) -> Offer:
+    """Return the offer of several instances. A member that routes by node reads it as one instance."""
+    ready = [it for it in clients if it.ready] or clients
+    best = min(ready, key=lambda it: HEALTH_RANK.get(it.health, 1))  # type: ignore[call-overload]
+    variants = sorted({Variant(it.version, it.capabilities) for it in ready})
+    methods = dict.fromkeys(method for it in ready for method in it.methods)
+    return msgspec.structs.replace(
+        Offer(service, **{field: getattr(best, field) for field in _INSTANCE_FIELDS}),
+        methods=tuple(methods),
+        idempotent=tuple(name for name in best.idempotent if all(name in it.idempotent for it in ready)),
+        weight=min(sum(it.weight for it in ready), 1000),
+        variants=tuple(variants) if len(variants) > 1 else (),
+        clients=tuple(clients),
+    )
 
 
 # Shared defaults for a service without a description or a condition. Never mutate them.

@@ -15,8 +15,8 @@ A draining node gets no calls from other nodes. It still calls its own services 
 because its running work could not finish otherwise. Those services are its *last resorts*.
 """
 
-from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -24,10 +24,13 @@ from fdn.errors import BadRequest, Error, NotFound, Unreachable
 from fdn.messages.offers import Offer, Offers, cut_marker, decode_offer, decode_offers, sections, split_offers
 from fdn.messages.route_directory import BalancingPolicy, Route
 from fdn.registry.index import Change, InstanceIndex
-from fdn.registry.instance import Instance, instance_of, targets_of, unavailable_reason, with_variant
+from fdn.registry.instance import Instance, instances_of, targets_of, unavailable_reason, with_variant
 from fdn.registry.query_cache import QueryCache
 from fdn.registry.watching import Watches
+from fdn.runtime.data.send_options import key_of, rank_by
 from fdn.runtime.membership.view import EMPTY_VIEW, Member, NodeState, View
+from fdn.transports.wire.envelope import MetaKey
+from fdn.values.unfit_arguments import refusers_of
 
 if TYPE_CHECKING:
     from fdn.registry.match_expressions import Match
@@ -61,7 +64,7 @@ class RegistryDirectory:
         self.routes: dict[str, Route] = {}
         self.balance: Callable[[str, Sequence[str]], BalancingPolicy | None] = lambda target, nodes: None
         self._view = EMPTY_VIEW
-        self._known: dict[str, dict[bytes, Instance]] = {}  # node id -> encoded offer -> decoded instance
+        self._known: dict[str, dict[bytes, str]] = {}  # node id -> encoded offer -> its service
         self._node_routes: dict[str, set[str]] = {}  # name or id after the @ -> the keys of its cached routes
         self._matching: dict[str, dict[str, Route]] = {}  # cached routes, by target and match
         self._n_matching = 0
@@ -94,7 +97,7 @@ class RegistryDirectory:
                 former_encoded and sections(former_encoded)[0]
             ):
                 self._forget_routes_to(member)
-                changes += self.index.put(node, self._instances(member, encoded, is_same_status))
+                changes += self.index.put_services(node, self._changed_services(member, encoded, is_same_status))
         return self._propagate(changes)
 
     def _note_drain(self, member: Member, encoded: bytes | None) -> None:
@@ -113,11 +116,12 @@ class RegistryDirectory:
         member = self._view.members[node]
         self._unpublished.setdefault(node, {})[service] = offer
         self._forget_routes_to(member)
-        return self._propagate(self.index.put_one(node, service, instance_of(member, offer) if offer else None))
+        return self._propagate(self.index.put_services(node, {service: instances_of(member, offer) if offer else ()}))
 
     def forget_unpublished(self, node: str) -> None:
         """Make the next view replace all that `put_unpublished` applied, even if the record has not changed."""
-        if self._unpublished.pop(node, None):
+        if newer := self._unpublished.pop(node, None):
+            self._known[node] = {part: name for part, name in self._known.get(node, {}).items() if name not in newer}
             # Without this node's record in the remembered view, the next `on_view` sees a change and re-indexes the
             # node.
             others = {each: encoded for each, encoded in self._view.offers.items() if each != node}
@@ -151,6 +155,27 @@ class RegistryDirectory:
             raise self._none_ready(target)
         self.routes[target] = route
         return route
+
+    def choices_on(self, node: str, target: str, meta: Mapping[int, Any] | None) -> list[str]:
+        """Return the instances of a node that may take a message that has reached it; see `Directory`."""
+        found = [it for it in self.index.on_node(node, self.index.service_of(target)) if target in targets_of(it)]
+        if refusers := refusers_of(meta):
+            found = [it for it in found if it.id not in refusers]
+        wanted = None
+        if meta and isinstance(match := meta.get(MetaKey.MATCH), str):
+            from fdn.registry.match_expressions import parse_match
+
+            try:
+                wanted = parse_match(match, is_routed=True)
+            except BadRequest:
+                return []
+            found = list(filter(wanted.test, found))
+        key = key_of(meta)
+        found = _best(found, wanted, for_keys=key is not None) or found
+        if key is not None and found:
+            rank = rank_by(key)
+            return [max(found, key=lambda it: rank(it.id)).client]
+        return [it.client for it in found]
 
     def service_of(self, target: str) -> str:
         """Return the service that a target belongs to; see `Directory.service_of`."""
@@ -218,23 +243,24 @@ class RegistryDirectory:
             offers[node] = tuple(offer for _, offer in merged if offer and offer.ready and not offer.external)
         return offers
 
-    def _instances(self, member: Member, encoded: bytes | None, is_same_status: bool) -> Collection[Instance]:
-        """Return a member's instances. If its status is unchanged, unchanged offers are not decoded again."""
+    def _changed_services(
+        self, member: Member, encoded: bytes | None, is_same_status: bool
+    ) -> dict[str, list[Instance]]:
+        """Return the instances of a member's changed services. An unchanged offer is not decoded again."""
         known = self._known.get(member.node, {}) if is_same_status else {}
         self._known[member.node] = now = {}
+        changed: dict[str, list[Instance]] = {}
         if encoded is not None and member.status in _LIVING:
             for part in split_offers(encoded):
-                instance = known.get(part)
-                if instance is None:
-                    offer = decode_offer(part)
-                    if offer is None:
-                        continue  # an offer of another version; the member's other services still count
-                    instance = instance_of(member, offer)
-                now[part] = instance
-            if newer := self._unpublished.get(member.node):
-                kept = [instance for instance in now.values() if instance.service not in newer]
-                return kept + [instance_of(member, each) for each in newer.values() if each]
-        return now.values()
+                if part in known:
+                    now[part] = known[part]
+                elif (offer := decode_offer(part)) is not None:  # else of another version; the others still count
+                    now[part] = offer.name
+                    changed[offer.name] = instances_of(member, offer)
+            for service, newer in self._unpublished.get(member.node, {}).items():
+                changed[service] = instances_of(member, newer) if newer else []
+        offered = {*now.values(), *changed}
+        return changed | {it: [] for it in self.index.services_of(member.node) if it not in offered}
 
     def _renew(self, target: str, affects_routes: bool) -> None:
         """Rebuild a route whose nodes have changed, in place, so that the hot path finds the new one."""
@@ -255,7 +281,7 @@ class RegistryDirectory:
         ready = [it for it in offered if it.ready]
         distance = min(map(_distance, ready), default=0)
         nearest = [it for it in ready if _distance(it) == distance]
-        nodes = _best(nearest, match) or [it.node for it in offered if self.is_last_resort(it)]
+        nodes = [it.node for it in _best(nearest, match) or filter(self.is_last_resort, offered)]
         if not nodes:
             return None
         route = self._make(target, nodes)
@@ -380,14 +406,14 @@ def _pairs(instance: Instance) -> list[str]:
     return [*pairs, f"version={instance.version}"] if instance.version else pairs
 
 
-def _best(instances: Sequence[Instance], match: "Match | None" = None) -> list[str]:
-    """Return the node ids of the best ready instances: the healthy ones, if any, and then by `match`'s preferences."""
+def _best(instances: Sequence[Instance], match: "Match | None" = None, *, for_keys: bool = False) -> list[Instance]:
+    """Return the best ready instances: the healthy ones, if any, and then by `match`'s preferences."""
     ready = [instance for instance in instances if instance.ready]
-    found = [instance for instance in ready if instance.is_well] or ready
+    found = [instance for instance in ready if instance.is_well or (for_keys and instance.keeps_keys)] or ready
     if match is not None and match.has_preferences and found:
         most = max(map(match.score, found))
         found = [instance for instance in found if match.score(instance) == most]
-    return [instance.node for instance in found]
+    return found
 
 
 def _distance(instance: Instance) -> int:

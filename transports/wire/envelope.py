@@ -79,6 +79,7 @@ class MetaKey(enum.IntEnum):
     REFUSED_BY = 34
     REASON = 35
     INSTANCE = 36
+    PINNED = 37
 
 
 class Envelope(msgspec.Struct, array_like=True, gc=False):

@@ -13,7 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from fdn.messages.offers import decode_offers
-from fdn.registry.instance import Health, Instance, instance_of, unavailable_reason
+from fdn.registry.instance import Health, Instance, instances_of, unavailable_reason
 from fdn.runtime.membership.network_partition import has_crashed
 from fdn.runtime.membership.view import Member, NodeState, View
 from fdn.runtime.parts.trends import rough_duration
@@ -56,7 +56,7 @@ def instances_in(view: View) -> dict[str, list[Instance]]:
     for node, encoded in view.offers.items():
         offers = decode_offers(encoded)
         for offer in (*offers.services, *offers.aside):
-            found[offer.name].append(instance_of(view.members[node], offer))
+            found[offer.name] += instances_of(view.members[node], offer)
     return dict(found)
 
 
