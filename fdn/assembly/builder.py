@@ -238,6 +238,7 @@ class Assembly:
             self._warnings,
         )
         self._recorder.otel = self._otel
+        self._recorder.clients.exports_spans = getattr(self._otel, "has_provider", bool)
         warning_logs.add(self._warnings)  # the set is shared by all nodes of the process
         created: list[ControlPlane] = []  # lets a start that is cancelled during the construction still close the plane
 
@@ -503,6 +504,7 @@ class Assembly:
             events=self._events,
             directory=self._directory,
             own_services=self._own_services,
+            client_gateways=self._clients,
             blobs=self._blobs,
             view=lambda: self._view,
             is_ready=self._is_ready,

@@ -10,6 +10,7 @@ from fdn.calls.flow_queues import FlowQueues
 from fdn.calls.frame_router import by_channel
 from fdn.calls.send_barrier import SendBarrier
 from fdn.forwarding.call_gateway import Gateway
+from fdn.forwarding.client_census import ClientCensus
 from fdn.forwarding.client_goodbyes import SILENCE_S, ClientGoodbyes
 from fdn.forwarding.client_handover import ClientHandover
 from fdn.forwarding.client_probe import ClientProbe
@@ -19,7 +20,7 @@ from fdn.forwarding.late_subscribers import LateSubscribers
 from fdn.forwarding.stall_fence import StallFence
 from fdn.handlers.holdup_watch import HoldupWatch
 from fdn.handlers.stream_flow_control import StreamSender
-from fdn.messages.holdups import HOLDUP, MARK
+from fdn.messages.holdups import HOLDUP, MARK, REFUSED, REPORT
 from fdn.registry.variant_scores import VariantScores
 from fdn.runtime.links.sessions import Session
 from fdn.transports.wire.envelope import Envelope
@@ -43,6 +44,7 @@ class ClientGateways:
         calls: Forwards the calls, casts and streams of clients.
         services: Passes calls to the clients that serve them.
         events: Publishes the events of clients, and serves their subscriptions.
+        census: Lists the services and subscriptions of clients.
     """
 
     def __init__(
@@ -112,6 +114,9 @@ class ClientGateways:
         holdups.bottlenecks = self.events.subscriptions.bottlenecks
         on_notice = by_channel(self.services.on_notice, self.events.subscriptions.on_notice)
         kernel.data.protocols |= dict.fromkeys((MARK, HOLDUP), on_notice)
+        self.census = ClientCensus((self.services.receivers, self.events.subscriptions.receivers))
+        kernel.data.protocols |= {REPORT: self.census.on_report, REFUSED: self.census.on_refused}
+        kernel.recorder.clients.receivers_of = kernel.events.publisher.describe_receivers
 
     @property
     def unfinished(self) -> int:
@@ -132,8 +137,15 @@ class ClientGateways:
         self.events.subscriptions.drain_all()
         await self.goodbyes.wait_gone(SILENCE_S)
 
+    def session_opened(self, session: Session) -> None:
+        """Prepare a client's new session."""
+        session.client = self._kernel.recorder.clients.open(session.hello.identity)
+        self.fence.session_opened(session)
+
     def session_closed(self, session: Session) -> None:
         """Notify every component that a client's session has ended."""
+        self._kernel.recorder.clients.close(session.client)
+        self.census.session_closed(session)
         self.queues.session_closed(session)
         self.late_subscribers.session_closed(session)
         self.calls.session_closed(session)

@@ -37,6 +37,7 @@ from fdn.warnings.log import WarningLog
 
 if TYPE_CHECKING:
     from fdn.assembly.access_control import AccessControl
+    from fdn.assembly.client_gateways import ClientGateways
     from fdn.assembly.client_list import ClientLists
     from fdn.assembly.lazy import Lazy
     from fdn.coordination.key_value.kv import Kv
@@ -157,6 +158,7 @@ class Kernel(msgspec.Struct, frozen=True, kw_only=True):
     events: Events
     directory: RegistryDirectory
     own_services: OwnServices
+    client_gateways: "Lazy[ClientGateways]"
     blobs: NodeBlobStore
     view: Callable[[], View]
     is_ready: Callable[[], bool]  # whether the node takes new work

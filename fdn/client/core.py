@@ -45,7 +45,7 @@ from fdn.errors import (
     to_wire,
 )
 from fdn.messages.drop_log import EXPIRED
-from fdn.messages.holdups import GAP, HOLDUP, MARK
+from fdn.messages.holdups import GAP, HOLDUP, MARK, REPORT
 
 if TYPE_CHECKING:
     from fdn.client.former_node import FormerNode
@@ -592,6 +592,8 @@ class Core(CoreJobs, ConnectionListener):
                 self.connection.links["events"].has_streams = True
             case Kind.CORE if received.to in (MARK, HOLDUP) and type(received.body) is int:
                 self._on_backlog_request(link, received, now)
+            case Kind.CORE if received.to == REPORT:
+                self.receivers.report(link)
             case Kind.CORE if received.to == GAP and received.id in self._inboxes:
                 for reader in self._inboxes[received.id].readers:
                     reader.on_gap()

@@ -33,7 +33,7 @@ _HANDOVER: Final = "handover"
 def client_features(*, reconnects: bool, has_keys: bool, reads_notes: bool = True) -> list[str]:
     """Return the features that a client lists in its HELLO."""
     features = [FEATURE, CHUNKS, "paced_replies", DTYPES, "handled", "begun", "marks", "flows", "progress"]
-    features += "event_runs", "header_runs", "cast_runs"
+    features += "event_runs", "header_runs", "cast_runs", "reports"
     if reads_notes:
         features.append(NOTES)
     if reconnects:

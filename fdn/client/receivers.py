@@ -4,7 +4,7 @@ A receiver outlives connections, so each new connection repeats its SUBSCRIBE. W
 `fdn.client.held_messages` keeps each receiver's messages in order.
 """
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from fdn.client.bodies import plain_or_none
@@ -16,7 +16,7 @@ from fdn.client.core_notices import CLOSED, TOO_SLOW, UNSUBSCRIBED, CoreNotices
 from fdn.client.inbox import Inbox
 from fdn.client.serving import ServedName
 from fdn.errors import Conflict, Error, Overloaded, Unreachable, from_wire
-from fdn.messages.holdups import LASTING_S, MARK
+from fdn.messages.holdups import LASTING_S, MARK, REFUSED, REPORT
 from fdn.values.backoff import Backoff
 
 if TYPE_CHECKING:
@@ -343,6 +343,21 @@ class ReceiverTable:
         else:
             receiver.backlog.return_mark = answer
             receiver.backlog.add_mark(received.body, receiver.queued)
+
+    def report(self, link: ClientLink) -> None:
+        """Send the node the backlog and the drops of each subscription or service of a link that has any."""
+        if link.name == "events":
+            rows = [(it.number, it.queued, sum(each.dropped for each in it.readers)) for it in self.inboxes.values()]
+        else:
+            rows = [(it.number, it.queued, it.dropped) for it in self.services.values()]
+        link.send_queue.put(QueuedEnvelope(Kind.CORE, REPORT, 0, encode([it for it in rows if any(it[1:])])))
+
+    def report_refused(self, subject: str, meta: Mapping[int, Any], reason: str) -> None:
+        """Tell the node that an event with a trace or headers cannot be decoded, for the story of that event."""
+        link = self._connection.links["events"]
+        found = {key: meta[key] for key in (Meta.TRACE, Meta.HEADERS) if key in meta}
+        if found and link.ready and not link.send_queue.full:
+            link.send_queue.put(QueuedEnvelope(Kind.CORE, REFUSED, 0, encode((subject, reason[:400])), 0.0, found))
 
     def check_grace(self, now: float) -> None:
         """End the grace periods of slow readers that have run out, and schedule the next check."""

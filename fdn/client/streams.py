@@ -308,6 +308,9 @@ class BaseSubscription(EventSource[ClientEvent[Decoded]]):
             self._client._run_now(
                 self._client._core.notices.warn, f"dropped an event of {token.subject}: {error.message}"
             )
+            self._client._run_now(
+                self._client._core.receivers.report_refused, token.subject, token._trace_meta, error.message
+            )
             self._client._run_now(self._inbox.skip_taken, token)
             return None
         if repeats:

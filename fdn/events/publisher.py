@@ -90,6 +90,7 @@ class Publisher:
         gate: StreamGate,
     ) -> None:
         self._meters = recorder.tables["event.out"]
+        self._spans = recorder.spans
         self._now = recorder.now
         self._drops = recorder.drops
         self.publish_with = recorder.timed("event.out", self._publish_with)
@@ -191,6 +192,8 @@ class Publisher:
                 sent, done = 1, self._sent_to_one
             elif self._try_send_all(route, subject, meta, body, deadline_at):
                 sent = len(route.nodes)
+                if meta and not sent:
+                    self._spans.note("event.sent", subject, meta, self._now(), text=self.describe_receivers(subject))
                 done = self._sent_to.get(sent) or self._sent_to.setdefault(sent, completed_future(sent, self._loop))
             else:
                 return self._publish_waiting(route, Envelope(_EVENT, subject, 0, 0, meta, body), deadline_at)
@@ -248,10 +251,12 @@ class Publisher:
             self.get_backlogs().missed.on_skipped(
                 route, subject, is_broadcast=len(route.nodes) > self.general.direct_max
             )
-        if not route.nodes and not route.groups:
-            return self._sent_to_none
         scope = get_scope()
         meta = None if scope is None else inherited_meta(scope)
+        if not route.nodes and not route.groups:
+            if meta and client is None and not route.is_stored:  # the gateway has recorded a client's event
+                self._spans.note("event.sent", subject, meta, self._now(), text=self.describe_receivers(subject))
+            return self._sent_to_none
         deadline_at = 0.0 if scope is None else expiry_of(scope)
         if route.is_stamped:
             meta = {**(meta or {}), **self.new_stamp()}
@@ -308,6 +313,18 @@ class Publisher:
         """
         known = self._routes.get(subject) or self._stored_routes.get(subject)
         return known or self._interests.route(valid_subject(subject))
+
+    def describe_receivers(self, subject: str) -> str:
+        """Return the receivers of a subject's events, as text for a story."""
+        try:
+            route = self.route(subject)
+        except BadRequest:
+            return "invalid subject"
+        if not route.nodes and not route.groups:
+            if route.is_stored and self._gate.stores(subject):
+                return "to a stream"
+            return "its subscribers are absent" if route.absent else "no subscriber"
+        return f"to {len(route.nodes)} node(s)" + (f" and {len(route.groups)} queue group(s)" if route.groups else "")
 
     def get_backlogs(self) -> "HandshakeBacklogs":
         """Return the component that holds and counts the events for blocked members. Most nodes never build it."""

@@ -53,6 +53,7 @@ _log = logging.getLogger(__name__)
 _TRACE, _TRACESTATE, _HEADERS = int(MetaKey.TRACE), int(MetaKey.TRACESTATE), int(MetaKey.HEADERS)
 _OVERRUN: Final = "the queue is full, and the event came along a tree or without credit; raise queue_max"
 _TOO_MANY_SUBJECTS: Final = "the newest events of all subjects exceed queue_max or events.queue_bytes_max"
+_HEADERS: Final = int(MetaKey.HEADERS)
 _EVENTS_PER_PASS_MAX: Final = 256  # events read without waiting, before the reader yields to the event loop
 
 
@@ -500,9 +501,19 @@ class Subscription(OnLoop[I_co]):
             payload = self._decode_body(envelope.body)
         except BadRequest as invalid:
             self._on_failed(envelope.to, invalid)
+            self._note(token, invalid)
             return None
+        if envelope.meta and _HEADERS in envelope.meta and not self._is_for_client:
+            self._note(token, None)
         event = Event(envelope.to, payload, token.origin) if envelope.meta is None else event_of(token, payload)
         return msgspec.structs.replace(event, redelivered=True, attempt=event.attempt + repeats) if repeats else event
+
+    def _note(self, event: QueuedEvent, error: BadRequest | None) -> None:
+        """Record a read event for its story, because no handler's span describes it."""
+        if meta := event.envelope.meta:
+            self._recorder.spans.note(
+                "event.in", event.envelope.to, meta, self._clock(), None, "read", event.origin, error
+            )
 
     def _put_observed(self, delivery: QueuedEvent, ticket: Ticket) -> None:
         assert self._observer is not None

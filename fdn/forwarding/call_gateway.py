@@ -239,6 +239,7 @@ class Gateway:
         if self.observe_rate is not None:
             self.observe_rate(envelope.to, "clients' requests")
         if envelope.kind != _CALL:
+            origin.client.on_cast(envelope)
             self._accept_cast(origin, envelope, ticket)
             return
         if envelope.to == PING:
@@ -260,7 +261,7 @@ class Gateway:
         self._by_owner[owner] = owned + 1
         self._in_flight += 1
         if envelope.meta:
-            forwarded.scope = forwarded_scope(envelope.meta, forwarded.began + timeout_s)
+            forwarded.scope = forwarded_scope(envelope.meta, forwarded.began + timeout_s, origin.client)
         route = self._fast_route(origin, envelope, forwarded.began)
         if route is None or not self._streams.has_capacity() or not self._switch_call(forwarded, route):
             ticket.held += 1
@@ -282,6 +283,7 @@ class Gateway:
         if not self._caller.forward_casts(route, bodies, scope):
             return 0
         self._cast_senders.add(origin, run, now)
+        origin.client.on_cast(run, len(bodies))
         if self.observe_rate is not None:
             for _ in bodies:
                 self.observe_rate(run.to, "clients' requests")
@@ -298,7 +300,7 @@ class Gateway:
             return False  # the task reports that the body is too large
         if meters is not None:
             meter = meters.known.get(envelope.to) or meters[envelope.to]
-            meter.done(forwarded.began, forwarded.scope, forwarded.node, forwarded.call_id)
+            meter.done(forwarded.began, forwarded.scope or session.client.scope, forwarded.node, forwarded.call_id)
         if forwarded.first is not None:
             forwarded.first.set_result(None)
         self._forget(forwarded)
@@ -325,6 +327,8 @@ class Gateway:
             meter = self._meters[envelope.to]
             meter.observe(self._now() - forwarded.began)
             meter.count_error(kind)
+            session.client.durations_of(meter).observe(self._now() - forwarded.began)
+            session.client.count_error(meter)
         self._forget(forwarded)
         return True
 
@@ -551,7 +555,9 @@ class Gateway:
     def _start(self, forwarded: _ForwardedCall, call: OpenCall | None) -> "asyncio.Task[None]":
         """Give a call its streams and its task. `call` is its first attempt, if that has been sent."""
         origin, envelope = forwarded.origin, forwarded.envelope
-        forwarded.scope = forwarded.scope or Scope(deadline_at=forwarded.began + forwarded.timeout_s)
+        forwarded.scope = forwarded.scope or Scope(
+            deadline_at=forwarded.began + forwarded.timeout_s, client=origin.client
+        )
         window = read_window((envelope.meta or {}).get(MetaKey.WINDOW))
         forwarded.sender = StreamSender(REPLY_STREAM, envelope.id, origin.outlet(), window, self._loop)
         if has_request_stream(envelope):

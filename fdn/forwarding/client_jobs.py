@@ -67,7 +67,6 @@ _RUN_BYTES_MAX: Final = 16 * 1024
 _RUN: Final = int(Kind.RUN)
 _HEADERS: Final = int(MetaKey.HEADERS)
 _ORIGIN: Final = int(MetaKey.ORIGIN)
-_PARENT_SPAN: Final = int(MetaKey.PARENT_SPAN)
 _WINDOW: Final = int(MetaKey.WINDOW)
 
 
@@ -363,8 +362,7 @@ class ClientJobs(WorkerTasks):
         # `series` is set for a cast with `latest=`, and ends with that name.
         if job is not None and job.series is not None:
             meta[LATEST] = job.series[-1]
-        if scope.trace_id:
-            meta[_PARENT_SPAN] = scope.parent_id
+        meta |= session.client.lend_span(scope)
         outgoing = Envelope(envelope.kind, envelope.to, 0, 0, meta, envelope.body)
         if forwarded.deadline_at:
             outgoing.deadline_ms = max(1, int((forwarded.deadline_at - now) * 1000))

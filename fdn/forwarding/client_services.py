@@ -21,6 +21,7 @@ import msgspec
 from fdn.calls.returned_casts import ReturnedCasts
 from fdn.calls.stream_calls import StreamCaller
 from fdn.errors import BadRequest, Error, Overloaded, Unreachable, to_wire
+from fdn.forwarding.client_census import ClientReceiver
 from fdn.forwarding.client_jobs import ClientJobs
 from fdn.forwarding.client_liveness import ClientLiveness
 from fdn.forwarding.client_probe import ClientProbe
@@ -138,6 +139,14 @@ class ClientServices:
             return []
         clients = (*served.providers, *served.finishing)
         return sorted({it.session.peer for it in clients if not match or served.score(match, it.variant) is not None})
+
+    def receivers(self) -> Iterator[ClientReceiver]:
+        """Yield each service and worker, with the jobs that wait at this node for that very client."""
+        for name, served in self._served.items():
+            for it in (*served.providers, *served.finishing):
+                yield ClientReceiver(it.session, it.number, name, backlog=it.queued, running=it.running)
+        for worker in self._workers.all if self._workers else ():
+            yield ClientReceiver(worker.session, worker.number, worker.name, running=worker.running)
 
     def moving_names(self) -> set[str]:
         """Return the names of the clients that can move to another node without a failed call."""

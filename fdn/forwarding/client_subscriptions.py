@@ -32,6 +32,7 @@ from fdn.events.event_runs import CLIENT_RUN_BYTES_MAX, SharedRun
 from fdn.events.pubsub import Events
 from fdn.events.queue import Gap, OverflowPolicy, QueuedEvent
 from fdn.events.subscriptions import Subscription, meta_to_forward
+from fdn.forwarding.client_census import ClientReceiver
 from fdn.forwarding.client_probe import ClientProbe
 from fdn.forwarding.client_queue import ClientEventQueue
 from fdn.forwarding.client_receipts import ClientReceipts
@@ -177,6 +178,11 @@ class ClientSubscriptions:
     def interests(self) -> set[Interest]:
         """Return the patterns and queue groups that the clients have subscribed to."""
         return {Interest(it.pattern, it.queue) for it in self._subscriptions.values()}
+
+    def receivers(self) -> Iterator[ClientReceiver]:
+        """Yield each subscription, with the events that wait at this node, and those that this node has dropped."""
+        for key, it in self._subscriptions.items():
+            yield ClientReceiver(*key, it.pattern, it.queue, backlog=it.pending, dropped=self._queues[key].dropped)
 
     def moving_interests(self) -> set[Interest]:
         """Return the interests of the clients that can move to another node without a gap."""
@@ -434,8 +440,9 @@ class ClientSubscriptions:
             if window.is_closed or (size := run.size) > CLIENT_RUN_BYTES_MAX:
                 return False
             meta = {int(MetaKey.ORIGIN): run.origin, **(run.meta or {})}
-            if not outlet.try_send(Envelope(_RUN, run.subject, number, 0, meta, run.packed)):
+            if not outlet.try_send(envelope := Envelope(_RUN, run.subject, number, 0, meta, run.packed)):
                 return False
+            session.client.on_delivered(envelope, run.count)
             window.on_sent(size, run.count)
             meters[run.subject].untimed += run.count
             return True
@@ -524,6 +531,7 @@ class ClientSubscriptions:
                 raise
             else:
                 missed = 0
+                session.client.on_delivered(envelope, count)
                 window.on_sent(len(envelope.body), count, queue.has_acknowledged)
                 if queue.has_acknowledged and unconfirmed is not None:
                     unconfirmed.append(SentEvents(envelope, count, window.sent_messages))

@@ -166,6 +166,8 @@ class ClientWindow:
         self._sent += size + messages * _ENVELOPE_BYTES
         if is_counted:
             self._counts_until = self._sent
+            if not self._is_for_events:
+                self._session.client.figures.counts["cast.in"] += messages
         if self._counts_until > self._taken or self.is_paced:
             self._counted += messages
         if (self._sent - self._marked >= self._step or self._counted >= self._mark_at_count) and self.has_marks:

@@ -121,6 +121,7 @@ class EventGateway:
     def publish(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Handle a client's EVENT or RUN: forward it at once if possible, or else put it into the intake queue."""
         assert isinstance(origin, Session)
+        origin.client.on_published(envelope, run_length(envelope) if envelope.kind == _RUN else 1)
         queues = self._queues
         # `must_wait` is true if earlier events of this client are still in the queue.
         if not queues.must_wait(origin, INTAKE):

@@ -526,7 +526,7 @@ class ServingClients:
         provider.opening += 1
         try:
             call = await self._streams.open_to_client(
-                provider.session, job.envelope.to, job.envelope.body, items, _meta_of(job), job.deadline_at
+                provider.session, job.envelope.to, job.envelope.body, items, _meta_of(job, provider), job.deadline_at
             )
         except Unreachable as untaken:
             raise _Untaken from untaken
@@ -554,7 +554,7 @@ class ServingClients:
 
     async def _forward_cast(self, provider: ServingClient, job: Job) -> None:
         outlet = provider.session.outlet()
-        meta = current_meta() | _meta_of(job)
+        meta = current_meta() | _meta_of(job, provider)
         cast = Envelope(Kind.CAST, job.envelope.to, 0, 0, meta, job.envelope.body)
         if job.deadline_at:
             now = self._loop.time()
@@ -597,11 +597,10 @@ def _may_move(job: CallJob) -> bool:
     return job.incoming is None and not (isinstance(headers, dict) and NAMED_CLIENT in headers)
 
 
-def _meta_of(job: Job) -> dict[int, Any]:
+def _meta_of(job: Job, provider: ServingClient) -> dict[int, Any]:
     meta: dict[int, Any] = {int(MetaKey.ORIGIN): job.origin.peer, **routing_meta(job)}
     # `series` is set for a cast with `latest=`, and ends with that name.
     if job.series is not None:
         meta[int(MetaKey.LATEST)] = job.series[-1]
-    if (scope := current_scope()) is not None and scope.trace_id:
-        meta[int(MetaKey.PARENT_SPAN)] = scope.parent_id
-    return meta
+    provider.session.client.lend_span(job.scope)  # an observer may have replaced it as the current scope
+    return meta | provider.session.client.lend_span(current_scope())

@@ -12,6 +12,7 @@ from fdn.handlers.dispatch import PING
 from fdn.messages.payloads import encode
 from fdn.parts import DATA_REQUESTS, DURABLE_PREFIX
 from fdn.runtime.data.data_plane import Handler, Origin, Ticket
+from fdn.runtime.links.sessions import Session
 from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("AccessGuard",)
@@ -71,6 +72,8 @@ class AccessGuard:
             return True  # it requires an ACK, so `check_acked_message` checks it
         denied = self._check(origin, act, envelope)
         if denied is not None:
+            if act == "publish" and isinstance(origin, Session) and origin.is_client:
+                origin.client.on_refused("event.out", envelope, denied)
             # 0: no request awaits a reply
             request_id = envelope.id if origin.is_client or envelope.kind == Kind.CALL else 0
             origin.reply(Envelope(Kind.ERROR, "", request_id, 0, None, encode(to_wire(denied, node=self._node))))

@@ -8,7 +8,21 @@ same. The module imports nothing heavy, so clients use it too.
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-__all__ = ("GAP", "HOLDUP", "HURRY", "LASTING_S", "MARK", "MARKS", "OPEN_MARK", "Holdup", "HoldupClock", "describe")
+__all__ = (
+    "GAP",
+    "HOLDUP",
+    "HURRY",
+    "LASTING_S",
+    "MARK",
+    "MARKS",
+    "OPEN_MARK",
+    "REFUSED",
+    "REPORT",
+    "REPORTS",
+    "Holdup",
+    "HoldupClock",
+    "describe",
+)
 
 LASTING_S: Final = 20.0  # the duration from which a holdup is reported
 # Between a node and its client. Wire format: spec 0001, section 6.3.
@@ -18,6 +32,9 @@ OPEN_MARK: Final = -1  # returned in place of a mark, it opens the window for go
 MARK: Final = "fdn.mark"  # the `to` of a CORE that the client returns when it has taken the earlier messages
 GAP: Final = "fdn.gap"  # the `to` of a CORE that tells a client that its node may have missed events
 HOLDUP: Final = "fdn.holdup"  # the `to` of a CORE that requests a client's holdup, and of its reply
+REPORTS: Final = "reports"  # the feature of clients that reply to `REPORT`
+REPORT: Final = "fdn.report"  # the `to` of a CORE that requests a client's backlogs and drops, and of its reply
+REFUSED: Final = "fdn.refused"  # the `to` of a CORE in which a client names an event that it cannot decode
 
 
 class Holdup(NamedTuple):

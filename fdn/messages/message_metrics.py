@@ -27,6 +27,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Final, TypeVar, cast, get_args
 
 from fdn.errors import Cancelled, Error
+from fdn.messages.client_meters import ClientMeters
 from fdn.messages.drop_log import DropLog
 from fdn.messages.observers import Activity, Observer, combined
 from fdn.messages.spans import CANCEL_SLACK_S, SpanRing, group_key
@@ -69,6 +70,7 @@ class Meter(HistogramMetric):
 
     __slots__ = (
         "_booked",
+        "_is_call",
         "_is_flood",
         "_now",
         "_ring",
@@ -94,6 +96,7 @@ class Meter(HistogramMetric):
         self._slow_s = spans.slow_min_s if activity in _MAY_BE_SLOW else float("inf")
         # `_was_slow`: a span has exceeded `_slow_s`, so that this threshold follows the p99.
         self._was_slow = self._is_flood = False
+        self._is_call = activity.startswith("call")
         self.activity = activity
         self.target = target
         self.errors: dict[str, int] = {}
@@ -120,8 +123,11 @@ class Meter(HistogramMetric):
         if call_id or scope is not None:
             # A `fdn.messages.spans.RingEntry`. `name` is the `FoldedSubject` that stands for this meter, if any.
             self._ring.append((name or self, began, seconds, scope, peer, call_id, None))
-            if scope is not None and (scope.headers or scope.tracestate):
-                self._spans.on_headers(scope)
+            if scope is not None:
+                if scope.headers or scope.tracestate:
+                    self._spans.on_headers(scope)
+                if (client := scope.client) is not None and self._is_call:
+                    (client.durations.get(self) or client.durations_of(self)).observe(seconds)
         if seconds > self._slow_s:
             self._was_slow = True
             self._spans.on_long((name or self, began, seconds, scope, peer, call_id, None))
@@ -135,11 +141,18 @@ class Meter(HistogramMetric):
         now = self._now()
         self.observe(now - began)
         self._spans.on_failed((name or self, began, now - began, scope, peer, call_id, None), error)
+        is_error = True
         # A cancellation that another node reports (it has a `node`) counts as an ordinary error.
         if not isinstance(error, asyncio.CancelledError | GeneratorExit | Cancelled) or getattr(error, "node", None):
             self.count_exception(error)
         elif scope is not None and 0 < scope.deadline_at <= now + CANCEL_SLACK_S:
             self.count_error("DeadlineExceeded")
+        else:
+            is_error = False
+        if scope is not None and scope.client is not None and self._is_call:
+            scope.client.durations_of(self).observe(now - began)
+            if is_error:
+                scope.client.count_error(self)
 
     def failed_again(self, kind: str) -> None:
         """Count a message that fdn has refused like the previous one, without a span of its own."""
@@ -384,6 +397,7 @@ class Recorder(Observer):
         superseded: The number of waiting casts and events that a newer one with `latest=` has replaced.
         otel: The observer that gives spans to OpenTelemetry, for work that is no message. None without the SDK.
         work: The meters of work that is no message.
+        clients: The meters of this node's clients.
     """
 
     def __init__(
@@ -406,6 +420,8 @@ class Recorder(Observer):
         self.tables = {
             activity: MeterTable(activity, targets_max, self.now, self.spans) for activity in get_args(Activity)
         }
+        self.clients = ClientMeters(self.spans, self.now)
+        self.spans.is_stream = lambda target: any(target in self.tables[it].meters for it in ("item.in", "item.out"))
 
     def begin(self, activity: Activity, target: str, envelope: Envelope | None) -> Any:
         table = self.tables[activity]

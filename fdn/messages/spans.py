@@ -10,14 +10,14 @@ import collections
 import os
 import traceback
 import weakref
-from collections.abc import Callable
-from typing import Any, Final, TypeAlias
+from collections.abc import Callable, Mapping
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
 from fdn.errors import Cancelled, DeadlineExceeded, Error, RemoteError
 from fdn.runtime.diagnostics.log_ring import clipped
-from fdn.scopes.context import Scope, new_span, new_trace, scope_var
+from fdn.scopes.context import Scope, new_span, new_trace, received_scope, scope_var
 from fdn.values.exception_reports import message_of
 from fdn.values.redaction import redacted
 
@@ -26,6 +26,7 @@ __all__ = (
     "ErrorGroup",
     "RingEntry",
     "SpanFailure",
+    "SpanNote",
     "SpanRing",
     "Symptom",
     "group_key",
@@ -41,6 +42,7 @@ _DEADLINE_SLACK_S: Final = 0.001
 _QUOTA_S: Final = 60.0
 # The limit of the kinds with a quota, and also of the queued symptoms.
 _QUOTAS_MAX: Final = 4096
+_GROUP_CLIENTS_MAX: Final = 16
 _SAMPLES_MIN: Final = 100  # fewer samples have no p99
 _HEADERS_BYTES_MAX: Final = 16 << 20  # for the headers in the whole ring
 _SWEEP_BYTES: Final = _HEADERS_BYTES_MAX // 4  # the bytes of new headers between two sweeps
@@ -59,6 +61,14 @@ class SpanFailure(msgspec.Struct, frozen=True, gc=False):
     code: str = ""
 
 
+class SpanNote(NamedTuple):
+    """Stands for the meter in the entry of a cast or event that takes no time on this node. `text` is its outcome."""
+
+    activity: str
+    target: str
+    text: str
+
+
 # Meter, loop time of the begin, seconds, scope, peer, id of an outgoing call, failure.
 RingEntry: TypeAlias = tuple[Any, float, float, Scope | None, str, int, SpanFailure | None]
 
@@ -73,7 +83,10 @@ class Symptom(msgspec.Struct):
 
 
 class ErrorGroup(msgspec.Struct):
-    """All failures with one exception type at one place. Times are loop times."""
+    """All failures with one exception type at one place. Times are loop times.
+
+    `clients` has the names of the first clients that have failed there, and `is_own` says whether the node has too.
+    """
 
     failure: SpanFailure
     target: str
@@ -81,6 +94,8 @@ class ErrorGroup(msgspec.Struct):
     last: float = 0.0
     count: int = 0
     trace_id: bytes = b""
+    clients: tuple[str, ...] = ()
+    is_own: bool = False
 
 
 def group_key(error_type: str, place: str, line: int = 0) -> str:
@@ -117,6 +132,7 @@ class SpanRing:
         symptoms: Symptoms that wait for the `traces` part.
         on_symptom: Wakes the part, from any thread. None keeps no traces.
         skipped: Number of symptoms above the quota.
+        is_stream: Returns whether the calls of a target carry items. The length of such a call is no symptom.
     """
 
     def __init__(
@@ -129,6 +145,7 @@ class SpanRing:
         self.on_symptom: Callable[[], object] | None = None
         self.slow_min_s = slow_min_s
         self.skipped = 0
+        self.is_stream: Callable[[str], bool] = lambda target: False
         self._per_method = kept_per_method
         self._groups_max = groups_max
         # by kind: when its token bucket is full again, and the seconds of its slowest call
@@ -136,6 +153,27 @@ class SpanRing:
         self._p99s: dict[Any, tuple[float, float]] = {}  # by meter: the value, and when it expires
         self._unswept_bytes = 0
         _rings.add(self)
+
+    def note(
+        self,
+        activity: str,
+        target: str,
+        meta: Mapping[int, Any],
+        now: float,
+        client: object = None,
+        text: str = "",
+        peer: str = "",
+        error: BaseException | None = None,
+    ) -> None:
+        """Record that a cast or event has passed, if a search can find it by its trace or its headers."""
+        scope = received_scope(meta, 0.0)
+        if scope.trace_id or scope.headers:
+            if not activity.endswith(".in"):  # a sender's record has the ids of the sending span
+                scope = msgspec.structs.replace(scope, span_id=scope.parent_id, parent_id=b"")
+            msgspec.structs.force_setattr(scope, "client", client)
+            failure = None if error is None else _failure_of(error, False)
+            self.entries.append((SpanNote(activity, clipped(target, 300), text), now, 0.0, scope, peer, 0, failure))
+            self.on_headers(scope)
 
     def on_headers(self, scope: Scope) -> None:
         """Count the headers of the newest span. The oldest spans leave when the ring's headers near their limit."""
@@ -161,7 +199,7 @@ class SpanRing:
             durations = meter.read()
             p99_s = durations.quantile(0.99) * 0.99 if durations.count >= _SAMPLES_MIN else 0.0  # less one bucket
             self._p99s[meter] = p99_s, now + 1.0
-        if seconds >= p99_s and not meter.target.startswith("fdn."):
+        if seconds >= p99_s and not meter.target.startswith("fdn.") and not self.is_stream(meter.target):
             if meter.activity.endswith(".in") and not trace_id_of(entry):  # a cast or event from outside any trace
                 entry = (*entry[:3], Scope(new_trace(), new_span()), *entry[4:])
             # `entry[5]` is the id of an outgoing call, whose trace begins at the receiver.
@@ -175,7 +213,9 @@ class SpanRing:
         is_handler = meter.activity.endswith(".in")
         is_remote = isinstance(error, Error) and bool(vars(error).get("node"))  # a subclass may skip `__init__`
         if not call_id and not trace_id_of(entry):
-            scope = Scope(new_trace(), new_span())
+            scope = Scope(
+                new_trace(), new_span(), headers=None if scope is None else scope.headers, client=scope and scope.client
+            )
         # A client cancels its call at the deadline, so its node sees a cancellation or a timeout, whichever is first.
         is_timeout = meter.activity == "call.out" and _is_own_timeout(error, scope, began + seconds)
         if is_timeout and not isinstance(error, DeadlineExceeded):
@@ -198,6 +238,10 @@ class SpanRing:
         group = self.groups[kind] = self.groups.pop(kind, ErrorGroup(failure, meter.target, began + seconds))
         group.failure, group.last, group.count = failure, began + seconds, group.count + 1
         group.trace_id = trace_id_of(entry)
+        if scope is None or scope.client is None:
+            group.is_own = True
+        elif scope.client.name not in group.clients:
+            group.clients = (*group.clients, scope.client.name)[:_GROUP_CLIENTS_MAX]
         if len(self.groups) > self._groups_max:
             del self.groups[next(iter(self.groups))]
 

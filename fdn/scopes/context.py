@@ -103,6 +103,7 @@ class Scope(msgspec.Struct, frozen=True):  # created for every call; a frozen da
         arrived_at: Loop time at which a message with a deadline entered the mailbox, or None.
         inherited_expiry_at: The expiry of the handled message, or 0.0. At-least-once messages do not inherit it.
         source: In a client's handler with headers, the `KnownCluster` of that client. Otherwise None.
+        client: On a node, the `ClientMeter` of the client that sends or handles the message. Otherwise None.
     """
 
     trace_id: bytes = b""
@@ -117,6 +118,7 @@ class Scope(msgspec.Struct, frozen=True):  # created for every call; a frozen da
     arrived_at: float | None = None
     inherited_expiry_at: float = 0.0
     source: Any = None
+    client: Any = None
 
 
 class NestedScope(Scope, frozen=True):
@@ -173,7 +175,9 @@ def plain_scope() -> Scope | None:
         return None
     plain = Scope(*(getattr(scope, name) for name in Scope.__struct_fields__))
     baggage = dict(scope.headers) if scope.headers else None
-    return msgspec.structs.replace(plain, headers=baggage, inherited_expiry_at=expiry_of(scope), source=None)
+    return msgspec.structs.replace(
+        plain, headers=baggage, inherited_expiry_at=expiry_of(scope), source=None, client=None
+    )
 
 
 def expiry_of(scope: Scope) -> float:
@@ -419,10 +423,10 @@ def received_scope(
     return Scope(b"", b"", deadline_at, baggage, inherited_expiry_at=expiry_at)
 
 
-def forwarded_scope(meta: Mapping[int, Any] | None, deadline_at: float) -> Scope:
+def forwarded_scope(meta: Mapping[int, Any] | None, deadline_at: float, client: object = None) -> Scope:
     """Return the scope of a gateway that forwards a message. The sender's span stays the parent."""
     scope = received_scope(meta or {}, deadline_at)
-    return msgspec.structs.replace(scope, span_id=scope.parent_id, parent_id=b"")
+    return msgspec.structs.replace(scope, span_id=scope.parent_id, parent_id=b"", client=client)
 
 
 def one_way_scope(meta: Mapping[int, Any] | None, deadline_ms: int, arrived_at: float) -> Scope:

@@ -79,6 +79,7 @@ class MetaKey(enum.IntEnum):
     REFUSED_BY = 34
     REASON = 35
     INSTANCE = 36
+    EXPORTED = 47
     PINNED = 37
 
 

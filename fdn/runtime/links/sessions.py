@@ -63,6 +63,7 @@ class Session:
         peer: The node id (or client id) that the peer claims.
         lane: The connection's number among the peer's parallel connections on this channel.
         is_client: Whether the peer is a client, and not a member.
+        client: The `ClientMeter` of a client's session on the data plane.
         key: The peer's public key, or None without CURVE.
         owner: The identity that quotas apply to: the key, which may use any number of ids. Without keys, it is the id.
         replaces: The older sessions that end with the first message on this one.
@@ -84,6 +85,7 @@ class Session:
 
     __slots__ = (
         "channel",
+        "client",
         "client_transit",
         "filter",
         "grant",
@@ -130,6 +132,7 @@ class Session:
         self.overdraft = 0
         self.reply: Callable[[Envelope], None] = self._reply_on_connection
         self.outlet: Callable[[], Outlet]  # set by the plane, which knows the links
+        self.client: Any = None
         self.withdraw: Callable[[int], None] = _nothing_to_withdraw
 
     def is_client_without(self, feature: str) -> bool:

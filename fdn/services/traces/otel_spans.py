@@ -36,13 +36,19 @@ class OtelObserver(Observer):
     def __init__(self) -> None:
         wrap_otel_context()
 
+    @staticmethod
+    def has_provider() -> bool:
+        """Return whether the program has set a provider that takes spans."""
+        provider = trace.get_tracer_provider()
+        return isinstance(provider, TracerProvider) and not getattr(provider, "_disabled", False)
+
     def begin(self, activity: str, target: str, envelope: Envelope | None) -> Any:
         scope, kind = scope_var.get(), _KINDS.get(activity)
         if scope is None or kind is None or not scope.trace_id:
             return None
-        provider = trace.get_tracer_provider()
-        if not isinstance(provider, TracerProvider) or getattr(provider, "_disabled", False):
+        if not self.has_provider():
             return None
+        provider: Any = trace.get_tracer_provider()
         parent_id = scope.parent_id
         if kind is not trace.SpanKind.CLIENT and not has_sampling_decision(scope):
             result = provider.sampler.should_sample(context.Context(), int.from_bytes(scope.trace_id), target, kind)
