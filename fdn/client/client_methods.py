@@ -215,7 +215,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         timeout: Duration | None = None,
         headers: Mapping[str, str] | None = None,
         key: str | bytes | None = None,
-        priority: int = 0,
+        priority: int | None = None,
         match: str | None = None,
         returns: TypeForm[Decoded] | None = None,
     ) -> ClientStream[Decoded]:

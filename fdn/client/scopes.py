@@ -43,7 +43,7 @@ class _Sender(Protocol):
 def meta_of(
     client: _Sender,
     key: str | bytes | None,
-    priority: int,
+    priority: int | None,
     match: str | None = None,
     latest: str | None = None,
 ) -> dict[int, Any]:
@@ -52,8 +52,8 @@ def meta_of(
     The headers of the handled message stay within its cluster. Another client may not know its own cluster yet, so the
     core decides on them when it queues the message.
     """
-    is_plain = key is None and priority == 0 and type(priority) is int
-    meta, scope = {} if is_plain else encode_send_options(key, priority), _scope()
+    is_plain = key is None and (priority is None or (priority == 0 and type(priority) is int))
+    meta, scope = {} if is_plain else encode_send_options(key, 0 if priority is None else priority), _scope()
     if latest:
         meta = conflated(meta, latest)
     if match:

@@ -26,7 +26,7 @@ def test_hello_and_welcome():
     assert world.dialled() == [("coordination", "tcp://n1:1")]
     hello = hello_of(world, "coordination")
     assert (hello["cluster"], hello["role"], hello["channel"]) == ("fdn", "client", "coordination")
-    assert hello["identity"] == {"node": "client-1", "name": "a test"}
+    assert hello["identity"] == {"node": "client-1", "name": "a test", "tags": {"language": "python"}}
     world.hear("coordination", welcome())
     assert world.core.connection.phase is Phase.READY
     assert world.core.connection.node["name"] == "n1"

@@ -1,0 +1,162 @@
+"""The methods with which `fdn.Client` serves, and runs its *jobs*: the incoming calls and casts."""
+
+from __future__ import annotations  # evaluating annotations would slow the start of a script
+
+from collections.abc import AsyncIterator, Callable, Collection
+from typing import TYPE_CHECKING, Any
+
+from fdn.client.child_runs import end_with_child
+from fdn.client.client_methods import ClientMethods
+from fdn.client.client_operations import END
+from fdn.client.core import CancelJob, StartJob
+from fdn.client.handler_coroutines import snapshot
+from fdn.client.scopes import enter, replied
+from fdn.client.serving import ClientJob
+from fdn.client.streams import ClientService, load_asyncio
+from fdn.client.unclosed_clients import EXITS
+from fdn.errors import Error, raised_by_handler
+from fdn.scopes.submissions import UNAWAITED, Submissions, set_submissions
+from fdn.values.durations import Duration
+
+if TYPE_CHECKING:
+    import asyncio
+
+    from fdn.client.handlers import Handler
+    from fdn.client.job_tasks import JobTasks
+
+__all__ = ("ClientServingMethods",)
+
+
+class ClientServingMethods(ClientMethods):
+    """The base of `fdn.Client` that offers services, and runs their handlers on its event loop."""
+
+    _loop: asyncio.AbstractEventLoop | None
+    _jobs: JobTasks | None
+
+    async def serve(
+        self,
+        name: str,
+        handler: Callable[..., Any],
+        *,
+        version: str = "",
+        capabilities: Collection[str] = (),
+        concurrency: int = 64,
+        handler_timeout: Duration | None = None,
+    ) -> ClientService:
+        """Serve one function to the whole cluster through the connected node.
+
+        Args:
+            name: `service.method`, or a plain name.
+            handler: A `def`, an `async def` or an async generator. A single parameter receives the payload; several
+                parameters receive a dict or list. Annotate a parameter as `fdn.ClientContext` for the context, or as
+                `AsyncIterator` for a request stream.
+            version: The version of the service.
+            capabilities: Capabilities that callers can select with `match`.
+            concurrency: The maximum number of concurrent calls. Further calls wait.
+            handler_timeout: The time limit of one run, for calls and casts. A run beyond it fails with `WorkerTimeout`.
+                The handler must be an `async def`.
+
+        Raises:
+            ConfigError: The handler or an option is invalid.
+            Conflict: This client already serves `name`.
+        """
+        offering = self._offer_handler(name, handler, version, capabilities, concurrency, handler_timeout)
+        service = await self._run_steps(offering)
+        service.chains_casts = service.handler.is_async and not service.handler.is_generator  # see `JobTasks`
+        return self._service_handle(service)
+
+    async def work(self, task: Callable[..., Any]) -> ClientService:
+        """Run a function with `@app.task` for the cluster, until `withdraw`. The connected node fetches the tasks.
+
+        Raises:
+            ConfigError: The task is a workflow, takes a node, or has `processes=`.
+            Conflict: The connected node runs the task itself.
+        """
+        return self._service_handle(await self._run_steps(self._offer_task(task)))
+
+    def _service_handle(self, service: Any) -> ClientService:
+        handle = ClientService(self, service)
+        end_with_child(lambda: not service.withdrawn and service.error is None, handle.drain, handle.withdraw)
+        return handle
+
+    # -- handlers
+
+    def _start_job(self, effect: StartJob) -> None:
+        """Start a job. A plain `def` runs inline, and any other handler runs in a task."""
+        job = effect.job
+        if self._loop is None:  # the program exits
+            self._core.abandon(job, EXITS, self._clock())
+            return
+        handler: Handler = job.service.handler
+        if handler.is_async or handler.is_generator or handler.wraps_async or handler.wraps_generator:
+            if self._jobs is None:
+                from fdn.client.job_tasks import JobTasks
+
+                self._jobs = JobTasks(self)
+            self._jobs.start(job)
+        elif job.deadline_at and job.is_expired(self._clock()):
+            self._core.expire(job, self._clock())
+        else:
+            job.service.context.copy().run(self._run_inline, job)
+
+    def _run_inline(self, job: ClientJob) -> None:
+        set_submissions(submissions := Submissions() if job.number else UNAWAITED)
+        result, failure = None, None
+        try:
+            enter(job.meta, job.deadline_at, self._cluster)
+            result = job.service.handler.call(job, None)
+            replied()
+            if submissions.unstored:
+                result = snapshot(self, result)
+        except BaseException as error:
+            failure = self._failure(error)
+        submissions.has_ended = True
+        if submissions.unstored:
+            submissions.then(lambda it: self._run_now(self._end_job, job, result, self._failure(it) if it else failure))
+        else:
+            self._end_job(job, result, failure)
+
+    def _end_job(self, job: ClientJob, result: Any, failure: BaseException | None) -> None:
+        if failure is None:
+            self._core.reply(job, result, self._clock())
+        else:
+            self._core.fail(job, failure, self._clock())
+
+    def _runners(self) -> dict[ClientJob, Any]:
+        return {} if self._jobs is None else self._jobs.running
+
+    def _cancel_job(self, effect: CancelJob) -> None:
+        if self._jobs is not None:
+            self._jobs.stop(effect.job)
+
+    def _failure(self, error: BaseException) -> BaseException:
+        """Return a handler's exception as its caller should see it.
+
+        Raise the exception again if it is meant to end the task or the process.
+        """
+        from fdn.scopes.process_exits import ends_task
+
+        if ends_task(error):
+            raise error
+        return raised_by_handler(error)
+
+    def _request_items(self, job: ClientJob) -> AsyncIterator[Any]:
+        """Return the bodies of a job's request stream."""
+        from fdn.client.handlers import RequestReader
+
+        has_failed = False
+
+        async def read() -> Any:
+            nonlocal has_failed
+            if has_failed:  # a handler that ignores the stream's error must stay cancellable
+                await load_asyncio().sleep(0)
+            try:
+                item = await self._run_steps(self._operations.next_request(job))
+            except Error:
+                has_failed = True
+                raise
+            if item is END:
+                raise StopAsyncIteration
+            return item
+
+        return RequestReader(read)
