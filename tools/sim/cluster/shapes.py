@@ -190,11 +190,13 @@ class SimCluster(Cluster):
                 self.world.muted_at.pop(host, None)
 
     def start_client(self, name: str, *, drives: bool = True) -> Process:
-        """Make a client whose seeds are the present nodes."""
+        """Make a client whose seeds are the present nodes. It has its predecessor's name, and a machine of its own."""
         process = self._new_process(name, "client")
         seeds = [node.name for node in self.nodes]
         process.rng.shuffle(seeds)
-        process.api = self.client(*seeds, name=process.id)
+        process.api = self.client(*seeds, name=name)
+        machine = self._machines[process.host] = self._machines.pop(name)
+        machine.name = process.host
         if drives:
             self._drive(process)
         return process
