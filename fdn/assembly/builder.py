@@ -560,6 +560,7 @@ class Assembly:
 
     def _build_client_gateways(self) -> "ClientGateways":
         from fdn.assembly.client_gateways import ClientGateways
+        from fdn.forwarding.client_policies import ClientPolicies
 
         clients = ClientGateways(
             self._kernel,
@@ -573,8 +574,7 @@ class Assembly:
         clients.calls.is_last_to_stop = lambda: self._stopping is not None and not self._hands_over
         clients.calls.is_starting = lambda: not self._announcer.is_offering
         clients.calls.is_joining = lambda: not self._has_joined.is_set()
-        if self._has_rate_limits:
-            clients.calls.observe_rate = self._resilient.get().observe_exempt
+        clients.calls.policies = ClientPolicies(self._resilient.get, are_configured=bool(self.settings.services))
         return clients
 
     def _build_acked_delivery(self) -> "AckedDelivery":

@@ -95,7 +95,7 @@ def make_proxy(
         name: The service's name. The suffix `@node` selects one instance.
         retry: As for `Node.call`, for methods without a stream.
         timeout: As for `Node.call` and `Node.stream`.
-        policy: As for `Node.call`, for methods without a stream.
+        policy: As for `Node.call`.
         match: As for `Node.call` and `Node.stream`.
         blocking: Whether the methods of `caller` block. The protocol may then declare plain functions and iterators.
 
@@ -282,21 +282,19 @@ def _make_stub(
     match: str | None,
 ) -> Callable[..., Any]:
     """Return the function that calls one method remotely."""
-    # Pass `match` and `policy` only if they are set, because a thin client lacks these parameters.
-    matching: dict[str, Any] = {} if match is None else {"match": match}
-    further = matching if policy is None else matching | {"policy": policy}
+    further: dict[str, Any] = {"match": match, "policy": policy}
 
     def call(*arguments: Any, **keywords: Any) -> Awaitable[Any]:
         payload, items = method.pack(arguments, keywords)
-        if items is not None:  # `retry` and `policy` do not apply to a call with a request stream
-            return caller.call(target, payload, returns=method.returns, timeout=timeout, items=items, **matching)
+        if items is not None:  # `retry` does not apply to a call with a request stream
+            return caller.call(target, payload, returns=method.returns, timeout=timeout, items=items, **further)
         return caller.call(
             target, payload, returns=method.returns, timeout=timeout, retry=retry, items=items, **further
         )
 
     def stream(*arguments: Any, **keywords: Any) -> Any:
         payload, items = method.pack(arguments, keywords)
-        opened = caller.stream(target, payload, items=items, returns=method.returns, timeout=timeout, **matching)
+        opened = caller.stream(target, payload, items=items, returns=method.returns, timeout=timeout, **further)
         return _AwaitableStream(opened) if method.is_async else opened
 
     return stream if method.is_stream else call

@@ -27,8 +27,8 @@ class CallRetries:
         self._may_have_run = False
 
     def with_retries_left(self, meta: Mapping[int, Any] | None) -> Mapping[int, Any] | None:
-        """Return `meta` with the number of retries left, so that the node may abandon an attempt that hangs."""
-        return {**(meta or {}), Meta.RETRIES: self._left - self._made} if self._made < self._left else meta
+        """Return `meta` with the number of retries left, which replace those of a policy at the node."""
+        return {**(meta or {}), Meta.RETRIES: self._left - self._made} if self._retry is not None else meta
 
     def backoff_after(self, error: Error) -> float | None:
         """Return the backoff before the next attempt in seconds, or None to give up.

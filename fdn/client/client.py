@@ -55,6 +55,7 @@ if TYPE_CHECKING:
     from fdn.client.direct import ClientAccess
     from fdn.client.job_tasks import JobTasks
     from fdn.messages.published import Published
+    from fdn.settings.policy import Policy
 
 __all__ = ("Client", "ClientService")
 
@@ -261,6 +262,7 @@ class Client(ClientServingMethods):
         key: str | bytes | None = None,
         priority: int | None = None,
         match: str | None = None,
+        policy: Policy | None = None,
         returns: TypeForm[Decoded] = UNTYPED,
     ) -> Decoded:
         """Call a service anywhere in the cluster, and return the result.
@@ -278,6 +280,7 @@ class Client(ClientServingMethods):
                 stable.
             priority: -4 to 4. Higher priorities leave the connected node first. The client itself sends in order.
             match: Selects instances, such as `gpu & version>=1.2 & zone=eu`. `fdn.Registry.find` describes the syntax.
+            policy: Overrides the fields that it states of the service's policy at the connected node, which applies it.
             returns: The type of the result. None returns plain values.
 
         Raises:
@@ -288,19 +291,26 @@ class Client(ClientServingMethods):
         decode: Callable[[Body], Decoded] = decode_as(returns)
         if payload is None or payload is ...:
             payload = payload_of(target, payload)
-        send_options = meta_of(self, key, priority, match)
+        send_options = meta_of(self, key, priority, match, None, policy)
         if channel == "data":
             timeout = within_deadline(target, timeout, self._operations.timeout_s)
             # `_direct` is None without `direct=True`. Only a call without routing options or retries may bypass the
             # node.
-            if (direct := self._direct) and items is None and key is None and not (retry or priority or match):
+            if (
+                (direct := self._direct)
+                and items is None
+                and key is None
+                and not (retry or priority or match or policy)
+            ):
                 result = await direct.call(target, payload, timeout, headers, send_options)
                 return decode(result)
         if items is None:
             if self._checked_on != get_ident():
                 self._bind()
             begun = (
-                None if retry else self._operations.begin_call(target, payload, timeout, headers, channel, send_options)
+                self._operations.begin_call(target, payload, timeout, headers, channel, send_options)
+                if retry is None
+                else None
             )
             # The fast path. After a failure, the general operation takes over the attempt `begun`, and raises or
             # retries.

@@ -45,6 +45,7 @@ class ClientLink:
         is_dormant: Whether the link has outlived the rest of its connection.
         dialled: Whether the channel has a socket.
         ready: Whether the node has sent WELCOME.
+        features: The features of the node on this channel.
         has_streams: Whether the node may store some subjects in durable streams.
         resolving: Whether the driver is looking up the endpoint's host name.
         accepted: Whether the endpoint has accepted the TCP connection.
@@ -75,6 +76,7 @@ class ClientLink:
         self.dialled = False
         self.ready = False
         self.is_dormant = False
+        self.features: list[object] = []
         self.has_streams = False
         self._reports: Reports | None = None
         self.endpoint = ""

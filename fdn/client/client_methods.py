@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from fdn.runtime.membership.view import Member
     from fdn.services.streams.consumers.moments import Moment
     from fdn.services.streams.consumers.subscription import DurableSubscription
+    from fdn.settings.policy import Policy
 else:
     # For type checkers, `ClientHandles` declares the members that `add_handles` adds at the end of this module.
     ClientHandles = object
@@ -121,12 +122,23 @@ class CoordinationDriver(Driver, Generic[_Claim]):
 
         return ClientPort(self)
 
-    def _proxy(self, protocol: Any, name: str, retry: Any, timeout: Duration | None, match: str | None) -> Any:
+    def _proxy(
+        self,
+        protocol: Any,
+        name: str,
+        retry: Any,
+        timeout: Duration | None,
+        balance: str | None,
+        policy: Policy | None,
+        match: str | None,
+    ) -> Any:
         from fdn.client.typed import make_proxy, parse_match
+        from fdn.settings.policy import with_balance
 
         if match is not None:
             parse_match(match)
-        return make_proxy(self, protocol, name, retry, to_seconds("timeout", timeout), None, match, self._BLOCKS)  # type: ignore[arg-type]
+        timeout_s, policy = to_seconds("timeout", timeout), with_balance(policy, balance)
+        return make_proxy(self, protocol, name, retry, timeout_s, policy, match, self._BLOCKS)  # type: ignore[arg-type]
 
     async def _send_to_node(self, request: str, payload: dict[str, Any], timeout: float | None) -> Any:
         """Send a system request to the connected node. Only a request whose name ends in `.read` is retried."""
@@ -217,6 +229,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         key: str | bytes | None = None,
         priority: int | None = None,
         match: str | None = None,
+        policy: Policy | None = None,
         returns: TypeForm[Decoded] | None = None,
     ) -> ClientStream[Decoded]:
         """Call a streaming handler, and iterate over its items: `async for item in client.stream(...)`.
@@ -231,6 +244,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
                 stable.
             priority: -4 to 4. Higher priorities leave the connected node first. The client itself sends in order.
             match: Selects instances, such as `gpu & version>=1.2 & zone=eu`. `fdn.Registry.find` describes the syntax.
+            policy: As for `call`. The stream counts as one call while it is open, and is never retried or hedged.
             returns: The type of each item. None yields plain values.
         """
         payload = payload_of(target, payload)
@@ -241,7 +255,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             headers=headers,
             streams_reply=True,
             streams_request=items is not None,
-            send_options=meta_of(self, key, priority, match),
+            send_options=meta_of(self, key, priority, match, None, policy),
             total_timeout_s=remaining_s(target),
         )
         return self._STREAM(self, opening, items, timeout, decode_as(returns), target)
@@ -466,10 +480,12 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         *,
         retry: Retry | int | None = None,
         timeout: Duration | None = None,
+        balance: str | None = None,
+        policy: Policy | None = None,
         match: str | None = None,
     ) -> _T:
         """Return a typed proxy of the service `name`. See `fdn.Node.proxy`."""
-        proxy: _T = self._proxy(protocol, name, retry, timeout, match)
+        proxy: _T = self._proxy(protocol, name, retry, timeout, balance, policy, match)
         return proxy
 
 

@@ -115,6 +115,7 @@ class Meta:
     LATEST: Final = 30
     STAMP: Final = 31
     EXPORTED: Final = 47
+    POLICY: Final = 48
 
 
 class ReceivedEnvelope(NamedTuple):

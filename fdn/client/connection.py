@@ -300,7 +300,7 @@ class ClientConnection:
                 link.is_dormant = False
                 self.links[name] = successor = ClientLink(name)
                 successor.former, successor.fences = link.former, link.fences
-                successor.has_streams = link.has_streams
+                successor.has_streams, successor.features = link.has_streams, link.features
                 successor.send_queue.superseded = link.send_queue.superseded
                 link.send_queue.is_throttled = False
                 link.send_queue.wake_all()
@@ -633,7 +633,8 @@ class ClientConnection:
             self._attempt_failed(link, Unreachable(f"another node answers at {where}"), now)
         elif link.name != "coordination":
             self._channel_failure = None
-            link.has_streams = "streams" in features_of(body)
+            link.features = features_of(body)
+            link.has_streams = "streams" in link.features
             # Missing credit becomes (0, 0), which is no limit.
             link.on_welcome(pair_of(body.get("credit")) or (0, 0))
             link.transit.age_s(received.meta, now)

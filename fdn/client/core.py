@@ -41,6 +41,7 @@ from fdn.errors import (
     Error,
     Overloaded,
     Unreachable,
+    VersionMismatch,
     from_wire,
     to_wire,
 )
@@ -332,6 +333,8 @@ class Core(CoreJobs, ConnectionListener):
             send_options: Further meta, such as the key, priority and trace.
         """
         meta = self._meta_of(headers, send_options) if headers or send_options else {}
+        if Meta.POLICY in meta and "policies" not in self.connection.links["data"].features:
+            raise VersionMismatch("policy= needs a node of fdn 0.7.0 or later", hint="upgrade the nodes first")
         if isinstance(pending, ReplyStream):
             meta[Meta.WINDOW] = pending.reply.window
         if streams:

@@ -195,7 +195,7 @@ class PartitionFailover(ConnectionListener):
         target = pending.target.partition("@")[0]
         if target in self.retried_targets or target.rpartition(".")[0] in self.retried_targets:
             return False
-        has_retry = Meta.RETRIES in (pending.outgoing.meta or {})
+        has_retry = (pending.outgoing.meta or {}).get(Meta.RETRIES)
         if pending.channel == "coordination":
             return not has_retry and not target.endswith(_POLLS)
         import zlib  # a script that meets no partition need not load it

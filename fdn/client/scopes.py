@@ -18,6 +18,7 @@ from fdn.values.transit_time import CLOCK, clock_ms
 
 if TYPE_CHECKING:
     from fdn.scopes.context import Scope
+    from fdn.settings.policy import Policy
 
 __all__ = (
     "enter",
@@ -46,6 +47,7 @@ def meta_of(
     priority: int | None,
     match: str | None = None,
     latest: str | None = None,
+    policy: "Policy | None" = None,
 ) -> dict[int, Any]:
     """Return the meta of a message sent now: its options, and the trace, expiry and headers of the running code.
 
@@ -56,6 +58,8 @@ def meta_of(
     meta, scope = {} if is_plain else encode_send_options(key, 0 if priority is None else priority), _scope()
     if latest:
         meta = conflated(meta, latest)
+    if policy is not None:
+        meta[Meta.POLICY] = policy.stated()
     if match:
         from fdn.client.typed import parse_match
 

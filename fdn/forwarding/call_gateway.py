@@ -43,6 +43,7 @@ from fdn.forwarding.cast_flows import CastFlows
 from fdn.forwarding.cast_senders import CastSenders
 from fdn.forwarding.client_handover import ClientHandover
 from fdn.forwarding.client_jobs import ClientJobs
+from fdn.forwarding.client_policies import ClientPolicies
 from fdn.forwarding.client_probe import ClientProbe
 from fdn.forwarding.reply_relay import relay
 from fdn.handlers.dispatch import PING
@@ -156,11 +157,12 @@ class Gateway:
         is_starting: Returns whether this node has yet to offer its own services.
         is_joining: Returns whether this node has yet to join its cluster.
         is_last_to_stop: Returns whether this node stops, and no other member can take over its clients.
-        observe_rate: Takes the target and the kind of each request, if this node has a policy with `rate_max`.
+        policies: The node's limits, retries and breakers.
         overruns: The items of clients' request streams that exceeded the granted credit.
     """
 
     call_all: Callable[[Session, Envelope, StreamSender, float], Awaitable[None]]
+    policies: ClientPolicies
 
     def __init__(
         self,
@@ -223,7 +225,6 @@ class Gateway:
         self._n_calls = 0
         self.dropped = 0
         self.overruns = 0
-        self.observe_rate: Callable[[str, str], None] | None = None
         self.is_starting: Callable[[], bool] = bool
         self.is_joining: Callable[[], bool] = bool
         self.is_last_to_stop: Callable[[], bool] = bool
@@ -236,8 +237,6 @@ class Gateway:
     def forward(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Forward a client's CALL or CAST: switch it if possible, and otherwise start its task or queue it."""
         assert isinstance(origin, Session)
-        if self.observe_rate is not None:
-            self.observe_rate(envelope.to, "clients' requests")
         if envelope.kind != _CALL:
             origin.client.on_cast(envelope)
             self._accept_cast(origin, envelope, ticket)
@@ -284,9 +283,6 @@ class Gateway:
             return 0
         self._cast_senders.add(origin, run, now)
         origin.client.on_cast(run, len(bodies))
-        if self.observe_rate is not None:
-            for _ in bodies:
-                self.observe_rate(run.to, "clients' requests")
         return len(bodies)
 
     def forward_reply(self, forwarded: _ForwardedCall, body: Body) -> bool:
@@ -434,6 +430,8 @@ class Gateway:
             return None
         if envelope.meta and not _PLAIN_META.issuperset(envelope.meta):
             return None
+        if self.policies.are_configured and self.policies.apply_to(envelope):
+            return None
         return self._caller.fast_route(envelope.to, envelope.body)
 
     def _switch_call(self, forwarded: _ForwardedCall, route: Route) -> bool:
@@ -532,6 +530,7 @@ class Gateway:
         await self._wait_for_start(envelope.to, message.arrived_at + self._start_wait_s)
         scope = one_way_scope(envelope.meta, envelope.deadline_ms, message.arrived_at)
         scope_var.set(scope)
+        await self.policies.pace(envelope)
         options = options_from_wire(envelope.meta) or self._no_options
         if options is not None:
             await self._cast_with(envelope.to, envelope.body, options.without_match() if node else options)
@@ -615,6 +614,8 @@ class Gateway:
             elif envelope.to.endswith(EVERY_INSTANCE) and MetaKey.WINDOW in (envelope.meta or ()):
                 await self.call_all(forwarded.origin, envelope, sender, timeout_s)
                 reply = STREAMED
+            elif call is None and self.policies.apply_to(envelope):
+                reply = await self._call_by_policy(forwarded, sender, options, timeout_s)
             elif not forwarded.node and options is self._no_options and self._may_forward_as_call(forwarded):
                 reply = await self._caller.call(envelope.to, envelope.body, timeout_s, _raw, None, options)
             else:
@@ -689,6 +690,25 @@ class Gateway:
         except TimeoutError:
             raise DeadlineExceeded(f"{envelope.to} has not ended within {timeout_s:g} s") from None
 
+    async def _call_by_policy(
+        self, forwarded: _ForwardedCall, sender: StreamSender, options: SendOptions | None, timeout_s: float
+    ) -> object:
+        """Forward a call under its policy, and relay its reply."""
+        envelope = forwarded.envelope
+        if forwarded.incoming is not None or MetaKey.WINDOW in (envelope.meta or ()):
+            return await self._call(forwarded, sender, options, None)
+
+        async def attempt(target: str, limit_s: float, options: SendOptions | None) -> object:
+            call = await self._streams.open(target, envelope.body, None, limit_s, (), options)
+            forwarded.release()
+            has_retry = (envelope.meta or {}).get(MetaKey.RETRIES)
+            with (
+                self._caller.attempts.begin(call.node, envelope.to, options) if has_retry else contextlib.nullcontext()
+            ):
+                return await relay(call, sender, limit_s, lambda error: encode(to_wire(error, node=self._node)))
+
+        return await self.policies.run(envelope, attempt, timeout_s, options)
+
     async def _call(
         self, forwarded: _ForwardedCall, sender: StreamSender, options: SendOptions | None, call: OpenCall | None
     ) -> object:
@@ -702,9 +722,12 @@ class Gateway:
         while True:
             try:
                 items = None if incoming is None else RequestItems(incoming, _raw)
-                call = call or await self._streams.open(
-                    envelope.to, envelope.body, items, timeout_s, tried, options, forwarded.node
-                )
+                if call is None:
+                    send = functools.partial(
+                        self._streams.open, envelope.to, envelope.body, items, timeout_s, tried, options
+                    )
+                    is_guarded = self.policies.apply_to(envelope)
+                    call = await (self.policies.open(envelope, send, options) if is_guarded else send(forwarded.node))
                 forwarded.release()
                 if incoming is not None:
                     call.is_withdrawn = lambda: forwarded.is_withdrawn

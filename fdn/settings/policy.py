@@ -3,7 +3,7 @@
 A `Policy` applies to a service (`[services.NAME]` in the settings) or to single calls. Its mechanisms act in a fixed
 order:
 
-1. Once for each call: the admission limits `rate_max` and `calls_max`.
+1. Once for each call: the limits `rate_max` and `calls_max`. A retry or a hedge counts against them too.
 2. For each attempt: the circuit breaker, the choice of an instance, and the attempt's timeout.
 3. After a failed attempt: the decision whether to retry.
 
@@ -12,19 +12,41 @@ The call's single deadline covers all of these steps.
 
 import dataclasses
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import Any, ClassVar, Self
 
 from fdn.errors import ConfigError
 from fdn.settings.fields import Seconds, check_field, duration, one_of, read_field, within
 
-__all__ = ("BALANCES", "Policy")
+__all__ = ("BALANCES", "Policy", "with_balance")
 
 BALANCES = ("round-robin", "random", "least-loaded", "p2c", "peak-ewma", "hash")
 
 
+class _Stated:
+    """Remembers the names of its constructor's arguments, which tells a stated default from an omitted field."""
+
+    __slots__ = ("_stated",)
+    _stated: tuple[str, ...]
+
+    def __new__(cls, **fields: Any) -> Self:
+        self = super().__new__(cls)
+        object.__setattr__(self, "_stated", tuple(fields))
+        return self
+
+    def __getnewargs_ex__(self) -> tuple[tuple[()], dict[str, Any]]:
+        return (), self.stated()
+
+    def stated(self) -> dict[str, Any]:
+        """Return the fields that the constructor was given."""
+        return {name: getattr(self, name) for name in self._stated}
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Policy:
-    """`services.NAME`: this node's policy for calls to one service. `[services."*"]` covers all other services.
+class Policy(_Stated):
+    """`services.NAME`: the policy for calls to one service. `[services."*"]` covers all other services.
+
+    It applies to the calls of the node and of its clients. As `policy=` of a call, it overrides only the fields that it
+    states. An empty `Policy()` lifts the whole configured policy.
 
     Raises:
         ConfigError: A value is invalid.
@@ -81,8 +103,8 @@ class Policy:
     # tail for 5% more calls. 0 disables this trigger.
     hedge_percentile: float = within(0.0, 0.0, 99.9)
 
-    # Bulkhead: calls that this node may have in flight to the service. Further calls raise Overloaded. With 0, only
-    # `calls.in_flight_max` applies. Lower keeps one slow service from exhausting the caller.
+    # Bulkhead: calls and streams that this node and its clients may have open to the service. Further ones raise
+    # Overloaded. With 0, only `calls.in_flight_max` applies. Lower keeps one slow service from exhausting the caller.
     calls_max: int = within(0, 0, 10_000_000)
 
     # Whether the limit on calls in flight adapts between `calls_min` and `calls_max` (1000 if that is 0). It falls when
@@ -93,8 +115,8 @@ class Policy:
     # Lowest value of an adaptive limit. Higher keeps more calls going to a struggling service.
     calls_min: int = within(4, 1, 10_000_000)
 
-    # Rate limit: calls from this node to the service per `rate_window_s`. Further calls raise Overloaded. 0 means no
-    # limit.
+    # Rate limit: tries, streams and casts from this node and its clients to the service per `rate_window_s`. Further
+    # calls raise Overloaded, and further casts wait. 0 means no limit.
     rate_max: int = within(0, 0, 1_000_000_000)
 
     # Length of the window for `rate_max`, in seconds.
@@ -135,6 +157,10 @@ class Policy:
         )
         return " ".join(changed) or "defaults"
 
+    def over(self, configured: "Policy | None") -> "Policy":
+        """Return the policy in effect for a call that passes this one."""
+        return dataclasses.replace(configured, **self.stated()) if configured and self._stated else self
+
     @property
     def guards(self) -> bool:
         """Whether the policy needs more than load balancing for each call."""
@@ -148,3 +174,12 @@ class Policy:
             or self.rate_max
             or self.breaker_share
         )
+
+
+def with_balance(policy: Policy | None, balance: str | None) -> Policy | None:
+    """Return the policy of a proxy, which has an argument of its own for `balance`."""
+    if balance is None:
+        return policy
+    # an empty policy lifts the configured one, so all its defaults count as stated
+    fields = {} if policy is None else policy.stated() or dataclasses.asdict(policy)
+    return Policy(**fields | {"balance": balance})

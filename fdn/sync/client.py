@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from fdn.client.client_lock import Acquisition
     from fdn.face_types import BlockingClientVerbs
     from fdn.messages.published import Published
+    from fdn.settings.policy import Policy
     from fdn.sync.blocking_lock import ClientClaim
 else:
     BlockingClientVerbs = object
@@ -134,16 +135,22 @@ class Client(BlockingDriver, BlockingClientVerbs):
         key: str | bytes | None = None,
         priority: int | None = None,
         match: str | None = None,
+        policy: Policy | None = None,
         returns: TypeForm[Decoded] = UNTYPED,
     ) -> Decoded:
         """Blocking form of `fdn.Client.call`: call a service anywhere in the cluster, and return the result."""
         decode: Callable[[Body], Decoded] = decode_as(returns)
         if payload is None or payload is ...:
             payload = payload_of(target, payload)
-        send_options = meta_of(self, key, priority, match)
+        send_options = meta_of(self, key, priority, match, None, policy)
         if channel == "data":
             timeout = within_deadline(target, timeout, self._operations.timeout_s)
-            if (direct := self._direct) and items is None and key is None and not (retry or priority or match):
+            if (
+                (direct := self._direct)
+                and items is None
+                and key is None
+                and not (retry or priority or match or policy)
+            ):
                 result = run_at_once(lambda: direct.call(target, payload, timeout, headers, send_options))
                 return decode(result)
         if items is None:
@@ -247,10 +254,12 @@ class Client(BlockingDriver, BlockingClientVerbs):
         *,
         retry: Retry | int | None = None,
         timeout: Duration | None = None,
+        balance: str | None = None,
+        policy: Policy | None = None,
         match: str | None = None,
     ) -> Any:
         """Blocking form of `fdn.Client.proxy`. `fdn.sync.Node.proxy` describes its types."""
-        return self._proxy(protocol, name, retry, timeout, match)
+        return self._proxy(protocol, name, retry, timeout, balance, policy, match)
 
     def _forward(self, name: str, method: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         """Call a method of `ClientMethods` on this client. The generated blocking forms all go through this method."""

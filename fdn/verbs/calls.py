@@ -16,7 +16,6 @@ Streams, acknowledged casts, and calls with `headers`, `policy` or `items` bypas
 must itself call `_check_running` and apply the interceptors.
 """
 
-import dataclasses
 import functools
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from threading import get_ident
@@ -37,12 +36,12 @@ from fdn.messages.payloads import PLAIN, decode, decoder_for
 from fdn.runtime.data.send_options import NO_OPTIONS, Key, SendOptions
 from fdn.scopes.context import Scope, joined, nested, scope_var
 from fdn.scopes.scope_blocks import ScopeBlock
-from fdn.settings.policy import Policy
+from fdn.settings.policy import Policy, with_balance
 from fdn.values.argument_notes import payload_of
 from fdn.values.arrays import plain_integer
 from fdn.values.durations import Duration, to_seconds
 from fdn.verbs.options import T, WhenFull, check_timeout, send_options, with_headers
-from fdn.warnings.messages import LIMIT_SKIPS_STREAMS, MESSAGE_OPTION_IGNORED
+from fdn.warnings.messages import MESSAGE_OPTION_IGNORED
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -177,7 +176,7 @@ class NodeCallMethods(Assembly):
             priority: -4 to 4. Higher priorities leave the send queue first, without starving lower priorities.
             when_full: `wait` or `refuse` when the send queue is full. None uses `data.when_full`.
             match: Selects instances, such as `gpu & version>=1.2 & zone=eu`. `fdn.Registry.find` describes the syntax.
-            policy: Replaces the service's configured policy. Calls with `items` ignore it.
+            policy: Overrides the fields that it states of the service's configured policy.
             headers: Baggage for the handler and for every message that the handler sends.
 
         Raises:
@@ -203,12 +202,14 @@ class NodeCallMethods(Assembly):
         if key is not None or priority is not None or when_full is not None or match is not None:
             options = send_options(key, priority, None, when_full, self.settings.data.when_full, match)
         if items is not None:
-            if policy is not None or (tries is not None and tries.retries):
-                detail = "retry= and policy= have no effect, because items cannot be sent twice"
+            if tries is not None and tries.retries:
+                detail = "retry= has no effect, because items cannot be sent twice"
                 self._warnings.warn_or_refuse(MESSAGE_OPTION_IGNORED, f"the call of {target}", detail)
             if headers:
-                return with_headers(headers, self._call_with_items, target, payload, decoder, timeout, items, options)
-            return self._call_with_items(target, payload, decoder, timeout, items, options)
+                return with_headers(
+                    headers, self._call_with_items, target, payload, decoder, timeout, items, options, policy
+                )
+            return self._call_with_items(target, payload, decoder, timeout, items, options, policy)
         if headers:
             return with_headers(
                 headers, self._call_intercepted, target, payload, timeout, decoder, tries, options, policy
@@ -279,6 +280,7 @@ class NodeCallMethods(Assembly):
         priority: int | None = None,
         when_full: WhenFull | None = None,
         match: str | None = None,
+        policy: Policy | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> Stream[T]:
         """Call an async generator handler, and iterate over its items.
@@ -302,6 +304,7 @@ class NodeCallMethods(Assembly):
             priority: -4 to 4. Higher priorities leave the send queue first, without starving lower priorities.
             when_full: `wait` or `refuse` when the send queue is full. None uses `data.when_full`.
             match: Selects instances, such as `gpu & version>=1.2 & zone=eu`. `fdn.Registry.find` describes the syntax.
+            policy: As for `call`. The stream counts as one call while it is open, and is never retried or hedged.
             headers: Baggage for the handler and for every message that the handler sends.
         """
         timeout = check_timeout(timeout)
@@ -314,7 +317,7 @@ class NodeCallMethods(Assembly):
         # the `Stream` adds each node on which it gives up, and the next opening avoids those nodes
         tried: list[str] = []
         opener = functools.partial(
-            self._open_call, target, payload_of(target, payload), items, timeout_s, options, tried
+            self._open_call, target, payload_of(target, payload), items, timeout_s, options, policy, tried
         )
         if headers:
             opener = functools.partial(with_headers, headers, opener)
@@ -360,7 +363,7 @@ class NodeCallMethods(Assembly):
                 replaces a policy's `retries`, within the policy's budget.
             timeout: The time limit for each call or stream item. None uses `calls.timeout_s`.
             balance: The load balancing strategy. It overrides the policy's `balance`.
-            policy: Replaces the service's configured policy. Calls with `items` ignore it.
+            policy: Overrides the fields that it states of the service's configured policy.
             match: Selects instances, such as `gpu & version>=1.2 & zone=eu`. `fdn.Registry.find` describes the syntax.
 
         Raises:
@@ -387,13 +390,9 @@ class NodeCallMethods(Assembly):
         blocking = verbs is not self
         if match is not None:
             parse_match(match)
-        if balance is not None:
-            base_policy = (
-                policy or self.settings.services.get(name.partition("@")[0]) or self.settings.services.get("*")
-            )
-            policy = dataclasses.replace(base_policy or Policy(), balance=balance)
+        timeout_s, policy = to_seconds("timeout", timeout), with_balance(policy, balance)
         # `protocol` is not a `type[T]`, because mypy refuses a Protocol where it expects a concrete class.
-        proxy: T = make_proxy(verbs, protocol, name, retry, to_seconds("timeout", timeout), policy, match, blocking)  # type: ignore[arg-type]
+        proxy: T = make_proxy(verbs, protocol, name, retry, timeout_s, policy, match, blocking)  # type: ignore[arg-type]
         return proxy
 
     # -- the send path
@@ -407,8 +406,8 @@ class NodeCallMethods(Assembly):
             self._observer, "cast.out", self._recorder.timed("cast.out", lambda *cast: self._acked.get().cast(*cast))
         )
         if self._has_rate_limits:
-            cast, cast_with = self._rate_observed(cast), self._rate_observed(cast_with)
-            self._send_acked_cast = self._rate_observed(self._send_acked_cast)
+            cast, cast_with = self._paced(cast), self._paced(cast_with)
+            self._send_acked_cast = self._paced(self._send_acked_cast)
         # `settings.services` holds the policies by service, which only the resilient caller applies
         self._inner_call = self._resilient.get().call if self.settings.services else self._caller.call
         self._call, self._cast, self._cast_with = self._inner_call, cast, cast_with
@@ -421,13 +420,17 @@ class NodeCallMethods(Assembly):
             self._cast = self._cast_with = self._cast_intercepted
             self._call = self._call_intercepted
 
-    def _rate_observed(self, send: Callable[..., Awaitable[None]]) -> Callable[..., Awaitable[None]]:
-        """Wrap a cast, so that the node warns if casts exceed the `rate_max` of their service."""
-        observe = self._resilient.get().observe_exempt
+    def _paced(self, send: Callable[..., Awaitable[None]]) -> Callable[..., Awaitable[None]]:
+        """Wrap a cast, so that it waits for the `rate_max` of its service."""
+        pace, refuses = self._resilient.get().pace, self.settings.data.when_full == "refuse"
 
-        def cast(target: str, *arguments: Any) -> Awaitable[None]:
-            observe(target, "casts")
-            return send(target, *arguments)
+        async def send_after(turn: Awaitable[None], *cast: Any) -> None:
+            await turn
+            await send(*cast)
+
+        def cast(target: str, payload: Any, *options: Any) -> Awaitable[None]:
+            turn = pace(target, options[0].refuse if options else refuses)
+            return send(target, payload, *options) if turn is None else send_after(turn, target, payload, *options)
 
         return cast
 
@@ -504,19 +507,25 @@ class NodeCallMethods(Assembly):
         items: Items | None,
         timeout_s: float,
         options: SendOptions | None,
+        policy: Policy | None,
         tried: Sequence[str] = (),
     ) -> OpenCall:
         """Open a streaming call through the interceptors. Close each opened call that they do not return."""
         self._check_running()
-        if self.settings.services:
-            self._warn_of_skipped_limits(target)
+
+        def open_one(target: str, payload: Any, options: SendOptions | None) -> Awaitable[OpenCall]:
+            send = functools.partial(self._streams.open, target, payload, items, timeout_s, tried, options)
+            if policy is None and not self.settings.services:
+                return send()
+            return self._resilient.get().open(target, send, options, policy)
+
         if not self._interceptors:
-            return await self._streams.open(target, payload, items, timeout_s, tried, options)
+            return await open_one(target, payload, options)
         opened: list[OpenCall] = []
         chosen: OpenCall | None = None
 
         async def open_stream(out: Outgoing) -> OpenCall:
-            opened.append(await self._streams.open(out.target, out.payload, items, timeout_s, tried, out.options))
+            opened.append(await open_one(out.target, out.payload, out.options))
             return opened[-1]
 
         # True is `is_call`
@@ -529,13 +538,6 @@ class NodeCallMethods(Assembly):
                     call.close()
         return chosen
 
-    def _warn_of_skipped_limits(self, target: str) -> None:
-        policies, name = self.settings.services, str(target).partition("@")[0]
-        policy = policies.get(name) or policies.get(name.rpartition(".")[0]) or policies.get("*")
-        if policy is not None and (policy.rate_max or policy.calls_max) and not name.startswith("fdn."):
-            detail = "rate_max and calls_max of its policy do not limit streaming calls"
-            self._warnings.warn(LIMIT_SKIPS_STREAMS, f"the stream of {name}", detail)
-
     async def _call_with_items(
         self,
         target: str,
@@ -544,6 +546,7 @@ class NodeCallMethods(Assembly):
         timeout: float | None,
         items: Items,
         options: SendOptions | None,
+        policy: Policy | None,
     ) -> Any:
         """Make a call with a request stream, and return its single reply."""
         timeout_s = self.settings.calls.timeout_s if timeout is None else timeout
@@ -551,7 +554,7 @@ class NodeCallMethods(Assembly):
         ends_at = self._loop.time() + timeout_s
         # Unlike `fdn.deadline`, a timeout gives no expiry to the casts and events of the handler and of `items`.
         with ScopeBlock(scope_var, outer, nested(outer, until=min(ends_at, outer.until or ends_at))):
-            call = await self._open_call(target, payload, items, timeout_s, options)
+            call = await self._open_call(target, payload, items, timeout_s, options, policy)
             try:
                 return decode(await call.single_reply(timeout_s), decoder)
             finally:

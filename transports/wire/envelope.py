@@ -81,6 +81,7 @@ class MetaKey(enum.IntEnum):
     INSTANCE = 36
     EXPORTED = 47
     PINNED = 37
+    POLICY = 48
 
 
 class Envelope(msgspec.Struct, array_like=True, gc=False):

@@ -1,6 +1,6 @@
 """Rate limiters in constant memory: a token bucket and a sliding window."""
 
-import copy
+import asyncio
 from typing import Protocol
 
 from fdn.settings.policy import Policy
@@ -75,28 +75,30 @@ class SlidingWindow:
 
 
 class RateLimit:
-    """A rate limiter that also notices when requests outside its count exceed the rate."""
+    """The rate limit of one service.
+
+    Attributes:
+        turn: Held by the oldest cast that waits.
+        waiting: The number of casts that wait.
+    """
 
     def __init__(self, policy: Policy) -> None:
-        kind = TokenBucket if policy.rate_kind == "bucket" else SlidingWindow
-        self._calls: RateLimiter = kind(policy.rate_window_s)
-        self._requests: RateLimiter | None = None  # counts all requests, from the first exempt one on
+        self._policy = policy
+        self._limiter: RateLimiter = (TokenBucket if policy.rate_kind == "bucket" else SlidingWindow)(
+            policy.rate_window_s
+        )
+        self.refund = self._limiter.refund
+        self.turn = asyncio.Lock()
+        self.waiting = 0
 
-    def update(self, most: float, now: float) -> bool:
-        """Return whether one more call may begin, and count it if so. `most` is the current limit per window."""
-        is_allowed = self._calls.update(most, now)
-        if is_allowed and self._requests is not None:
-            self._requests.update(most, now)
-        return is_allowed
+    def share(self, members: int) -> float:
+        """Return this node's limit per window, given the number of living members."""
+        return self._policy.rate_max / (members if self._policy.rate_scope == "cluster" else 1)
 
-    def refund(self) -> None:
-        """Take back the call that `update` has just counted."""
-        self._calls.refund()
-        if self._requests is not None:
-            self._requests.refund()
+    def take(self, members: int, now: float) -> bool:
+        """Return whether one more request may begin, and count it if so."""
+        return not self._policy.rate_max or self._limiter.update(self.share(members), now)
 
-    def observe(self, most: float, now: float) -> bool:
-        """Record a request that the limit exempts, and return whether all requests together stay within the rate."""
-        if self._requests is None:
-            self._requests = copy.copy(self._calls)
-        return self._requests.update(most, now)
+    def interval_s(self, members: int) -> float:
+        """Return the average time between two requests at the limit."""
+        return self._policy.rate_window_s / self.share(members)

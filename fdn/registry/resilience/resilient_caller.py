@@ -2,14 +2,14 @@
 
 If a service has no policy, or one that only selects the load balancing, `ResilientCaller.call` passes its calls on
 unchanged. The layers apply in a fixed order, which `fdn.settings.policy` documents.
+
+A stream passes the limits and the breaker, and is never repeated. A cast passes only the rate limit, and waits there.
 """
 
 import asyncio
 import contextlib
-import dataclasses
 import functools
-from collections import Counter
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -17,6 +17,7 @@ import msgspec
 
 from fdn.calls.caller import Caller
 from fdn.calls.retry import Retry, was_not_begun
+from fdn.calls.stream_calls import OpenCall
 from fdn.errors import DeadlineExceeded, Error, Overloaded, may_have_run, retry_needs_s
 from fdn.messages.observers import observe_instant
 from fdn.messages.route_directory import Route
@@ -33,7 +34,6 @@ from fdn.scopes.background import start_task
 from fdn.scopes.context import scope_var
 from fdn.settings.policy import Policy
 from fdn.values.unfit_arguments import is_unfit
-from fdn.warnings.messages import POLICY_VARIES, RATE_MAX_EXCEEDED
 
 __all__ = ("ResilientCaller", "ServiceStats", "ServicesStats")
 
@@ -42,7 +42,10 @@ _ONCE: Final = Retry(0)
 _TARGETS_MAX: Final = 4096  # most cached pairs of target and policy
 _MATCHES_MAX: Final = 64  # most cached pickers of one target
 _SAFEGUARDS_MAX: Final = 1024
-_POOLS_MAX: Final = 32  # more policies with equal limits are computed for each call, and are no deliberate pools
+_PACE_S_MAX: Final = 1.0  # the longest pause between two looks of a waiting cast at the rate
+
+# Makes one attempt, given its target, its timeout and its options.
+type Attempt[T] = Callable[[str, float, SendOptions | None], Awaitable[T]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,17 +71,15 @@ class _GuardedTarget:
         idempotent: Whether a call of the target may run twice.
         is_per_call: Whether the policy was passed for single calls, so that the directory does not know it.
         choices: For such a policy, the instance picker of each match expression.
-        omits_rate: Whether such a policy leaves out the configured `rate_max`.
     """
 
-    __slots__ = ("choices", "idempotent", "is_per_call", "omits_rate", "safeguard")
+    __slots__ = ("choices", "idempotent", "is_per_call", "safeguard")
 
     def __init__(self, safeguard: PolicyState, idempotent: bool, is_per_call: bool) -> None:
         self.safeguard = safeguard
         self.idempotent = idempotent
         self.is_per_call = is_per_call
         self.choices: dict[str, InstancePicker] = {}
-        self.omits_rate = False
 
 
 class _Call:
@@ -90,23 +91,16 @@ class _Call:
         may_have_run: Whether any attempt may have been executed.
     """
 
-    __slots__ = ("deadline_at", "decoder", "guarded", "match", "may_have_run", "options", "payload", "target", "tried")
+    __slots__ = ("deadline_at", "guarded", "match", "may_have_run", "options", "send", "target", "tried")
 
     def __init__(
-        self,
-        target: str,
-        payload: Any,
-        guarded: _GuardedTarget,
-        deadline_at: float,
-        decoder: "msgspec.msgpack.Decoder[Any]",
-        options: SendOptions | None,
+        self, target: str, send: Attempt[Any], guarded: _GuardedTarget, deadline_at: float, options: SendOptions | None
     ) -> None:
         self.target = target
-        self.payload = payload
+        self.send = send
         self.guarded = guarded
         self.may_have_run = False
         self.deadline_at = deadline_at
-        self.decoder = decoder
         self.options = None if options is None else options.without_match()
         self.match = "" if options is None else options.match
         self.tried: list[str] = []
@@ -145,11 +139,11 @@ class ResilientCaller:
         self._members = 0  # live members; counted on demand
         # The registry's revision for which `_targets` is valid.
         self._revision = 0
-        # By target and per-call policy (None for the configured one). The value None means that calls pass unguarded.
-        self._targets: dict[tuple[str, Policy | None], _GuardedTarget | None] = {}
+        # By target and the fields of a per-call policy, if any. The value None means that calls pass unguarded.
+        self._targets: dict[tuple[str, object], _GuardedTarget | None] = {}
         # By service and policy. Unlike `_targets`, these states outlive changes of the registry.
         self._safeguards: dict[tuple[str, Policy], PolicyState] = {}
-        self._pools: Counter[tuple[object, ...]] = Counter()  # the number of policies, by service and limits
+        self._shared: dict[object, Any] = {}  # their limits and breakers
 
     def on_view(self, view: View) -> None:
         """Take a new view of the cluster, and drop the cached targets if the registry has changed."""
@@ -179,44 +173,114 @@ class ResilientCaller:
             Unreachable: The breaker is open.
             Error: Any error of `Caller.call`.
         """
-        try:
-            guarded = self._targets[target, policy]
-        except KeyError:
-            try:
-                guarded = self._resolve_target(target, policy)
-            except Error as error:
-                return _raise(error)
-        if guarded is None:
+        if (guarded := self._guard_of(target, policy)) is None:
             return self._caller.call(target, payload, timeout_s, decoder, retry, options)
-        deadline_at = self._now() + (self._timeout_s if timeout_s is None else timeout_s)
-        return self._guarded(_Call(target, payload, guarded, deadline_at, decoder, options), retry)
 
-    def observe_exempt(self, target: object, cause: str) -> None:
-        """Record a request that bypasses the target's configured policy, and warn if it exceeds `rate_max`.
+        def send(to: str, limit_s: float, options: SendOptions | None) -> Awaitable[Any]:
+            return self._caller.call(to, payload, limit_s, decoder, _ONCE, options)
+
+        deadline_at = self._now() + (self._timeout_s if timeout_s is None else timeout_s)
+        return self._guarded(_Call(target, send, guarded, deadline_at, options), retry)
+
+    def guards(self, target: str, policy: Policy | None = None) -> bool:
+        """Return whether more than the configured load balancing applies to a target. fdn's own requests are exempt."""
+        return self._guard_of(target, policy) is not None and not target.startswith("fdn.")
+
+    async def run[T](
+        self,
+        target: str,
+        send: Attempt[T],
+        timeout_s: float,
+        retry: Retry | None,
+        options: SendOptions | None,
+        policy: Policy | None,
+    ) -> T:
+        """Act as `call`, but make each attempt with `send`."""
+        if (guarded := self._guard_of(target, policy)) is None:
+            return await send(target, timeout_s, options)
+        reply: T = await self._guarded(_Call(target, send, guarded, self._now() + timeout_s, options), retry)
+        return reply
+
+    async def open(
+        self,
+        target: str,
+        send: Callable[[str], Awaitable[OpenCall]],
+        options: SendOptions | None,
+        policy: Policy | None,
+    ) -> OpenCall:
+        """Open a streaming call, which counts as one call until it ends. Raise as `call` does.
 
         Args:
-            cause: The kind of request, in the plural.
+            send: Opens the call, given the instance that `policy` has chosen, or "".
         """
-        if not isinstance(target, str) or target.startswith("fdn."):
-            return  # the send reports an invalid target, and fdn's own requests are not the program's traffic
-        try:
-            guarded = self._targets[target, None]
-        except KeyError:
-            try:
-                guarded = self._resolve_target(target, None)
-            except Error:
-                return
-        if guarded is not None:
-            self._warn_above_rate(guarded.safeguard, cause)
+        if (guarded := self._guard_of(target, policy)) is None or target.startswith("fdn."):
+            return await send("")
+        safeguard, began_at, chosen = guarded.safeguard, self._now(), ""
+        if policy is not None and "@" not in target:
+            match, key = ("", None) if options is None else (options.match, options.key)
+            if key is None and not (options and options.refused_by):
+                chosen = self._choice(target, match, guarded, self._caller.route(target, options)).next()
+        safeguard.enter(self._count_members(), began_at, 0 if options is None else options.priority)
+        with contextlib.ExitStack() as undo:
+            undo.callback(safeguard.leave, was_attempted=False)
+            generations = [safeguard.admit(began_at)]
 
-    def _warn_above_rate(self, safeguard: PolicyState, cause: str) -> None:
-        if safeguard.observe_exempt(self._count_members(), self._now()):
-            return
-        policy = safeguard.policy
-        detail = (
-            f"rate_max does not count them, and the traffic exceeds {policy.rate_max} in {policy.rate_window_s:g} s"
-        )
-        self._caller.recorder.warnings.warn(RATE_MAX_EXCEEDED, f"{cause} to {safeguard.service}", detail)
+            def report(error: BaseException | None) -> None:
+                """Tell the breaker of the first item or the end, whichever comes first."""
+                if generations:
+                    now = self._now()
+                    safeguard.report(generations.pop(), None, False if error is None else _outcome_of(error), now)
+
+            undo.push(lambda kind, error, traceback: report(error))
+            opened = await send(chosen)
+            undo.pop_all()
+        former_end = opened.on_end
+
+        def on_end(error: BaseException | None) -> None:
+            report(error)
+            safeguard.leave()
+            safeguard.n_failed += isinstance(error, Error)
+            if former_end is not None:
+                former_end(error)
+
+        opened.on_end = on_end
+        if opened.received.ended:
+            opened.report_end(opened.received.failure)
+        elif opened.received.items_received:
+            report(None)
+        else:
+            opened.first_reply = opened.first_reply or self._loop.create_future()
+            opened.first_reply.add_done_callback(lambda first: first.cancelled() or report(first.exception()))
+        return opened
+
+    def pace(self, target: str, refuses: bool) -> Awaitable[None] | None:
+        """Count a cast against its service's rate. Return None, or a wait for the cast's turn, which counts it.
+
+        The wait raises `Overloaded` if `refuses`, and `DeadlineExceeded` at the current scope's deadline.
+        """
+        if (guarded := self._guard_of(target, None)) is None or target.startswith("fdn."):
+            return None
+        rate = guarded.safeguard.rate
+        if not rate.waiting and rate.take(self._count_members(), self._now()):
+            return None
+        return self._wait_for_rate(guarded.safeguard, refuses)
+
+    async def _wait_for_rate(self, safeguard: PolicyState, refuses: bool) -> None:
+        if refuses:
+            raise safeguard.above_rate(self._count_members())
+        rate, scope = safeguard.rate, scope_var.get()
+        rate.waiting += 1
+        try:
+            async with asyncio.timeout_at(scope.deadline_at or None if scope else None), rate.turn:
+                while not rate.take(self._count_members(), self._now()):
+                    await self._caller.sleep(min(rate.interval_s(self._count_members()) / 4, _PACE_S_MAX))
+        except TimeoutError:
+            raise DeadlineExceeded(
+                f"a cast to {safeguard.service} has waited for its rate_max until the deadline",
+                hint="nothing was sent; cast more slowly, or raise rate_max of its policy",
+            ) from None
+        finally:
+            rate.waiting -= 1
 
     def stats(self) -> ServicesStats:
         """Return the counters of each service that has a policy."""
@@ -272,8 +336,8 @@ class ResilientCaller:
         1. A retry is left.
         2. `may_retry` accepts the error. An attempt that may have run needs `may_run_twice`.
         3. The backoff, and the time that the error says a retry needs, end before the deadline.
-        4. The retry budget grants it. An attempt that this node abandoned because its target became suspect needs no
-           budget.
+        4. The rate limit and the retry budget grant it. An attempt that this node abandoned because its target became
+           suspect needs no budget.
         """
         safeguard, policy = call.guarded.safeguard, call.guarded.safeguard.policy
         # The arguments are the number of retries, the initial backoff, and the longest backoff in seconds.
@@ -303,11 +367,10 @@ class ResilientCaller:
                 backoff_s = tries.pause(failed_attempts, self._caller.rng)
                 if now + backoff_s + retry_needs_s(error) >= call.deadline_at:
                     raise
-                if not (error.facts.get("abandoned") and not error.node) and not safeguard.take_retry(now):
+                is_abandoned = bool(error.facts.get("abandoned")) and not error.node
+                if not safeguard.take_retry(self._count_members(), now, is_free=is_abandoned):
                     raise
             safeguard.n_retried += 1
-            if call.may_have_run:
-                self._warn_above_rate(safeguard, "retries")
             self._caller.recorder.tables["call.out"][call.target].retries += 1
             if backoff_s:
                 await self._caller.sleep(backoff_s)
@@ -326,10 +389,8 @@ class ResilientCaller:
         target = ""
         try:
             target = self._next(call)
-            if call.guarded.omits_rate and len(call.tried) == 1:
-                self.observe_exempt(call.target, "calls with policy=")
             with self._watched(call) if has_retry else contextlib.nullcontext():
-                reply = await self._caller.call(target, call.payload, limit_s, call.decoder, _ONCE, call.options)
+                reply = await call.send(target, limit_s, call.options)
             failed = False
             return reply
         except Error as error:
@@ -339,10 +400,7 @@ class ResilientCaller:
                     call.options = self._caller.after_refusal(error, call.target, node, call.options) or call.options
                 raise  # it says nothing about the service's health
             call.may_have_run = call.may_have_run or not error.retryable
-            # An error that is raised locally, before any instance got the request, says nothing about the service.
-            # `error.node` names the node that raised the error; it is empty for a local error.
-            # True is a failure of the service, False is a reply (even an error), and None is no outcome.
-            failed = is_failure(error) or (False if error.node else None)
+            failed = _outcome_of(error)
             is_dropped = isinstance(error, DeadlineExceeded | Overloaded)
             raise
         finally:
@@ -358,10 +416,14 @@ class ResilientCaller:
         tries = {first}
         try:
             await asyncio.wait(tries, timeout=after_s)
-            if not first.done() and self._has_untried(call) and safeguard.take_retry(self._now()):
+            if (
+                not first.done()
+                and self._has_untried(call)
+                and safeguard.take_hedge(self._count_members(), self._now())
+            ):
                 safeguard.n_hedged += 1
-                self._warn_above_rate(safeguard, "hedges")
-                tries.add(start_task(self._attempt(call, has_retry), self._loop))
+                tries.add(second := start_task(self._attempt(call, has_retry), self._loop))
+                second.add_done_callback(lambda _: safeguard.leave())
             waiting = tries
             while waiting:
                 done, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
@@ -387,7 +449,8 @@ class ResilientCaller:
             call.tried.append("")
             return call.target
         route = self._route(call)
-        choice = self._choice(call, route) if call.guarded.is_per_call and not call.is_refused else None
+        is_own = call.guarded.is_per_call and not call.is_refused
+        choice = self._choice(call.target, call.match, call.guarded, route) if is_own else None
         key = None if call.options is None else call.options.key
         if call.tried:
             node = (choice or route).next_but(call.tried)
@@ -399,15 +462,15 @@ class ResilientCaller:
         call.tried.append(node)
         return f"{call.target}@{node}"
 
-    def _choice(self, call: _Call, route: Route) -> InstancePicker:
+    def _choice(self, target: str, match: str, guarded: _GuardedTarget, route: Route) -> InstancePicker:
         """Return the cached instance picker of a per-call policy, for the call's match expression."""
-        choices = call.guarded.choices
-        choice = choices.get(call.match)
+        choices = guarded.choices
+        choice = choices.get(match)
         if choice is None:
             if len(choices) >= _MATCHES_MAX:
                 choices.clear()
-            choice = self._balancing.picker_for_policy(call.target, route.nodes, call.guarded.safeguard.policy)
-            choices[call.match] = choice
+            choice = self._balancing.picker_for_policy(target, route.nodes, guarded.safeguard.policy)
+            choices[match] = choice
         return choice
 
     def _route(self, call: _Call) -> Route:
@@ -428,62 +491,58 @@ class ResilientCaller:
 
     # -- the cache of targets
 
-    def _resolve_target(self, target: str, policy: Policy | None) -> _GuardedTarget | None:
-        """Resolve and cache a target's policy state. Return None if its calls need no guarding."""
+    def _guard_of(self, target: str, policy: Policy | None) -> _GuardedTarget | None:
+        """Return a target's policy state, or None if its calls need no guarding."""
+        if not isinstance(target, str):
+            return None  # the send reports it
+        key = target, None if policy is None else tuple(policy.stated().items())
+        if key in self._targets:
+            return self._targets[key]
         if len(self._targets) >= _TARGETS_MAX:
             self._targets.clear()
         name = target.partition("@")[0]
+        if not (offered := self._directory.index.serving(name)):
+            return None  # not cached, or every misspelt target would be
         configured = self._balancing.policy(name)
-        effective = policy or configured
-        offered = self._directory.index.serving(name)
+        effective = configured if policy is None else policy.over(configured)
         guarded: _GuardedTarget | None = None
-        if effective is not None and offered and (policy is not None or effective.guards):
+        if effective is not None and (policy is not None or effective.guards):
             is_idempotent = all(name in instance.idempotent for instance in offered)
             guarded = _GuardedTarget(
                 self._safeguard(offered[0].service, effective), is_idempotent, is_per_call=policy is not None
             )
-            guarded.omits_rate = _omits_rate(effective, configured)
-        if offered:  # otherwise every misspelt target would be cached
-            self._targets[target, policy] = guarded
+        self._targets[key] = guarded
         return guarded
 
     def _safeguard(self, service: str, policy: Policy) -> PolicyState:
         safeguard = self._safeguards.get((service, policy))
         if safeguard is None:
             if len(self._safeguards) >= _SAFEGUARDS_MAX:
-                self._safeguards = {key: one for key, one in self._safeguards.items() if not one.is_idle}
-                self._pools.clear()
-            safeguard = PolicyState(service, policy, self._now(), functools.partial(self._on_breaker, service))
+                self._forget_idle()
+            on_breaker = functools.partial(self._on_breaker, service)
+            safeguard = PolicyState(service, policy, self._now(), on_breaker, self._shared)
             self._safeguards[service, policy] = safeguard
-            self._count_pool(service, policy)
         return safeguard
 
-    def _count_pool(self, service: str, policy: Policy) -> None:
-        """Count a new policy, and warn if so many policies repeat its limits that the limits have no effect."""
-        limits = (policy.rate_max, policy.calls_max, policy.adaptive, policy.breaker_share)
-        if not any(limits):
-            return
-        self._pools[service, limits] += 1
-        if self._pools[service, limits] == _POOLS_MAX + 1:
-            detail = (
-                f"more than {_POOLS_MAX} different policies set the same limits, and each counts only its own calls"
-            )
-            self._caller.recorder.warnings.warn(POLICY_VARIES, f"calls to {service}", detail)
+    def _forget_idle(self) -> None:
+        """Forget the states of idle per-call policies. Their limits stay, unless those vary with each call too."""
+        self._targets.clear()
+        self._safeguards = {
+            key: it
+            for key, it in self._safeguards.items()
+            if not it.is_idle or it.policy == self._balancing.policy(it.service)
+        }
+        if len(self._shared) >= _SAFEGUARDS_MAX:
+            self._shared = {key: it for state in self._safeguards.values() for key, it in state.shared.items()}
 
     def _on_breaker(self, service: str, state: BreakerState, failed: int, tries: int) -> None:
         if state is not BreakerState.TRIAL:
             self._publish(BreakerChanged(self._now(), service, state.value, failed, tries))
 
 
-def _omits_rate(policy: Policy, configured: Policy | None) -> bool:
-    """Return whether a policy lacks the configured `rate_max`, unless lifting limits is its only purpose."""
-    if configured is None or not configured.rate_max or policy.rate_max:
-        return False
-    return policy not in (Policy(), dataclasses.replace(configured, rate_max=0))
-
-
-async def _raise(error: Error) -> None:
-    raise error
+def _outcome_of(error: BaseException) -> bool | None:
+    """Return True for a failure of the service, False for another reply, and None for an error of this node."""
+    return (is_failure(error) or (False if error.node else None)) if isinstance(error, Error) else None
 
 
 def _forget(task: "asyncio.Task[Any]") -> None:

@@ -52,15 +52,6 @@ async def test_a_stream_fails_if_its_deadline_has_passed_before_its_first_read()
             await anext(stream)
 
 
-@pytest.mark.parametrize("policy", [fdn.Policy(rate_max=1), fdn.Policy(calls_max=1), fdn.Policy(retries=1)])
-@virtual
-async def test_a_limit_that_skips_streams_warns(policy, caplog):
-    async with Cluster(1, app=app, services={"seen": policy}, strict=True) as cluster:
-        async with cluster[0].stream("seen") as stream:
-            await anext(stream)
-        assert ("limit_skips_streams" in caplog.text) == (not policy.retries)
-
-
 @virtual
 async def test_a_stream_that_a_handler_hands_over_outlives_the_handlers_deadline():
     handed = asyncio.Queue()
