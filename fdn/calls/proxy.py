@@ -282,7 +282,7 @@ def _make_stub(
     match: str | None,
 ) -> Callable[..., Any]:
     """Return the function that calls one method remotely."""
-    further: dict[str, Any] = {"match": match, "policy": policy}
+    further: dict[str, Any] = {name: it for name, it in {"match": match, "policy": policy}.items() if it is not None}
 
     def call(*arguments: Any, **keywords: Any) -> Awaitable[Any]:
         payload, items = method.pack(arguments, keywords)

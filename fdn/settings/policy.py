@@ -182,4 +182,5 @@ def with_balance(policy: Policy | None, balance: str | None) -> Policy | None:
         return policy
     # an empty policy lifts the configured one, so all its defaults count as stated
     fields = {} if policy is None else policy.stated() or dataclasses.asdict(policy)
-    return Policy(**fields | {"balance": balance})
+    fields["balance"] = balance
+    return Policy(**fields)

@@ -250,7 +250,7 @@ class ResilientCaller:
             report(None)
         else:
             opened.first_reply = opened.first_reply or self._loop.create_future()
-            opened.first_reply.add_done_callback(lambda first: first.cancelled() or report(first.exception()))
+            opened.first_reply.add_done_callback(lambda it: None if it.cancelled() else report(it.exception()))
         return opened
 
     def pace(self, target: str, refuses: bool) -> Awaitable[None] | None:
