@@ -543,6 +543,19 @@ PARTS: Final = [
         requests=Requests("fdn.trace.", "fdn.services.traces.requests"),
     ),
     PartOf(
+        "clients",
+        "fdn.services.clients.part:ClientsPart",
+        plane="control",
+        commands={
+            "clients": (
+                "fdn.services.clients.commands",
+                "List the cluster's clients, with their services and subscriptions.",
+            )
+        },
+        page="fdn.services.clients.page",
+        requests=Requests("fdn.client.", "fdn.services.clients.requests"),
+    ),
+    PartOf(
         "debug",
         "fdn.services.debug.part:DebugPart",
         plane="control",

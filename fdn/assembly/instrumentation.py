@@ -61,7 +61,7 @@ def otel_observer(settings: Settings) -> Observer | None:
     if not HAS_TRACES or not settings.section("traces").opentelemetry:
         return None
     try:
-        from fdn.services.traces.otel_spans import OtelObserver
+        from fdn.messages.otel_spans import OtelObserver
     except ImportError as error:
         _log.warning("this version of OpenTelemetry gets no spans from fdn: %s", error)
         return None

@@ -20,6 +20,7 @@ __all__ = (
     "echo",
     "format_clock",
     "format_milliseconds",
+    "format_runner",
     "note_missing",
     "print_frames",
     "request_cluster",
@@ -68,6 +69,12 @@ def print_frames(frames: Iterable[Mapping[str, Any]]) -> None:
         echo(f"  {frame['function']}  {frame['file']}:{frame['line']}")
         if frame["code"]:
             echo(f"      {frame['code']}")
+
+
+def format_runner(row: Mapping[str, Any]) -> str:
+    """Name the `client` of a row with its `node`, or else the node."""
+    client = row.get("client_name") or row.get("client")
+    return f"{client} via {row['node']}" if client else str(row["node"])
 
 
 def format_clock(at: float) -> str:

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 __all__ = (
     "connected",
     "find_member",
+    "instances_of",
     "member_client",
     "members_of",
     "node_client",
@@ -126,6 +127,15 @@ def request_each_member(client: "Client", target: str) -> tuple[list[tuple[str, 
         except Error as error:
             failures.append(f"{member['name']}: {error.message}")
     return replies, failures
+
+
+def instances_of(client: "Client", service: str | None) -> list[dict[str, Any]]:
+    """Return the instances of one service, or of all, in order. A node's own handler precedes its clients."""
+    rows = [row for row in send_request(client, "fdn.node.services") if service in (None, row["service"])]
+    for row in rows:  # a node of 0.6.0 lists no clients
+        row.setdefault("client", "")
+        row.setdefault("client_name", "")
+    return sorted(rows, key=lambda row: (row["service"], row["node"], row["client_name"], row["client"]))
 
 
 def members_of(client: "Client") -> list[dict[str, Any]]:

@@ -17,7 +17,17 @@ import click
 
 from fdn.values.text import indented
 
-__all__ = ("Column", "Output", "Printer", "escape_unencodable", "jsonable", "note", "printable", "write_raw")
+__all__ = (
+    "CLIENT_COLUMN",
+    "Column",
+    "Output",
+    "Printer",
+    "escape_unencodable",
+    "jsonable",
+    "note",
+    "printable",
+    "write_raw",
+)
 
 
 class Output(enum.StrEnum):
@@ -37,14 +47,17 @@ class Column(NamedTuple):
         title: The heading; by default the key in capitals.
         wide: Whether only `-o wide` shows the column.
         show: Formats a value as text; None selects the default formatting.
+        is_sparse: Whether the table leaves the column out if no row has a value for it.
     """
 
     key: str
     title: str = ""
     wide: bool = False
     show: Callable[[Any], str] | None = None
+    is_sparse: bool = False
 
 
+CLIENT_COLUMN: Final = Column("client_name", "CLIENT", show=lambda name: name or "-", is_sparse=True)  # of instances
 _WIDTH_MAX: Final = 100  # a longer cell is printed whole, and widens only its own row
 # The name under which `_escape` is registered below as an encoding error handler.
 _ESCAPE: Final = "fdn.escape"
@@ -198,6 +211,7 @@ def _table_lines(rows: Sequence[Any], columns: Sequence[Column], wide: bool, col
     if not columns:
         columns = [Column(key) for key in dict.fromkeys(key for row in rows for key in row)]
     shown = [column for column in columns if wide or not column.wide]
+    shown = [column for column in shown if not column.is_sparse or any(row.get(column.key) for row in rows)]
     titles = [column.title or column.key.upper().replace("_", " ") for column in shown]
     cells = [[_cell(column, row.get(column.key)) for column in shown] for row in rows]
     widths = [

@@ -80,7 +80,7 @@ HEADINGS: Final = {
     "Calls and events": "request reply pub sub stream events bridge",
     "Actors, models and code": "actor model code schema partition",
     "Shared state": "kv config lock semaphore election barrier queue quorum",
-    "Monitoring": "dashboard alerts metrics trace errors journal forecast anomalies capacity advise heal tune",
+    "Monitoring": "dashboard clients alerts metrics trace errors journal forecast anomalies capacity advise heal tune",
     "Nodes": "node agent info join leave restart retire discover topology raft federation",
     "Deployment and recovery": "deploy upgrade backup restore migrate",
     "Security": "keys acl audit",

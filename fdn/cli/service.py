@@ -9,11 +9,11 @@ import click
 
 from fdn.cli.call_payloads import call, call_options
 from fdn.cli.completers import complete_services
-from fdn.cli.connection import connected, member_client, members_of, send_request
+from fdn.cli.connection import connected, instances_of, member_client, members_of, send_request
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, cluster_options, duration
-from fdn.cli.output import Column, note, printable
+from fdn.cli.output import CLIENT_COLUMN, Column, note, printable
 from fdn.cli.service_dependencies import deps
 from fdn.cli.service_health import HEALTH_COMMANDS
 from fdn.cli.service_policy import command as policy_command
@@ -28,6 +28,7 @@ __all__ = ("command",)
 _OFFERS: Final = (
     Column("service"),
     Column("node"),
+    CLIENT_COLUMN,
     Column("state"),
     Column("ready", show=lambda ready: "yes" if ready else "no"),
     Column("health", show=lambda health: health or "-"),
@@ -38,8 +39,9 @@ _OFFERS: Final = (
     Column("endpoint", wide=True),
     Column("weight", wide=True),
     Column("load", wide=True),
+    Column("client", "CLIENT ID", wide=True, show=lambda id: id or "-", is_sparse=True),
 )
-_INFO: Final = ("service", "targets", "nodes", "versions", "capabilities")
+_INFO: Final = ("service", "targets", "nodes", "clients", "versions", "capabilities")
 _COUNTERS: Final = ("calls", "casts", "failed", "expired", "cancelled", "overloaded", "queued", "running")
 
 _service_argument = click.argument("name", shell_complete=complete_services)
@@ -68,7 +70,7 @@ for _command in (policy_command, *HEALTH_COMMANDS):
 @click.argument("name", required=False, shell_complete=complete_services)
 @click.pass_obj
 def ls(invocation: Invocation, /, name: str | None, match: str | None, watch: bool) -> None:
-    """List service instances: one line for each service on each node. NAME shows one service.
+    """List service instances: one line for each node or client of each service. NAME shows one service.
 
     With --match a word asks for a capability or a label, and `=`, `!=`, `<`, `<=`, `>`, `>=` compare a label or
     `version`, `weight`, `load`, `health`, `status`, `node`, `service`.
@@ -76,14 +78,11 @@ def ls(invocation: Invocation, /, name: str | None, match: str | None, watch: bo
     matches = _match_predicate(match)
 
     def fetch(client: Any) -> list[dict[str, Any]]:
-        rows = [
-            row for row in send_request(client, "fdn.node.services") if name in (None, row["service"]) and matches(row)
-        ]
-        return sorted(rows, key=lambda row: (row["service"], row["node"]))
+        return [row for row in instances_of(client, name) if matches(row)]
 
     if watch:
         # Never returns: it runs until Ctrl-C.
-        watch_rows(invocation, _OFFERS, lambda: connected(invocation), fetch, key=("service", "node"))
+        watch_rows(invocation, _OFFERS, lambda: connected(invocation), fetch, key=("service", "node", "client"))
     with connected(invocation) as client:
         rows = fetch(client)
     invocation.emit(rows, *_OFFERS)
@@ -103,7 +102,8 @@ def info(invocation: Invocation, /, name: str) -> None:
         "service": name,
         # A service without methods is called by its plain name.
         "targets": sorted(targets) or [name],
-        "nodes": [offer["node"] for offer in offers],
+        "nodes": list(dict.fromkeys(offer["node"] for offer in offers)),
+        "clients": [offer["client_name"] for offer in offers if offer.get("client")],
         "versions": sorted({offer["version"] for offer in offers if offer["version"]}),
         "capabilities": sorted({label for offer in offers for label in offer["capabilities"]}),
         "offers": offers,
@@ -175,9 +175,7 @@ def stats(invocation: Invocation, /, name: str | None, by: str | None, last: flo
             rates = None if invocation.is_json else read_rates(client, name, "method", None)
         except Error as error:  # the key may lack the permission
             note(printable(f"note: no merged figures: {error.message}"))
-        services = {
-            node: sorted(o["service"] for o in offers if o["node"] == node) for node in {o["node"] for o in offers}
-        }
+        services = {node: {o["service"] for o in offers if o["node"] == node} for node in {o["node"] for o in offers}}
         rows = [
             _stats_of(client, member, sorted(services[member["name"]]), name)
             for member in _living(client)

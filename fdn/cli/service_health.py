@@ -5,11 +5,11 @@ from typing import Any, Final
 import click
 
 from fdn.cli.completers import complete_services, node_option
-from fdn.cli.connection import connected, member_client, members_of, node_client, send_request
+from fdn.cli.connection import connected, instances_of, member_client, members_of, node_client, send_request
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, cluster_options
-from fdn.cli.output import Column, note
+from fdn.cli.output import CLIENT_COLUMN, Column, note
 from fdn.errors import BadRequest, Denied, Error, NotFound
 
 __all__ = ("HEALTH_COMMANDS",)
@@ -17,6 +17,7 @@ __all__ = ("HEALTH_COMMANDS",)
 _HEALTH: Final = (
     Column("service"),
     Column("node"),
+    CLIENT_COLUMN,
     Column("health"),
     Column("ready", show=lambda ready: "yes" if ready else "no"),
     Column("load", show=lambda load: f"{load:.0%}"),
@@ -38,7 +39,7 @@ def health(invocation: Invocation, /, name: str | None) -> int:
     instance is critical.
     """
     with connected(invocation) as client:
-        rows = [row for row in send_request(client, "fdn.node.services") if name in (None, row["service"])]
+        rows = instances_of(client, name)
         if name is not None and not rows:
             raise NotFound(f'no node offers a service "{name}"', hint="`fdn service ls` shows what is offered")
         checks: dict[str, list[dict[str, Any]]] = {}
@@ -47,8 +48,8 @@ def health(invocation: Invocation, /, name: str | None) -> int:
             if any(row["id"] == member["node"] for row in rows):
                 checks[member["node"]] = _checks(client, member)
     for row in rows:
-        row["checks"] = [check for check in checks.get(row["id"], ()) if check["service"] == row["service"]]
-    rows.sort(key=lambda row: (row["service"], row["node"]))
+        own = () if row["client"] else checks.get(row["id"], ())  # a client runs its own checks
+        row["checks"] = [check for check in own if check["service"] == row["service"]]
     invocation.emit(rows, *_HEALTH)
     return ExitCode.DEGRADED if any(row["health"] == "critical" for row in rows) else ExitCode.OK
 

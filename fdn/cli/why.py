@@ -6,11 +6,11 @@ import click
 
 from fdn.cli.cluster_queries import request_cluster
 from fdn.cli.completers import complete_members
-from fdn.cli.connection import find_member, members_of, node_client, send_request
+from fdn.cli.connection import find_member, instances_of, members_of, node_client, send_request
 from fdn.cli.debug_cluster import print_black_box
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options
-from fdn.cli.output import Column, note
+from fdn.cli.output import CLIENT_COLUMN, Column, note
 from fdn.errors import DeadlineExceeded, Denied, NotFound
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ def command(invocation: Invocation, /, name: str, origin: str | None, black_box:
         members = members_of(client)
         is_member = any(name in (member["node"], member["name"]) for member in members)
         if not is_member and not black_box:
-            instances = [row for row in send_request(client, "fdn.node.services") if row["service"] == name]
+            instances = instances_of(client, name)
             if instances:
                 _explain_service(invocation, instances)
                 return
@@ -106,11 +106,13 @@ def _explain_service(invocation: Invocation, rows: list[dict[str, Any]]) -> None
     from fdn.registry.instance import unavailable_reason
     from fdn.registry.registry_handlers import instance_from  # imported late: only this needs the registry
 
-    found = [(row, instance_from(row)) for row in sorted(rows, key=lambda row: str(row["node"]))]
+    found = [(row, instance_from(row)) for row in rows]
     any_healthy = any(instance.is_well and not instance.external for _, instance in found)
     shown = [
         {
             "node": row["node"],
+            "client": row["client"],
+            "client_name": row["client_name"],
             "asked": not instance.external and (instance.is_well or (instance.ready and not any_healthy)),
             "why": unavailable_reason(instance),
         }
@@ -119,6 +121,7 @@ def _explain_service(invocation: Invocation, rows: list[dict[str, Any]]) -> None
     invocation.emit(
         shown,
         Column("node"),
+        CLIENT_COLUMN,
         Column("asked", "GETS CALLS", show=lambda asked: "yes" if asked else "no"),
         Column("why", show=lambda why: why or "-"),
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations  # evaluating annotations would slow the start of a script
 
+import sys
 from collections.abc import AsyncIterator, Callable, Collection
 from typing import TYPE_CHECKING, Any
 
@@ -15,6 +16,7 @@ from fdn.client.serving import ClientJob
 from fdn.client.streams import ClientService, load_asyncio
 from fdn.client.unclosed_clients import EXITS
 from fdn.errors import Error, raised_by_handler
+from fdn.messages.handler_spans import SDK, end_span
 from fdn.scopes.submissions import UNAWAITED, Submissions, set_submissions
 from fdn.values.durations import Duration
 
@@ -101,15 +103,18 @@ class ClientServingMethods(ClientMethods):
 
     def _run_inline(self, job: ClientJob) -> None:
         set_submissions(submissions := Submissions() if job.number else UNAWAITED)
-        result, failure = None, None
+        result, failure, span = None, None, None
         try:
             enter(job.meta, job.deadline_at, self._cluster)
+            span = job.begin_span() if SDK in sys.modules else None
             result = job.service.handler.call(job, None)
             replied()
             if submissions.unstored:
                 result = snapshot(self, result)
         except BaseException as error:
             failure = self._failure(error)
+        if span is not None:
+            end_span(span, self.name, job.caller, failure)
         submissions.has_ended = True
         if submissions.unstored:
             submissions.then(lambda it: self._run_now(self._end_job, job, result, self._failure(it) if it else failure))

@@ -114,7 +114,6 @@ class Meta:
     EXPIRES_MS: Final = 29
     LATEST: Final = 30
     STAMP: Final = 31
-    EXPORTED: Final = 47
     POLICY: Final = 48
 
 

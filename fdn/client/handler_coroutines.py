@@ -7,6 +7,7 @@ client's lock.
 
 import contextlib
 import functools
+import sys
 from collections.abc import AsyncGenerator, AsyncIterable, Callable, Generator, Iterable
 from typing import Any, TypeAlias
 
@@ -18,6 +19,7 @@ from fdn.client.pending import Pending
 from fdn.client.scopes import replied
 from fdn.client.serving import ClientJob
 from fdn.errors import BadRequest, Error, may_have_run
+from fdn.messages.handler_spans import SDK, end_span
 from fdn.metrics.error_share import blame_handler
 from fdn.scopes.submissions import UNAWAITED, Submissions, get_submissions
 
@@ -33,6 +35,7 @@ async def serve_job(client: Driver, job: ClientJob) -> None:
         client._run_now(core.expire, job, client._clock())
         return
     submissions = UNAWAITED if client._BLOCKS else get_submissions(UNAWAITED)
+    span = job.begin_span() if SDK in sys.modules else None
     try:
         result = handler.call(job, client._request_items(job) if handler.takes_items else None)
         if handler.is_generator or (handler.wraps_generator and _is_iterable_generator(client, result)):
@@ -55,6 +58,8 @@ async def serve_job(client: Driver, job: ClientJob) -> None:
                 replied()
     except BaseException as error:  # SystemExit, too: the caller needs a reply
         submissions.has_ended = True
+        if span is not None:
+            end_span(span, client.name, job.caller, error)
         failure = error
         if isinstance(error, Exception):
             try:
@@ -62,6 +67,9 @@ async def serve_job(client: Driver, job: ClientJob) -> None:
             except Exception as unstored:
                 failure = unstored
         client._run_now(core.fail, job, client._failure(failure), client._clock())
+    else:
+        if span is not None:
+            end_span(span, client.name, job.caller, None)
 
 
 def snapshot(client: Driver, result: Any) -> Encoded:

@@ -355,7 +355,7 @@ class ReceiverTable:
     def report_refused(self, subject: str, meta: Mapping[int, Any], reason: str) -> None:
         """Tell the node that an event with a trace or headers cannot be decoded, for the story of that event."""
         link = self._connection.links["events"]
-        found = {key: meta[key] for key in (Meta.TRACE, Meta.HEADERS) if key in meta}
+        found = {key: meta[key] for key in (Meta.ORIGIN, Meta.TRACE, Meta.HEADERS) if key in meta}
         if found and link.ready and not link.send_queue.full:
             link.send_queue.put(QueuedEnvelope(Kind.CORE, REFUSED, 0, encode((subject, reason[:400])), 0.0, found))
 

@@ -18,6 +18,7 @@ from fdn.client.signals import Signal
 from fdn.client.stream_windows import StreamReceiveWindow, StreamSendWindow
 from fdn.errors import BadRequest, Cancelled, ConfigError, Conflict, Denied, Error, NotFound, Overloaded
 from fdn.messages.conflation import LATEST, Series, series_of
+from fdn.messages.handler_spans import begin_span
 from fdn.receiving.source import own_subscription_var
 from fdn.scopes.submissions import UNAWAITED, set_submissions
 from fdn.values.unfit_arguments import mark_unfit
@@ -95,6 +96,11 @@ class ClientJob:
     def caller(self) -> str:
         """The id of the calling node or client."""
         return str(self.meta.get(Meta.ORIGIN, ""))
+
+    def begin_span(self) -> Any:
+        """See `fdn.messages.handler_spans.begin_span`."""
+        activity = "task.in" if self.service.replies_if_cancelled else "call.in" if self.number else "cast.in"
+        return begin_span(activity, self.service.name, self.meta)
 
     @property
     def reply(self) -> StreamSendWindow:

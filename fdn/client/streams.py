@@ -356,6 +356,10 @@ class BaseSubscription(EventSource[ClientEvent[Decoded]]):
 
     # -- for the consumer
 
+    @property
+    def _client_name(self) -> str:
+        return self._client.name
+
     def _enter_scope(self, event: ClientEvent | None) -> bool:
         if event is None or event._trace_meta:
             enter({} if event is None else event._trace_meta, 0.0, self._client._cluster)

@@ -116,8 +116,10 @@ class ClientCensus:
         """Add the reports to the node's figures, and the new drops to the metrics."""
         receivers, counted, self._counted = [], self._counted, {}
         for own in (it for source in self._sources for it in source()):
-            backlog, dropped = self._reports.get(own.session, {}).get(own.number, (0, 0))
-            receivers.append(receiver := own._replace(backlog=own.backlog + backlog, dropped=own.dropped + dropped))
+            receiver = own
+            if report := self._reports.get(own.session, {}).get(own.number):
+                receiver = own._replace(backlog=own.backlog + report[0], dropped=own.dropped + report[1])
+            receivers.append(receiver)
             if receiver.dropped:
                 key = own.session, own.number
                 own.session.client.figures.dropped += max(0, receiver.dropped - counted.get(key, 0))

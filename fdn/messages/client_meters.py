@@ -14,7 +14,7 @@ import msgspec
 
 from fdn.messages.spans import SpanRing
 from fdn.metrics.histogram import HistogramMetric
-from fdn.scopes.context import Scope
+from fdn.scopes.context import Scope, unpack_trace
 from fdn.transports.wire.envelope import Envelope, MetaKey
 
 if TYPE_CHECKING:
@@ -31,6 +31,8 @@ _UNNAMED: Final = "(unnamed)"
 _OTHER: Final = "(other)"
 _ORIGIN: Final = int(MetaKey.ORIGIN)
 _PARENT_SPAN: Final = int(MetaKey.PARENT_SPAN)
+_TRACE: Final = int(MetaKey.TRACE)
+_CALLER: Final = int(MetaKey.CALLER)
 _EXPORTED: Final = int(MetaKey.EXPORTED)
 
 
@@ -125,12 +127,14 @@ class ClientMeter:
         """Record a CAST of this client, or a RUN of `count` casts."""
         self.figures.counts["cast.out"] += count
         if envelope.meta:
+            self._sign(envelope.meta)
             self._all.spans.note("cast.sent", envelope.to.partition("@")[0], envelope.meta, self._all.now(), self)
 
     def on_published(self, envelope: Envelope, count: int = 1) -> None:
         """Record an EVENT of this client, or a RUN of `count` events."""
         self.figures.counts["event.out"] += count
         if envelope.meta:
+            self._sign(envelope.meta)
             text = _times(count) + self._all.receivers_of(envelope.to)
             self._all.spans.note("event.sent", envelope.to, envelope.meta, self._all.now(), self, text)
 
@@ -143,8 +147,10 @@ class ClientMeter:
 
     def on_refused(self, activity: str, envelope: Envelope, error: BaseException) -> None:
         """Record an event that this client may not publish (`event.out`), or cannot decode (`event.in`)."""
-        if envelope.meta:
-            self._all.spans.note(activity, envelope.to, envelope.meta, self._all.now(), self, error=error)
+        if meta := envelope.meta:
+            origin = meta.get(_ORIGIN) if activity == "event.in" else None
+            peer = origin[:_NAME_CHARACTERS_MAX] if type(origin) is str else ""
+            self._all.spans.note(activity, envelope.to, meta, self._all.now(), self, "", peer, error)
 
     def lend_span(self, scope: Scope | None) -> dict[int, Any]:
         """Attribute a handler's span to this client, which runs it. Return the meta with which the client shares it."""
@@ -153,9 +159,17 @@ class ClientMeter:
         msgspec.structs.force_setattr(scope, "client", self)
         if not scope.trace_id:
             return {}
+        meta: dict[int, Any] = {_PARENT_SPAN: scope.parent_id}
         if scope.flags & 1 and self._all.exports_spans():  # bit 0 means sampled
-            return {_PARENT_SPAN: scope.parent_id, _EXPORTED: True}
-        return {_PARENT_SPAN: scope.parent_id}
+            meta[_EXPORTED] = True
+        elif scope.caller:
+            meta[_CALLER] = scope.caller
+        return meta
+
+    def _sign(self, meta: dict[int, Any]) -> None:
+        """Add this client's name to a cast or event of a sampled trace, for the spans of its handlers."""
+        if _TRACE in meta and unpack_trace(meta[_TRACE])[0] and meta[_TRACE][2] & 1:
+            meta[_CALLER] = self.name
 
 
 def _times(count: int) -> str:

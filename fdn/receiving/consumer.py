@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import Error
 from fdn.messages.conflation import Series
+from fdn.messages.handler_spans import begin_span, end_span
 from fdn.messages.holdups import Holdup
 from fdn.messages.retries_argument import DRAINED_PAUSE_S_MAX, overdue_thread, retries_of, retry_pause_s
 from fdn.receiving.delivery import UNHELD, Outcome, current_runner, mark
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
         """What a consumer needs of its source, beyond the reading."""
 
         queue: str
+        _client_name: str  # empty for a node's subscription
 
         def close(self) -> object: ...
         def _enter_scope(self, event: Any) -> bool: ...  # returns whether the event has a trace or headers
@@ -200,6 +202,7 @@ class Consumer:
         while event is not None:
             self._begun += 1
             has_scope, deliveries, failures, run = enter_scope(event), event._deliveries, 0, event
+            span = begin_span("event.in", event.subject) if has_scope and source._client_name else None
             if thread:
                 self.at_risk[thread] = not deliveries and hasattr(event, "payload")
             while run is not None:
@@ -211,8 +214,15 @@ class Consumer:
                         await (result if type(result) is CoroutineType and not thread else self._finish(result))
                 except BaseException as error:  # `sys.exit()` would end the reader, and the subscription with it
                     failures += 1
-                    run = await self._retry(event, deliveries, error, failures)
+                    try:
+                        run = None
+                        run = await self._retry(event, deliveries, error, failures)
+                    finally:
+                        if span is not None and run is None:
+                            end_span(span, source._client_name, event.origin, error)
                 else:
+                    if span is not None:
+                        end_span(span, source._client_name, event.origin, None)
                     if deliveries:
                         deliveries[0].settle(Outcome.HANDLED)
                     break

@@ -95,6 +95,11 @@ class Instance(msgspec.Struct, frozen=True):
         return self.client or self.node
 
     @property
+    def place(self) -> str:
+        """The name of the serving client with that of its node, or else the name of the node, for people."""
+        return f"{self.client_name or self.client} via {self.node_name}" if self.client else self.node_name
+
+    @property
     def node_id(self) -> str:
         """The unique id of the instance's node. Alias of `node`."""
         return self.node

@@ -134,6 +134,8 @@ def describe(instance: Instance, state: str) -> dict[str, Any]:
         "clusters": () if instance.beyond is None else instance.beyond.clusters,
         "state": state,
         "capabilities": sorted(instance.capabilities),
+        "client": instance.client,
+        "client_name": instance.client_name,
         **fields,
     }
 
@@ -142,4 +144,5 @@ def instance_from(row: Mapping[str, Any]) -> Instance:
     """Rebuild an instance from the result of `describe`."""
     fields = {name: row[name] for name in _VERBATIM_FIELDS}
     renamed = {"node": row["id"], "node_name": row["node"], "capabilities": row["capabilities"]}
-    return msgspec.convert(fields | renamed, Instance)
+    client = {name: row.get(name, "") for name in ("client", "client_name")}  # a node of 0.6.0 sends neither
+    return msgspec.convert(fields | renamed | client, Instance)

@@ -79,7 +79,10 @@ _TRACE_BYTES, _SPAN_BYTES = 16, 8  # W3C Trace Context, section 3.2
 _TRACE, _TRACESTATE, _HEADERS = int(MetaKey.TRACE), int(MetaKey.TRACESTATE), int(MetaKey.HEADERS)
 _EXPIRES_MS: Final = int(MetaKey.EXPIRES_MS)
 _PARENT_SPAN: Final = int(MetaKey.PARENT_SPAN)
-_BESIDE_TRACE: Final = frozenset({_TRACESTATE, _HEADERS, _EXPIRES_MS})  # the other keys that `received_scope` reads
+_CALLER: Final = int(MetaKey.CALLER)
+_CALLER_CHARACTERS_MAX: Final = 100
+# The other keys that `received_scope` reads.
+_BESIDE_TRACE: Final = frozenset({_TRACESTATE, _HEADERS, _EXPIRES_MS, _CALLER})
 HEADERS_BYTES_MAX: Final = 8192  # of names and values together, as UTF-8: they travel with every message
 _NONE: Final[Mapping[str, str]] = {}
 _force_setattr = msgspec.structs.force_setattr
@@ -104,6 +107,7 @@ class Scope(msgspec.Struct, frozen=True):  # created for every call; a frozen da
         inherited_expiry_at: The expiry of the handled message, or 0.0. At-least-once messages do not inherit it.
         source: In a client's handler with headers, the `KnownCluster` of that client. Otherwise None.
         client: On a node, the `ClientMeter` of the client that sends or handles the message. Otherwise None.
+        caller: In a sampled trace, the name of the client that has sent the message. Otherwise empty.
     """
 
     trace_id: bytes = b""
@@ -119,6 +123,7 @@ class Scope(msgspec.Struct, frozen=True):  # created for every call; a frozen da
     inherited_expiry_at: float = 0.0
     source: Any = None
     client: Any = None
+    caller: str = ""
 
 
 class NestedScope(Scope, frozen=True):
@@ -385,6 +390,8 @@ def inherited_meta(scope: Scope, is_call: bool = False) -> dict[int, Any] | None
         meta[_TRACE] = scope.trace_id, scope.span_id, scope.flags
         if scope.tracestate:
             meta[_TRACESTATE] = scope.tracestate
+        if scope.caller and not scope.parent_id:  # a gateway's scope, because a handler's has a parent
+            meta[_CALLER] = scope.caller
     if scope.headers:
         meta[_HEADERS] = scope.headers
     if is_call and (scope.expires_at or scope.inherited_expiry_at) and (left_ms := expiry_ms(scope)):
@@ -415,18 +422,22 @@ def received_scope(
         # The trace is (trace id, span id, flags), and W3C flags are one byte. Below, 0.0 is `expires_at`; the message's
         # expiry goes into `inherited_expiry_at`.
         flags = meta[_TRACE][2] & 0xFF
-        return Scope(
+        scope = Scope(
             trace_id, new_span(), deadline_at, baggage, 0.0, parent_id, flags, state, call_id, arrived_at, expiry_at
         )
+        if flags & 1 and type(caller := meta.get(_CALLER)) is str:
+            _force_setattr(scope, "caller", caller[:_CALLER_CHARACTERS_MAX])
+        return scope
     if starts_trace:
         return Scope(new_trace(), new_span(), deadline_at, baggage, 0.0, b"", 0, "", call_id, arrived_at, expiry_at)
     return Scope(b"", b"", deadline_at, baggage, inherited_expiry_at=expiry_at)
 
 
-def forwarded_scope(meta: Mapping[int, Any] | None, deadline_at: float, client: object = None) -> Scope:
+def forwarded_scope(meta: Mapping[int, Any] | None, deadline_at: float, client: Any = None) -> Scope:
     """Return the scope of a gateway that forwards a message. The sender's span stays the parent."""
     scope = received_scope(meta or {}, deadline_at)
-    return msgspec.structs.replace(scope, span_id=scope.parent_id, parent_id=b"", client=client)
+    caller = client.name if client is not None and scope.flags & 1 else scope.caller
+    return msgspec.structs.replace(scope, span_id=scope.parent_id, parent_id=b"", client=client, caller=caller)
 
 
 def one_way_scope(meta: Mapping[int, Any] | None, deadline_ms: int, arrived_at: float) -> Scope:

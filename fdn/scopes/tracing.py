@@ -86,7 +86,7 @@ def trace(traceparent: str | None = None, tracestate: str | None = None) -> Iter
         marked = unpack_tracestate(f"{NOT_SAMPLED},{joined.tracestate}".rstrip(","))
         joined = Scope(joined.trace_id, joined.span_id, flags=joined.flags, tracestate=marked or NOT_SAMPLED)
     # This relies on each field of `Span` having the same name in `Scope`.
-    inner = nested(outer, **{name: getattr(joined, name) for name in Span._fields})
+    inner = nested(outer, caller="", **{name: getattr(joined, name) for name in Span._fields})
     with ScopeBlock(scope_var, outer, inner):
         yield _span_of(joined)
 

@@ -201,6 +201,8 @@ class NodeSubscription(OnThreads[Event[T] | G_co]):
 
     # -- for the consumer
 
+    _client_name = ""
+
     def _enter_scope(self, event: Event[T] | Gap | None) -> bool:
         meta = meta_to_forward(event) if isinstance(event, Event) else {}
         if meta or event is None:

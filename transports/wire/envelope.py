@@ -82,6 +82,7 @@ class MetaKey(enum.IntEnum):
     EXPORTED = 47
     PINNED = 37
     POLICY = 48
+    CALLER = 49
 
 
 class Envelope(msgspec.Struct, array_like=True, gc=False):

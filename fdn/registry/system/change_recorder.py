@@ -159,7 +159,7 @@ class ChangeRecorder:
             elif before is not None:
                 cause = f"replaces version {before.version or 'none'}"
                 event = "replaced"
-            text = f"{name} is up on {node}" if after else f"{name} is gone from {node}"
+            text = f"{name} is up on {instance.place}" if after else f"{name} is gone from {instance.place}"
             versions = {"service": instance.version}
             self._journal.write(
                 "service", instance.service, text, cause=cause, actor=node, key=text, event=event, versions=versions

@@ -471,12 +471,10 @@ class ControlLinks:
         sessions = [it for it in self._sessions.open_sessions() if it.is_client and it.peer in clients]
         return {it.peer for it in sessions if it.listener.send(it.source, probe) or not it.listener.gone}
 
-    def client_identities(self, probe: Envelope) -> dict[str, Identity]:
-        """Send `probe` to all clients. By id, return the identity of each whose connection has not ended."""
+    def client_hellos(self, probe: Envelope) -> dict[str, Hello]:
+        """Send `probe` to all clients. By id, return the HELLO of each whose connection has not ended."""
         sessions = [it for it in self._sessions.open_sessions() if it.is_client]
-        return {
-            it.peer: it.hello.identity for it in sessions if it.listener.send(it.source, probe) or not it.listener.gone
-        }
+        return {it.peer: it.hello for it in sessions if it.listener.send(it.source, probe) or not it.listener.gone}
 
     def hold_clients(self, holds: bool) -> None:
         """Postpone the reply to each client's HELLO, or send the postponed replies."""

@@ -257,7 +257,7 @@ def gone_services(
             continue
         causes = [*callee_problem_ids(name, vitals), *(f"crash_loop:{host}" for host in hosts)]
         if broken := [each for each in found if each.health == "critical"]:
-            reason = f"on {broken[0].node_name}: {unavailable_reason(broken[0])}"
+            reason = f"on {broken[0].place}: {unavailable_reason(broken[0])}"
         elif dead := [host for host in hosts if host in members and members[host].status == "dead"]:
             reason = f"it ran on {', '.join(dead)}, which died"
             first = first_on.setdefault(hosts, name)
@@ -300,9 +300,7 @@ def impaired_services(members: Mapping[str, Member], instances: _Instances) -> I
         serving = (it for it in found if it.status == "alive" and members[it.node_name].state is NodeState.SERVING)
         if impaired := [each for each in serving if each.health is not Health.PASSING]:
             what = (
-                f"is impaired on {impaired[0].node_name}"
-                if any(it.is_well for it in found)
-                else "has no healthy instance"
+                f"is impaired on {impaired[0].place}" if any(it.is_well for it in found) else "has no healthy instance"
             )
             yield Problem(
                 kind="service_impaired",

@@ -430,7 +430,7 @@ class OverviewCollector:
         members, rows = _by_name(view), {}
         for name, member in members.items():
             row = rows[name] = node_row(member, recent.missing.get(name), marks)
-            row["version"], row["services"] = recent.versions.get(name), sorted(offered[member.node])[:50]
+            row["version"], row["services"] = recent.versions.get(name), sorted(set(offered[member.node]))[:50]
             if name in period.nodes and (len(members) <= _SMALL_CLUSTER or name == detailed):
                 row |= period.of_node(name)
         return rows

@@ -17,8 +17,17 @@ if TYPE_CHECKING:
     from fdn.assembly.kernel import Kernel
     from fdn.consensus.claims import ClaimQueue
     from fdn.coordination.locks.claim_ages import ClaimAges
+    from fdn.messages.client_meters import ClientMeters
 
-__all__ = ("LAZY_METRICS", "ChannelTotals", "control_readings", "data_readings", "recorded_readings", "relabel_totals")
+__all__ = (
+    "LAZY_METRICS",
+    "ChannelTotals",
+    "client_readings",
+    "control_readings",
+    "data_readings",
+    "recorded_readings",
+    "relabel_totals",
+)
 
 # Metrics that have no series until a message, an error, a hold, a queue or a lock exists.
 LAZY_METRICS: Final = (
@@ -38,6 +47,11 @@ LAZY_METRICS: Final = (
     "fdn_lock_wait_seconds",
     "fdn_breaker_open",
     "fdn_ejected_instances",
+    "fdn_client_messages_total",
+    "fdn_client_call_errors_total",
+    "fdn_client_call_duration_seconds",
+    "fdn_client_backlog_messages",
+    "fdn_client_dropped_total",
 )
 _CLAIM_SERIES_MAX: Final = 100  # most queues, and most locks, that get series of their own
 
@@ -206,6 +220,35 @@ def recorded_readings(kernel: "Kernel") -> Readings:
         "fdn_loop_lag_seconds": MetricValues("histogram", {(): kernel.loop_lag.read()}, "Delay of the loop's beats."),
         "fdn_gc_pause_seconds": MetricValues("histogram", {(): GC.pauses.read()}, "Pauses for garbage collection."),
         "fdn_gil_hold_seconds": MetricValues("histogram", holds, "Long holds of the interpreter lock."),
+    }
+
+
+def client_readings(clients: "ClientMeters", backlogs: Mapping[str, int]) -> Readings:
+    """Return the metrics of a node's clients, by their names. Safe on any thread."""
+    counts = MetricValues("counter", {}, "Calls, casts and events that clients have sent (out) or received (in).")
+    errors = MetricValues("counter", {}, "Failed calls that clients have made (out) or served (in).")
+    durations = MetricValues("histogram", {}, "Time that a client's call took (out), or that its handler took (in).")
+    backlog = MetricValues("gauge", {}, "Messages that wait for the handlers of clients.")
+    dropped = MetricValues("counter", {}, "Casts and events that were dropped because a client read too slowly.")
+    for name, figures in clients.names.copy().items():
+
+        def labels(activity: str, target: str, name: str = name) -> Labels:
+            kind, direction = activity.split(".")
+            return ("client", name), ("kind", kind), ("direction", direction), ("target", target)
+
+        backlog.series[("client", name),] = backlogs.get(name, 0)
+        dropped.series[("client", name),] = figures.dropped
+        counts.series |= {labels(activity, ""): count for activity, count in figures.counts.items() if count}
+        for key, histogram in figures.durations.copy().items():
+            durations.series[labels(*key)] = samples = histogram.read()
+            counts.series[labels(*key)] = samples.count
+            errors.series[labels(*key)] = figures.errors[key]
+    return {
+        "fdn_client_messages_total": counts,
+        "fdn_client_call_errors_total": errors,
+        "fdn_client_call_duration_seconds": durations,
+        "fdn_client_backlog_messages": backlog,
+        "fdn_client_dropped_total": dropped,
     }
 
 

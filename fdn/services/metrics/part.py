@@ -40,6 +40,7 @@ from fdn.runtime.parts.part import Part
 from fdn.scopes.background import start_task, stop_task
 from fdn.services.metrics.builtin_metrics import (
     ChannelTotals,
+    client_readings,
     control_readings,
     data_readings,
     recorded_readings,
@@ -62,6 +63,7 @@ _T = TypeVar("_T")
 _Packed: TypeAlias = dict[str, MetricValues | bytes]
 _LOOP_TIMEOUT_S: Final = 1.0  # wait for the user's loop; after it, the data plane's last known values are reported
 # the longest wait for the parts' `measure`
+_REPORTS_S: Final = 0.05  # the wait for the clients' reports; a later one counts in the next reading
 _MEASURE_S: Final = 0.125
 _STALE_S: Final = 3.0
 _TICK_LATE_S: Final = 2.0
@@ -82,6 +84,7 @@ class MetricsPart(Part):
         self._channels = ChannelTotals()
         # the data plane's last known metrics
         self._data: Readings = {}
+        self._backlogs: dict[str, int] = {}  # of clients, by name
         # the data plane's last known statistics of listeners and links; None before the first reading
         self._data_plane: Any = None
         self._reading = LoopReading(kernel.loop, self._read_data_plane)
@@ -225,7 +228,7 @@ class MetricsPart(Part):
         """Return a stored series' labels, with `node` and `service` added. Labels of users' metrics are redacted."""
         labels = dict(stored) if name.startswith("fdn_") else {label: redacted(text) for label, text in stored}
         labels.setdefault("node", self.kernel.identity.name)
-        if name.startswith("fdn_message") and labels.get("kind", "event") != "event":
+        if name.startswith(("fdn_message", "fdn_client")) and labels.get("kind", "event") != "event":
             target = labels["target"]
             labels["service"] = target if target in self._services else target.rpartition(".")[0] or target
         return labels
@@ -280,6 +283,8 @@ class MetricsPart(Part):
         if self._samples_problems:
             self._samples_problems = False
             await self.kernel.problems("data")
+        if (gateways := self.kernel.client_gateways.built) is not None:
+            self._backlogs = await gateways.census.backlogs(_REPORTS_S)
         services = self.kernel.node.registry.services()
         self._data, self._data_plane = data_readings(stats, services), stats.data
         self._services = {*services, *(self._services if len(self._services) < _SERVICES_REMEMBERED_MAX else ())}
@@ -296,7 +301,9 @@ class MetricsPart(Part):
 
         def rest() -> Readings:
             own = own_readings(kernel.node.metrics, restart=ends_interval, removed=removed)
-            found = readings | recorded_readings(kernel) | own
+            found = (
+                readings | recorded_readings(kernel) | client_readings(kernel.recorder.clients, self._backlogs) | own
+            )
             found |= self._channels.read({**control.listeners, **data.listeners}, {**control.links, **data.links})
             if any(map(query.wants, PROCESS_METRICS)):
                 found |= process_readings(kernel.settings.data_dir)

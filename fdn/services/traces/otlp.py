@@ -11,12 +11,12 @@ _FIELDS: Final = ("caller", "transit_ms", "queued_ms", "waiting_ms", "working_ms
 
 
 def to_otlp(traces: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
-    """Convert replies of `fdn.trace.get` to OTLP/JSON. Each service on each node is one resource."""
+    """Convert replies of `fdn.trace.get` to OTLP/JSON. Each service on each node or client is one resource."""
     resources: dict[tuple[str, str], list[dict[str, Any]]] = {}
     for trace in traces:
         for row in trace["spans"]:
             service = row["target"].rpartition(".")[0] or row["target"]
-            resources.setdefault((service, row["node"]), []).append(_span(trace, row))
+            resources.setdefault((service, row.get("client") or row["node"]), []).append(_span(trace, row))
     return {
         "resourceSpans": [
             {
@@ -40,6 +40,8 @@ def _span(trace: Mapping[str, Any], row: Mapping[str, Any]) -> dict[str, Any]:
         "endTimeUnixNano": str(start_ns + round(row["duration_ms"] * 1e6)),
         "attributes": _attributes({"rpc.system": "fdn", **{f"fdn.{key}": row[key] for key in _FIELDS}}),
     }
+    if row.get("client"):
+        span["attributes"] += _attributes({"fdn.client": row["client"], "fdn.node": row["node"]})
     if error := row["error"]:
         span["status"] = {"code": _STATUS_ERROR, "message": f"{error['type']}: {error['message']}"}
         place = {"code.file.path": error["file"], "code.line.number": error["line"]} if error["file"] else {}

@@ -93,6 +93,7 @@ class _GroupRow(msgspec.Struct):
     module: str = ""
     digest: str = ""  # the module's digest on the node with the last failure
     deployment: CodeDeployment | None = None  # the earliest deployment among the failing nodes
+    clients: list[str] = []  # the failing clients, whose nodes are not in `nodes`
 
 
 class TracesPart(Part):
@@ -261,7 +262,10 @@ class TracesPart(Part):
 
         Failures are kept first, and then the longest spans, because a long span's ancestors are long too.
         """
-        distinct = {(it.node, it.activity, it.span_id, it.call_id, it.target, it.seconds): it for it in records}
+        distinct = {
+            (it.node, it.activity, it.span_id, it.call_id, it.target, it.seconds or it.at, it.client_id): it
+            for it in records
+        }
         ordered = sorted(distinct.values(), key=lambda it: (it.failure is None, -it.seconds, it.call_id))
         return ordered[: self._settings.trace_spans_max]
 
@@ -366,9 +370,10 @@ class TracesPart(Part):
                     last_at=self._search.wall(group.last),
                     # Prefer the trace of the group that was stored last.
                     trace_id=next(reversed(self._store.of_kind(kind)), group.trace_id.hex()),
-                    nodes=[self.kernel.identity.name],
+                    nodes=[self.kernel.identity.name] * group.is_own,
+                    clients=list(group.clients),
                     **versions.get(group.failure.file, {}),
-                    deployment=deployment,
+                    deployment=deployment if group.is_own else None,
                 )
                 for kind, group in own.items()
             ]
@@ -382,6 +387,7 @@ class TracesPart(Part):
             if group is not row:
                 group.count += row.count
                 group.first_at, group.nodes = min(group.first_at, row.first_at), sorted({*group.nodes, *row.nodes})
+                group.clients = sorted({*group.clients, *row.clients})
                 known = filter(None, (group.deployment, row.deployment))
                 group.deployment = min(known, key=lambda it: it.at, default=None)
         return {"groups": list(groups.values())[: query.limit], "truncated": len(groups) > query.limit, **coverage}

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from fdn.messages.spans import RingEntry, SpanFailure, trace_id_of
+from fdn.messages.spans import RingEntry, SpanFailure, SpanNote, trace_id_of
 from fdn.runtime.diagnostics.loaded_code import LOADED
 from fdn.runtime.diagnostics.log_ring import clipped
 from fdn.scopes.context import Scope
@@ -115,8 +115,10 @@ class RingSearch:
                     queued_s = waited_s
             ids = scope.trace_id.hex(), scope.span_id.hex(), scope.parent_id.hex()
             names = meter.activity, clipped(meter.target, 300), name, members[peer].name if peer in members else peer
+            client = ("", "") if scope.client is None else (scope.client.name, scope.client.id)
+            note = meter.text if type(meter) is SpanNote else ""
             shown = None if failure is None else await self.with_code(failure)
-            records.append(SpanRecord(*ids, *names, self.wall(began), seconds, queued_s, call_id, shown))
+            records.append(SpanRecord(*ids, *names, self.wall(began), seconds, queued_s, call_id, shown, *client, note))
         return records
 
     async def with_code(self, failure: SpanFailure) -> SpanFailure:
@@ -153,7 +155,9 @@ def _matching(entries: list[RingEntry], wanted: set[_Key]) -> dict[_Key, list[Ri
             found[call_id].append(entry)
     for token in (key for key in wanted if isinstance(key, str)):
         meters = {
-            it for it in {entry[0] for entry in entries} if it.activity == "event.in" and token in it.target.split(".")
+            it
+            for it in {entry[0] for entry in entries}
+            if it.activity.startswith("event") and token in it.target.split(".")
         }
         shown = (it for it in entries if it[6] is not None or it[0].activity not in _DESCRIBED_BY_RECEIVERS)
         found[token] = [it for it in shown if it[0] in meters or token in ((it[3] or _NO_SCOPE).headers or {}).values()]

@@ -26,6 +26,7 @@ class TraceSummary(msgspec.Struct):
     targets: list[str]
     nodes: list[str]
     error: str
+    clients: list[str] = []
 
 
 class KeptTrace(msgspec.Struct):
@@ -87,7 +88,14 @@ def _size(kept: KeptTrace) -> int:
 def _summary(trace_id: str, cause: str, records: Collection[SpanRecord]) -> TraceSummary:
     handlers = {each.span_id for each in records if each.is_handler}
     # The root is the longest record that no recorded handler has caused.
-    root = max(records, key=lambda it: ((it.parent_id if it.is_handler else it.span_id) not in handlers, it.seconds))
+    root = max(
+        records,
+        key=lambda it: (
+            not it.is_send_note,
+            (it.parent_id if it.is_handler else it.span_id) not in handlers,
+            it.seconds,
+        ),
+    )
     by_end = sorted(records, key=lambda each: each.at + each.seconds)
     failure = next((each.failure for each in by_end if each.failure and each.failure.type != "CancelledError"), None)
     return TraceSummary(
@@ -99,4 +107,5 @@ def _summary(trace_id: str, cause: str, records: Collection[SpanRecord]) -> Trac
         sorted({each.target for each in records}),
         sorted({each.node for each in records}),
         f"{failure.type}: {failure.message}" if failure else "",
+        sorted({each.client for each in records} - {""}),
     )

@@ -1,17 +1,21 @@
 """Builds the tree of a trace from the records of several nodes, and finds its critical path. Pure.
 
-A call leaves one record at the caller and one at the handler. The pair becomes one hop. Every duration comes from one
+A call leaves one record at the caller and one at the handler. The pair becomes one hop. A client's cast or event leaves
+a *send note* at its node, which names the caller of its receivers' hops. Every duration comes from one
 node's monotonic clock, so clock skew between nodes does not change the critical path of a call tree.
 """
 
+import collections
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
 from fdn.messages.spans import SpanFailure
 
 __all__ = ("SpanRecord", "assemble", "flatten")
+
+_FLAT_FIELDS: Final = ("kind", "target", "node", "client", "caller", "duration_ms", "span_id", "parent_id", "note")
 
 
 class SpanRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -30,11 +34,19 @@ class SpanRecord(msgspec.Struct, frozen=True, array_like=True):
     queued_s: float = 0.0
     call_id: int = 0
     failure: SpanFailure | None = None
+    client: str = ""  # the name of the client for which the node has sent or handled the message
+    client_id: str = ""
+    note: str = ""  # the outcome of a cast or event that takes no time on the node
 
     @property
     def is_handler(self) -> bool:
         """Whether the receiver made this record."""
         return self.activity.endswith(".in")
+
+    @property
+    def is_send_note(self) -> bool:
+        """Whether this record only says that a cast or event was sent."""
+        return self.activity.endswith(".sent")
 
 
 class _Hop:
@@ -50,6 +62,7 @@ class _Hop:
         self.sent, self.handled, self.outer = sent, handled, outer
         self.node = handled.node if handled else outer.peer or outer.node
         self.caller = sent.node if sent else outer.peer
+        self.sender = sent  # the record that names the sending client, if any
         # Only a handler's record has the hop's span id. Without it, the id is made up.
         self.id = handled.span_id if handled else f"{outer.call_id or hash((outer.at, outer.seconds)) % 2**64:016x}"
         self.parent_id = sent.span_id if sent else outer.parent_id
@@ -73,6 +86,8 @@ class _Hop:
 def assemble(records: Iterable[SpanRecord]) -> dict[str, Any]:
     """Return `at`, `duration_ms`, `spans` in waterfall order, `critical_path` and `failures` of a non-empty trace."""
     hops = _pair_records(sorted(records, key=lambda record: record.at))
+    described = {hop.sender for hop in hops if hop.sender is not hop.sent}
+    hops = [hop for hop in hops if hop.sent not in described or hop.sent is None]  # a receiver's hop shows that note
     ordered = _order_and_align(_link_parents(hops), hops)
     begin, end = min(hop.at for hop in hops), max(hop.at + hop.seconds for hop in hops)
     critical = _critical_path([hop for hop in ordered if not hop.depth], end)
@@ -82,9 +97,11 @@ def assemble(records: Iterable[SpanRecord]) -> dict[str, Any]:
         "at": begin,
         "duration_ms": _ms(end - begin),
         "spans": list(rows.values()),
-        "critical_path": [{key: row[key] for key in ("span_id", "target", "node", "critical_ms")} for row in path],
+        "critical_path": [
+            {key: row[key] for key in ("span_id", "target", "node", "client", "critical_ms")} for row in path
+        ],
         "failures": [
-            {"span_id": row["span_id"], "target": row["target"], "node": row["node"], **row["error"]}
+            {key: row[key] for key in ("span_id", "target", "node", "client")} | row["error"]
             for row in rows.values()
             if row["error"]
         ],
@@ -93,12 +110,14 @@ def assemble(records: Iterable[SpanRecord]) -> dict[str, Any]:
 
 def flatten(records: Sequence[SpanRecord]) -> list[dict[str, Any]]:
     """Return one row for each hop of any number of traces, in the order of time."""
-    rows = []
-    for hop in _pair_records(records):
+    rows, hops = [], _pair_records(records)
+    described = {hop.sender for hop in hops if hop.sender is not hop.sent}
+    for hop in hops:
         row, inner = _row(hop, 0.0, 0.0), hop.handled or hop.outer
         error = row["error"] and "{type}: {message}".format_map(row["error"])
-        kept = {key: row[key] for key in ("kind", "target", "node", "caller", "duration_ms", "span_id", "parent_id")}
-        rows.append({**kept, "at": hop.at, "trace_id": inner.trace_id, "error": error})
+        if hop.outer.activity != "cast.sent" or hop.outer not in described:
+            kept = {key: row[key] for key in _FLAT_FIELDS}
+            rows.append({**kept, "at": hop.at, "trace_id": inner.trace_id, "error": error})
     return rows
 
 
@@ -108,7 +127,14 @@ def _pair_records(records: Sequence[SpanRecord]) -> list[_Hop]:
     sent = {(each.node, each.call_id or each): each for each in records if not each.is_handler}
     hops = [_Hop(sent.pop((each.peer, each.call_id), None), each) for each in records if each.is_handler]
     hops += [_Hop(each, None) for each in sent.values()]
-    return sorted(hops, key=lambda hop: hop.at)
+    notes = collections.defaultdict[tuple[str, str, str, str], list[SpanRecord]](list)
+    for each in (it for it in sent.values() if it.is_send_note):
+        notes[each.node, each.activity.partition(".")[0], each.span_id, each.target].append(each)
+    for hop in (it for it in hops if not (it.sent and (it.sent.client or it.sent.is_send_note))):
+        found = notes.get((hop.caller, hop.outer.activity.partition(".")[0], hop.parent_id, hop.outer.target), [])
+        if len({it.client_id for it in found}) == 1:  # without a trace, several clients may fit
+            hop.sender = min(found, key=lambda it: abs(it.at - hop.at))
+    return sorted(hops, key=lambda hop: (hop.at, hop.outer.failure is not None))
 
 
 def _link_parents(hops: Sequence[_Hop]) -> list[_Hop]:
@@ -121,6 +147,8 @@ def _link_parents(hops: Sequence[_Hop]) -> list[_Hop]:
             enclosing = by_id.get(hop.sent.parent_id) if hop.sent else None
             if enclosing is not None and enclosing.node == hop.caller:
                 parent = enclosing  # an OpenTelemetry span lies between the handler and its call
+            elif runs := _runs_of_sender(hop, hops):  # the node does not know the spans that its client begins
+                parent = max(runs, key=lambda each: each.handled.at if each.handled else 0.0)
             else:  # the parent's record is lost, but its caller has recorded the call
                 lost = [each for each in unanswered if each.node == hop.caller and each.parent_id != hop.parent_id]
                 # Prefer a call that began before this hop, and then the nearest in time.
@@ -130,6 +158,14 @@ def _link_parents(hops: Sequence[_Hop]) -> list[_Hop]:
         else:
             parent.children.append(hop)
     return roots
+
+
+def _runs_of_sender(hop: _Hop, hops: Sequence[_Hop]) -> list[_Hop]:
+    """Return the hops that the client which has sent `hop` had begun to handle by then."""
+    if (sender := hop.sender) is None or not sender.client_id:
+        return []
+    handled = ((each, each.handled) for each in hops if each.handled and each is not hop)
+    return [each for each, record in handled if record.client_id == sender.client_id and record.at <= sender.at]
 
 
 def _order_and_align(roots: Sequence[_Hop], hops: Sequence[_Hop]) -> list[_Hop]:
@@ -186,14 +222,20 @@ def _row(hop: _Hop, begin: float, critical_s: float) -> dict[str, Any]:
     failure, seen = hop.handled.failure if hop.handled else None, hop.outer.failure
     if failure and seen and failure.type == "CancelledError":  # the caller knows why, and the handler knows where
         failure = msgspec.structs.replace(failure, type=seen.type, message=seen.message)
+    kind = hop.outer.activity.partition(".")[0]
+    # A send note, and the failure of an event that has no receiver yet, describe the sender.
+    is_senders = hop.handled is None and (hop.outer.is_send_note or hop.outer.activity == "event.out")
+    runner = hop.sender if is_senders else hop.handled
     return {
         "span_id": hop.id,
         "parent_id": hop.parent_id,
         "depth": hop.depth,
-        "kind": hop.outer.activity.partition(".")[0],
+        "kind": "publish" if is_senders and kind == "event" else kind,
         "target": (hop.handled or hop.outer).target,
         "node": hop.node,
-        "caller": hop.caller,
+        "client": runner.client if runner else "",
+        "caller": (hop.sender and hop.sender.client) or hop.caller,
+        "note": hop.outer.note,
         "recorded": hop.handled is not None,
         "start_ms": _ms(hop.at - begin),
         "duration_ms": _ms(hop.seconds),

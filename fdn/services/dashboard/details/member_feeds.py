@@ -5,6 +5,7 @@ the cluster. A *black box* is a node's last snapshot of its memory, stacks and s
 """
 
 import asyncio
+import collections
 import itertools
 from collections.abc import Mapping
 from typing import Any, Final
@@ -15,6 +16,7 @@ from fdn.services.dashboard.details.queries import (
     Parameters,
     SystemRequester,
     call_figures,
+    client_figures,
     history,
     metrics,
     request_members,
@@ -52,13 +54,24 @@ _TRAFFIC: Final = {
 async def service(send_request: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """The instances, methods and callers of the service `name`."""
     name = parameters["name"]
-    offers, handled, methods, callers = await asyncio.gather(
+    offers, handled, methods, callers, served, calling = await asyncio.gather(
         send_request("fdn.node.services"),
         call_figures(send_request, parameters, "node", service=name, direction="in"),
         call_figures(send_request, parameters, "target", service=name, direction="in"),
         call_figures(send_request, parameters, "node", service=name, direction="out"),
+        client_figures(send_request, parameters, service=name, direction="in"),
+        client_figures(send_request, parameters, service=name, direction="out"),
     )
-    instances = {it["node"]: _instance(it, handled.get(it["node"], {})) for it in offers if it["service"] == name}
+    own = [it for it in offers if it["service"] == name]
+    # Figures exist for each node and each name of clients. An instance shows only those that are its alone.
+    sharers = collections.Counter(key for it in own for key in (it["node"], ("client", it.get("client_name"))))
+    instances = {}
+    for offer in own:
+        if offer.get("client"):
+            figures = served.get(offer["client_name"], {}) if sharers["client", offer["client_name"]] == 1 else {}
+        else:
+            figures = handled.get(offer["node"], {}) if sharers[offer["node"]] == 1 else {}
+        instances[offer.get("client") or offer["node"]] = _instance(offer, figures)
     for caller, called in (
         await request_members(send_request, "fdn.node.called", list(_worst(callers))[:_QUERIED_MAX])
     ).items():
@@ -69,6 +82,7 @@ async def service(send_request: SystemRequester, parameters: Parameters) -> dict
         "methods": methods,
         "callers": _worst(callers),
         "caller_count": len(callers),
+        "calling_clients": _worst(calling),
     }
 
 
@@ -82,7 +96,8 @@ def _instance(offer: Mapping[str, Any], figures: Mapping[str, Any]) -> dict[str,
     elif state == "passing" and figures.get("errors", 0) >= _ERRORS_WARN:
         state = "fails calls"
     level = "bad" if figures.get("errors", 0) >= _ERRORS_BAD else _LEVELS.get(state, "warn")
-    return {"level": level, "state": state, "version": offer["version"], "note": offer["note"], **figures}
+    place = {"node": offer["node"], "client": offer.get("client_name", "")}
+    return {"level": level, "state": state, "version": offer["version"], "note": offer["note"], **place, **figures}
 
 
 def _worst(rows: Mapping[str, Any]) -> dict[str, Any]:

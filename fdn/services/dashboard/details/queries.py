@@ -23,6 +23,7 @@ __all__ = (
     "Parameters",
     "SystemRequester",
     "call_figures",
+    "client_figures",
     "given",
     "hides_value",
     "history",
@@ -112,6 +113,22 @@ async def call_figures(
     errors: dict[str, float] = collections.defaultdict(float)
     for each in (it for it in series if it.name in names[2:] and is_in_share(it.name, it.labels["error"])):
         errors[each.labels[by]] += each.value
+    return _figures(counts, times, errors)
+
+
+async def client_figures(
+    send_request: SystemRequester, parameters: Parameters, **where: str
+) -> dict[str, dict[str, Any]]:
+    """Return the figures of `call_figures` for each name of clients."""
+    names = ("fdn_client_messages_total", "fdn_client_call_duration_seconds", "fdn_client_call_errors_total")
+    series = (await metrics(send_request, parameters, names, where=where, by=["client"])).series
+    counts, times, errors = ({it.labels["client"]: it for it in series if it.name == name} for name in names)
+    return _figures(counts, times, {client: it.value for client, it in errors.items()})
+
+
+def _figures(
+    counts: Mapping[str, Any], times: Mapping[str, Any], errors: Mapping[str, float]
+) -> dict[str, dict[str, Any]]:
     return {
         label: {
             "rate": rounded(count.rate),

@@ -9,7 +9,7 @@ import { partModules } from "./parts.js";
 import * as ui from "./widgets.js";
 
 const INSTANCES = [
-  ui.column("Node", "name", (name, row) => [ui.mark(row.level), ui.nodeLink(name)]),
+  ui.column("Instance", "name", (_, row) => [ui.mark(row.level), ui.runner(row.node, row)]),
   ui.column("Version", "version", ui.tag),
   ui.column("State", "state", (state, row) => [state, " ", ui.quiet(row.note)], "prose wide"),
   ...ui.CALL_COLUMNS,
@@ -19,6 +19,7 @@ const CALLERS = [
   ui.column("Caller", "name", (name, row) => [ui.nodeLink(name), " ", ui.several(row.services, ui.tag)]),
   ...ui.CALL_COLUMNS,
 ];
+const CALLING_CLIENTS = [ui.column("Client", "name", (name) => (name.startsWith("(") ? name : ui.clientLink(name))), ...ui.CALL_COLUMNS];
 
 export function servicePage({ name }, overview) {
   const service = overview.services?.[name];
@@ -29,13 +30,14 @@ export function servicePage({ name }, overview) {
     mentions(change, name);
   const worst = ({ length }, total) => total > length && ui.quiet(`The worst ${length} of ${number(total)}`);
   const withProblem = (row) => {
-    const { level, reason = "" } = overview.nodes?.[row.name] ?? {};
+    const { level, reason = "" } = (!row.client && overview.nodes?.[row.name]) || {};
     const isNamed = row.level === "ok" && level !== "ok" && mentions({ text: reason.replaceAll(".", " ") }, name);
     return isNamed ? { ...row, level, note: reason } : row;
   };
   const tables = (data) => {
     const instances = ui.rowsOf(data.instances).map(withProblem).sort(ui.worstFirst);
     const callers = ui.rowsOf(data.callers);
+    const clients = ui.rowsOf(data.calling_clients);
     return [
       ui.card(
         "Instances",
@@ -46,6 +48,7 @@ export function servicePage({ name }, overview) {
         ui.card("Methods", ui.table("methods", ui.rowsOf(data.methods), METHODS, idle)),
         ui.card("Callers", ui.table("callers", callers, CALLERS, idle), worst(callers, data.caller_count)),
       ),
+      clients.length > 0 && ui.card("Calling clients", ui.table("calling", clients, CALLING_CLIENTS, idle)),
     ];
   };
   return [

@@ -25,6 +25,9 @@ export const rowsOf = (map, order = byName) =>
 
 export const link = (page, values, ...text) => h("a", { href: pageUrl(page, values) }, text);
 export const nodeLink = (name) => name && link("node", { name }, name);
+export const clientLink = (name, client = name) => name && link("client", { client }, name);
+/** The client that has run something, with its node, or else the node. */
+export const runner = (node, { client }) => (client ? [clientLink(client), quiet(` via ${node}`)] : nodeLink(node));
 export const serviceLink = (name) => name && link("service", { name }, name);
 export const traceLink = (id) => id && link("trace", { id }, h("code", id.slice(0, 8)));
 export const tag = (text) => text && h("span.tag", text);

@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from fdn.cli.cluster_queries import format_runner
 from fdn.cli.connection import connected, send_request
 from fdn.cli.options import Invocation
 from fdn.errors import Error
@@ -22,7 +23,7 @@ def examine_services(invocation: Invocation) -> list[CheckResult]:
         return []  # no node runs, or it refuses this client: other checks report that
     if not rows:
         return []
-    critical = sorted(f"{row['service']} on {row['node']}" for row in rows if row.get("health") == "critical")
+    critical = sorted(f"{row['service']} on {format_runner(row)}" for row in rows if row.get("health") == "critical")
     if not critical:
         return [CheckResult("services", Verdict.OK, f"{len(rows)} instances, none of them critical")]
     named = first_names(critical, _SHOWN_MAX)

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 import click
 
-from fdn.cli.cluster_queries import format_clock, format_milliseconds, note_missing
+from fdn.cli.cluster_queries import format_clock, format_milliseconds, format_runner, note_missing
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options
@@ -19,10 +19,10 @@ _COLUMNS: Final = (
     Column("at", show=format_clock),
     Column("kind"),
     Column("target"),
-    Column("node"),
+    Column("node", "ON"),
+    Column("caller", "FROM"),
     Column("duration_ms", "TOOK", show=format_milliseconds),
     Column("trace_id", "TRACE", wide=True),
-    Column("caller", wide=True),
     Column("detail"),
 )
 
@@ -63,11 +63,14 @@ def tell(invocation: Invocation, /, key: str, since: str, limit: int) -> None:
         hint = "raise --since; to find calls and unstored events, send the key as a header"
         raise NotFound(f"no stored event and no recent span mentions {key!r}", hint=hint)
     rows = jsonable(found["entries"])
-    invocation.emit(rows if invocation.is_json else [{**row, "detail": _detail(row)} for row in rows], *_COLUMNS)
+    invocation.emit(
+        rows if invocation.is_json else [{**row, "node": format_runner(row), "detail": _detail(row)} for row in rows],
+        *_COLUMNS,
+    )
 
 
 def _detail(row: dict[str, Any]) -> str:
     if row["kind"] != "stored":
-        return str(row["error"] or "ok")
+        return str(row["error"] or row["note"] or "ok")
     payload = json.dumps(row["payload"], default=repr, ensure_ascii=False)
     return f"{row['stream']}/{row['sequence']} {payload if len(payload) <= 80 else payload[:77] + '...'}"

@@ -25,8 +25,8 @@ __all__ = ("story",)
 _TRACES_MAX: Final = 1000
 _Row = dict[str, Any]
 _BLANK: Final = dict.fromkeys(
-    ("at", "kind", "target", "node", "caller", "duration_ms", "error", "trace_id", "span_id", "parent_id")
-) | dict.fromkeys(("stream", "sequence", "payload"))
+    ("at", "kind", "target", "node", "client", "caller", "duration_ms", "error", "trace_id", "span_id", "parent_id")
+) | dict.fromkeys(("stream", "sequence", "payload", "note"))
 
 
 async def story(port: Port, key: str, since: Moment, limit: int) -> dict[str, Any]:
@@ -110,7 +110,7 @@ def _ordered(rows: list[_Row]) -> list[_Row]:
     """Sort by time, but never put an effect before its cause, because the nodes' clocks differ."""
     rows = sorted(rows, key=lambda row: row["at"])
     spans = {row["span_id"]: row for row in rows if row["span_id"]}
-    stored = {(row["parent_id"], row["target"]): row for row in reversed(rows) if row["kind"] == "stored"}
+    stored = {(row["parent_id"], row["target"]): row for row in reversed(rows) if row["kind"] in ("stored", "publish")}
 
     def place(row: Any) -> tuple[float, int]:
         """Return a row's sort key: the latest time among the row and its ancestors, and then its depth."""

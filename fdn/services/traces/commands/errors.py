@@ -24,6 +24,7 @@ _COLUMNS: Final = (
     Column("place"),
     Column("target"),
     Column("nodes"),
+    Column("clients", is_sparse=True),
     Column("first_at", "FIRST", show=format_clock),
     Column("last_at", "LAST", show=format_clock),
     Column("trace_id", "TRACE"),
@@ -59,7 +60,7 @@ def command(invocation: Invocation, /, target: str, limit: int, source: bool) ->
         invocation.emit(reply["groups"], *_COLUMNS)
         return
     for group in reply["groups"]:
-        where = f"{group['target']} on {', '.join(group['nodes'])}"
+        where = f"{group['target']} on {', '.join([*group['nodes'], *group.get('clients', ())])}"
         echo(f"{group['type']}: {group['message']} (count {group['count']}, {where})")
         echo(f"  deployment {_describe_deployment(group.get('deployment'))}")
         if group["file"]:

@@ -11,6 +11,7 @@ from fdn.cli.cluster_queries import (
     echo,
     format_clock,
     format_milliseconds,
+    format_runner,
     note_missing,
     print_frames,
     request_cluster_typed,
@@ -32,17 +33,18 @@ _LIST: Final = (
     Column("target"),
     Column("causes", "CAUSE"),
     Column("nodes"),
+    Column("clients", is_sparse=True),
     Column("error", show=lambda error: error or "-"),
 )
 _WATERFALL: Final = (
     Column("span"),
-    Column("node"),
+    Column("node", "ON"),
+    Column("caller"),
     Column("timeline"),
     Column("duration_ms", "TOOK", show=format_milliseconds),
     *(Column(f"{it}_ms", it.upper(), show=format_milliseconds) for it in ("transit", "queued", "waiting", "working")),
     Column("outcome"),
     Column("span_id", wide=True),
-    Column("caller", wide=True),
 )
 
 
@@ -106,9 +108,9 @@ def show(invocation: Invocation, /, trace_id: str, also: tuple[str, ...]) -> Non
     echo("", "critical path, the largest share first:")
     for hop in trace["critical_path"][:10]:
         own_ms = hop["critical_ms"]
-        echo(f"  {own_ms / total_ms:4.0%}  {format_milliseconds(own_ms):>9}  {hop['target']} on {hop['node']}")
+        echo(f"  {own_ms / total_ms:4.0%}  {format_milliseconds(own_ms):>9}  {hop['target']} on {format_runner(hop)}")
     for failure in trace["failures"]:
-        echo("", f"{failure['target']} on {failure['node']}: {failure['type']}: {failure['message']}")
+        echo("", f"{failure['target']} on {format_runner(failure)}: {failure['type']}: {failure['message']}")
         print_frames([failure] if failure["file"] else [])
 
 
@@ -171,9 +173,11 @@ def _waterfall_row(span: Mapping[str, Any], total_ms: float) -> dict[str, Any]:
     start = min(_TIMELINE_WIDTH - 1, int(span["start_ms"] / total_ms * _TIMELINE_WIDTH))
     bar = ("#" if span["critical_ms"] else "-") * max(1, round(span["duration_ms"] / total_ms * _TIMELINE_WIDTH))
     kind = "" if span["kind"] == "call" else f" ({span['kind']})"
+    outcome = span["error"]["type"] if span["error"] else span.get("note") or "ok"
     return {
         **span,
+        "node": format_runner(span),
         "span": "  " * min(span["depth"], 20) + span["target"] + kind,
         "timeline": f"|{' ' * start + bar:<{_TIMELINE_WIDTH}.{_TIMELINE_WIDTH}}|",
-        "outcome": (span["error"]["type"] if span["error"] else "ok") + ("" if span["recorded"] else " (caller only)"),
+        "outcome": outcome + ("" if span["recorded"] or span.get("note") else " (caller only)"),
     }

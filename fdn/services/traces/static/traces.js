@@ -21,6 +21,7 @@ const TRACES = [
   ui.column("Target", "target"),
   ui.prose("Kept because", "error", (error, row) => error || row.causes.join(", ")),
   ui.column("Nodes", "nodes", (nodes) => ui.several(nodes), "wide"),
+  ui.column("Clients", "clients", (names) => ui.several(names, ui.clientLink), "wide"),
   ui.figure("Duration", "duration_ms", millis),
 ];
 const ERRORS = [
@@ -32,7 +33,7 @@ const ERRORS = [
 ];
 const FAILURES = [
   ui.column("Target", "target"),
-  ui.column("Node", "node", ui.nodeLink),
+  ui.column("On", "node", ui.runner),
   ui.prose("Error", "type", failure),
 ];
 
@@ -78,7 +79,7 @@ function summary({ at, duration_ms, spans, critical_path: [longest] }) {
     Started: time(at),
     Duration: millis(duration_ms),
     Spans: number(spans.length),
-    "Most time in": longest && `${longest.target} on ${longest.node}`,
+    "Most time in": longest && `${longest.target} on ${longest.client || longest.node}`,
   });
 }
 
@@ -101,7 +102,8 @@ function waterfall({ spans, duration_ms }) {
     spans,
     [
       ui.column("Span", null, name),
-      ui.column("Node", "node", ui.nodeLink),
+      ui.column("On", "node", ui.runner),
+      ui.column("Caller", "caller", undefined, "wide"),
       ui.prose("Time", "start_ms", bar),
       ui.figure("Total", "duration_ms", millis),
       ui.column("Transit", "transit_ms", millis, "figure wide"),

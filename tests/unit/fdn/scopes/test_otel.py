@@ -40,7 +40,7 @@ from opentelemetry.sdk.trace import TracerProvider
 
 with made_before as node, TracerProvider().get_tracer("t").start_as_current_span("web") as span:
     assert int(node.call("id", timeout=60), 16) == span.context.trace_id
-del sys.modules["fdn.services.traces.otel_spans"], sys.modules["opentelemetry.sdk.trace"].ReadableSpan
+del sys.modules["fdn.messages.otel_spans"], sys.modules["opentelemetry.sdk.trace"].ReadableSpan
 fdn.Node()
 """
 

@@ -10,8 +10,8 @@ from opentelemetry.sdk.trace import TracerProvider, sampling
 
 import fdn
 from fdn.errors import Unreachable
+from fdn.messages import otel_spans
 from fdn.scopes.context import Scope, scope_var
-from fdn.services.traces import otel_spans
 
 PROGRAM = """
 import fdn, fdn.testing

@@ -1,24 +1,27 @@
 """Gives the spans of sampled traces to the program's OpenTelemetry span processors.
 
-A span is built after its handler has ended, with the id that its children have already seen.
+A span is built after its handler has ended, with the id that its children have already seen. A client's handler
+shares its span with the client's node. The node exports that span if it can, and otherwise the client does.
 """
 
+import functools
 import time
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from opentelemetry import context, trace
+from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.trace import Event, ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.sampling import Decision
 from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 
 from fdn.errors import Error
 from fdn.messages.observers import Observer
-from fdn.scopes.context import new_span, scope_var
+from fdn.scopes.context import Scope, new_span, scope_var, unpack_trace
 from fdn.scopes.otel import has_sampling_decision, span_context, with_decision, wrap_otel_context
-from fdn.transports.wire.envelope import Envelope
+from fdn.transports.wire.envelope import Envelope, MetaKey
 from fdn.values.exception_reports import message_of, traceback_text
 
-__all__ = ("OtelObserver",)
+__all__ = ("OtelObserver", "shared_observer")
 
 _LIBRARY: Final = InstrumentationScope("fdn")
 _KINDS: Final = {
@@ -28,6 +31,18 @@ _KINDS: Final = {
     "task.in": trace.SpanKind.CONSUMER,
     "call.out": trace.SpanKind.CLIENT,
 }
+
+
+class _Begun(NamedTuple):
+    """A span that has begun. `client` is the name of the client in whose own process it runs, or empty."""
+
+    provider: Any
+    scope: Scope
+    parent_id: bytes
+    kind: trace.SpanKind
+    target: str
+    began_ns: int
+    client: str = ""
 
 
 class OtelObserver(Observer):
@@ -48,6 +63,13 @@ class OtelObserver(Observer):
             return None
         if not self.has_provider():
             return None
+        # An event that enters an iterator's queue has no handler, so the scope is still that of its publisher.
+        if (
+            activity == "event.in"
+            and envelope
+            and unpack_trace((envelope.meta or {}).get(MetaKey.TRACE))[1] == scope.span_id
+        ):
+            return None
         provider: Any = trace.get_tracer_provider()
         parent_id = scope.parent_id
         if kind is not trace.SpanKind.CLIENT and not has_sampling_decision(scope):
@@ -58,13 +80,13 @@ class OtelObserver(Observer):
             if activity != "task.in":  # a task stores its submitter's span, but not the sampler's decision
                 parent_id = b""
             scope_var.set(scope)
-        # Bit 0 of the W3C trace flags means sampled. The tuple is the token that `end` receives.
-        return (provider, scope, parent_id, kind, target, time.time_ns()) if scope.flags & 1 else None
+        # Bit 0 of the W3C trace flags means sampled.
+        return _Begun(provider, scope, parent_id, kind, target, time.time_ns()) if scope.flags & 1 else None
 
     def end(self, token: Any, peer: str, error: BaseException | None) -> None:
         if token is None:
             return
-        provider, scope, parent_id, kind, target, began_ns = token
+        provider, scope, parent_id, kind, target, began_ns, client = token
         span_id, is_caller = scope.span_id, kind is trace.SpanKind.CLIENT
         if is_caller:
             # `error.node` names the node that has sent the error, so this call has had a reply.
@@ -77,12 +99,20 @@ class OtelObserver(Observer):
             status = trace.Status(trace.StatusCode.ERROR, f"{name}: {message_of(error)}")
             fields = {"type": name, "message": message_of(error), "stacktrace": traceback_text(error)}
             events.append(Event("exception", {f"exception.{key}": value for key, value in fields.items()}))
+        attributes, resource = {"rpc.system": "fdn", "rpc.method": target, "fdn.peer": peer}, provider.resource
+        if scope.client is not None:  # the node exports for its client
+            client = scope.client.name
+            resource = Resource({"service.name": client, "service.instance.id": scope.client.id})
+        if client:
+            attributes["fdn.client"] = client
+        if scope.caller and not is_caller:
+            attributes["fdn.caller"] = scope.caller
         span = ReadableSpan(
             target,
             span_context(scope, span_id),
             span_context(scope, parent_id, is_remote=not is_caller) if parent_id else None,
-            provider.resource,
-            {"rpc.system": "fdn", "rpc.method": target, "fdn.peer": peer},
+            resource,
+            attributes,
             events,
             kind=kind,
             status=status,
@@ -91,3 +121,9 @@ class OtelObserver(Observer):
             instrumentation_scope=_LIBRARY,
         )
         provider._active_span_processor.on_end(span)  # the SDK has no public way to choose a span's id
+
+
+@functools.cache
+def shared_observer() -> OtelObserver:
+    """Return the observer of this process's clients."""
+    return OtelObserver()

@@ -1,0 +1,3 @@
+"""The list of the cluster's clients, for `fdn clients` and the dashboard."""
+
+__all__ = ()
