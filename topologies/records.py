@@ -65,6 +65,7 @@ if TYPE_CHECKING:
     from fdn.topologies.stats import RecordsStats
 
 __all__ = (
+    "PLAIN_BYTES_MAX",
     "ForwardRecord",
     "PeerAlive",
     "PeerDown",
@@ -88,6 +89,7 @@ __all__ = (
 )
 
 Version = tuple[int, int]  # (boot generation, counter), compared as a tuple
+PLAIN_BYTES_MAX: Final = 64 * 1024  # the longest record that every release accepts, and the size of a batch of records
 _VERSION_PART_MAX: Final = 2**53
 _VERSION_JUMP_MAX: Final = 2**24  # largest credible gap between two received versions
 _FIRST_COUNTER_MAX: Final = 2**48  # largest credible counter in the first version received of an owner
@@ -217,7 +219,7 @@ class RecordsSettings(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     sync_interval_s: float = 5.0
-    record_bytes_max: int = 64 * 1024
+    record_bytes_max: int = 8 * 1024 * 1024
     records_max: int = 16384
     total_bytes_max: int = 64 * 1024 * 1024
 
@@ -402,7 +404,7 @@ class Records:
             if peer in self._peers:
                 owners.pop(peer, None)
                 self._pushed_count += len(owners)
-                self._out += [RecordSend(peer, it) for it in self.snapshot(owners, self._settings.record_bytes_max)]
+                self._out += [RecordSend(peer, it) for it in self.snapshot(owners, PLAIN_BYTES_MAX)]
 
     def _on_publish(self, payload: bytes) -> None:
         if len(payload) > self._settings.record_bytes_max:

@@ -644,7 +644,7 @@ class Assembly:
 
     def _send_offers(self) -> None:
         """Hand the encoded offers to the control plane for gossip, and apply them to the local view."""
-        self._host.post(self._control.offer, self._announcer.encoded, self._draining)
+        self._host.post(self._control.offer, self._announcer.gossiped, self._draining)
         self._directory.forget_unpublished(self.id)
         self._on_view(self._view)
 
@@ -658,7 +658,7 @@ class Assembly:
 
         With a `timeout_s` of None, it does not wait for confirmations. A joining node first waits for its members.
         """
-        self._announcer.publish(only_interests=only_interests)
+        await self._announcer.publish_soon(only_interests=only_interests)
         if timeout_s is None:
             return ()
         if not self._has_joined.is_set():
@@ -667,7 +667,8 @@ class Assembly:
                 async with asyncio.timeout_at(ends_at):
                     await self._has_joined.wait()
             timeout_s = max(0.0, ends_at - self._loop.time())
-        return await self._host.run(self._record_acks.wait_confirmed(timeout_s))
+        wait = self._record_acks.wait_confirmed
+        return await self._announcer.confirmed(timeout_s, lambda: self._host.run(wait(timeout_s)))
 
     async def _flush_members(self, services: "Receivers", patterns: "Receivers", timeout_s: float) -> None:
         """Wait until the members' earlier messages for some receivers of this node have arrived."""
@@ -701,6 +702,7 @@ class Assembly:
         if self._identity is not None and (me := view.members.get(self.id)) is not None:
             # The members know a higher generation if the data directory is an old copy. The next boot must exceed it.
             self._identity.catch_up(me.generation)
+        self._announcer.on_view(view)
         self._load_balancer.on_view(view)
         self._on_instances(self._directory.on_view(view))
         self._caller.attempts.on_view(view)

@@ -86,7 +86,7 @@ class Match:
             return max(map(self.score, filter(self._test, variants)), default=0)
         return sum([preference(instance) for preference in self._preferences])
 
-    def rank(self, instance: Instance) -> tuple[int, int, int, float, str, str]:
+    def rank(self, instance: Instance) -> tuple[int, int, int, float, str, str, str]:
         """The sort key of a matching instance, best first: availability, then preferences, health and load."""
         return (
             not instance.is_well,
@@ -95,6 +95,7 @@ class Match:
             instance.load,
             instance.service,
             instance.node,
+            instance.client,
         )
 
 

@@ -51,6 +51,9 @@ class OwnInstances:
         self._external: dict[str, Offer] = {}
         # The latest composed offer of each service, with its revision.
         self._composed: dict[str, Offer] = {}
+        self._inputs: dict[
+            str, tuple[object, ...]
+        ] = {}  # of each composed offer, to skip the unchanged ones
         # The highest revision given to an offer. All offers that change in one `compose` share the next revision.
         self._changes = 0
 
@@ -113,7 +116,7 @@ class OwnInstances:
         for offer in (*declared, *self._external.values()):
             if offer.name not in self._composed:
                 self._revise(offer, previous.get(offer.name), changes + 1)
-        for kept in (self.conditions, self._described):
+        for kept in (self.conditions, self._described, self._inputs):
             for ended in kept.keys() - self._composed.keys():
                 del kept[ended]
         every = sorted(self._composed.values(), key=lambda offer: offer.name)
@@ -128,17 +131,23 @@ class OwnInstances:
         offer = declared or self._external.get(service)
         if offer is not None:
             return self._revise(offer, self._composed.get(service), self._changes + 1)
-        for kept in (self._composed, self.conditions, self._described):
+        for kept in (self._composed, self.conditions, self._described, self._inputs):
             kept.pop(service, None)
         return None
 
     def _revise(self, offer: Offer, previous: Offer | None, revision: int) -> Offer:
         """Complete and remember an offer. It gets `revision` only if it differs from the previous offer."""
-        now = self._completed(offer)
-        # `now` has no revision yet, so the comparison leaves the revision out.
-        if previous is None or msgspec.structs.replace(previous, revision=0) != now:
-            self._changes = revision
-            previous = msgspec.structs.replace(now, revision=revision)
+        condition = self.conditions.get(offer.name, _HEALTHY)
+        load = 0 if offer.clients and offer.clients[0].id else condition.load.published  # of the node's own handler
+        state = condition.check_status, condition.is_held, condition.is_ejected, load, self.is_port_closed
+        inputs = offer, self._described.get(offer.name), state
+        if previous is None or inputs != self._inputs.get(offer.name):
+            self._inputs[offer.name] = inputs
+            now = self._completed(offer)
+            # `now` has no revision yet, so the comparison leaves the revision out.
+            if previous is None or msgspec.structs.replace(previous, revision=0) != now:
+                self._changes = revision
+                previous = msgspec.structs.replace(now, revision=revision)
         self._composed[offer.name] = previous
         return previous
 

@@ -22,8 +22,8 @@ class Watch:
 
     def __init__(self, service: str, instances: Iterable[Instance]) -> None:
         self.service = service
-        self._unread: dict[tuple[str, str], Change] = {
-            (instance.service, instance.node): Change(None, instance) for instance in instances
+        self._unread: dict[tuple[str, str, str], Change] = {
+            (instance.service, instance.node, instance.client): Change(None, instance) for instance in instances
         }
         self._ready = asyncio.Event()
         self._ended = False
@@ -46,7 +46,7 @@ class Watch:
         """Queue a change. The registry calls this method."""
         if self._ended:
             return
-        key = change.instance.service, change.instance.node
+        key = change.instance.service, change.instance.node, change.instance.client
         unread = self._unread.pop(key, None)
         if unread is not None:
             change = Change(unread.before, change.after)

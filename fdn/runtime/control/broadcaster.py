@@ -62,7 +62,8 @@ class Broadcaster:
         self._send = send
         self._deliver = deliver
         self._repair = repair
-        self._core = plumtree.Plumtree(me, generation, plumtree.PlumtreeSettings(payload_bytes_max=_PAYLOAD_BYTES_MAX))
+        settings = plumtree.PlumtreeSettings(payload_bytes_max=_PAYLOAD_BYTES_MAX, store_bytes_max=_PAYLOAD_BYTES_MAX)
+        self._core = plumtree.Plumtree(me, generation, settings)
         # When this loop is late, the nodes on a message's path are probably late too, so wait longer for an announced
         # message. A premature request brings a duplicate and breaks up the tree, which delays every node further.
         self._driven = pump.drive(

@@ -1,6 +1,7 @@
 """Builds the view of the cluster from the state of the cores."""
 
 import types
+import zlib
 from collections.abc import Callable, Iterable, Mapping
 from typing import TypeVar
 
@@ -10,12 +11,13 @@ from fdn.runtime.membership.disks import is_nonvoting_visitor
 from fdn.runtime.membership.view import EMPTY_VIEW, Member, NodeRecord, NodeState, View
 from fdn.topologies import swim
 from fdn.topologies.identity import NodeId
-from fdn.topologies.records import Record
+from fdn.topologies.records import Record, RecordsSettings
 
 __all__ = ("DecodedRecords", "make_view")
 
 _T = TypeVar("_T")
 _LIVE = (swim.Status.ALIVE, swim.Status.SUSPECT)
+_BIN_MARKS = (b"\xc4", b"\xc5", b"\xc6")  # the first byte of a MessagePack bin: compressed offers
 _record_decoder = msgspec.msgpack.Decoder(NodeRecord)
 # The record and encoded offers of a member whose record has not arrived, or cannot be decoded.
 _EMPTY_RECORD = NodeRecord(), bytes(NodeRecord().offers)
@@ -155,6 +157,9 @@ def _copied(mapping: Mapping[str, _T]) -> dict[str, _T]:
 def _decoded(payload: bytes) -> tuple[NodeRecord, bytes]:
     try:
         record = _record_decoder.decode(payload)
-    except ValueError, RecursionError:
+        offers = bytes(record.offers)
+        if offers.startswith(_BIN_MARKS):
+            offers = zlib.decompressobj().decompress(msgspec.msgpack.decode(offers), RecordsSettings().record_bytes_max)
+    except ValueError, RecursionError, zlib.error:
         return _EMPTY_RECORD  # a peer of another version; its services are unknown
-    return record, bytes(record.offers)
+    return record, offers

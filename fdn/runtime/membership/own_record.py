@@ -10,19 +10,21 @@ that loop stalls or recovers. In a large or loaded cluster, the beats to an idle
 import asyncio
 import logging
 import os
+import zlib
 from collections.abc import Callable
 from typing import Final
 
 import msgspec
 
 from fdn import __version__
+from fdn.messages.record_acks import OFFERS_BYTES_MAX
 from fdn.runtime.control.control_interface import DataPlaneSide
 from fdn.runtime.diagnostics import facts
 from fdn.runtime.diagnostics.stall_watch import StallAction, StallWatch
 from fdn.runtime.membership.view import NodeRecord, NodeState, Standing
 from fdn.scopes.background import cancel
 from fdn.settings import DataSettings
-from fdn.topologies.records import RecordsSettings
+from fdn.topologies.records import PLAIN_BYTES_MAX, RecordsSettings
 from fdn.topologies.swim import Tick
 
 __all__ = ("DISPENSABLE", "OwnRecord")
@@ -72,6 +74,7 @@ class OwnRecord:
         self._publish = publish
         # nil, as MessagePack
         self._offers: msgspec.Raw = msgspec.Raw(b"\xc0")
+        self._bytes_max = PLAIN_BYTES_MAX
         self._draining = False
         self._raft_status: Standing | None = None
         self._parts: dict[str, bytes] = {}
@@ -122,7 +125,9 @@ class OwnRecord:
 
     def offer(self, offers: bytes, draining: bool) -> None:
         """Publish this node's encoded services and subscriptions, and whether it is draining."""
-        self._offers = msgspec.Raw(offers)
+        is_large = len(offers) > OFFERS_BYTES_MAX
+        self._offers = msgspec.Raw(msgspec.msgpack.encode(zlib.compress(offers, 1)) if is_large else offers)
+        self._bytes_max = RecordsSettings().record_bytes_max if is_large else PLAIN_BYTES_MAX
         self._draining = draining
         self.publish()
 
@@ -146,7 +151,7 @@ class OwnRecord:
         record = NodeRecord(
             state, lag_ms, self._offers, self._raft_status, self._parts, os.getpid(), __version__, self._adapts
         )
-        free_bytes = RecordsSettings().record_bytes_max - len(self._offers) - sum(map(len, self._parts.values()))
+        free_bytes = self._bytes_max - len(self._offers) - sum(map(len, self._parts.values()))
         if free_bytes < _STATE_BYTES_MAX:
             needed = {name: data for name, data in self._parts.items() if not name.startswith(DISPENSABLE)}
             record = msgspec.structs.replace(record, parts=needed)
@@ -154,7 +159,7 @@ class OwnRecord:
             # Offers may fill the record. To fit, drop first the texts of the problems, and then the problems
             # themselves.
             for problems in (dict.fromkeys(self._raft_status.problems, "see its log"), {}):
-                if len(msgspec.msgpack.encode(record)) > RecordsSettings().record_bytes_max:
+                if len(msgspec.msgpack.encode(record)) > self._bytes_max:
                     raft_status = msgspec.structs.replace(self._raft_status, problems=problems)
                     record = msgspec.structs.replace(record, standing=raft_status)
         self._publish(record)

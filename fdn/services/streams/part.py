@@ -294,6 +294,8 @@ class StreamsPart(LogsPart[StreamLeader]):
         # `| 1` keeps the checksum from being 0, which means that nothing is planned.
         self._plan_digest = zlib.crc32(_encode(planned)) | 1 if planned else 0
         free_bytes = OFFERS_BYTES_MAX - len(self.kernel.view().offers.get(self._node, b""))
+        if free_bytes < 0:  # the offers are compressed, in a record with a higher limit
+            free_bytes = OFFERS_BYTES_MAX
         self._plan = planned if len(_encode(planned)) <= min(free_bytes, self.declared.transient_bytes_max) else {}
         self._gossip()
 

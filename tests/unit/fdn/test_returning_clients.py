@@ -139,6 +139,7 @@ async def test_a_subscription_that_the_next_node_has_no_space_for_tries_again(re
         subscriptions = [await client.subscribe("commands") for _ in range(readers)]
         await asyncio.sleep(2)
         monkeypatch.setattr("fdn.registry.announcer.OFFERS_BYTES_MAX", 1)
+        monkeypatch.setattr("fdn.registry.announcer.LARGE_OFFERS_BYTES_MAX", 1)
         await cluster.stop(1)
         await until(lambda: "members accept" in caplog.text)
         await asyncio.sleep(20)
@@ -159,6 +160,7 @@ async def test_a_refused_subscription_drains_at_once(monkeypatch):
     async with Cluster(2) as cluster, cluster.client(1, 0) as client:
         subscription = await client.subscribe("commands", print)
         monkeypatch.setattr("fdn.registry.announcer.OFFERS_BYTES_MAX", 1)
+        monkeypatch.setattr("fdn.registry.announcer.LARGE_OFFERS_BYTES_MAX", 1)
         await cluster.stop(1)
         await asyncio.sleep(20)
         async with asyncio.timeout(1):

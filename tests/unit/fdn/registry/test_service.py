@@ -103,7 +103,8 @@ async def test_external_services_are_known_to_all_and_called_by_nobody():
 
 
 @virtual
-async def test_a_description_that_no_member_would_accept_is_refused_and_the_rest_is_announced():
+async def test_a_description_that_no_member_would_accept_is_refused_and_the_rest_is_announced(monkeypatch):
+    monkeypatch.setattr("fdn.registry.announcer.LARGE_OFFERS_BYTES_MAX", 100_000)
     async with Cluster(2, app=calc()[0]) as cluster:
         first, second = cluster[0], cluster[1]
         labels = {f"label-{number}": "x" * 250 for number in range(32)}

@@ -2,12 +2,12 @@ import asyncio
 
 import msgspec
 
+from fdn.messages.record_acks import OFFERS_BYTES_MAX
 from fdn.runtime.diagnostics import facts
 from fdn.runtime.diagnostics.stall_watch import StallAction
 from fdn.runtime.membership.own_record import OwnRecord
 from fdn.runtime.membership.view import NodeRecord, NodeState, Standing, View
 from fdn.settings import DataSettings
-from fdn.topologies.records import RecordsSettings
 from tests.unit.fdn.harness import virtual
 
 
@@ -63,7 +63,7 @@ async def test_services_are_announced_with_the_state_of_the_users_loop() -> None
 async def test_a_problem_is_shortened_when_offers_fill_the_record():
     said = []
     own = OwnRecord(DataSettings(), asyncio.get_running_loop(), UserLoop(), said.append)
-    own.offer(msgspec.msgpack.encode(bytes(RecordsSettings().record_bytes_max - 256)), draining=False)
+    own.offer(msgspec.msgpack.encode(bytes(OFFERS_BYTES_MAX - 3)), draining=False)
     own.set_raft_status(Standing(problems={"storage": "x" * 600}))
     assert said[-1].standing.problems == {"storage": "see its log"}
 
