@@ -499,6 +499,8 @@ class ClientOperations:
         encode(service.offer_body)
         deadline_at = self.deadline_at(None)
         yield from self.wait_sendable("data", deadline_at)
+        if error := service.ignored_by(self._connection):
+            raise error
         self.core.receivers.serve(service)
         try:
             yield from self._wait_confirmed(service, f"serving {name}", deadline_at)

@@ -89,7 +89,7 @@ class ClientServingMethods(ClientMethods):
         if self._loop is None:  # the program exits
             self._core.abandon(job, EXITS, self._clock())
             return
-        handler: Handler = job.service.handler
+        handler: Handler = job.handler
         if handler.is_async or handler.is_generator or handler.wraps_async or handler.wraps_generator:
             if self._jobs is None:
                 from fdn.client.job_tasks import JobTasks
@@ -107,7 +107,7 @@ class ClientServingMethods(ClientMethods):
         try:
             enter(job.meta, job.deadline_at, self._cluster)
             span = job.begin_span() if SDK in sys.modules else None
-            result = job.service.handler.call(job, None)
+            result = job.handler.call(job, None)
             replied()
             if submissions.unstored:
                 result = snapshot(self, result)

@@ -134,7 +134,7 @@ class Core(CoreJobs, ConnectionListener):
         self.receivers = ReceiverTable(self.connection, self.notices, self.formers, self.on_envelope, self._route)
         # Every received message reads these tables of `receivers`.
         self._inboxes = self.receivers.inboxes
-        self._services = self.receivers.services
+        self._services = self.receivers.targets
         self._held = self.receivers.held
         self.moves = ClientMoves(self, rand)
         self.receivers.on_subscription_waits = self.moves.poll_soon
@@ -242,7 +242,7 @@ class Core(CoreJobs, ConnectionListener):
         if self.receivers.offer_retry_at and now >= self.receivers.offer_retry_at:
             self.receivers.offer_retry_at = 0.0
             if not moves.begin(now, "refuses a service"):
-                self.receivers.retry_offers()
+                self.receivers.retry_offers(now)
         if self.receivers.subscribe_retry_at and now >= self.receivers.subscribe_retry_at:
             self.receivers.retry_subscriptions(lambda: moves.begin(now, "refuses a subscription"))
         if self.receivers.checks_grace_at and now >= self.receivers.checks_grace_at:
@@ -464,11 +464,11 @@ class Core(CoreJobs, ConnectionListener):
                 if self._inboxes or len(self._send_queues["events"]):
                     self.connection.ensure_channel("events", now)
             case "data":
-                self.receivers.on_ready(channel)
+                self.receivers.on_ready(channel, now)
             case "events":
                 # Adds 1 if the node has durable streams, so that the client fetches their subjects again.
                 self.stream_changes += self.connection.links[channel].has_streams
-                self.receivers.on_ready(channel)
+                self.receivers.on_ready(channel, now)
 
     def events_being_stored(self) -> list[Pending]:
         """Return the events that wait only for a durable stream, and not for a full receiver."""

@@ -51,7 +51,7 @@ class CoreJobs:
     notices: CoreNotices
     reads_paused_until: float
     _effects: list[ConnectionEffect | StartJob | CancelJob]
-    _services: dict[str, ServedName]
+    _services: dict[str, ServedName]  # by target
     _backlogged_count: int
     may_note: Callable[[], bool]
     confirm: Callable[[ClientLink], Confirmation]
@@ -292,17 +292,17 @@ def refuse(link: ClientLink, number: int, error: Error) -> None:
 
 def _return_if_unfit(cast: ClientJob, error: BaseException | None) -> None:
     """Send a cast back to the node if the handler's parameters have refused it, so that another instance gets it."""
-    if error is not None and is_own_refusal(error, cast.service.name) and cast.link.ready:
+    if error is not None and is_own_refusal(error, cast.target) and cast.link.ready:
         from fdn.client.typed import inlined
 
         body, meta = inlined(cast.body), returned_meta(cast.meta, error)
-        cast.link.send_queue.put(QueuedEnvelope(Kind.REPLY, cast.service.name, 0, body, cast.deadline_at, meta))
+        cast.link.send_queue.put(QueuedEnvelope(Kind.REPLY, cast.target, 0, body, cast.deadline_at, meta))
 
 
 def _is_failed_cleanup(job: ClientJob, error: BaseException) -> bool:
     """Return whether a cancelled handler has raised something other than its cancellation."""
     if not job.over or job.service.replies_if_cancelled:
         return False
-    handler = job.service.handler
+    handler = job.handler
     is_cancellable = handler.may_suspend or handler.wraps_generator or handler.is_generator
     return is_cancellable and isinstance(error, Exception) and not isinstance(error, Cancelled)

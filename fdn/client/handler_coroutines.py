@@ -30,7 +30,7 @@ Items: TypeAlias = Iterable[Any] | AsyncIterable[Any]
 
 async def serve_job(client: Driver, job: ClientJob) -> None:
     """Run the handler of a job, and reply with its result, its items or its error."""
-    handler, core = job.service.handler, client._core
+    handler, core = job.handler, client._core
     if job.deadline_at and job.is_expired(client._clock()):
         client._run_now(core.expire, job, client._clock())
         return

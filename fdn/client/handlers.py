@@ -125,7 +125,7 @@ class Handler:
             injected[signature.stream_name] = _decoded(items, signature.stream_decoder)
         if signature.context_name is not None:
             key, attempt = job.meta.get(Meta.PARTITION_KEY), attempt_of(job.meta)
-            context = context_of(self._receiver(), get_scope(), job.caller, job.service.name, attempt, key)
+            context = context_of(self._receiver(), get_scope(), job.caller, job.target, attempt, key)
             injected[signature.context_name] = context
         return self._function(*arguments, **injected)
 

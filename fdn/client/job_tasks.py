@@ -114,7 +114,7 @@ class JobTasks:
         core, clock = client._core, client._clock
         try:
             while True:
-                await service.handler.call(job, None)
+                await job.handler.call(job, None)
                 if self._batch_task is not task or task.cancelling() or _differ(context, contextvars.copy_context()):
                     break
                 # A job that is queued here, or has a `StartJob`, may be older than the next cast.

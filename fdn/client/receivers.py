@@ -52,6 +52,7 @@ class ReceiverTable:
     Attributes:
         inboxes: The subscriptions, by id.
         services: The services, by name.
+        targets: The services, by the full name of each handler.
         closed_inboxes: By id, the closed subscriptions whose late events are still counted.
         held: By id, the messages that wait for those of a former node, for a subscription or service.
         offer_retry_at: The end of the backoff after a node has refused a service or a worker; 0 without one.
@@ -76,6 +77,7 @@ class ReceiverTable:
         self._route = route
         self.inboxes: dict[int, Inbox] = {}
         self.services: dict[str, ServedName] = {}
+        self.targets: dict[str, ServedName] = {}
         self._withdrawn: list[ServedName] = []  # withdrawn services whose handlers may still have work
         self.closed_inboxes: dict[int, Inbox] = {}
         self.held: dict[int, HeldMessages] = {}
@@ -166,10 +168,23 @@ class ReceiverTable:
         Raises:
             Conflict: The client already serves this name.
         """
-        if service.name in self.services:
-            raise Conflict(f"this client serves {service.name!r} already", hint="withdraw it first")
+        self.check_unserved(service)
         self.services[service.name] = service
+        self.targets.update(dict.fromkeys(service.targets, service))
         if self._connection.links["data"].ready:
+            self._send_offer(service)
+
+    def check_unserved(self, service: ServedName) -> None:
+        """Raise `Conflict` if the client serves the name of a service, or of one of its handlers."""
+        taken = [service.name] if service.name in self.services else self.targets.keys() & service.targets
+        if taken:
+            raise Conflict(f"this client serves {min(taken)!r} already", hint="withdraw it first")
+
+    def update(self, service: ServedName, options: dict[str, Any]) -> None:
+        """Change options of a service's offer. A refused offer gets them with its next try."""
+        service.offer_body = service.offer_body | options
+        is_offered = self.services.get(service.name) is service and not (service.is_draining or service.refusals)
+        if is_offered and self._connection.links["data"].ready:
             self._send_offer(service)
 
     def withdraw(self, service: ServedName, error: Error | None = None) -> None:
@@ -184,11 +199,11 @@ class ReceiverTable:
         service.withdrawn = service.withdrawn or (service.error is None and error is None)
         service.end(error or Error(f"{service.name} was withdrawn"))
 
-    def retry_offers(self) -> None:
+    def retry_offers(self, now: float) -> None:
         """Offer the refused services to the current node again."""
-        for service in self.services.values():
+        for service in list(self.services.values()):
             if service.refusals and not service.confirmed and self._connection.links["data"].ready:
-                self._send_offer(service)
+                self._offer_again(service, now)
 
     # -- drains and the close
 
@@ -229,13 +244,13 @@ class ReceiverTable:
 
     # -- connection events
 
-    def on_ready(self, channel: str) -> None:
+    def on_ready(self, channel: str, now: float) -> None:
         """Offer the services again on `data`, or subscribe again on `events`."""
         if channel == "data":
             self.offer_retry_at = 0.0
-            for service in self.services.values():
+            for service in list(self.services.values()):
                 if not service.is_draining:
-                    self._send_offer(service)
+                    self._offer_again(service, now)
         else:
             self._refused.clear()
             lost = None if self._formers else self._events_link
@@ -373,7 +388,7 @@ class ReceiverTable:
         """Return the held messages behind which an envelope belongs, or None."""
         kind = received.kind
         if link.name == "data" and kind in (Kind.CALL, Kind.CAST, Kind.RUN):
-            service = self.services.get(received.to)
+            service = self.targets.get(received.to)
             return None if service is None else self.held.get(service.number)
         is_of_receiver = kind in (Kind.EVENT, Kind.RUN, Kind.END) or (kind == Kind.CORE and received.to == MARK)
         if is_of_receiver and received.id in self.held:
@@ -414,6 +429,12 @@ class ReceiverTable:
             QueuedEnvelope(Kind.SUBSCRIBE, inbox.pattern, inbox.number, encode(body))
         )
 
+    def _offer_again(self, service: ServedName, now: float) -> None:
+        if error := service.ignored_by(self._connection):
+            self._on_refused(service, error, now)
+        else:
+            self._send_offer(service)
+
     def _send_offer(self, service: ServedName) -> None:
         self._connection.links["data"].has_receivers = True
         self._connection.links["data"].send_queue.put(
@@ -434,6 +455,8 @@ class ReceiverTable:
 
     def _remove_service(self, service: ServedName) -> None:
         del self.services[service.name]
+        for target in service.targets:
+            del self.targets[target]
         self._withdrawn = [it for it in (*self._withdrawn, service) if it.queued or it.running]
 
 

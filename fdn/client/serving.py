@@ -16,7 +16,17 @@ from fdn.client.pending import WINDOW_BYTES, WINDOW_ITEMS
 from fdn.client.scopes import enter
 from fdn.client.signals import Signal
 from fdn.client.stream_windows import StreamReceiveWindow, StreamSendWindow
-from fdn.errors import BadRequest, Cancelled, ConfigError, Conflict, Denied, Error, NotFound, Overloaded
+from fdn.errors import (
+    BadRequest,
+    Cancelled,
+    ConfigError,
+    Conflict,
+    Denied,
+    Error,
+    NotFound,
+    Overloaded,
+    VersionMismatch,
+)
 from fdn.messages.conflation import LATEST, Series, series_of
 from fdn.messages.handler_spans import begin_span
 from fdn.receiving.source import own_subscription_var
@@ -25,6 +35,7 @@ from fdn.values.unfit_arguments import mark_unfit
 
 if TYPE_CHECKING:
     from fdn.client.client_link import ClientLink
+    from fdn.client.connection import ClientConnection
 
 __all__ = ("WAITING_MAX", "CancelJob", "ClientJob", "ServedName", "StartJob", "own_service_var")
 
@@ -44,6 +55,8 @@ class ClientJob:
         now: The current time.
 
     Attributes:
+        target: The called name.
+        handler: The object with which the driver runs the job.
         number: The node's request id; 0 for a CAST.
         body: The encoded arguments of the handler.
         meta: The envelope's meta, which holds the trace.
@@ -64,6 +77,10 @@ class ClientJob:
     def __init__(self, service: "ServedName", received: ReceivedEnvelope, link: "ClientLink", now: float) -> None:
         meta = received.meta
         self.service = service
+        if service.methods:
+            self.target, self.handler = received.to, service.methods[received.to]
+        else:
+            self.target, self.handler = service.name, service.handler
         self.number = received.id
         self.link = link
         self.body: Body = received.body
@@ -141,10 +158,14 @@ class ServedName:
         capabilities: The capabilities that callers can select with `match`.
         concurrency: The maximum number of running jobs.
         takes_items: Whether the handler takes a request stream.
-        handler: The object with which the driver runs a job.
+        handler: The object with which the driver runs a job of a function.
+        methods: The handlers of a class, by their full names.
 
     Attributes:
         offer_body: The body of the SUBSCRIBE that offers the name to the node.
+        needs_instances: The options of the offer that only a node with the feature `instances` obeys.
+        retries: The number of reruns of an at-most-once cast whose handler has raised.
+        finished: The number of jobs that have ended.
         context: The context of the code that offers the name, without its trace and deadline.
         confirmed: Whether the node has accepted the offer on this connection.
         error: The error with which the service has ended, or None.
@@ -165,6 +186,8 @@ class ServedName:
     channel = "data"
     replies_if_cancelled = False
     chains_casts = False
+    needs_instances: Collection[str] = ()
+    retries = 0
 
     def __init__(
         self,
@@ -176,6 +199,7 @@ class ServedName:
         concurrency: int = 64,
         takes_items: bool = False,
         handler: Any = None,
+        methods: Mapping[str, Any] | None = None,
     ) -> None:
         if not 0 < len(name) <= _NAME_CHARACTERS_MAX or name.startswith("fdn.") or "@" in name:
             raise ConfigError(f"{name!r} cannot be served", hint="use `service.method`, or a plain name")
@@ -183,10 +207,15 @@ class ServedName:
             raise ConfigError(f"concurrency={concurrency}", hint="expected at least 1")
         self.name = name
         self.number = number
-        self.offer_body = {"version": version, "capabilities": sorted(capabilities), "concurrency": concurrency}
+        self.offer_body: dict[str, Any] = {
+            "version": version,
+            "capabilities": sorted(capabilities),
+            "concurrency": concurrency,
+        }
         self.concurrency = concurrency
         self.takes_items = takes_items
         self.handler = handler
+        self.methods = methods or {}
         self.context = contextvars.copy_context()
         # Handlers inherit neither the offering code's trace and deadline, nor the subscription in whose handler it may
         # run.
@@ -197,7 +226,7 @@ class ServedName:
         self.error: Error | None = None
         self.withdrawn = False
         self.is_draining = self.is_drained = False
-        self.running = self.holds = 0
+        self.running = self.holds = self.finished = 0
         self.dropped = self.superseded = self.expired = self.refusals = 0
         # Whether any node has ever accepted the offer.
         self._was_confirmed = False
@@ -207,6 +236,20 @@ class ServedName:
         self.signal = Signal()
         self._waiting: collections.deque[ClientJob] = collections.deque()
         self._queued_by_series: dict[Series, ClientJob] = {}
+
+    @property
+    def targets(self) -> Collection[str]:
+        """The full names of the handlers."""
+        return self.methods or (self.name,)
+
+    def ignored_by(self, connection: "ClientConnection") -> Error | None:
+        """Return an error if the connected node would ignore a part of the offer, or else None."""
+        if not self.needs_instances or connection.known_cluster.has_instances:
+            return None
+        return VersionMismatch(
+            f"the node at {connection.endpoint} is too old for {', '.join(self.needs_instances)} of {self.title}",
+            hint="upgrade the nodes first, or serve plain functions without these options",
+        )
 
     @property
     def queued(self) -> int:
@@ -279,10 +322,11 @@ class ServedName:
 
     def validate(self, job: ClientJob) -> Error | None:
         """Return an error if only one of the job and the handler has a request stream, or else None."""
-        if self.takes_items == (job.request is not None):
+        takes_items = job.handler.takes_items if self.methods else self.takes_items
+        if takes_items == (job.request is not None):
             return None
-        wants = "takes a stream of items" if self.takes_items else "takes no stream of items"
-        return mark_unfit(BadRequest(f"{self.name} {wants}", hint="see the handler's signature"), self.name)
+        wants = "takes a stream of items" if takes_items else "takes no stream of items"
+        return mark_unfit(BadRequest(f"{job.target} {wants}", hint="see the handler's signature"), job.target)
 
     @property
     def backlog_weight(self) -> int:
@@ -300,7 +344,7 @@ class ServedName:
     def admit(self, job: ClientJob) -> bool:
         """Queue a job, or let it replace the waiting cast of its series. Return False if the queue is full."""
         if LATEST in job.meta and not job.number:
-            job.series = series_of(job.caller, self.name, job.meta)
+            job.series = series_of(job.caller, job.target, job.meta)
         if job.series is not None and (older := self._queued_by_series.get(job.series)) is not None:
             older.body = job.body
             older.meta = job.meta
@@ -316,7 +360,8 @@ class ServedName:
 
     def admit_run(self, run: ReceivedEnvelope, link: "ClientLink", now: float) -> bool:
         """Queue a job for each cast of a RUN. Return False, without effect, if the queue would become half full."""
-        if self.takes_items or run.deadline_ms or len(self._waiting) + len(run.body) >= WAITING_MAX // 2:
+        takes_items = self.methods[run.to].takes_items if self.methods else self.takes_items
+        if takes_items or run.deadline_ms or len(self._waiting) + len(run.body) >= WAITING_MAX // 2:
             return False
         for body in run.body.bodies():
             job = ClientJob(self, run, link, now)
@@ -326,7 +371,7 @@ class ServedName:
 
     def take_cast(self, job: ClientJob) -> bool:
         """Give a job the body of the next waiting cast, if that belongs to the same RUN. Otherwise return False."""
-        if not self._waiting or self._waiting[0].meta is not job.meta:
+        if not self._waiting or self._waiting[0].meta is not job.meta or self._waiting[0].handler is not job.handler:
             return False
         job.body = self._waiting.popleft().body
         if self.backlog:
@@ -356,6 +401,7 @@ class ServedName:
     def on_done(self) -> bool:
         """Note the end of a job. Return whether another one waits."""
         self.running -= 1
+        self.finished += 1
         return bool(self._waiting)
 
 

@@ -19,14 +19,14 @@ import functools
 import inspect
 import logging
 import re
-import weakref
-from collections.abc import Callable, Collection, Coroutine, Mapping
+from collections.abc import Callable, Collection, Coroutine
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from fdn.errors import ConfigError, raised_by_handler
 from fdn.handlers.callees import callees_var
 from fdn.handlers.injection import Construction
 from fdn.handlers.service_counts import ServiceCounts
+from fdn.handlers.targets import IDEMPOTENT_ATTRIBUTE, handlers_of, is_idempotent, short_name, unlimited_error
 from fdn.handlers.worker_tasks import WorkerTasks
 from fdn.messages.binding import Signature, signature_of
 from fdn.messages.conflation import Series
@@ -50,7 +50,6 @@ Relay = Callable[[Any], Coroutine[Any, Any, Any]]  # forwards a job to a client 
 _log = logging.getLogger(__name__)
 _NAME = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*")
 _NAME_CHARACTERS_MAX = 200
-_IDEMPOTENT_ATTRIBUTE = "fdn_idempotent"
 F = TypeVar("F", bound=Callable[..., Any])
 
 
@@ -67,7 +66,7 @@ def idempotent(function: F) -> F:
         async def level(self, item: str) -> int: ...
     ```
     """
-    setattr(function, _IDEMPOTENT_ATTRIBUTE, True)
+    setattr(function, IDEMPOTENT_ATTRIBUTE, True)
     return function
 
 
@@ -151,7 +150,7 @@ class Method:
             )
         self.target = target
         underlying = function.func if isinstance(function, functools.partial) else function
-        self.idempotent = bool(getattr(underlying, _IDEMPOTENT_ATTRIBUTE, False))
+        self.idempotent = is_idempotent(function)
         # fdn's own services ignore unknown arguments, because newer peers may add some.
         self.signature: Signature = signature_of(
             target, function, strict=False, may_note=service.may_note, selects=service.system
@@ -302,62 +301,24 @@ class Service:
         context.run(node_id_var.set, "" if self.runner.node is None else self.runner.node.node_id)
         context.run(set_submissions, UNAWAITED)
         self.fresh_context = context.copy
-        self.methods: dict[str, Method] = {}
-        if inspect.isroutine(target) or isinstance(target, functools.partial):
-            self.methods[name] = Method(name, target, self, relay)
-            # The method names for the offer. A function has none, because its target is the service's name.
-            self._names: tuple[str, ...] = ()
-        else:
-            instance = self._build(target, arguments) if inspect.isclass(target) else target
-            found = sorted(
-                attribute
-                for attribute in dir(type(instance))
-                if not attribute.startswith("_") and inspect.isroutine(getattr(type(instance), attribute))
-            )
-            if not found:
-                raise ConfigError(
-                    f"service {name!r}: {type(instance).__name__} has no public method",
-                    hint="give it one, or pass a function",
-                )
-            self._names = tuple(found)
-            for attribute in found:
-                full = f"{name}.{attribute}"
-                self.methods[full] = Method(full, getattr(instance, attribute), self)
+        handlers = handlers_of(name, target, arguments, self.executor if threads == 1 else None)
+        self.methods = {full: Method(full, handler, self, relay) for full, handler in handlers.items()}
+        # The method names for the offer. A function has none, because its target is the service's name.
+        self._names = tuple(short_name(name, full) for full in handlers if full != name)
         signature_errors = [
             method.signature.config_error for method in self.methods.values() if method.signature.config_error
         ]
         if len(signature_errors) == len(self.methods):
             raise signature_errors[0]
         if timeout_s is not None and not any(method.is_limited for method in self.methods.values()):
-            raise ConfigError(
-                f"service {name!r} has a handler_timeout, and only plain `def`s that run on the event loop",
-                hint="make them `async def`, or pass threads= or processes=",
-            )
+            raise unlimited_error(name)
         for signature_error in signature_errors:  # such a method may be a local helper, and the other methods work
             _log.warning("%s, or begin the method's name with _", signature_error)
-
-    def _build(self, kind: type, arguments: Mapping[str, object]) -> Any:
-        """Instantiate a class, on the thread of its methods if they all run on the same one."""
-        build = functools.partial(kind, **arguments)
-        # Without a running loop, the service only checks a declaration.
-        if self.executor is None or self.threads != 1 or asyncio._get_running_loop() is None:
-            return build()
-        from fdn.handlers.thread_construction import build_on_thread, has_only_plain_methods
-
-        if not has_only_plain_methods(kind):
-            return build()
-        weakref.finalize(self, self.executor.end_threads).atexit = False  # a refused service is never closed
-        return build_on_thread(self.name, self.executor.threads, build)
 
     @property
     def offer(self) -> Offer:
         """The description of the service that the node announces to the cluster."""
-        # The idempotent methods by their short names, or the service's name for a function.
-        marked = tuple(
-            full if full == self.name else full.rpartition(".")[2]
-            for full, method in self.methods.items()
-            if method.idempotent
-        )
+        marked = tuple(short_name(self.name, full) for full, method in self.methods.items() if method.idempotent)
         return Offer(
             self.name,
             self._names,
