@@ -28,7 +28,7 @@ __all__ = (
 )
 
 
-def request_cluster(client: "Client", request: str, *, extra_s: float = 0.0, **fields: Any) -> Any:
+def request_cluster(client: "Client", request: str, /, *, extra_s: float = 0.0, **fields: Any) -> Any:
     """Send a cluster-wide query to the connected node, and return the combined reply.
 
     The members get 40% of the client's timeout, so that the node can still report which of them did not reply.

@@ -53,7 +53,6 @@ _log = logging.getLogger(__name__)
 _TRACE, _TRACESTATE, _HEADERS = int(MetaKey.TRACE), int(MetaKey.TRACESTATE), int(MetaKey.HEADERS)
 _OVERRUN: Final = "the queue is full, and the event came along a tree or without credit; raise queue_max"
 _TOO_MANY_SUBJECTS: Final = "the newest events of all subjects exceed queue_max or events.queue_bytes_max"
-_HEADERS: Final = int(MetaKey.HEADERS)
 _EVENTS_PER_PASS_MAX: Final = 256  # events read without waiting, before the reader yields to the event loop
 
 

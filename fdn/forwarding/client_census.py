@@ -1,7 +1,7 @@
 """The census of a node's clients: their services and subscriptions, each with its backlog and its drops.
 
 A message waits at the node or in the client's own queue, and either can drop it. So the node requests a *report* from
-each client that has a service or a subscription. Wire format: spec 0001, section 6.4.
+each client that has a service or a subscription. Wire format: spec 0001, section 6.3.
 """
 
 import asyncio

@@ -51,9 +51,7 @@ class OwnInstances:
         self._external: dict[str, Offer] = {}
         # The latest composed offer of each service, with its revision.
         self._composed: dict[str, Offer] = {}
-        self._inputs: dict[
-            str, tuple[object, ...]
-        ] = {}  # of each composed offer, to skip the unchanged ones
+        self._inputs: dict[str, tuple[object, ...]] = {}  # of each composed offer, to skip the unchanged ones
         # The highest revision given to an offer. All offers that change in one `compose` share the next revision.
         self._changes = 0
 

@@ -53,9 +53,7 @@ class QueryCache:
     def on_changes(self, changes: Iterable[Change]) -> None:
         """Update the cached results with changes of the index."""
         for change in changes:
-            if (
-                change.instance.client
-            ):  # a client may be at two nodes, and only the index knows which counts
+            if change.instance.client:  # a client may be at two nodes, and only the index knows which counts
                 name = change.instance.service
                 self._kept = {key: query for key, query in self._kept.items() if key[0] not in ("", name)}
             for (service, _), query in self._kept.items():

@@ -17,7 +17,7 @@ from fdn.runtime.control.request_dispatch import responds_to
 from fdn.runtime.diagnostics.log_ring import clipped
 from fdn.runtime.loops.loop_call import run_on
 from fdn.runtime.parts.part import Part
-from fdn.services.clients.requests import ClientRow, ListClients, ReceiverRow
+from fdn.services.clients.requests import ListClients, ListedClient, ListedReceiver
 from fdn.transports.wire.handshake import Hello
 
 __all__ = ("ClientsPart",)
@@ -37,14 +37,14 @@ class ClientsPart(Part):
         if query.local:
             rows = await self._own_rows(query)
             return rows[: query.limit], len(rows[query.limit :])
-        replies, coverage = await gather(self, query.NAME, query, tuple[list[ClientRow], int])
+        replies, coverage = await gather(self, query.NAME, query, tuple[list[ListedClient], int])
         # A client that moves is connected to two nodes. Its newer connection has the higher epoch.
         by_age = sorted((row for rows, _ in replies.values() for row in rows), key=lambda row: row.epoch or 0)
         rows = _ordered({row.id: msgspec.structs.replace(row, epoch=msgspec.UNSET) for row in by_age}.values())
         total = len(rows) + sum(omitted for _, omitted in replies.values())
         return {"clients": rows[: query.limit], "total": total, **coverage}
 
-    async def _own_rows(self, query: ListClients) -> list[ClientRow]:
+    async def _own_rows(self, query: ListClients) -> list[ListedClient]:
         hellos = self.kernel.control.links.client_hellos(PROBE)
         epochs = {id: hello.epoch for id, hello in hellos.items()}
         try:
@@ -60,7 +60,7 @@ class ClientsPart(Part):
         listed_max = max(_LISTED_MAX, _DETAILED_MAX // len(selected)) if query.client and selected else _LISTED_MAX
         rows = []
         for identity in (it.identity for it in selected):
-            row = ClientRow(
+            row = ListedClient(
                 name=clipped(identity.name or identity.node, _CHARACTERS_MAX),
                 id=identity.node,
                 language=clipped(identity.tags.get("language", ""), _CHARACTERS_MAX),
@@ -85,12 +85,12 @@ class ClientsPart(Part):
         return any(query.text.lower() in it.lower() for it in texts)
 
 
-def _add_receivers(row: ClientRow, receivers: list[ClientReceiver], listed_max: int) -> None:
+def _add_receivers(row: ListedClient, receivers: list[ClientReceiver], listed_max: int) -> None:
     """Give a row its sums, and the receivers with the longest backlogs and the most drops."""
 
-    def listed(chosen: list[ClientReceiver]) -> list[ReceiverRow]:
+    def listed(chosen: list[ClientReceiver]) -> list[ListedReceiver]:
         return [
-            ReceiverRow(
+            ListedReceiver(
                 name=clipped(it.name, _CHARACTERS_MAX),
                 queue=clipped(it.queue or "", _CHARACTERS_MAX),
                 backlog=it.backlog,
@@ -108,5 +108,5 @@ def _add_receivers(row: ClientRow, receivers: list[ClientReceiver], listed_max: 
     row.dropped = sum(it.dropped for it in receivers)
 
 
-def _ordered(rows: Iterable[ClientRow]) -> list[ClientRow]:
+def _ordered(rows: Iterable[ListedClient]) -> list[ListedClient]:
     return sorted(rows, key=lambda row: (not (row.backlog or row.dropped), row.name, row.id))

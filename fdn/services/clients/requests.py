@@ -8,10 +8,10 @@ from fdn.parts import ADMIN
 from fdn.runtime.control.cluster_query import ClusterQuery
 from fdn.system_requests.typed import Request, request
 
-__all__ = ("ClientRow", "ListClients", "ReceiverRow")
+__all__ = ("ListClients", "ListedClient", "ListedReceiver")
 
 
-class ReceiverRow(msgspec.Struct):
+class ListedReceiver(msgspec.Struct):
     """One service of a client, or one subscription with its queue group."""
 
     name: str
@@ -21,7 +21,7 @@ class ReceiverRow(msgspec.Struct):
     running: int = 0
 
 
-class ClientRow(msgspec.Struct, kw_only=True):
+class ListedClient(msgspec.Struct, kw_only=True):
     """One client. Its counts and sums include the services and subscriptions that the lists leave out.
 
     Attributes:
@@ -35,8 +35,8 @@ class ClientRow(msgspec.Struct, kw_only=True):
     language: str
     node: str
     state: str = "connected"
-    services: list[ReceiverRow] = []
-    subscriptions: list[ReceiverRow] = []
+    services: list[ListedReceiver] = []
+    subscriptions: list[ListedReceiver] = []
     service_count: int | None = None
     subscription_count: int | None = None
     backlog: int | None = None

@@ -115,7 +115,7 @@ class RingSearch:
                     queued_s = waited_s
             ids = scope.trace_id.hex(), scope.span_id.hex(), scope.parent_id.hex()
             names = meter.activity, clipped(meter.target, 300), name, members[peer].name if peer in members else peer
-            client = ("", "") if scope.client is None else (scope.client.name, scope.client.id)
+            client: tuple[str, str] = ("", "") if scope.client is None else (scope.client.name, scope.client.id)
             note = meter.text if type(meter) is SpanNote else ""
             shown = None if failure is None else await self.with_code(failure)
             records.append(SpanRecord(*ids, *names, self.wall(began), seconds, queued_s, call_id, shown, *client, note))

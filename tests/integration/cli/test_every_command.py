@@ -220,6 +220,7 @@ PLANS = {
     **dict.fromkeys(("stream dead retry", "stream dead drop"), Plan(("--all",), missing=("nobody",))),
     "stream dead show": Plan(("1",), statuses=(4,), missing=("nobody",)),
     "events story": Plan(("alice",), before=STORED, missing=("nobody",)),
+    "clients": Plan(missing=("nobody",)),
     "channel ls": Plan(missing=("--node", "nobody")),
     "channel ls --watch": Plan(interrupted=130),
     "channel stat": Plan(("data",), missing=("data", "--node", "nobody")),

@@ -10,6 +10,7 @@ import psutil
 import pytest
 
 import fdn
+import fdn.sync
 from fdn.bench.browser import Browser, find_chromium
 from fdn.bench.dashboard import simulated_dashboard
 from fdn.testing import ProcessCluster, eventually
@@ -44,6 +45,8 @@ PAGES = {
     "streams": ["orders.>"],
     "stream?name=orders&group=billing&sequence=1": ["Traceback (most", "no billing address", "Retry all"],
     "config": ["shop.payment_timeout_s", "Drift"],
+    "clients": ["Connected clients"],
+    "client?client=nobody": ["No client has this name"],
     "channels": ["gossip", "Round trip"],
     "traces": ["shop_app.py", MARKUP],
     "stacks?idle=1": ["threads"],
@@ -262,6 +265,20 @@ def test_every_page_shows_its_data_is_accessible_and_fits_a_phone(page, shop):
     chooser = "document.querySelector('nav select')"
     page.wait(f"Object.assign({chooser}, {{value: 'locks'}}).dispatchEvent(new Event('change'))")
     page.shows("Nothing is held")
+
+
+def test_a_client_leads_to_its_subscriptions_and_its_text_stays_text(page, shop):
+    with fdn.sync.Client(shop[1].address, name="meter") as meter, meter.subscribe("usage.<b>", queue="<i>"):
+        meter.serve("<u>count", lambda: None)
+        meter.publish("usage.<b>", 1)
+        page.visit("clients?text=usage")
+        page.shows("meter", meter.id, "python", "n2", "<u>count", "usage.<b>")
+        page.click("main a", "meter")
+        page.shows("Queue group", "<i>", "Running")
+        assert page.evaluate("document.querySelectorAll('main :is(b, i, u)').length") == 0
+        found = page.violations() if AXE.exists() else []
+    page.shows("No client has this name")
+    assert found == []
 
 
 def test_needs_you_follows_the_headline_and_charts_have_a_value_axis(page):

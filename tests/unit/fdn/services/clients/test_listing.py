@@ -5,7 +5,10 @@ import asyncio
 import pytest
 
 import fdn
+from fdn.keys.rules import Rule
+from fdn.services.streams.consumers.story import story
 from fdn.testing import Cluster, virtual
+from tests.integration.node.keyed import Keys
 
 
 async def listed(node, **query):
@@ -70,6 +73,27 @@ async def test_a_node_that_does_not_answer_is_named():
         cluster.kill(2)
         reply = await listed(cluster[0])
         assert (reply["answered"], sorted(reply["missing"])) == (["n1"], ["n2", "n3"])
+
+
+@virtual
+async def test_with_keys_the_list_needs_its_permission_and_a_story_shows_a_denied_event(tmp_path):
+    keys = Keys(tmp_path / "keys")
+    keys.make("ops", "client")
+    keys.set_rule(Rule.parse("allow ops admin client.ls"))
+    keys.set_rule(Rule.parse("deny shop publish payroll"))
+    async with Cluster(0) as cluster:
+        node = await cluster.start("n1", key_file=keys.of("n1"), data_dir=str(tmp_path / "n1"))
+        ops, shop = (cluster.client(name=name, key_file=keys.of(name)) for name in ("ops", "shop"))
+        with pytest.raises(fdn.Denied):
+            await shop.call("fdn.client.ls", {}, channel="coordination")
+        reply = await ops.call("fdn.client.ls", {"omit": ops.id}, channel="coordination")
+        assert [it["name"] for it in reply["clients"]] == ["shop"]
+        with fdn.headers({"request": "4711"}):
+            await shop.publish("payroll")
+        with pytest.raises(fdn.Denied):
+            await shop.flush()
+        (row,) = (await story(node._port, "4711", "1h", 10))["entries"]
+        assert (row["kind"], row["client"], row["error"].partition(":")[0]) == ("publish", "shop", "Denied")
 
 
 def unknown(payload):
