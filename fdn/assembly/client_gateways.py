@@ -9,6 +9,7 @@ from fdn.calls.arrivals import Arrivals
 from fdn.calls.flow_queues import FlowQueues
 from fdn.calls.frame_router import by_channel
 from fdn.calls.send_barrier import SendBarrier
+from fdn.forwarding.acked_messages import AckedMessages
 from fdn.forwarding.call_gateway import Gateway
 from fdn.forwarding.client_census import ClientCensus
 from fdn.forwarding.client_goodbyes import SILENCE_S, ClientGoodbyes
@@ -65,8 +66,9 @@ class ClientGateways:
         self.fence = StallFence(lambda: len(kernel.view().members) > 1, loop)
         self.queues = FlowQueues(self.fence, kernel.recorder, settings.links.sessions_max, loop)
         barrier.sources.append(self.queues.unsent)
+        acked = AckedMessages(acked_delivery, kernel.events, node, loop)
         self.handover = ClientHandover(
-            node, kernel.caller, kernel.data, self.queues, barrier, kernel.events.publisher.flows
+            node, kernel.caller, kernel.data, self.queues, barrier, kernel.events.publisher.flows, acked
         )
         self.goodbyes = ClientGoodbyes(self.fence.sessions, self._sent_to, kernel.data.give_up, loop)
         self.calls = Gateway(
@@ -97,7 +99,7 @@ class ClientGateways:
             kernel.data.flows.is_backlogged,
             self._make_workers,
         )
-        self.events = EventGateway(kernel.events, acked_delivery, self.queues, self.probe, node, settings, loop)
+        self.events = EventGateway(kernel.events, acked, self.queues, self.probe, node, settings, loop)
         self.events.subscriptions.on_resubscribed = self.handover.on_resubscribed
         self.handover.end_subscription = self.events.subscriptions.end_lost
         self.late_subscribers = LateSubscribers(

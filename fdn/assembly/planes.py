@@ -22,7 +22,7 @@ from fdn.settings import Settings
 from fdn.transports.keys import Keys
 from fdn.transports.limits import Limits
 from fdn.transports.transport import ATTACHMENTS, CHUNKS, Transport
-from fdn.transports.wire.handshake import HANDOVER, Identity
+from fdn.transports.wire.handshake import DELIVERY_REPORTS, HANDOVER, Identity
 from fdn.transports.wire.runs import CAST_RUNS, EVENT_RUNS, HEADER_RUNS
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ TransportFactory = Callable[[asyncio.AbstractEventLoop, Limits, Keys | None], Tr
 # The data plane announces these features in HELLO and WELCOME, because clients and members of 0.6.0 test for them.
 # This node tests only its clients, for the features that have a constant.
 _DATA_FEATURES: Final = (
-    *(ATTACHMENTS, CHUNKS, FLOWS, PROGRESS, HANDLED, HANDOVER, CAST_RUNS, EVENT_RUNS, HEADER_RUNS),
+    *(ATTACHMENTS, CHUNKS, FLOWS, PROGRESS, HANDLED, HANDOVER, CAST_RUNS, EVENT_RUNS, HEADER_RUNS, DELIVERY_REPORTS),
     *("zlib", "sent", "runs", "member_event_runs", "drains", "detours", "wide_stripes", "batch_trace"),
     *("match", "subscription_end", "latest", "call_all", "policies"),
 )

@@ -20,10 +20,11 @@ import functools
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from fdn.errors import Error
+from fdn.errors import Error, NotFound, to_wire
 from fdn.handlers.worker_tasks import yield_to_loop
 from fdn.messages.conflation import series_of
 from fdn.messages.message_metrics import Recorder
+from fdn.messages.payloads import encode
 from fdn.messages.wait_graph import client_var
 from fdn.runtime.data.data_plane import OVERTAKEN, NoTicket, Ticket
 from fdn.runtime.data.unsent import Unsent
@@ -31,6 +32,7 @@ from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import cancel_all, settle, start_task
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.handshake import DELIVERY_REPORTS
 from fdn.transports.wire.runs import run_length
 
 if TYPE_CHECKING:
@@ -417,6 +419,10 @@ class FlowQueues:
                 await message.send(message)
             except Error as error:
                 self._report(message, error)
+                sender, number = backlog.sessions[-1], message.envelope.id
+                # Without an id, the error makes the client's next flush raise.
+                if number or (isinstance(error, NotFound) and not sender.is_client_without(DELIVERY_REPORTS)):
+                    sender.reply(Envelope(Kind.ERROR, "", number, 0, None, encode(to_wire(error))))
             except Exception as fault:  # a bug in fdn must cost one message, not the whole flow
                 self._report(message, repr(fault))
 

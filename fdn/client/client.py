@@ -349,17 +349,25 @@ class Client(ClientServingMethods):
         key: str | bytes | None = None,
         priority: int | None = None,
         match: str | None = None,
+        delivery: str | None = None,
+        confirm: bool = False,
         latest: str | None = None,
         copy: bool = True,
     ) -> None:
-        """Send a one-way message, at most once and in order.
+        """Send a one-way message, in order. The default delivery is at most once.
 
-        `call` describes the arguments. `latest` conflates casts, as it conflates events in `publish`.
+        `call` describes the arguments, and `publish` describes `delivery`, `confirm` and `latest`. If no instance
+        offers `target`, a cast with `delivery` raises `NotFound`. Otherwise the next `flush` raises it.
         `copy` has no effect here or in `publish`, because a client always copies its payload.
         """
         if payload is None or payload is ...:
             payload = payload_of(target, payload)
         send_options = meta_of(self, key, priority, match, latest)
+        if delivery is not None or confirm:
+            await self._run_steps(
+                self._publishing.cast_acknowledged(target, payload, headers, send_options, delivery, confirm)
+            )
+            return
         if self._checked_on != get_ident():
             self._bind()
         if not self._operations.try_cast(target, payload, headers, send_options):
@@ -376,6 +384,7 @@ class Client(ClientServingMethods):
         key: str | bytes | None = None,
         priority: int | None = None,
         delivery: str | None = None,
+        confirm: bool = False,
         id: str | None = None,
         durable: bool = False,
         latest: str | None = None,
@@ -384,8 +393,8 @@ class Client(ClientServingMethods):
         """Publish an event to all subscribers of `subject`, in order. The default delivery is at most once.
 
         With `delivery="at_least_once"` or `"effectively_once"`, the call waits until a node has accepted the event.
-        That node resends the event while it lives. After a lost connection, the client sends an unaccepted event to the
-        next node. `effectively_once` removes the duplicate. See docs/explanation/delivery.md.
+        The client keeps the event until that node has delivered it, and repeats it at the next node after a loss.
+        `confirm=True` waits until every receiver has queued the event. See docs/explanation/delivery.md.
 
         If a durable stream has the subject, the call waits until a majority of its copies has the event on disk.
         `id` stores the event once within the stream's `dedup_window`. `id` and `durable=True` demand a stream, and
@@ -403,10 +412,11 @@ class Client(ClientServingMethods):
         if payload is None or payload is ...:
             payload = payload_of(subject, payload)
         send_options = meta_of(self, key, priority, None, latest)
-        if delivery is not None or id is not None or durable:
-            self._check_delivery(delivery, latest)
+        if delivery is not None or id is not None or durable or confirm:
             return await self._run_steps(
-                self._publishing.publish_acknowledged(subject, payload, headers, send_options, delivery, id, durable)
+                self._publishing.publish_acknowledged(
+                    subject, payload, headers, send_options, delivery, id, durable, confirm
+                )
             )
         if self._checked_on != get_ident():
             self._bind()

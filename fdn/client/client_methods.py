@@ -272,20 +272,27 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             # `_await_steps` runs an operation on either client. The casts have no headers, no key and the priority 0.
             await self._await_steps(self._operations.cast_each(target, batch, meta_of(self, None, 0)))
 
-    async def flush(self, timeout: Duration | None = None) -> None:
+    async def flush(self, timeout: Duration | None = None) -> int:
         """Wait until the node has received every event that this client has published.
 
         It also waits for the earlier casts, but raises no error for a late or lost cast. The node waits up to 0.75 s
-        for the receivers to accept their arguments.
+        for the receivers to accept their arguments. Messages with `delivery` are awaited until their receivers have
+        acknowledged them, as in `fdn.Node.flush`.
+
+        Returns:
+            The number of copies of such messages that were given up since the last flush.
 
         Raises:
+            DeadlineExceeded: The node or a receiver has not answered in time.
+            NotFound: No instance has offered the target of a cast since the last flush.
             Unreachable: The connection was lost since the last flush, so events may be missing.
             Denied: The node has refused an event or cast since the last flush.
             BadRequest: No instance has accepted the arguments of a cast since the last flush.
         """
         # `_run_steps` returns a coroutine on `fdn.Client`, and the result on `fdn.sync.Client`. `resolved` accepts
         # both, so this equals `_await_steps`.
-        await resolved(self._run_steps(self._operations.flush(timeout)))
+        abandoned: int = await resolved(self._run_steps(self._publishing.flush(timeout)))
+        return abandoned
 
     @overload
     async def subscribe(

@@ -50,6 +50,7 @@ from fdn.messages.holdups import GAP, HOLDUP, MARK, REPORT
 
 if TYPE_CHECKING:
     from fdn.client.former_node import FormerNode
+    from fdn.client.kept_messages import KeptMessages
 
 __all__ = ("CancelJob", "Core", "Effect", "StartJob")
 
@@ -81,6 +82,7 @@ class Core(CoreJobs, ConnectionListener):
         failover: Moves the client away from a node that a network partition has cut off.
         moves: Polls for the members, and moves the client away from a node that drains or is wedged.
         formers: The nodes that the client has left, and whose connections still have work.
+        kept: By channel, the acknowledged casts and events that their nodes have not delivered yet.
         receivers: The subscriptions and services.
         notices: Writes the warnings.
         drops: Counts and logs the casts and events that the client has lost.
@@ -129,6 +131,7 @@ class Core(CoreJobs, ConnectionListener):
         self._calls: dict[int, Pending] = {}
         self.failover = PartitionFailover(self, self._calls, rand)
         self.formers: list[FormerNode] = []
+        self.kept: dict[str, KeptMessages] = {}
         self.notices = CoreNotices(self._effects.append)
         self.drops = self.notices.drops
         self.receivers = ReceiverTable(self.connection, self.notices, self.formers, self.on_envelope, self._route)
@@ -287,6 +290,8 @@ class Core(CoreJobs, ConnectionListener):
         for link in self.links():
             self.notices.warn_of_unconfirmed(link)
         self.receivers.close_all()
+        for kept in self.kept.values():
+            kept.close()
         error = closed_meanwhile()
         for pending in list(self._calls.values()):
             pending.fail(error)
@@ -332,7 +337,7 @@ class Core(CoreJobs, ConnectionListener):
             deadline_at: The deadline that the callee gets. None uses the deadline of `pending`.
             send_options: Further meta, such as the key, priority and trace.
         """
-        meta = self._meta_of(headers, send_options) if headers or send_options else {}
+        meta = self.meta_of(headers, send_options) if headers or send_options else {}
         if Meta.POLICY in meta and "policies" not in self.connection.links["data"].features:
             raise VersionMismatch("policy= needs a node of fdn 0.7.0 or later", hint="upgrade the nodes first")
         if isinstance(pending, ReplyStream):
@@ -397,7 +402,7 @@ class Core(CoreJobs, ConnectionListener):
         """Queue a CAST."""
         self.casts += 1
         if send_options:
-            self._put("data", QueuedEnvelope(Kind.CAST, target, 0, body, meta=self._meta_of(headers, send_options)))
+            self._put("data", QueuedEnvelope(Kind.CAST, target, 0, body, meta=self.meta_of(headers, send_options)))
         elif headers:
             self._send_queues["data"].put_with_headers(Kind.CAST, target, body, headers)
         else:
@@ -417,31 +422,16 @@ class Core(CoreJobs, ConnectionListener):
         if headers and not send_options:
             self._send_queues["events"].put_with_headers(Kind.EVENT, subject, body, headers)
             return
-        meta = self._meta_of(headers, send_options)
+        meta = self.meta_of(headers, send_options)
         self._put("events", QueuedEnvelope(Kind.EVENT, subject, 0, body, meta=meta))
 
-    def publish_acknowledged(
-        self,
-        pending: Pending,
-        body: bytes,
-        headers: Mapping[str, str] | None = None,
-        send_options: Mapping[int, Any] | None = None,
-        redelivers: bool = True,
-    ) -> None:
-        """Queue an EVENT, and register `pending` to receive the node's acknowledgement.
-
-        With `redelivers`, the node is asked for at-least-once delivery.
-        """
-        meta = self._meta_of(headers, send_options)
-        if redelivers:
-            meta[Meta.DELIVERY] = [0]
-        pending.outgoing = QueuedEnvelope(
-            Kind.EVENT, pending.target, pending.number, body, meta=meta, on_sent=pending.on_sent
-        )
-        self._send_queues[pending.channel].put(pending.outgoing)
+    def send_acknowledged(self, pending: Pending, outgoing: QueuedEnvelope) -> None:
+        """Queue a CAST or EVENT, and register `pending` to receive the node's acknowledgement."""
+        pending.outgoing = outgoing
+        self._send_queues[pending.channel].put(outgoing)
         self._calls[pending.number] = pending
 
-    def _meta_of(self, headers: Mapping[str, str] | None, send_options: Mapping[int, Any] | None) -> dict[int, Any]:
+    def meta_of(self, headers: Mapping[str, str] | None, send_options: Mapping[int, Any] | None) -> dict[int, Any]:
         """Join headers and send options into the meta of an envelope."""
         meta = {**send_options} if send_options else {}
         if INHERITED in meta and (inherited := self.connection.known_cluster.headers_in(meta.pop(INHERITED))):
@@ -469,6 +459,8 @@ class Core(CoreJobs, ConnectionListener):
                 # Adds 1 if the node has durable streams, so that the client fetches their subjects again.
                 self.stream_changes += self.connection.links[channel].has_streams
                 self.receivers.on_ready(channel, now)
+        for kept in self.kept.values():
+            kept.repeat(now)
 
     def events_being_stored(self) -> list[Pending]:
         """Return the events that wait only for a durable stream, and not for a full receiver."""
@@ -506,6 +498,8 @@ class Core(CoreJobs, ConnectionListener):
         Args:
             is_orderly: Whether the node has announced its stop, so that the program expects no loss.
         """
+        for kept in self.kept.values():
+            kept.on_lost(links)
         for pending in [each for each in self._calls.values() if self.link_of(each) in links]:
             pending.link = None
             if pending.sent or not self._reconnect:
@@ -557,11 +551,12 @@ class Core(CoreJobs, ConnectionListener):
                 self._on_call(link, received, now)
             case Kind.RUN if channel == "data" and not received.id:
                 self._on_cast_run(link, received, now)
-            case Kind.ACK if channel == "events" and received.id in self._calls:
+            case Kind.ACK if channel != "coordination" and received.id in self._calls:
                 self._calls.pop(received.id).finish(received.body)
             # The id 0 means that the node has refused a cast or an event.
             case Kind.ERROR if received.id == 0:
-                self._on_denied(from_wire(received.body))
+                self._on_denied(error := from_wire(received.body))
+                self.failover.on_failed(error, str(error.facts.get("unoffered")), now)
             case Kind.REPLY | Kind.ERROR | Kind.ITEM | Kind.END if received.to != TO_CALLEE:
                 self._on_reply(link, received, now)
             case Kind.EVENT | Kind.RUN if received.id in self._inboxes:
@@ -586,6 +581,8 @@ class Core(CoreJobs, ConnectionListener):
                 self.moves.on_wedge_notice(now)
             case Kind.CORE if received.to == "fdn.node_keys" and self.connection.on_node_keys is not None:
                 self.connection.on_node_keys(received.body)
+            case Kind.CORE if received.to == "fdn.delivered" and channel in self.kept:
+                self.kept[channel].on_delivered(received.body)
             case Kind.CORE if received.to == "fdn.store":
                 self.connection.known_cluster.on_store(received.body)
             case Kind.CORE if received.to == "fdn.notes" and link is self.connection.links["coordination"]:

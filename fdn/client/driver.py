@@ -33,9 +33,8 @@ from fdn.client.environment import (
 from fdn.client.inbox import Inbox
 from fdn.client.pending import Pending
 from fdn.client.publish_operations import PublishOperations
-from fdn.client.scopes import has_own_expiry
 from fdn.client.serving import ClientJob, ServedName, own_service_var
-from fdn.errors import BadRequest, ConfigError, Error, raised_by_handler
+from fdn.errors import ConfigError, Error, raised_by_handler
 from fdn.parts import TASK_WORKER, resolve
 from fdn.receiving.cursor import finish_readers
 from fdn.receiving.source import own_subscription_var
@@ -411,18 +410,6 @@ class Driver:
             from fdn.client.streams import start_task  # imported late: the blocking client needs no asyncio
 
             start_task(closing, name="fdn-replaced")
-
-    def _check_delivery(self, delivery: str | None, latest: str | None) -> None:
-        """Reject `latest=` with acknowledged delivery, and warn that `fdn.deadline` has no effect on such an event."""
-        if delivery in (None, "at_most_once"):
-            return
-        if latest:
-            raise BadRequest(
-                f"latest={latest!r} cannot be combined with acknowledged delivery",
-                hint="omit latest=: a superseded message never arrives",
-            )
-        if has_own_expiry():
-            self._report_ignored(f"publish with delivery={delivery!r}", "fdn.deadline does not expire a client's event")
 
     def _report_ignored(self, place: str, detail: str) -> None:
         from fdn.warnings.messages import MESSAGE_OPTION_IGNORED

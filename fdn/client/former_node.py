@@ -180,6 +180,8 @@ class FormerNode(ConnectionListener):
         for link in self.links:
             if main.links[link.name].send_queue.adopt(link.send_queue) and main.phase is Phase.READY:
                 main.ensure_channel(link.name, now)
+        for kept in self._core.kept.values():
+            kept.repeat(now)
 
     # -- steps
 
@@ -236,6 +238,8 @@ class FormerNode(ConnectionListener):
         if ping.over and ping.error is None:
             fence.on_report(plain_or_none(ping.result()) if link.send_queue.has_one_way else {})
         if fence.is_lifted:
+            if link.name in self._core.kept:
+                self._core.kept[link.name].on_left(link, self._core.notices.ticked_at)
             self._lift(link, self._fences.pop(link))
         elif ping.over or (is_late and ping.sent):
             self._ping(link, "waiting")

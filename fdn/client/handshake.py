@@ -15,6 +15,7 @@ from fdn.values.transit_time import CLOCK, clock_ms
 from fdn.values.type_notes import NOTES
 
 __all__ = (
+    "DELIVERY_REPORTS",
     "client_features",
     "features_of",
     "hello_frame",
@@ -28,12 +29,13 @@ __all__ = (
 _VERSIONS: Final = (1, 1)
 # With this feature, a client leaves a draining node without a gap. A node without it has an unsupported release.
 _HANDOVER: Final = "handover"
+DELIVERY_REPORTS: Final = "delivery_reports"
 
 
 def client_features(*, reconnects: bool, has_keys: bool, reads_notes: bool = True) -> list[str]:
     """Return the features that a client lists in its HELLO."""
     features = [FEATURE, CHUNKS, "paced_replies", DTYPES, "handled", "begun", "marks", "flows", "progress"]
-    features += "event_runs", "header_runs", "cast_runs", "reports"
+    features += "event_runs", "header_runs", "cast_runs", DELIVERY_REPORTS, "reports"
     if reads_notes:
         features.append(NOTES)
     if reconnects:

@@ -1,8 +1,8 @@
 """Moves a client away from a node that a network partition has cut off.
 
 A *side* is the set of members that one node can still reach. The node notifies the client that it is cut off. Once a
-request fails or hangs, the client starts a *search*: on a second connection, it requests the side of each lost member
-and seed.
+request fails or hangs, or the client publishes, it starts a *search*: on a second connection, it requests the side of
+each lost member and seed.
 
 The client moves only under these conditions:
 
@@ -95,14 +95,18 @@ class PartitionFailover(ConnectionListener):
         self._is_needed = self._is_decided = False
         self.found = ""
 
-    @property
-    def lost_members(self) -> int:
-        """The number of members from which the client's node has confirmed that it is cut off.
+    def on_one_way(self, since: float, now: float) -> float:
+        """Start a search, because a cast or event would miss the lost members.
 
-        A side with more voters than lost members has the majority, and lacks its leader only during an election.
+        Return the time until which a message from the time `since` may wait for the move; 0 for no wait.
         """
         side = self._own_side
-        return 0 if side is None or side.size[0] > len(side.lost) else len(side.lost)
+        # A side with more voters than lost members has the majority, and lacks its leader only during an election.
+        if side is None or side.size[0] > len(side.lost):
+            return 0.0
+        if not self._is_needed:
+            self._is_needed, self.due_at = True, now
+        return since + _HOLD_S_MAX if not self._is_decided or self._can_move() else 0.0
 
     def on_notice(self, now: float) -> None:
         """Request the node's side anew, because the node may be cut off, or its side has changed."""
@@ -146,7 +150,7 @@ class PartitionFailover(ConnectionListener):
             self.probe_connection.tick(now)
             if now >= self._reply_deadline_at or self.probe_connection.phase not in (Phase.DIALLING, Phase.READY):
                 self._try_next(now)
-        elif self.found and not any(map(self._pins_client, self._calls.values())) and not self._core.serves:
+        elif self._can_move():
             self.moves += 1
             connection = self._core.connection
             connection.addresses.prefer(self.found)
@@ -177,6 +181,9 @@ class PartitionFailover(ConnectionListener):
         else:
             self._try_next(now)
 
+    def _can_move(self) -> bool:
+        return bool(self.found) and not any(map(self._pins_client, self._calls.values())) and not self._core.serves
+
     def _check(self, now: float) -> None:
         """Detect hanging requests, and start a search if one is needed and the backoff has passed."""
         in_flight = {number for number, each in self._calls.items() if each.sent and not self._pins_client(each)}
@@ -190,8 +197,8 @@ class PartitionFailover(ConnectionListener):
 
         It does if its caller would not retry it, or if the current side can still reply to it.
         """
-        if not pending.sent or pending.link or pending.outgoing is None or pending.outgoing.kind == Kind.EVENT:
-            return False  # an unacknowledged event is sent again to the next node
+        if not pending.sent or pending.link or pending.outgoing is None or pending.outgoing.kind != Kind.CALL:
+            return False  # an unacknowledged cast or event is sent again to the next node
         target = pending.target.partition("@")[0]
         if target in self.retried_targets or target.rpartition(".")[0] in self.retried_targets:
             return False

@@ -1,9 +1,10 @@
-"""The operations with which a client publishes events. No I/O.
+"""The operations with which a client publishes events, and sends casts with acknowledged delivery. No I/O.
 
 An event is published in one of three ways:
 
 - If a durable stream stores its subject, it gets a deduplication id, and is resent until a node acknowledges it.
 - Otherwise, with at-least-once or effectively-once `delivery`, it is resent in the same way, without that id.
+  `fdn.client.kept_messages` keeps such an event or cast until its node has delivered it.
 - Otherwise it is only queued, and `flush` reports a possible loss.
 
 The client caches the streams' subjects in `_is_stored`. The cache is current while `_stored_as_of` equals
@@ -14,18 +15,26 @@ The client caches the streams' subjects in `_is_stored`. The cache is current wh
 
 import functools
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from fdn.client.bodies import plain
 from fdn.client.call_retries import RETRY_BACKOFF_S
+from fdn.client.client_link import ClientLink
 from fdn.client.client_operations import ClientOperations, Steps, node_timeout_s
-from fdn.client.codec import Meta, encode, headers_of
+from fdn.client.client_send_queue import QueuedEnvelope
+from fdn.client.codec import Kind, Meta, encode, headers_of, valid_target
+from fdn.client.handshake import DELIVERY_REPORTS
 from fdn.client.pending import Pending
+from fdn.client.scopes import has_own_expiry
 from fdn.client.signals import Wait
-from fdn.errors import BadRequest, Error, NotFound, Unreachable, may_have_run
+from fdn.errors import BadRequest, DeadlineExceeded, Error, NotFound, Unreachable, VersionMismatch, may_have_run
 from fdn.messages.published import Published
 from fdn.messages.subject_matching import PatternTrie, valid_event_id, valid_subject
+from fdn.values.durations import Duration
 from fdn.values.type_notes import always_note
+
+if TYPE_CHECKING:
+    from fdn.client.kept_messages import KeptMessage, KeptMessages
 
 __all__ = ("PublishOperations",)
 
@@ -85,28 +94,25 @@ class PublishOperations:
         """
         valid_subject(subject)
         body, headers = encode(payload, always_note), headers_of(headers)
+        if self._core.failover.due_at:
+            yield from self._leave_cut_off_node()
         if not self._operations.can_send_now("events", subject):
             yield from self._operations.wait_sendable_one_way("events", subject)
         if (
             not self._core.stream_changes
-            # No id and no redelivery. None means that no stream stores the subject.
-            or (yield from self._store(subject, body, headers, send_options, None, False, retry_id)) is None
+            # No id. None means that no stream stores the subject.
+            or (yield from self._store(subject, body, headers, send_options, None, retry_id)) is None
         ):
             if self._connection.links["events"].fences:  # the client has moved while it asked for the streams
                 yield from self._operations.wait_sendable_one_way("events", subject)
             self._core.publish(subject, body, headers, send_options)
-            if self._core.failover.due_at:
-                self._warn_if_cut_off()
 
-    def _warn_if_cut_off(self) -> None:
-        """Warn that an event outside a stream misses some subscribers, if a partition has cut off the node."""
-        if lost := self._core.failover.lost_members:
-            from fdn.warnings.messages import PUBLISHED_WHILE_CUT_OFF
-
-            detail = f"the node is cut off, so subscribers on {lost} lost member(s) miss the events"
-            self._operations.warnings.warn(
-                PUBLISHED_WHILE_CUT_OFF, f"publish through {self._connection.endpoint}", detail
-            )
+    def _leave_cut_off_node(self) -> Steps[None]:
+        """Wait briefly for a move, if a partition has cut the node off from subscribers."""
+        failover, since = self._core.failover, self._clock()
+        while self._clock() < (until := failover.on_one_way(since, self._clock())):
+            yield Wait(failover.changed, until)
+            self._operations.check_open()
 
     def begin_storing(
         self, subject: str, payload: Any, send_options: Mapping[int, Any], retry_id: str = "", timeout_s: float = 0.0
@@ -124,15 +130,15 @@ class PublishOperations:
         if timeout_s:
             pending.deadline_at = self._clock() + timeout_s
         meta = {**send_options, Meta.DEDUP_ID: retry_id or self._id_of(pending)}
-        self._send_event(pending, encode(payload, self._core.may_note), None, meta, False)
+        self._send_event(pending, encode(payload, self._core.may_note), None, meta)
         return pending
 
     def finish_storing(self, pending: Pending, send_options: Mapping[int, Any]) -> Steps[None]:
         """Finish publishing an event from `begin_storing` that has not succeeded at once."""
         assert pending.outgoing is not None
         body, meta = pending.outgoing.body, pending.outgoing.meta or {}
-        # No redelivery, and no stream is demanded: if the stream was deleted, publish a plain event.
-        if (yield from self._send_to_stream(pending, body, None, meta, False, False)) is None:
+        # No stream is demanded: if the stream was deleted, publish a plain event.
+        if (yield from self._send_to_stream(pending, body, None, meta, False)) is None:
             self._core.publish(pending.target, body, None, send_options)
 
     def publish_acknowledged(
@@ -144,40 +150,26 @@ class PublishOperations:
         delivery: str | None,
         id: str | None = None,
         durable: bool = False,
+        confirm: bool = False,
     ) -> Steps[Published | None]:
         """Publish an event with an acknowledgement, and retry at other nodes until one has accepted it.
 
         Return a `Published` receipt if `id` or `durable` is given, and otherwise None.
         """
         valid_subject(subject)
-        delivery = _DELIVERIES[0] if delivery is None else delivery
         # From here on, None demands no stream, and "" demands a stream without giving an id.
         id = valid_event_id(id) if id is not None else "" if durable else None
-        if delivery not in _DELIVERIES:
-            raise BadRequest(f"delivery={delivery!r}", hint=f"expected {', '.join(_DELIVERIES)}")
-        if delivery == _DELIVERIES[0] and id is None:
+        send_options = self._with_delivery(send_options, delivery, confirm)
+        if Meta.DELIVERY not in send_options and id is None:
             yield from self.publish(subject, payload, headers, send_options)
             return None
         body, headers = encode(payload, always_note), headers_of(headers)
-        # every node gets the same origin and sequence number, so that a duplicate is recognised
-        if delivery == _DELIVERIES[2]:
-            # A number from 1 to 2**63 - 1.
-            sequence = self._core.new_number() & _SEQUENCE_MASK or 1
-            send_options = {**(send_options or {}), Meta.ORIGIN: self._core.node, Meta.SEQUENCE: sequence}
-        yield from self._operations.wait_unfenced("events", subject)
-        deadline_at = self._operations.deadline_at(None)
-        yield from self._operations.wait_sendable("events", deadline_at, subject, is_one_way=True, is_acknowledged=True)
-        if (
-            self._operations.current_progress_timeout_s()
-        ):  # the wait for the receiver leaves the acknowledgement its time
-            deadline_at = self._operations.deadline_at(None)
-        # The last argument, `redelivers`, requests at-least-once delivery. The result is None if no stream stores the
-        # subject.
-        published = yield from self._store(subject, body, headers, send_options, id, delivery != _DELIVERIES[0])
+        deadline_at = yield from self._wait_for_receiver("events", subject)
+        # The result is None if no stream stores the subject.
+        published = yield from self._store(subject, body, headers, send_options, id)
         if published is None:
             pending = Pending(subject, "events", self._core.new_number(), deadline_at)
-            yield from self._send_until_acknowledged(pending, body, headers, send_options, True)
-            self._warn_if_cut_off()
+            yield from self._send_until_acknowledged(pending, body, headers, send_options)
         if id is None or published is None:
             return None
         if any(published[2:3]):  # the receipt's third element says that another subject has used the id
@@ -186,6 +178,103 @@ class PublishOperations:
             report_reused_id(self._operations.warnings, subject)
         return Published(published[0], published[1] if id else False)
 
+    def cast_acknowledged(
+        self,
+        target: str,
+        payload: Any,
+        headers: Mapping[str, str] | None,
+        send_options: Mapping[int, Any],
+        delivery: str | None,
+        confirm: bool,
+    ) -> Steps[None]:
+        """Send a cast with an acknowledgement, and retry at other nodes until one has accepted it."""
+        send_options = self._with_delivery(send_options, delivery, confirm)
+        if Meta.DELIVERY not in send_options:
+            yield from self._operations.cast(target, payload, headers, send_options)
+            return
+        valid_target(target)
+        if Meta.MATCH in send_options:
+            raise BadRequest("match= cannot be combined with acknowledged delivery", hint="omit one of them")
+        body, headers = self._operations.body_of(target, payload), headers_of(headers)
+        deadline_at = yield from self._wait_for_receiver("data", target)
+        pending = Pending(target, "data", self._core.new_number(), deadline_at)
+        yield from self._send_until_acknowledged(pending, body, headers, send_options)
+
+    def flush(self, timeout: Duration | None) -> Steps[int]:
+        """Act as `ClientOperations.flush`, and wait until the receivers have acknowledged the kept messages.
+
+        Return the number of copies that were given up since the last flush.
+        """
+        deadline_at = self._operations.deadline_at(timeout)
+        for channel, kept in list(self._core.kept.items()):
+            while True:
+                yield from self._wait_for_turn(kept, None, channel, deadline_at)
+                try:
+                    for link in [it for it in kept.links() if it.ready]:
+                        yield from self._wait_for_receivers(link, deadline_at)
+                except Unreachable:
+                    if not self._core.reconnects:
+                        raise
+                if not kept.is_repeating:
+                    break
+        yield from self._operations.flush(
+            max(deadline_at - self._clock(), _USUAL_ACK_S) if self._core.kept else timeout
+        )
+        abandoned = 0
+        for kept in self._core.kept.values():
+            abandoned += kept.abandoned
+            kept.abandoned = 0
+        return abandoned
+
+    def _wait_for_receivers(self, link: ClientLink, deadline_at: float) -> Steps[None]:
+        ping = self._core.confirm(link, "acknowledged")
+        ping.deadline_at = deadline_at
+        try:
+            yield from self._operations.wait_for_reply(ping)
+        except DeadlineExceeded:
+            raise DeadlineExceeded(
+                f"not acknowledged in time by the receivers of {link.endpoint}",
+                hint="the messages are still kept and retransmitted; allow more time, or see `fdn members` for a "
+                "stalled node",
+            ) from None
+        finally:
+            self._core.forget(ping)
+
+    def _with_delivery(
+        self, send_options: Mapping[int, Any] | None, delivery: str | None, confirm: bool
+    ) -> Mapping[int, Any]:
+        """Add the meta that requests acknowledged delivery, unless the message goes at most once."""
+        if delivery is not None and delivery not in _DELIVERIES:
+            raise BadRequest(f"delivery={delivery!r}", hint=f"expected {', '.join(_DELIVERIES)}")
+        if delivery == _DELIVERIES[0] and confirm:
+            raise BadRequest("confirm=True with delivery='at_most_once'", hint="ask for 'at_least_once'")
+        if delivery in (None, _DELIVERIES[0]) and not confirm:
+            return send_options or {}
+        meta = {**(send_options or {}), Meta.DELIVERY: [int(bool(confirm))]}
+        if Meta.LATEST in meta:
+            raise BadRequest(
+                f"latest={meta[Meta.LATEST]!r} cannot be combined with acknowledged delivery",
+                hint="omit latest=: a superseded message never arrives",
+            )
+        if not has_own_expiry():  # as on a node, an inherited deadline expires no such message
+            meta.pop(Meta.EXPIRES_MS, None)
+        if delivery == _DELIVERIES[2]:
+            # Every node gets the same origin and number, from 1 to 2**63 - 1, so that a duplicate is recognised.
+            meta[Meta.ORIGIN] = self._core.node
+            meta[Meta.SEQUENCE] = self._core.new_number() & _SEQUENCE_MASK or 1
+        return meta
+
+    def _wait_for_receiver(self, channel: str, target: str) -> Steps[float]:
+        """Wait until an acknowledged message may be sent. Return the deadline for its ACK."""
+        operations = self._operations
+        if self._core.failover.due_at:
+            yield from self._leave_cut_off_node()
+        yield from operations.wait_unfenced(channel, target)
+        deadline_at = operations.deadline_at(None)
+        yield from operations.wait_sendable(channel, deadline_at, target, is_one_way=True, is_acknowledged=True)
+        # The wait for a receiver that makes progress leaves the acknowledgement its time.
+        return operations.deadline_at(None) if operations.current_progress_timeout_s() else deadline_at
+
     def _store(
         self,
         subject: str,
@@ -193,7 +282,6 @@ class PublishOperations:
         headers: Mapping[str, str] | None,
         send_options: Mapping[int, Any] | None,
         id: str | None,
-        redelivers: bool,
         retry_id: str = "",
     ) -> Steps[Sequence[Any] | None]:
         """Publish an event if a durable stream stores its subject, and wait until it is stored.
@@ -220,7 +308,7 @@ class PublishOperations:
             raise NotFound(f"no stream stores {subject!r}, and {demand} needs one", hint="run `fdn stream create`")
         pending = self._new_event(subject)
         send_options = {**(send_options or {}), Meta.DEDUP_ID: id or retry_id or self._id_of(pending)}
-        return (yield from self._send_to_stream(pending, body, headers, send_options, redelivers, id is not None))
+        return (yield from self._send_to_stream(pending, body, headers, send_options, id is not None))
 
     def _new_event(self, subject: str) -> Pending:
         return Pending(subject, "events", self._core.new_number(), self._operations.deadline_at(None))
@@ -235,7 +323,6 @@ class PublishOperations:
         body: bytes,
         headers: Mapping[str, str] | None,
         send_options: Mapping[int, Any],
-        redelivers: bool,
         demands_stream: bool,
     ) -> Steps[Sequence[Any] | None]:
         """Send an event to its stream, and return the receipt.
@@ -243,9 +330,7 @@ class PublishOperations:
         Return None if the stream has just been deleted, unless `demands_stream` is set.
         """
         try:
-            receipt: Sequence[Any] = yield from self._send_until_acknowledged(
-                pending, body, headers, send_options, redelivers
-            )
+            receipt: Sequence[Any] = yield from self._send_until_acknowledged(pending, body, headers, send_options)
         except NotFound:
             yield from self._fetch_stream_subjects(pending.target)
             if demands_stream or self._is_stored(pending.target):
@@ -280,29 +365,22 @@ class PublishOperations:
         return Unreachable(cut_off, hint="nothing was published; start the nodes that store the streams")
 
     def _send_until_acknowledged(
-        self,
-        pending: Pending,
-        body: bytes,
-        headers: Mapping[str, str] | None,
-        send_options: Mapping[int, Any] | None,
-        redelivers: bool,
+        self, pending: Pending, body: bytes, headers: Mapping[str, str] | None, send_options: Mapping[int, Any]
     ) -> Steps[Any]:
-        """Send an event, unless it is queued already, and retry at other nodes until one has acknowledged it."""
+        """Send a cast or event, unless it is queued already, and retry at other nodes until one has acknowledged it."""
         # `sent` says whether an earlier attempt has left the client.
-        sent, deadline_at = False, pending.deadline_at
+        sent, deadline_at, channel = False, pending.deadline_at, pending.channel
+        kept = message = None
+        if Meta.DELIVERY in send_options:
+            kept, message = self._keep(pending, body, self._core.meta_of(headers, send_options))
         while True:
             try:
-                if pending.outgoing is None:
-                    yield from self._operations.wait_sendable("events", deadline_at)
-                    self._send_event(pending, body, headers, send_options, redelivers)
-                if redelivers and not pending.over:
-                    yield Wait(pending.signal, min(deadline_at, self._clock() + _USUAL_ACK_S))
-                if redelivers and not pending.over:
-                    link = self._core.link_of(pending)
-                    yield from self._operations.flow_waits.for_acknowledgement(
-                        link, pending, self._operations.current_progress_timeout_s()
-                    )
+                if kept is not None and message is not None:
+                    yield from self._send_kept(kept, message, pending)
                     deadline_at = pending.deadline_at
+                elif pending.outgoing is None:
+                    yield from self._operations.wait_sendable("events", deadline_at)
+                    self._send_event(pending, body, headers, send_options)
                 receipt = plain((yield from self._operations.wait_for_reply(pending)))
                 # After a retry, "duplicate" is unknown: the stream may have the id from this call's first attempt.
                 return (receipt[0], None, *receipt[2:]) if sent and receipt and receipt[1] else receipt
@@ -310,29 +388,65 @@ class PublishOperations:
                 # Mark `error` in place: an earlier attempt may have published the event.
                 if sent:
                     may_have_run(error)
-                if not isinstance(error, Unreachable):
+                # The fact `nodes` names the receivers that have not confirmed the message.
+                if not isinstance(error, Unreachable) or "nodes" in error.facts:
                     raise
                 sent = sent or pending.sent  # the connection is lost, and the node may have the event
                 if not self._core.reconnects or self._clock() + RETRY_BACKOFF_S >= deadline_at:
                     raise
             finally:
+                if kept is not None and message is not None:
+                    kept.end_attempt(message)
                 self._core.forget(pending)
             yield from self._operations.back_off(RETRY_BACKOFF_S)
-            pending = Pending(pending.target, "events", self._core.new_number(), deadline_at)
+            pending = Pending(pending.target, channel, self._core.new_number(), deadline_at)
+
+    def _keep(self, pending: Pending, body: bytes, meta: dict[int, Any]) -> "tuple[KeptMessages, KeptMessage]":
+        from fdn.client.kept_messages import KeptMessage, KeptMessages
+
+        if pending.channel not in self._core.kept:
+            self._core.kept[pending.channel] = KeptMessages(self._core, pending.channel)
+        return self._core.kept[pending.channel], KeptMessage(pending.target, body, meta)
+
+    def _send_kept(self, kept: "KeptMessages", message: "KeptMessage", pending: Pending) -> Steps[None]:
+        """Send one attempt, and wait for the node's answer while the receivers make progress."""
+        yield from self._wait_for_turn(kept, message, pending.channel, pending.deadline_at)
+        link = self._connection.links[pending.channel]
+        if DELIVERY_REPORTS not in link.features and (pending.channel == "data" or message.meta[Meta.DELIVERY][0]):
+            raise VersionMismatch(
+                f"the node at {link.endpoint} takes no confirm= and no cast with delivery= from a client",
+                hint="nothing was sent; upgrade the node",
+            )
+        kept.send(message, pending)
+        yield Wait(pending.signal, min(pending.deadline_at, self._clock() + _USUAL_ACK_S))
+        if not pending.over:
+            timeout_s = self._operations.current_progress_timeout_s()
+            yield from self._operations.flow_waits.for_acknowledgement(self._core.link_of(pending), pending, timeout_s)
+
+    def _wait_for_turn(
+        self, kept: "KeptMessages", message: "KeptMessage | None", channel: str, deadline_at: float
+    ) -> Steps[None]:
+        """Wait for the channel, until no earlier message could arrive behind a new one."""
+        while True:
+            yield from self._operations.wait_sendable(channel, deadline_at)
+            if not (kept.is_repeating if message is None else kept.holds(message)):
+                return
+            if self._clock() >= deadline_at:
+                raise DeadlineExceeded(
+                    "earlier messages, from a node that this client has left, are not delivered yet",
+                    hint="nothing was sent; allow more time. `fdn problems` names a receiver that hangs",
+                )
+            yield Wait(kept.changed, deadline_at)
+            self._operations.check_open()
 
     def _send_event(
-        self,
-        pending: Pending,
-        body: bytes,
-        headers: Mapping[str, str] | None,
-        send_options: Mapping[int, Any] | None,
-        redelivers: bool,
+        self, pending: Pending, body: bytes, headers: Mapping[str, str] | None, send_options: Mapping[int, Any]
     ) -> None:
-        self._core.publish_acknowledged(pending, body, headers, send_options, redelivers)
-        # a slightly earlier deadline for the node, whose error then names the cause
-        if not redelivers and pending.outgoing is not None:
-            now = self._clock()
-            pending.outgoing.deadline_at = now + node_timeout_s(pending.deadline_at - now)
+        """Queue an event for its stream. The node gets a slightly earlier deadline, so its error names the cause."""
+        now, meta = self._clock(), self._core.meta_of(headers, send_options)
+        deadline_at = now + node_timeout_s(pending.deadline_at - now)
+        outgoing = QueuedEnvelope(Kind.EVENT, pending.target, pending.number, body, deadline_at, meta, pending.on_sent)
+        self._core.send_acknowledged(pending, outgoing)
 
 
 def _matcher(patterns: Iterable[str]) -> Callable[[str], bool]:

@@ -81,6 +81,7 @@ _BURST_S: Final = 0.05  # for this long, equal refusals share one span
 # MessagePack `true`: the payload of a ping whose reply waits until the client's messages have reached their nodes
 _FLUSH_PING_BODY: Final = msgspec.Raw(b"\xc3")
 _CASTS_PING_BODY: Final = msgspec.Raw(b"\xa5casts")  # of a ping whose reply follows the ERRORs of refused casts
+_ACKED_PING_BODY: Final = msgspec.Raw(b"\xacacknowledged")  # of a ping whose reply follows the receivers' ACKs
 _WAITING_PING_BODY: Final = msgspec.Raw(b"\xa7waiting")  # of a ping whose reply lists the client's queued messages
 _SYSTEM: Final = (*MEMBERS_ONLY, *DATA_REQUESTS)
 # A message with any other meta key needs the general path.
@@ -403,6 +404,8 @@ class Gateway:
             self._queues.when_empty(origin, lambda: self._handover.when_arrived(lambda late: origin.reply(reply)))
         elif ping.body == _CASTS_PING_BODY:
             self._handover.reply_when_bound(origin, ping.id)
+        elif ping.body == _ACKED_PING_BODY:
+            self._handover.acked.reply_when_acknowledged(origin, ping.id)
         elif ping.body == _WAITING_PING_BODY:
             self._handover.report_waiting(origin, ping.id)
         else:
@@ -488,6 +491,9 @@ class Gateway:
     def _accept_cast(self, origin: Session, envelope: Envelope, ticket: Ticket) -> None:
         """Forward a cast at once if possible. Otherwise queue it, or drop it if too many casts without credit wait."""
         now = self._now()
+        if envelope.id and MetaKey.DELIVERY in (envelope.meta or ()):
+            self._accept_acked_cast(origin, envelope, ticket)
+            return
         if (meta := envelope.meta) and CLOCK in meta and not origin.client_transit.shorten_expiry(meta, now):
             self._drops.report("cast", envelope.to, EXPIRED)
             return
@@ -506,6 +512,22 @@ class Gateway:
             node = self._flows.choose(origin, envelope)
             send = functools.partial(self._forward_cast_to, node) if node else self._forward_cast
             self._queues.put(origin, WaitingMessage(self._flows.of(envelope, node), envelope, ticket, send))
+
+    def _accept_acked_cast(self, origin: Session, envelope: Envelope, ticket: Ticket) -> None:
+        """Queue a cast with acknowledged delivery in its flow."""
+
+        async def submit(message: WaitingMessage) -> None:
+            _check_public(envelope.to)
+            await self._wait_for_start(envelope.to, message.arrived_at + self._start_wait_s)
+            scope_var.set(one_way_scope(envelope.meta, envelope.deadline_ms, message.arrived_at))
+            await self.policies.pace(envelope)
+            options = options_from_wire(envelope.meta) or NO_OPTIONS
+            await self._handover.acked.submit(origin, envelope, options, ticket, message.arrived_at)
+
+        if isinstance(ticket, NoTicket) and self._queues.count_of(origin) >= self._in_flight_max:
+            self._fail(origin, envelope.id, Overloaded("the client has sent more than its credit"))
+        else:
+            self._queues.put(origin, WaitingMessage(self._flows.of(envelope), envelope, ticket, submit))
 
     def _report_failed_cast(self, target: str, body: Body, error: Error) -> bool:
         senders = self._cast_senders.of(target, body)

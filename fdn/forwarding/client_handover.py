@@ -34,6 +34,7 @@ from fdn.transports.wire.envelope import Envelope, Kind
 if TYPE_CHECKING:
     from fdn.calls.flow_queues import FlowQueues
     from fdn.events.flows import EventFlows
+    from fdn.forwarding.acked_messages import AckedMessages
 
 __all__ = ("ClientHandover",)
 
@@ -44,6 +45,7 @@ _REPORT_S: Final = 0.2  # how long a report waits for the client's messages to l
 _REPORTED_RECEIVERS_MAX: Final = 1024  # a longer report is nil, which means any receiver
 _FLUSHES_MAX: Final = 1024  # a further ping of one client gets its reply at once
 _POLL_S: Final = 0.01
+_KEPT_BY_CLIENT: Final = "fdn.undelivered"  # in a report, it holds back no message and only keeps the client here
 # A notice holds an id and the epoch of the former connection. Its reply holds the number of dropped messages,
 # or nil for none.
 _moved_decoder = msgspec.msgpack.Decoder(tuple[str, int] | int | None)
@@ -54,6 +56,7 @@ class ClientHandover:
     """Both sides of a client's move: the new node's and the former node's. It runs on the data plane's loop.
 
     Attributes:
+        acked: Submits the messages with acknowledged delivery.
         overtaken: Drops the messages that a silent former node has in flight.
         end_subscription: Ends a subscription at this node, given the client's id, the connection's epoch and its id.
     """
@@ -68,6 +71,7 @@ class ClientHandover:
         queues: "FlowQueues",
         barrier: SendBarrier,
         event_flows: "EventFlows",
+        acked: "AckedMessages",
     ) -> None:
         self._node = node
         self._caller = caller
@@ -75,6 +79,7 @@ class ClientHandover:
         self._queues = queues
         self._barrier = barrier
         self._event_flows = event_flows
+        self.acked = acked
         self.overtaken = OvertakenMessages(node, data, self._nodes_of, self._notify_former_node)
         # the awaited replies of former nodes, by the id of the notice
         self._replies: dict[int, asyncio.Future[int]] = {}
@@ -166,6 +171,7 @@ class ClientHandover:
         """Cancel the notices and the rounds of pings that are in flight."""
         await cancel_all(*self._tasks)
         await self.overtaken.close()
+        await self.acked.close()
 
     def _on_former_named(self, session: Session, node: str, epoch: int, welcome: Callable[[], object]) -> None:
         """Handle the node of a client's lost connection, and the epoch that identifies that connection."""
@@ -227,7 +233,7 @@ class ClientHandover:
     async def _report(self, session: Session) -> None:
         loop = asyncio.get_running_loop()
         ends_at = loop.time() + _REPORT_S
-        while loop.time() < ends_at and next(self._waiting_targets(session), None) is not None:
+        while loop.time() < ends_at and (self.acked.unfinished(session) or any(self._waiting_targets(session))):
             await self._caller.sleep(_POLL_S)
         # Count first, and confirm the links afterwards: a message that leaves a queue meanwhile may still be in flight.
         waiting = collections.Counter(self._waiting_targets(session))
@@ -249,6 +255,8 @@ class ClientHandover:
         for link in late:
             if link.channel is session.channel:
                 receivers.update(self._receivers_on(link))
+        if unfinished := self.acked.unfinished(session):
+            receivers[_KEPT_BY_CLIENT] = unfinished
         body = dict(receivers) if len(receivers) <= _REPORTED_RECEIVERS_MAX else None
         session.reply(Envelope(Kind.REPLY, "", self._reports.pop(session), 0, None, encode(body)))
 

@@ -23,25 +23,20 @@ the ACK, because clients derive it from their timeout.
 
 import asyncio
 import functools
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
-
-import msgspec
+from typing import Any, Final
 
 from fdn.calls.flow_queues import INTAKE, FlowKeys, FlowQueues, WaitingMessage
 from fdn.errors import BadRequest, Error, Overloaded, to_wire
-from fdn.events.delivery.guarantees import DeliveryGuarantees
-from fdn.events.delivery.wire_format import read_message_id
 from fdn.events.event_runs import SharedRun
 from fdn.events.flows import ClientSender
 from fdn.events.pubsub import Events
+from fdn.forwarding.acked_messages import AckedMessages, acknowledgement, is_repeated
 from fdn.forwarding.client_probe import ClientProbe
-from fdn.forwarding.client_runs import ID_REUSED_ACK, ClientRuns
+from fdn.forwarding.client_runs import ClientRuns
 from fdn.forwarding.client_subscriptions import ClientSubscriptions
 from fdn.messages.drop_log import EXPIRED
 from fdn.messages.observers import observed
 from fdn.messages.payloads import encode
-from fdn.messages.published import ID_REUSED, Published
 from fdn.messages.series_senders import SeriesSenders
 from fdn.messages.subject_matching import valid_event_id, valid_subject
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
@@ -52,9 +47,6 @@ from fdn.scopes.context import forwarded_scope, one_way_scope, scope_var, unpack
 from fdn.settings import Settings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.runs import run_length, split_run
-
-if TYPE_CHECKING:
-    from fdn.events.delivery.acked_delivery import AckedDelivery
 
 __all__ = ("EventGateway",)
 
@@ -69,7 +61,7 @@ class EventGateway:
     def __init__(
         self,
         events: Events,
-        acked_delivery: "Callable[[], AckedDelivery]",
+        acked: AckedMessages,
         queues: FlowQueues,
         probe: ClientProbe,
         node: str,
@@ -80,11 +72,7 @@ class EventGateway:
         self._queues = queues
         self._flows = events.publisher.flows
         self._publish_with = observed(events.observer, "event.out", events.publisher.publish_with)
-        self._submit_acknowledged = observed(
-            events.observer,
-            "event.out",
-            events.recorder.timed("event.out", lambda *event: acked_delivery().publish(*event)),
-        )
+        self._acked = acked
         self.subscriptions = ClientSubscriptions(events, probe, node, settings, loop)
         self.on_subscribe = self.subscriptions.on_subscribe
         self.on_unsubscribe = self.subscriptions.on_unsubscribe
@@ -159,17 +147,18 @@ class EventGateway:
     async def _publish_one(self, session: Session, event: Envelope, message: WaitingMessage) -> None:
         """Publish one event of a client: through a durable stream, with acknowledged delivery, or at most once."""
         ticket = message.ticket
-        if (self._events.gate.is_active or event.id) and await self._begin_storing(session, event, ticket):
+        may_store = (self._events.gate.is_active or event.id) and not is_repeated(event.meta)
+        if may_store and await self._begin_storing(session, event, ticket):
             self._storing_singly.add(session)
             return
         options = options_from_wire(event.meta) or self._no_options
         # With DELIVERY in the meta, the client requests acknowledged delivery.
-        if event.id and (meta := event.meta) is not None and MetaKey.DELIVERY in meta:
+        if event.id and event.meta is not None and MetaKey.DELIVERY in event.meta:
             valid_subject(event.to)
             flow = FlowKeys((_ACKNOWLEDGED,), ((_ACKNOWLEDGED, event.to),), lambda: self._must_wait(session, event.to))
 
             async def send(_: WaitingMessage) -> None:
-                await self._publish_acknowledged(session, event, meta, options or NO_OPTIONS)
+                await self._publish_acknowledged(session, event, options or NO_OPTIONS, ticket, message.arrived_at)
 
             self._queues.put(session, WaitingMessage(flow, event, ticket, send))
             return
@@ -230,12 +219,12 @@ class EventGateway:
             if (id := _id_of(envelope)) is not None:
                 options = options.with_id(valid_event_id(id))
             if envelope.id and envelope.meta is not None and MetaKey.DELIVERY in envelope.meta:
-                await self._publish_acknowledged(session, envelope, envelope.meta, options)
+                await self._publish_acknowledged(session, envelope, options, ticket, self._loop.time())
                 return
             client = ClientSender(self._queues, session, ticket)
             result = await self._publish_with(envelope.to, envelope.body, options, client)
             if envelope.id:
-                session.reply(_acknowledgement(envelope.id, result))
+                session.reply(acknowledgement(envelope.id, result))
         except Error as error:
             self._refuse(session, envelope, error)
         finally:
@@ -250,26 +239,13 @@ class EventGateway:
             self._drops.report("event", envelope.to, error)
 
     async def _publish_acknowledged(
-        self, session: Session, envelope: Envelope, meta: dict[int, Any], options: SendOptions
+        self, session: Session, envelope: Envelope, options: SendOptions, ticket: Ticket, arrived_at: float
     ) -> None:
-        """Submit a client's event for acknowledged delivery, and send the client an ACK or an error."""
-        # The client's own wait does not limit delivery. The event expires only if the client sets a deadline.
-        expires_at = envelope.deadline_ms and self._loop.time() + envelope.deadline_ms / 1000
-        scope_var.set(msgspec.structs.replace(forwarded_scope(envelope.meta, expires_at), expires_at=expires_at))
-        identity = read_message_id(meta)
-        if identity is not None and identity.origin != session.peer:
-            identity = None  # a client may not claim the message id of another origin
-        guarantees = DeliveryGuarantees(key=options.key or "", priority=options.priority, id=options.id)
-        try:
-            for flow in self._flows.of(envelope.to) if session in self._queues.backlogs else ():
-                if self._queues.must_wait(session, flow):
-                    # wait behind the client's earlier events in this flow
-                    await self._queues.turn(session, flow)
-            result = await self._submit_acknowledged(envelope.to, envelope.body, guarantees, identity)
-        except Error as error:
-            self._fail(session, envelope.id, error)
-        else:
-            session.reply(_acknowledgement(envelope.id, result))
+        """Submit a client's event for acknowledged delivery, behind the client's earlier events for its receivers."""
+        for flow in self._flows.of(envelope.to) if session in self._queues.backlogs else ():
+            if self._queues.must_wait(session, flow):
+                await self._queues.turn(session, flow)
+        await self._acked.submit(session, envelope, options, ticket, arrived_at)
 
     # -- subscriptions and sessions
 
@@ -306,12 +282,6 @@ class EventGateway:
 
     def _fail(self, session: Session, number: int, error: Error) -> None:
         session.reply(Envelope(Kind.ERROR, "", number, 0, None, encode(to_wire(error, node=self._node))))
-
-
-def _acknowledgement(number: int, result: int) -> Envelope:
-    """Return the ACK for a client's event. For a `Published` result, the body is (receivers, is duplicate)."""
-    body = encode((int(result), result.duplicate)) if isinstance(result, Published) else None
-    return Envelope(Kind.ACK, "", number, 0, None, ID_REUSED_ACK if result is ID_REUSED else body)
 
 
 def _id_of(envelope: Envelope) -> str | None:

@@ -184,15 +184,20 @@ class Client(BlockingDriver, BlockingClientVerbs):
         key: str | bytes | None = None,
         priority: int | None = None,
         match: str | None = None,
+        delivery: str | None = None,
+        confirm: bool = False,
         latest: str | None = None,
         copy: bool = True,
     ) -> None:
-        """Blocking form of `fdn.Client.cast`: send a one-way message, at most once and in order."""
+        """Blocking form of `fdn.Client.cast`: send a one-way message, in order."""
         if payload is None or payload is ...:
             payload = payload_of(target, payload)
         send_options = meta_of(self, key, priority, match, latest)
+        if delivery is not None or confirm:
+            cast = functools.partial(self._publishing.cast_acknowledged, delivery=delivery, confirm=confirm)
+            self._send("cast", cast, target, payload, headers, send_options, needs_result=confirm)
         # The fast path never waits. The slow path is a full operation, which may wait.
-        if not self._post(self._operations.try_cast, target, payload, headers, send_options):
+        elif not self._post(self._operations.try_cast, target, payload, headers, send_options):
             self._send("cast", self._operations.cast, target, payload, headers, send_options)
 
     def publish(
@@ -204,6 +209,7 @@ class Client(BlockingDriver, BlockingClientVerbs):
         key: str | bytes | None = None,
         priority: int | None = None,
         delivery: str | None = None,
+        confirm: bool = False,
         id: str | None = None,
         durable: bool = False,
         latest: str | None = None,
@@ -213,12 +219,11 @@ class Client(BlockingDriver, BlockingClientVerbs):
         if payload is None or payload is ...:
             payload = payload_of(subject, payload)
         send_options = meta_of(self, key, priority, None, latest)
-        if delivery is not None or id is not None or durable:
-            self._check_delivery(delivery, latest)
+        if delivery is not None or id is not None or durable or confirm:
             publish = functools.partial(
-                self._publishing.publish_acknowledged, delivery=delivery, id=id, durable=durable
+                self._publishing.publish_acknowledged, delivery=delivery, id=id, durable=durable, confirm=confirm
             )
-            needs_result = id is not None or durable
+            needs_result = id is not None or durable or confirm
             return self._send("event", publish, subject, payload, headers, send_options, needs_result=needs_result)
         if not self._post(self._publishing.try_publish, subject, payload, headers, send_options):
             self._send("event", self._publishing.publish, subject, payload, headers, send_options)

@@ -81,6 +81,7 @@ class MetaKey(enum.IntEnum):
     INSTANCE = 36
     EXPORTED = 47
     PINNED = 37
+    TERM = 42
     POLICY = 48
     CALLER = 49
 

@@ -10,6 +10,7 @@ from typing import Annotated
 import msgspec
 
 __all__ = (
+    "DELIVERY_REPORTS",
     "HANDOVER",
     "LANES_MAX",
     "PROTOCOL_VERSIONS",
@@ -25,6 +26,7 @@ __all__ = (
 
 PROTOCOL_VERSIONS = (1, 1)  # lowest and highest that this code speaks
 LANES_MAX = 64  # parallel connections of one dialler on one channel
+DELIVERY_REPORTS = "delivery_reports"  # the feature with which a node reports the fate of a client's messages
 HANDOVER = "handover"  # the feature with which a client leaves a draining node without a gap
 _ID_BYTES_MAX = 256
 

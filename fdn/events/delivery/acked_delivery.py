@@ -15,6 +15,7 @@ itself need no stream: see `LocalDelivery`.
 """
 
 import asyncio
+import functools
 import logging
 import random
 from collections.abc import Callable, Iterator, Sequence
@@ -25,10 +26,12 @@ from fdn.errors import BadRequest, DeadlineExceeded, NotFound, Overloaded, Unrea
 from fdn.events.delivery.absences import Absences, verdict_on
 from fdn.events.delivery.backoff import RetransmitBackoff
 from fdn.events.delivery.causal import CausalPast
+from fdn.events.delivery.confirmation import unacked_error, wait_confirmed
 from fdn.events.delivery.dedup_windows import DedupWindow
-from fdn.events.delivery.guarantees import DeliveryGuarantees
+from fdn.events.delivery.guarantees import ClientMessage, DeliveryGuarantees
 from fdn.events.delivery.intake import DeliveryIntake
 from fdn.events.delivery.local_delivery import LocalDelivery
+from fdn.events.delivery.message_copies import OpenCopies
 from fdn.events.delivery.receiver import DispatchOutcome, Receiver, ReceiverStats
 from fdn.events.delivery.redelivery import Redelivery, RedeliveryStats
 from fdn.events.delivery.sender import (
@@ -177,8 +180,8 @@ class AckedDelivery:
             members=self._members,
             absent_members=self._absent_members,
             silent=self._silent,
-            # Lambdas, because `_local` and `_keys` are created below.
-            take_here=lambda copy: self._local.take(copy),
+            take_here=self._take_here,
+            # A lambda, because `_keys` is created below.
             is_key_here=lambda group, key, subject: self._keys.is_here(group, key, subject),
             publish_fact=publish_fact,
             on_change=self._on_change,
@@ -217,13 +220,9 @@ class AckedDelivery:
     # -- sending
 
     async def publish(
-        self, subject: str, payload: Any, guarantees: DeliveryGuarantees, identity: MessageId | None = None
+        self, subject: str, payload: Any, guarantees: DeliveryGuarantees, client: ClientMessage | None = None
     ) -> int:
         """Submit an event for every node that subscribes to `subject`; see `fdn.Node.publish`.
-
-        Args:
-            identity: The id of an event that a client has published. With None, an id is generated if `guarantees`
-                needs one.
 
         Returns:
             The number of receivers: the nodes with plain subscribers, plus one for each queue group. Silent and wedged
@@ -239,14 +238,15 @@ class AckedDelivery:
         # Whether a durable stream has stored the event as new; None without a stream.
         is_new = None
         # an invalid subject raises first
-        if self._events.publisher.route(subject).is_stored or guarantees.id is not None:
+        is_stored = self._events.publisher.route(subject).is_stored
+        if (is_stored or guarantees.id is not None) and not (client and client.is_stored):
             is_new = await self._events.gate.store(
                 subject, payload := encode_value(payload, self._may_note), guarantees.key or None, guarantees.id
             )
             # at-least-once sends a duplicate again: the first attempt may have been stored and not delivered
             if is_new is False and guarantees.identified:
                 return Published(0, duplicate=True)
-        message, ends_at = await self._build_message(Kind.EVENT, subject, payload, guarantees, identity)
+        message, ends_at = await self._build_message(Kind.EVENT, subject, payload, guarantees, client)
         # The destination and the queue group of each copy. The group is empty for plain subscribers.
         copies: list[tuple[Destination, str]] = []
         route = self._events.publisher.route(subject)  # look up again: the subscribers may have changed during the wait
@@ -296,16 +296,21 @@ class AckedDelivery:
         # `is_new` also adds the message to the dedup window. A duplicate still counts in `members`.
         plain_here = plain_here and self._local.is_new(message, "")
         groups_here = [group for group in groups_here if self._local.is_new(message, group.name)]
-        if plain_here:
-            # To the plain subscribers (True), and to no queue group.
-            await self._events.publisher.local.send_acknowledged(_event(message), True, (), message.deadline_at)
-        passed_on = [await self._deliver_to_local_group(message, group, guarantees) for group in groups_here]
+        try:
+            if plain_here:
+                # To the plain subscribers (True), and to no queue group.
+                await self._events.publisher.local.send_acknowledged(_event(message), True, (), message.deadline_at)
+            passed_on = [await self._deliver_to_local_group(message, group, guarantees) for group in groups_here]
+        except BaseException:
+            self._forget_identity(message, "", *(group.name for group in groups_here))  # a client sends it again
+            raise
         if guarantees.confirm:
-            for each in (message, *followers, *filter(None, passed_on)):
-                await self._wait_confirmed(each, ends_at)
+            await self._confirm((message, *followers, *filter(None, passed_on)), ends_at, client)
         return members if guarantees.id is None else Published(members, duplicate=not is_new)
 
-    async def cast(self, target: str, payload: Any, guarantees: DeliveryGuarantees) -> None:
+    async def cast(
+        self, target: str, payload: Any, guarantees: DeliveryGuarantees, client: ClientMessage | None = None
+    ) -> None:
         """Submit a cast for one of the nodes that offer `target`; see `fdn.Node.cast`.
 
         It also raises the errors of `publish`.
@@ -319,7 +324,7 @@ class AckedDelivery:
             )
         self._directory.route(target)
         # The look-up above raises `NotFound` early. It is repeated below, because this line may wait.
-        message, ends_at = await self._build_message(Kind.CAST, target, payload, guarantees, None)
+        message, ends_at = await self._build_message(Kind.CAST, target, payload, guarantees, client)
         route = self._directory.route(target)
         message.to = route.to
         # As in `publish`: the node with the key's unhandled messages, or else the key's hash, or else the route's next
@@ -359,7 +364,7 @@ class AckedDelivery:
             self._sends = 0
             await yield_to_loop()
         if guarantees.confirm:
-            await self._wait_confirmed(message, ends_at)
+            await self._confirm((message,), ends_at, client)
 
     async def flush(self, timeout_s: float | None = None) -> int:
         """Wait until every copy is acknowledged, given up, or kept for an absent member.
@@ -375,7 +380,7 @@ class AckedDelivery:
             async with asyncio.timeout_at(ends_at):
                 await self.drain()
         except TimeoutError:
-            raise self._unacked_error(self._sender.unacked_by()) from None
+            raise unacked_error(self._sender.unacked_by()) from None
         self._redelivery.report_expired()
         given_up, self._redelivery.unflushed = self._redelivery.unflushed, 0
         return given_up
@@ -441,6 +446,20 @@ class AckedDelivery:
             node, channel = copy.destination
             yield Unsent(copy, Channel(channel), (node,), copy.message.to)
 
+    def copies(self) -> OpenCopies:
+        """Return the copies whose delivery still depends on this node."""
+        receipts = self._receipts.open_receipts()
+        return OpenCopies(
+            awaited=[*self._sender.open_copies(), *self._redelivery.waiting_copies()],
+            kept=[*self._sender.kept_copies(), *self._redelivery.parked_copies()],
+            queued=[it for it in receipts if not self._receipts.has_sender(it)],
+            scanned=len(receipts) + self._sender.unacked,
+        )
+
+    def on_abandoned(self, callback: Callable[[MessageId], None]) -> None:
+        """Set `Sender.on_abandoned`."""
+        self._sender.on_abandoned = callback
+
     async def drain(self) -> None:
         """Wait until no copy is unacknowledged. The caller must apply a timeout."""
         while self._sender.unacked:
@@ -498,7 +517,7 @@ class AckedDelivery:
     # -- submitting
 
     async def _build_message(
-        self, kind: Kind, to: str, payload: Any, guarantees: DeliveryGuarantees, identity: MessageId | None
+        self, kind: Kind, to: str, payload: Any, guarantees: DeliveryGuarantees, client: ClientMessage | None
     ) -> tuple[Message, float]:
         """Wait for buffer space, and build the message.
 
@@ -524,14 +543,17 @@ class AckedDelivery:
 
             await self._wait_for_space(guarantees.refuse, after_progress)
             ends_at = after_progress()
-        if guarantees.identified and identity is None:
+        identity = client and client.identity
+        if guarantees.identified:
             self._sequence += 1
             identity = MessageId(self._node, self._sequence)
         meta = (None if scope is None else inherited_meta(scope)) or {}
         if guarantees.key:
             meta[int(MetaKey.PARTITION_KEY)] = guarantees.key
-        if identity is not None:
-            meta[int(MetaKey.ORIGIN)], meta[int(MetaKey.SEQUENCE)], _ = identity
+        if identity is not None and identity.origin:
+            meta[int(MetaKey.ORIGIN)], meta[int(MetaKey.SEQUENCE)] = identity[:2]
+        if identity is not None and identity.term is not None:
+            meta[int(MetaKey.TERM)] = identity.term
         if guarantees.priority:
             meta[int(MetaKey.PRIORITY)] = guarantees.priority
         message = Message(
@@ -628,42 +650,13 @@ class AckedDelivery:
                 f"{held}, and none was acknowledged in time", hint="the receivers cannot keep up; publish more slowly"
             ) from None
 
-    async def _wait_confirmed(self, message: Message, ends_at: float) -> None:
-        """Wait until every copy of `message` is settled, and raise unless all were acknowledged."""
-        if message.open:
-            # `Redelivery` completes it when no copy is `open`, that is, when all are acknowledged or given up.
-            message.waiter = self._loop.create_future()
-            try:
-                async with asyncio.timeout_at(ends_at):
-                    await message.waiter
-            except TimeoutError:
-                if message.open:
-                    raise self._unacked_error(self._sender.unacked_by(message)) from None
-        if not message.unconfirmed:
-            return
-        nodes = [node for node, _ in message.unconfirmed]
-        if message.deadline_at and self._loop.time() >= message.deadline_at:
-            raise DeadlineExceeded(
-                f"{message.to} was not acknowledged before its deadline by {', '.join(nodes)}",
-                hint="delivery to these nodes has stopped; the other receivers have the message",
-                nodes=nodes,
-            )
-        lost = ", ".join(f"{node or 'a group'} ({reason})" for node, reason in message.unconfirmed)
-        raise Unreachable(
-            f"{message.to} was not acknowledged by {len(nodes)} of {message.copies}: {lost}",
-            hint="the other receivers have the message",
-            maybe_carried_out=True,
-            nodes=nodes,
-        )
-
-    def _unacked_error(self, by: dict[str, int]) -> DeadlineExceeded:
-        listing = ", ".join(f"{node} ({count})" for node, count in sorted(by.items()))
-        return DeadlineExceeded(
-            f"not acknowledged in time by {listing}",
-            hint="the messages are still kept and retransmitted; allow more time, or see `fdn members` for a "
-            "stalled node",
-            nodes=sorted(by),
-        )
+    async def _confirm(self, messages: Sequence[Message], ends_at: float, client: ClientMessage | None) -> None:
+        """Wait for the ACKs of the messages. A client's gateway waits by itself, apart from the client's flow."""
+        wait = functools.partial(wait_confirmed, self._sender, messages, ends_at)
+        if client is None:
+            await wait()
+        else:
+            client.confirm = wait
 
     def ends_at(self, timeout_s: float) -> float:
         """Return the loop time at which a wait with this timeout ends, within the deadline of the running code."""
@@ -757,12 +750,30 @@ class AckedDelivery:
                 return copy
         return None
 
+    def _take_here(self, copy: MessageCopy) -> DispatchOutcome:
+        if (outcome := self._local.take(copy)) is not DispatchOutcome.ACCEPTED:
+            self._forget_identity(copy.message, copy.group)
+        return outcome
+
+    def _take_cast(self, message: Message, target: str) -> DispatchOutcome:
+        if not self._local.is_new(message, ""):
+            return DispatchOutcome.ACCEPTED
+        if (outcome := self._local.take_cast(message, target, message.meta)) is not DispatchOutcome.ACCEPTED:
+            self._forget_identity(message, "")
+        return outcome
+
+    def _forget_identity(self, message: Message, *groups: str) -> None:
+        """Take a message out of the dedup window, because this node has not queued it."""
+        if message.identity is not None:
+            for group in groups:
+                self._receiver.forget_identity(message.identity._replace(group=group))
+
     async def _cast_locally(
         self, message: Message, target: str, guarantees: DeliveryGuarantees, ends_at: float
     ) -> bool:
         """Queue a cast at the local service, retrying while its mailbox is full. Return False if it is refused."""
         tries = 0
-        while (outcome := self._local.take_cast(message, target, message.meta)) is DispatchOutcome.FULL:
+        while (outcome := self._take_cast(message, target)) is DispatchOutcome.FULL:
             backoff_s = self._backoff.delay_s(tries := tries + 1)
             if guarantees.refuse or self._loop.time() + backoff_s >= ends_at:
                 raise Overloaded(

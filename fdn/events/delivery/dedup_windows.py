@@ -2,17 +2,21 @@
 
 A stream has no gaps, so a cumulative number and a few numbers above it describe it exactly, and nothing is forgotten.
 An origin's messages arrive over several routes and with gaps, so only a bounded number of the latest are remembered.
+A client's messages also carry its term, which fences off all that the client has sent through its former nodes.
 """
 
 import bisect
 import collections
 from typing import Final
 
-from fdn.events.delivery.wire_format import ACK_RANGES_MAX, MessageId
+from fdn.events.delivery.wire_format import ACK_RANGES_MAX, ClientTerm, MessageId
 
 __all__ = ("DedupWindow", "NumberRanges", "SettledNumbers")
 
 _FIRST: Final = 1
+_SERIES_MAX: Final = 8192  # of clients; the one that has been silent for longest is forgotten first
+_GROUPS_MAX: Final = 64  # of one series
+_SERIES_RANGES_MAX: Final = 128  # of one series and group; older duplicates are left to the fence
 
 
 class SettledNumbers:
@@ -88,18 +92,52 @@ class NumberRanges:
         if bounds and bounds[-1] == number:
             bounds[-1] += 1
         elif number not in self:
-            # Toggle both bounds: a bound that exists belongs to an adjacent range, which thus merges.
-            for bound in (number, number + 1):
-                index = bisect.bisect_left(bounds, bound)
-                if bounds[index : index + 1] == [bound]:
-                    del bounds[index]
-                else:
-                    bounds.insert(index, bound)
-            del bounds[: -2 * self._ranges_max]
+            self._toggle(number)
+
+    def discard(self, number: int) -> None:
+        """Remove a number, and split its range."""
+        if number in self:
+            self._toggle(number)
+
+    def _toggle(self, number: int) -> None:
+        bounds = self._bounds
+        # A bound that exists belongs to an adjacent range, which thus merges.
+        for bound in (number, number + 1):
+            index = bisect.bisect_left(bounds, bound)
+            if bounds[index : index + 1] == [bound]:
+                del bounds[index]
+            else:
+                bounds.insert(index, bound)
+        del bounds[: -2 * self._ranges_max]
+
+
+class _ClientSeries:
+    """The accepted messages of one client on one channel, and its fence."""
+
+    __slots__ = ("accepted", "floor", "term")
+
+    def __init__(self) -> None:
+        self.accepted: dict[str, NumberRanges] = {}  # by group
+        self.term = 0
+        self.floor = 0
+
+    def has(self, message: ClientTerm, group: str) -> bool:
+        """Return whether a message was accepted, or its client has repeated it through a later node."""
+        is_fenced = message.term is not None and message.term < self.term and message.number > self.floor
+        return is_fenced or message.number in self.accepted.get(group, ())
+
+    def add(self, message: ClientTerm, group: str) -> None:
+        if group not in self.accepted and len(self.accepted) < _GROUPS_MAX:
+            self.accepted[group] = NumberRanges(_SERIES_RANGES_MAX)
+        if group in self.accepted:
+            self.accepted[group].add(message.number)
+        if message.term is not None and message.floor is not None and message.term >= self.term:
+            self.term = message.term
+            self.floor = max(self.floor, message.floor)
 
 
 class DedupWindow:
-    """The ids of recently accepted messages, for effectively-once delivery.
+    """The ids of recently accepted messages, for effectively-once delivery and for the repetitions of clients.
 
     Args:
         messages_max: The number of ids remembered for one origin.
@@ -109,26 +147,38 @@ class DedupWindow:
     def __init__(self, messages_max: int, origins_max: int) -> None:
         self._messages_max = messages_max
         self._origins_max = origins_max
-        self._seen: collections.OrderedDict[str, collections.OrderedDict[MessageId, None]] = collections.OrderedDict()
+        self._seen: collections.OrderedDict[str, collections.OrderedDict[object, None]] = collections.OrderedDict()
+        self._clients: collections.OrderedDict[tuple[str, int], _ClientSeries] = collections.OrderedDict()
 
     def has(self, message: MessageId) -> bool:
-        """Return whether the window holds this id."""
-        return message in self._seen.get(message.origin, ())
+        """Return whether a message is a duplicate."""
+        if (term := message.term) and (series := self._clients.get(term[:2])) and series.has(term, message.group):
+            return True
+        return message[:3] in self._seen.get(message.origin, ())
 
     def add(self, message: MessageId) -> None:
         """Remember the id of an accepted message, and evict the oldest entries beyond the limits."""
+        if (term := message.term) is not None:
+            series = self._clients[term[:2]] = self._clients.pop(term[:2], None) or _ClientSeries()
+            series.add(term, message.group)
+            if len(self._clients) > _SERIES_MAX:
+                self._clients.popitem(last=False)
+        if not message.origin:
+            return
         seen = self._seen.setdefault(message.origin, collections.OrderedDict())
         self._seen.move_to_end(message.origin)
         if len(self._seen) > self._origins_max:
             self._seen.popitem(last=False)
-        seen[message] = None
+        seen[message[:3]] = None
         if len(seen) > self._messages_max:
             seen.popitem(last=False)
 
     def discard(self, message: MessageId) -> None:
         """Forget a message, so that it can be accepted again."""
-        if self.has(message):
-            del self._seen[message.origin][message]
+        if (term := message.term) and (series := self._clients.get(term[:2])) and message.group in series.accepted:
+            series.accepted[message.group].discard(term.number)
+        if message.origin in self._seen:
+            self._seen[message.origin].pop(message[:3], None)
 
     def __len__(self) -> int:
         return sum(len(seen) for seen in self._seen.values())

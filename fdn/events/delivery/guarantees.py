@@ -1,13 +1,15 @@
 """The delivery classes that a sender can request, and their options."""
 
+from collections.abc import Awaitable, Callable
 from typing import Final, Literal, TypeAlias, get_args
 
 import msgspec
 
 from fdn.errors import BadRequest
+from fdn.events.delivery.wire_format import MessageId
 from fdn.runtime.data.send_options import SendOptions
 
-__all__ = ("DeliveryClass", "DeliveryGuarantees", "delivery_guarantees")
+__all__ = ("ClientMessage", "DeliveryClass", "DeliveryGuarantees", "delivery_guarantees")
 
 DeliveryClass: TypeAlias = Literal["at_most_once", "at_least_once", "effectively_once"]
 
@@ -36,6 +38,20 @@ class DeliveryGuarantees(msgspec.Struct, frozen=True):
     refuse: bool = False
     priority: int = 0
     id: str | None = None
+
+
+class ClientMessage(msgspec.Struct):
+    """What a message has in addition if a node sends it for a client.
+
+    Attributes:
+        identity: The id that the client has given it, or None.
+        is_stored: Whether a former node has passed it to its durable stream.
+        confirm: Set by the submission, in place of its own wait for the confirmation.
+    """
+
+    identity: MessageId | None
+    is_stored: bool = False
+    confirm: Callable[[], Awaitable[None]] | None = None
 
 
 def delivery_guarantees(

@@ -16,7 +16,7 @@ from fdn.errors import Error
 from fdn.events.delivery.causal import CausalPast
 from fdn.events.delivery.receipt_tracker import ReceiptTracker
 from fdn.events.delivery.receiver import Arrival, DispatchOutcome, Receiver
-from fdn.events.delivery.wire_format import pack_ack, read_causal, read_message_id, read_tag
+from fdn.events.delivery.wire_format import pack_ack, read_causal, read_identity, read_tag
 from fdn.events.pubsub import Events
 from fdn.handlers.dispatch import Dispatcher
 from fdn.messages.delivery_receipt import Receipt
@@ -114,7 +114,7 @@ class DeliveryIntake:
         peer = origin.peer
         self._acks_due[peer, tag.stream] = origin
         # `envelope.id` is the message's sequence number in its stream.
-        ready = self._receiver.on_message(peer, tag, envelope.id, item, self._loop.time(), read_message_id(meta), past)
+        ready = self._receiver.on_message(peer, tag, envelope.id, item, self._loop.time(), read_identity(meta), past)
         self._deliver(ready)
         if not item.is_dispatched and self._receiver.held_item(peer, tag.stream, envelope.id) is item:
             item.holds_credit = True  # a held message counts against its sender's credit
@@ -226,7 +226,7 @@ class DeliveryIntake:
 
     def _on_returned(self, receipt: Receipt) -> None:
         """Remove a returned message from the dedup window, so that its redelivery is accepted."""
-        identity = read_message_id(receipt.envelope.meta or {})
+        identity = read_identity(receipt.envelope.meta or {})
         if identity is not None:
             self._receiver.forget_identity(identity)
 

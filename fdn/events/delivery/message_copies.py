@@ -1,14 +1,15 @@
 """The sender's records of acknowledged delivery: a message, and one copy for each receiving node or queue group."""
 
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from msgspec import Raw
 
 from fdn.events.delivery.wire_format import MessageId
+from fdn.messages.delivery_receipt import Receipt
 from fdn.transports.channel import Channel
-from fdn.transports.wire.envelope import Kind
+from fdn.transports.wire.envelope import Kind, MetaKey
 
-__all__ = ("CHANNELS", "Destination", "Message", "MessageCopy", "destination_of")
+__all__ = ("CHANNELS", "Destination", "Message", "MessageCopy", "OpenCopies", "destination_of")
 
 Destination: TypeAlias = tuple[str, str]  # a receiver's node id, and the name of the channel to it
 CHANNELS: Final = {channel.value: channel for channel in (Channel.EVENTS, Channel.DATA)}
@@ -88,6 +89,15 @@ class Message:
             priority=self.priority,
         )
 
+    def for_redelivery(self) -> "Message":
+        """Return a `copy` that no fence drops. Its client may have forgotten it, because a receiver had it."""
+        message = self.copy()
+        if self.identity is not None and self.identity.term is not None:
+            term = self.identity.term._replace(term=None, floor=None)
+            message.identity = self.identity._replace(term=term)
+            message.meta = {**self.meta, int(MetaKey.TERM): term}
+        return message
+
 
 class MessageCopy:
     """One copy of a message, addressed to one node, with its retransmission state.
@@ -145,6 +155,22 @@ class MessageCopy:
             shared.body = shared.body.copy()  # a client's body is a view, which keeps its whole frame alive
         self.message = shared.copy()
         self.message.copies = self.message.open = 1
+
+
+class OpenCopies(NamedTuple):
+    """The copies whose delivery depends on one node.
+
+    Attributes:
+        awaited: Those whose ACK a flush awaits.
+        kept: Those for absent members, and for groups without a member.
+        queued: The receipts of the unhandled messages on this node that no other node keeps.
+        scanned: The number of copies and receipts that were read to find them.
+    """
+
+    awaited: list[MessageCopy]
+    kept: list[MessageCopy]
+    queued: list[Receipt]
+    scanned: int
 
 
 def destination_of(node: str, kind: int) -> Destination:

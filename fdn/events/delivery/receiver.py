@@ -139,7 +139,7 @@ class Receiver:
         # An ordered set of the streams that are owed an ACK.
         self._to_acknowledge: dict[_Stream, None] = {}
         self._dropped: list[Any] = []  # the driver's items, for `take_dropped`
-        self._offered: set[MessageId] = set()  # passed to the driver, with no outcome reported yet
+        self._offered: set[object] = set()  # passed to the driver, with no outcome reported yet
         self._held = 0
         self._accepted = self._refused = self._duplicates = self._overflowed = self._overdue = 0
 
@@ -180,7 +180,7 @@ class Receiver:
     def on_outcome(self, arrival: Arrival, outcome: DispatchOutcome, now: float) -> list[Arrival]:
         """Record the outcome of a delivery. Return the held messages that it unblocks."""
         if arrival.identity is not None:
-            self._offered.discard(arrival.identity)
+            self._offered.discard(arrival.identity[:3])
         if outcome is DispatchOutcome.FULL:
             self._overflowed += 1
             return []
@@ -382,7 +382,7 @@ class Receiver:
                 self._held -= 1
             if arrival.identity is None:
                 ready.append(arrival)
-            elif arrival.identity in self._offered:
+            elif arrival.identity[:3] in self._offered:
                 # it came over two routes at once; if the first is not accepted, this one is retransmitted
                 self._duplicates += 1
                 self._dropped.append(arrival.item)
@@ -394,7 +394,7 @@ class Receiver:
                     self._to_acknowledge[key] = None
                     queue.extend(self._stop_waiting_all(key, arrival.number))
             else:
-                self._offered.add(arrival.identity)
+                self._offered.add(arrival.identity[:3])
                 ready.append(arrival)
         return ready
 

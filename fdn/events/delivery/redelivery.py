@@ -235,6 +235,14 @@ class Redelivery:
         if kept := self._copies.count:
             _log.info("%d unhandled message(s) remain with their receivers alone", kept, extra={"unhandled": kept})
 
+    def waiting_copies(self) -> list[MessageCopy]:
+        """Return the copies that count in the sender's buffer, and are in no stream."""
+        return [*self._local_retries, *(copy for copies in self._followers.values() for copy in copies)]
+
+    def parked_copies(self) -> Iterable[MessageCopy]:
+        """Return the copies that wait for a member of their group."""
+        return self._copies.parked_copies()
+
     def stats(self) -> RedeliveryStats:
         copies = self._copies
         return RedeliveryStats(copies.count, copies.size, copies.parked, self._handled, self._dropped, self._lost)

@@ -35,7 +35,7 @@ from typing import Final, NamedTuple, TypeAlias
 from fdn.events.delivery.backoff import RetransmitBackoff
 from fdn.events.delivery.message_copies import CHANNELS, Destination, Message, MessageCopy
 from fdn.events.delivery.outbound_stream import OutboundStream
-from fdn.events.delivery.wire_format import DeliveryAck, Tag
+from fdn.events.delivery.wire_format import DeliveryAck, MessageId, Tag
 
 __all__ = (
     "Destination",
@@ -116,6 +116,7 @@ class Sender:
         full: Whether the buffer is full, so that submitters must wait.
         absent: The ids of the nodes for whose kept copies no caller waits. The driver maintains it.
         kept_acked_at: When a kept copy was last acknowledged. That frees no buffer space, but it is progress.
+        on_abandoned: Takes the identity of each copy that is given up without any ACK, if it has one.
     """
 
     def __init__(
@@ -139,6 +140,7 @@ class Sender:
         self.full = False
         self.absent: set[str] = set()
         self.kept_acked_at = 0.0
+        self.on_abandoned: Callable[[MessageId], None] = lambda identity: None
 
     # -- messages
 
@@ -207,6 +209,7 @@ class Sender:
         """Give up a copy that lost its node and has no other receiver."""
         # A copy that a receiver had acknowledged is counted as lost by `Redelivery` instead.
         self._given_up += not copy.was_queued
+        self._report_abandoned(copy)
         copy.message.unconfirmed.append((copy.tried[-1] if copy.tried else "", reason))
         return [GaveUp(copy, reason), *self.release(copy)]
 
@@ -226,10 +229,13 @@ class Sender:
         """Take back acknowledged copies that lost their receiver. The buffer admits them even if it is full."""
         effects: list[Effect] = []
         for old in copies:
-            new = MessageCopy(old.message.copy(), old.destination, old.group)  # `confirm` counts only the first ACK
+            was_queued = old.was_queued or not old.parked_until  # a kept copy may be parked without any ACK
+            # The message is new, because `confirm` counts only the first ACK.
+            message = old.message.for_redelivery() if was_queued else old.message.copy()
+            new = MessageCopy(message, old.destination, old.group)
             new.message.copies = new.message.open = 1
             new.number, new.sends, new.parked_until = old.number, old.sends, old.parked_until
-            new.was_queued = old.was_queued or not old.parked_until  # a kept copy may be parked without any ACK
+            new.was_queued = was_queued
             # A parked copy (one that waits for a member of its group) has its last receiver in `tried` already.
             new.tried = old.tried if old.parked_until else [*old.tried, old.destination[0]]
             self._unacked += 1
@@ -300,6 +306,7 @@ class Sender:
         """Give up a kept copy. The driver reports it."""
         self._drop(copy)
         self._given_up += not copy.was_queued
+        self._report_abandoned(copy)
         self.release(copy)
 
     def recall(self, node: str, can_move: Callable[[MessageCopy], bool], reason: str) -> list[Effect]:
@@ -412,6 +419,7 @@ class Sender:
             _, _, copy = heapq.heappop(self._deadlines)
             self._drop(copy)
             self._expired += 1
+            self._report_abandoned(copy)
             reason = "its deadline has passed"
             copy.message.unconfirmed.append((copy.destination[0], reason))
             effects += [GaveUp(copy, reason), *self.release(copy)]
@@ -488,6 +496,10 @@ class Sender:
     def unacked(self) -> int:
         """The number of copies whose acknowledgement is awaited: all but the kept copies for absent nodes."""
         return self._unacked - sum(len(it.kept) for node in self.absent for it in self._streams_to(node))
+
+    def kept_copies(self) -> list[MessageCopy]:
+        """Return the copies that are kept for absent nodes."""
+        return [copy for node in sorted(self.absent) for it in self._streams_to(node) for copy in it.kept.values()]
 
     def open_copies(self) -> list[MessageCopy]:
         """Return the copies whose acknowledgement is awaited."""
@@ -595,6 +607,10 @@ class Sender:
             if not copy.group:
                 effects += self.give_up(copy, reason)
         return effects
+
+    def _report_abandoned(self, copy: MessageCopy) -> None:
+        if not copy.was_queued and copy.message.identity is not None:
+            self.on_abandoned(copy.message.identity)
 
     def _set_deadline(self, copy: MessageCopy) -> None:
         deadline_at = copy.message.deadline_at

@@ -107,6 +107,10 @@ class UnhandledCopies:
             if destination != _PARKED
         }
 
+    def parked_copies(self) -> Iterable[MessageCopy]:
+        """Return the copies that have no receiver."""
+        return self._backlogs[_PARKED].copies.values() if _PARKED in self._backlogs else ()
+
     @property
     def parked(self) -> int:
         """Number of copies that have no receiver."""

@@ -17,6 +17,7 @@ __all__ = (
     "HANDLED",
     "QUERY",
     "SEQUENCE_BITS",
+    "ClientTerm",
     "DeliveryAck",
     "Dependency",
     "MessageId",
@@ -28,6 +29,7 @@ __all__ = (
     "read_ack",
     "read_causal",
     "read_handled",
+    "read_identity",
     "read_message_id",
     "read_query",
     "read_tag",
@@ -64,19 +66,42 @@ class Tag(NamedTuple):
     previous: int
 
 
+class ClientTerm(NamedTuple):
+    """The place of a message among those that its client keeps: the value of `MetaKey.TERM` between nodes.
+
+    Attributes:
+        client: The client's id.
+        series: A random number for the client's messages on one channel.
+        number: The message's number in the series, which is equal in each attempt.
+        term: Rises when the client goes on at another node, and repeats its undelivered messages there.
+            None for a redelivery, which the client may not keep any more.
+        floor: The client has repeated all undelivered messages of earlier terms above this number.
+            None for a message that is itself repeated.
+    """
+
+    client: str
+    series: int
+    number: int
+    term: int | None
+    floor: int | None
+
+
 class MessageId(NamedTuple):
     """The identity of a message, equal for every retransmission and route.
 
     Attributes:
-        origin: The id of the node or client that first published the message.
+        origin: The id of the node or client that first published the message. Empty for a client's at-least-once
+            message, which has only a `term`.
         sequence: The number that the origin gave the message.
         group: The queue group that this copy is for. One node may get one copy for its plain subscribers, and another
             for a group.
+        term: Set for a message that its client keeps. It differs between the attempts.
     """
 
     origin: str
     sequence: int
     group: str = ""
+    term: ClientTerm | None = None
 
 
 class Dependency(NamedTuple):
@@ -131,6 +156,23 @@ def read_message_id(meta: Mapping[int, Any]) -> MessageId | None:
                     return MessageId(origin, sequence, group)
             return MessageId(origin, sequence)
     return None
+
+
+def read_identity(meta: Mapping[int, Any]) -> MessageId | None:
+    """Return all by which a receiver recognises a duplicate: the message id, the client's term, both, or None."""
+    identity = read_message_id(meta)
+    match meta.get(MetaKey.TERM):
+        case [str(client), int(series), int(number), int() | None as term, int() | None as floor] if (
+            len(client) <= _NODE_CHARACTERS_MAX
+        ):
+            if identity is None:
+                match meta.get(MetaKey.GROUPS):
+                    case [str(group)]:
+                        identity = MessageId("", series + number, group)
+                    case _:
+                        identity = MessageId("", series + number)
+            return MessageId(*identity[:3], ClientTerm(client, series, number, term, floor))
+    return identity
 
 
 def pack_causal(label: str, dependencies: Sequence[Dependency]) -> list[Any]:

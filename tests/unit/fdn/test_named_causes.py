@@ -89,7 +89,7 @@ async def test_a_time_span_never_arrives_as_an_integer():
 
 @pytest.mark.parametrize(("voters", "lost"), [(2, 0), (1, 1)])
 @virtual
-async def test_a_leaderless_side_with_the_majority_warns_of_no_lost_members(voters, lost):
+async def test_a_leaderless_side_with_the_majority_delays_no_event(voters, lost):
     async with Cluster(1) as cluster, cluster.client() as client:
         client._core.failover._own_side = _Side(True, (voters, 2), {"n3": ""}, frozenset())
-        assert client._core.failover.lost_members == lost
+        assert bool(client._core.failover.on_one_way(1.0, 1.0)) == bool(lost)

@@ -359,7 +359,7 @@ def test_publishing_surely_waits_until_the_node_has_it(world: World):
     publishing = world.run(world.publishing.publish_acknowledged("a", 1, {"h": "1"}, {2: "k"}, "at_least_once"))
     event = only(world.sent("events"))
     assert (event.kind, event.to, event.body) == (Kind.EVENT, "a", 1)
-    assert event.meta == {2: "k", 11: {"h": "1"}, 20: [0]}
+    assert event.meta == {2: "k", 11: {"h": "1"}, 20: [0], 42: [event.meta[42][0], 1, 0, 0]}
     assert event.deadline_ms == 0, "how long we wait is no deadline of the event"
     assert publishing.waits
     world.hear("data", (Kind.ACK, "", event.id, 0, None, None))

@@ -1,0 +1,190 @@
+"""A client's acknowledged casts and events keep their order, and are not lost, when the client changes its node."""
+
+import asyncio
+
+import pytest
+
+import fdn
+from fdn.testing import Cluster, until, virtual
+
+RECEIVERS = ["service", "subscription", "group"]
+
+
+async def receive(node, receiver, handled, seconds=0.0):
+    async def take(number: int) -> None:
+        await asyncio.sleep(seconds)
+        handled.append(number)
+
+    if receiver == "service":
+        node.serve("orders", take, concurrency=1)
+    else:
+        await node.subscribe("orders", take, queue="billing" if receiver == "group" else "")
+
+
+def sender(client, receiver, **options):
+    send = client.cast if receiver == "service" else client.publish
+    return lambda number, **more: send("orders", number, **{"delivery": "at_least_once", "key": "k"} | options | more)
+
+
+@pytest.mark.parametrize("delivery", ["at_least_once", "effectively_once"])
+@pytest.mark.parametrize("receiver", RECEIVERS)
+@pytest.mark.parametrize(("fault", "next_node"), [("cut", "n2"), ("pause", "n3"), ("kill", "n2"), ("stop", "n3")])
+@virtual
+async def test_a_key_keeps_its_order_and_loses_nothing(delivery, receiver, fault, next_node, monkeypatch):
+    async with Cluster(3) as cluster, cluster.client(0, timeout=60) as client:
+        await receive(cluster[2], receiver, handled := [])
+        send = sender(client, receiver, delivery=delivery)
+        await asyncio.sleep(2)
+        await send(0)
+        await until(lambda: handled)
+        monkeypatch.setattr(client._core.connection.addresses, "next_round", lambda: [cluster[next_node].endpoint])
+        cluster.cut(0, 2)
+        await send(1)
+        await send(2)
+        match fault:
+            case "cut":
+                cluster.cut(0, 1)
+                cluster.cut(0, client)
+            case "pause":
+                cluster.pause(0)
+            case "kill":
+                cluster.kill(0)
+            case "stop":
+                await cluster.stop(0)
+        await until(lambda: client.node_name == next_node, timeout_s=30)
+        await send(3)
+        assert await client.flush() == 0
+        cluster.heal()
+        if fault == "pause":
+            cluster.resume(0)
+        await asyncio.sleep(30)
+        assert handled == [0, 1, 2, 3]
+        assert not any(kept.links() for kept in client._core.kept.values())
+
+
+@virtual
+async def test_the_fence_drops_a_late_copy_that_no_window_remembers(monkeypatch):
+    monkeypatch.setattr("fdn.events.delivery.dedup_windows._GROUPS_MAX", 0)
+    async with Cluster(3) as cluster, cluster.client(0, timeout=60) as client:
+        await receive(cluster[2], "subscription", handled := [])
+        send = sender(client, "subscription")
+        await asyncio.sleep(2)
+        cluster.cut(0, 2)
+        await send(1)
+        cluster.pause(0)
+        await until(lambda: client.node_name in ("n2", "n3"), timeout_s=30)
+        await send(2)
+        await client.flush()
+        cluster.heal()
+        cluster.resume(0)
+        await asyncio.sleep(30)
+        assert handled == [1, 2]
+
+
+@pytest.mark.parametrize("receiver", ["service", "group"])
+@pytest.mark.parametrize("fault", ["kill", "stop"])
+@virtual
+async def test_a_backlog_on_the_former_node_itself_stays_ahead(receiver, fault):
+    async with Cluster(3) as cluster, cluster.client(0, timeout=60) as client:
+        await receive(cluster[0], receiver, handled := [], 0.2)
+        send = sender(client, receiver)
+        for number in range(10):
+            await send(number)
+        await receive(cluster[2], receiver, handled)
+        await asyncio.sleep(0.5)
+        stopping = asyncio.create_task(cluster.stop(0)) if fault == "stop" else cluster.kill(0)
+        await until(lambda: client.node_name in ("n2", "n3"), timeout_s=30)
+        await send(10)
+        await asyncio.sleep(30)
+        assert (handled if stopping else list(dict.fromkeys(handled))) == list(range(11))
+
+
+@pytest.mark.parametrize("key", [None, "k"])
+@pytest.mark.parametrize("move", ["stop", "disconnect"])
+@virtual
+async def test_an_orderly_move_and_a_reconnection_repeat_no_run(key, move):
+    async with Cluster(3) as cluster, cluster.client(0, timeout=60) as client:
+        handled = []
+        for node in range(3):
+            await receive(cluster[node], "group", handled, 0.05)
+        await asyncio.sleep(2)
+        send = sender(client, "group", key=key)
+        for number in range(200):
+            await send(number)
+            if number == 100 and move == "stop":
+                stopping = asyncio.create_task(cluster.stop(0))
+            await asyncio.sleep(0.01)
+        if move == "stop":
+            await stopping
+        else:
+            client._core.connection.addresses.next_round = lambda: [cluster[0].endpoint]
+            cluster.disconnect(0, client)
+        await asyncio.sleep(30)
+        assert (handled if key else sorted(handled)) == list(range(200))
+
+
+@pytest.mark.parametrize("receiver", RECEIVERS)
+@virtual
+async def test_confirm_and_flush_wait_for_the_receiver(receiver):
+    async with Cluster(2) as cluster, cluster.client(0, timeout=0.1) as client:
+        await receive(cluster[1], receiver, handled := [])
+        send = sender(client, receiver)
+        await asyncio.sleep(2)
+        await send(0, delivery=None, confirm=True)
+        cluster.slow(0, 1, "100ms")
+        await send(1)
+        with pytest.raises(fdn.DeadlineExceeded):
+            await client.flush()
+        with pytest.raises(fdn.DeadlineExceeded):
+            await send(2, confirm=True)
+        cluster.heal()
+        assert await client.flush(20) == 0
+        await until(lambda: handled == [0, 1, 2])
+
+
+@pytest.mark.parametrize("receiver", RECEIVERS)
+@virtual
+async def test_a_deadline_expires_a_message_and_one_flush_counts_it(receiver):
+    async with Cluster(2) as cluster, cluster.client(0) as client:
+        await receive(cluster[1], receiver, handled := [])
+        send = sender(client, receiver)
+        await asyncio.sleep(2)
+        await send(0, confirm=True)
+        cluster.cut(0, 1)
+        with fdn.deadline(0.5):
+            await send(1)
+        assert [await client.flush(), await client.flush()] == [1, 0]
+        cluster.heal()
+        await asyncio.sleep(1)
+        await send(2, confirm=True)
+        await until(lambda: 2 in handled)
+
+
+@virtual
+async def test_a_cast_to_nobody_raises_once_and_names_its_target():
+    async with Cluster(1) as cluster, cluster.client() as client:
+        for _ in range(3):
+            await client.cast("nobody.home")
+        with pytest.raises(fdn.NotFound, match=r"nobody\.home"):
+            await client.flush()
+        assert await client.flush() == 0
+        with pytest.raises(fdn.NotFound, match=r"nobody\.home"):
+            await client.cast("nobody.home", delivery="at_least_once")
+        assert await client.flush() == 0
+
+
+@pytest.mark.parametrize("delivery", [None, "at_least_once"])
+@virtual
+async def test_a_publisher_leaves_a_node_that_is_cut_off(delivery):
+    async with Cluster(3) as cluster, cluster.client(0) as client:
+        await receive(cluster[2], "subscription", handled := [])
+        send = sender(client, "subscription", delivery=delivery)
+        await asyncio.sleep(2)
+        await send(0)
+        await until(lambda: handled)
+        cluster.cut(0, 1)
+        cluster.cut(0, 2)
+        await asyncio.sleep(20)
+        await send(1)
+        await until(lambda: handled == [0, 1])
+        assert client.node_name != "n1"
