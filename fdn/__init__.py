@@ -115,6 +115,7 @@ if TYPE_CHECKING:
     from fdn.settings.node import Settings
     from fdn.settings.policy import Policy
     from fdn.settings.streams import StreamSettings
+    from fdn.values.replies import Reply
     from fdn.verbs.stats import NodeStats
     from fdn.warnings.problems import Problem, ProblemList
 
@@ -224,6 +225,7 @@ __all__ = (
     "QuorumRow",
     "Registry",
     "RemoteError",
+    "Reply",
     "RetireReport",
     "Retry",
     "RetryAfter",
@@ -366,6 +368,7 @@ _DEFINING_MODULES: Final = {
     "QuorumRegisters": "fdn.coordination.quorum",
     "QuorumRow": "fdn.coordination.quorum",
     "Registry": "fdn.registry.service",
+    "Reply": "fdn.values.replies",
     "Retry": "fdn.calls.retry",
     "RwLock": "fdn.coordination.locks.lock",
     "Semaphore": "fdn.coordination.locks.semaphore",

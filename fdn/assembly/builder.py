@@ -86,7 +86,6 @@ from fdn.warnings.log import WarningLog
 if TYPE_CHECKING:
     from fdn.assembly.access_control import AccessControl
     from fdn.assembly.client_gateways import ClientGateways
-    from fdn.assembly.client_list import ClientLists
     from fdn.assembly.kernel import KernelNode
     from fdn.events.delivery.acked_delivery import AckedDelivery
     from fdn.messages.offers import Interest
@@ -511,7 +510,6 @@ class Assembly:
             publish_fact=self._facts.publish,
             publish_offers=self._announcer.publish,
             offer_bytes_left=self._announcer.bytes_left,
-            client_lists=Lazy(self._build_client_lists, self._closers),
         )
         parts.attach(self._kernel)
         self._events.gate.attach(self._control, self._host, self._data_greeter, parts.begin_loading)
@@ -528,16 +526,8 @@ class Assembly:
         self._consensus.start()
         self._control.layers.append(self._parts)
 
-    def _build_client_lists(self) -> "ClientLists":
-        from fdn.assembly.client_list import ClientLists
-
-        def own_clients(name: str, match: str) -> list[str]:
-            return [] if self._clients.built is None else self._clients.built.services.clients_of(name, match)
-
-        return ClientLists(self._control, self._host, own_clients)
-
     async def _list_clients(self, request: Any) -> list[str]:
-        return self._kernel.client_lists.get().on_request(request)
+        return self._directory.list_clients(self.id, request)
 
     def _is_ready(self) -> bool:
         return self._state == "running" and not self._draining

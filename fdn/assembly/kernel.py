@@ -38,7 +38,6 @@ from fdn.warnings.log import WarningLog
 if TYPE_CHECKING:
     from fdn.assembly.access_control import AccessControl
     from fdn.assembly.client_gateways import ClientGateways
-    from fdn.assembly.client_list import ClientLists
     from fdn.assembly.lazy import Lazy
     from fdn.coordination.key_value.kv import Kv
     from fdn.coordination.locks.election import Election
@@ -165,7 +164,6 @@ class Kernel(msgspec.Struct, frozen=True, kw_only=True):
     publish_fact: Callable[[Fact], object]
     publish_offers: Callable[[], None]
     offer_bytes_left: Callable[[], int]
-    client_lists: "Lazy[ClientLists]"
 
     def generation(self) -> int:
         """Return this node's boot generation as the members know it. Call it on the user's loop.

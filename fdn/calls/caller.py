@@ -6,7 +6,7 @@ A node that cannot be dialled has certainly not received the request, so the nex
 A failed attempt of a call is retried in four cases:
 
 - An instance has refused the arguments, and another instance remains. This uses up no retry.
-- A stopping node has not begun the call, and an untried node remains. This retry is immediate.
+- A stopping instance has not begun the call, and has moved, or an untried one remains. This retry is immediate.
 - `OpenAttempts` has abandoned the attempt, which needs a `Retry` with a retry left. This retry is immediate too.
 - `RetryDecider` allows it, and the deadline leaves time. A call that may have run needs its caller's `Retry` for that.
 
@@ -18,9 +18,9 @@ A failed attempt of a call is retried in four cases:
 - A small call on an open link copies `PendingCalls._send_call`. It checks `calls.in_flight_max`, and makes the same
   entries in `_pending` and in its deadline's bucket. Only the general path creates a missing bucket.
 
-A *cast* is a one-way message. A `Route` lists the nodes that offer a target: `route.to` is the target on the wire, and
-`route.only` is its node if it has just one. The *scope* holds the current task's deadline, trace and headers. An
-*allowance* is a permit to send to a service whose mailbox is full. A *lane* is one of the parallel links to a node.
+A *cast* is a one-way message. A `Route` lists the instances of a target: `route.to` is the target on the wire, and
+`route.only` is their node if they have just one. The *scope* holds the current task's deadline, trace and headers.
+An *allowance* is a permit to send to a service whose mailbox is full. A *lane* is one of the parallel links to a node.
 """
 
 import asyncio
@@ -52,7 +52,7 @@ from fdn.messages.send_deadline import send_deadline
 from fdn.messages.timing_wheel import TICKS_PER_S
 from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.data.outlets import LinkOutlet, does_not_fit_frame
-from fdn.runtime.data.send_options import SendOptions, node_of_key
+from fdn.runtime.data.send_options import SendOptions
 from fdn.runtime.links.plane_limits import data_limits
 from fdn.runtime.loops.loop_sleep import sleep_on
 from fdn.scopes.context import Scope, expiry_of, get_callees, get_scope, inherited_meta
@@ -134,6 +134,7 @@ class Caller(PendingCalls):
         self.allowances = self._connector.allowances
         self.limited = self.allowances.by_node
         self.service_of = directory.service_of
+        self.address_of = directory.address_of
         self.may_note = links.may_note
         # `_backlogs` sheds calls early, and is empty unless a node refuses calls.
         self._backlogs = CallBacklogs()
@@ -209,11 +210,11 @@ class Caller(PendingCalls):
         if type(body) is Parcel and body is not payload and has_borrowed(body):
             # A `Parcel` is a body with attached buffers, and these still belong to the sender.
             return send_borrowed(self.cast, target, body, self._large_bytes)
-        node = route.only or route.next()
-        if body is not None and len(body) > self._large_bytes:
-            if len(body) > self._body_bytes_max:
+        if route.marks_casts or (body is not None and len(body) > self._large_bytes):
+            if body is not None and len(body) > self._body_bytes_max:
                 return self._refuse_cast(target, self._too_large(target, len(body)))
-            return self._cast_when_ready(route, node, body, scope)
+            return self._cast_when_ready(route, route.pick(), body, scope)
+        node = route.only or route.next()
         link = self._links.get(node)
         connection = None if link is None else link.connection
         if connection is None or connection.full or (self.limited and self.allowances.limits(node, route.to)):
@@ -283,7 +284,7 @@ class Caller(PendingCalls):
     async def _cast_with(self, target: str, payload: Any, options: SendOptions) -> None:
         """Send a cast with a key, a priority or a name, over one of the lanes to its node.
 
-        Messages of one key go to one node, as long as the nodes that offer `target` stay the same.
+        Messages of one key go to one instance, as long as the instances of `target` stay the same.
 
         Raises:
             Overloaded: The receiver has no capacity, and `options.refuse` is set.
@@ -308,9 +309,11 @@ class Caller(PendingCalls):
         meta = None if scope is None else inherited_meta(scope)
         envelope = Envelope(_CAST, route.to, 0, 0, options.add_to(meta), body)
         ends_at = send_deadline(self._loop.time(), self._timeout_s)
-        # one node per key keeps the order
-        first = route.next() if options.key is None else node_of_key(options.key, route.nodes)
-        node, connection = await self._connector.reach(route, first, (), ends_at, options)
+        # one instance per key keeps the order
+        chosen = route.pick() if options.key is None else route.owner_of(options.key)
+        chosen, node, connection = await self._connector.reach(route, chosen, (), ends_at, options)
+        if route.marks_casts:
+            envelope.meta = route.mark(envelope.meta, chosen)
         if connection is None:
             self.loopback.send(envelope, expires_at)
         else:
@@ -382,17 +385,20 @@ class Caller(PendingCalls):
                     if options is None and not (scope.expires_at or scope.inherited_expiry_at):
                         self._last_scope, self._last_meta = scope, meta
                         self._last_span, self._last_headers = scope.span_id, scope.headers
-                # `tried` holds the node of each failed attempt, so its length is the number of failures.
-                node = route.next_but(tried) if tried else route.only or route.next()
-                if options is not None and options.key is not None and not tried:
-                    node = route.of_key(options.key)
+                # `tried` holds the instance of each failed attempt, so its length is the number of failures.
+                if tried or options is not None or route.hosts:
+                    chosen = route.pick(tried, None if options is None else options.key)
+                    node = route.node_of(chosen)
+                    meta = route.mark(meta, chosen) if route.marks_calls else meta
+                else:
+                    node = chosen = route.only or route.next()
                 # Only an attempt with a retry left is registered. `OpenAttempts` may abandon it by cancelling this
                 # task.
                 attempt = self.attempts.begin(node, target, options) if retry and len(tried) < retry.retries else None
                 backlog = None
                 try:
                     if self._backlogs:
-                        backlog = self._backlogs.enter(node, route.to, deadline_at - started, started)
+                        backlog = self._backlogs.enter(chosen, route.to, deadline_at - started, started)
                     link, pending = self._links.get(node), self._pending
                     connection = None if link is None else link.connection
                     if self.limited and self.allowances.limits(node, route.to):
@@ -412,7 +418,11 @@ class Caller(PendingCalls):
                         connection.send(Envelope(_CALL, route.to, call_id, 0, meta, body), deadline_at)
                     else:
                         if connection is None or options is not None:
-                            node, connection = await self._connector.reach(route, node, tried, deadline_at, options)
+                            reach = self._connector.reach_free
+                            chosen, node, connection = await reach(route, chosen, tried, deadline_at, options)
+                            is_exact = options is not None and options.on_reply is not None
+                            if route.marks_calls or is_exact:
+                                meta = route.mark(meta, chosen, is_exact=is_exact)
                             if attempt is not None:
                                 attempt.node = node
                         elif connection.full or (
@@ -427,7 +437,7 @@ class Caller(PendingCalls):
                                 _, sender = await self._connector.lane(node, options, body, deadline_at, route.to)
                         call_id, future = self._send_call(route.to, node, sender, meta, body, deadline_at)
                     if route.watch is not None:
-                        route.watch(node, future)
+                        route.watch(chosen, future)
                     try:
                         reply = await future
                     except asyncio.CancelledError, GeneratorExit:
@@ -439,15 +449,19 @@ class Caller(PendingCalls):
                         result = decoder.decode(reply) if type(reply) is not Parcel else open_parcel(reply, decoder)
                     except DECODE_ERRORS as invalid:
                         raise validation_error(invalid) from invalid
+                    if options is not None and options.on_reply is not None:
+                        options.on_reply(self.address_of(chosen))
                     break
                 except Error as error:
-                    self._backlogs.on_error(error, node, route.to, backlog, deadline_at - started, now())
+                    self._backlogs.on_error(error, node, chosen, route.to, backlog, deadline_at - started, now())
                     backoff_s: float | None = 0.0
-                    if (elsewhere := self.after_refusal(error, target, node, options)) is not None:
+                    if (elsewhere := self.after_refusal(error, target, chosen, options)) is not None:
                         options = elsewhere
                     else:
-                        tried = (*tried, node)
-                        if (backoff_s := self._backoff_after(error, route, tried, retry, deadline_at)) is None:
+                        tried = (*tried, chosen)
+                        if self.is_replaced(error, target, node, tried, options):
+                            backoff_s = 0.0
+                        elif (backoff_s := self._backoff_after(error, node, tried, retry, deadline_at)) is None:
                             raise
                         may_have_begun = may_have_begun or not error.retryable
                     failure: BaseException = error
@@ -456,7 +470,7 @@ class Caller(PendingCalls):
                     # `end` returns a reason only if the attempt was abandoned. Any other cancellation is the caller's.
                     if attempt is None or not attempt.end():
                         raise
-                    tried = (*tried, node)
+                    tried = (*tried, chosen)
                     # outside the retry budget: the abandoned attempt might have succeeded
                     may_have_begun, backoff_s = True, 0.0
                 finally:
@@ -492,25 +506,37 @@ class Caller(PendingCalls):
                 report_fault(observer)
         return result
 
-    def after_refusal(self, error: Error, target: str, node: str, options: SendOptions | None) -> SendOptions | None:
-        """Return the options of a call's next attempt, if `node` has refused its arguments and another remains."""
+    def after_refusal(
+        self, error: Error, target: str, instance: str, options: SendOptions | None
+    ) -> SendOptions | None:
+        """Return the options of a call's next attempt, if an instance has refused its arguments and another remains."""
         if not is_unfit(error, target):
             return None
-        options = (options or self._default_options).avoiding(node)
+        options = (options or self._default_options).avoiding(instance)
         try:
             self.route(target, options)
         except Error:
             return None
         return options
 
+    def is_replaced(
+        self, error: Error, target: str, node: str, tried: Sequence[str], options: SendOptions | None
+    ) -> bool:
+        """Return whether the last of `tried` has left `node` before the call began, and another attempt can help."""
+        if not (error.facts.get("not_begun") and error.node == node):
+            return False
+        try:
+            route = self.route(target, options)
+        except Error:
+            return False
+        return route.hosts.get(tried[-1], node) != node or any(it not in tried for it in route.instances)
+
     def _backoff_after(
-        self, error: Error, route: Route, tried: Sequence[str], retry: Retry | None, deadline_at: float
+        self, error: Error, node: str, tried: Sequence[str], retry: Retry | None, deadline_at: float
     ) -> float | None:
         """Return the backoff in seconds before the next attempt, or None to give up."""
-        if error.facts.get("not_begun") and error.node == tried[-1] and any(node not in tried for node in route.nodes):
-            return 0.0  # that node is stopping, and has not run the call
         now = self._now()
-        backoff_s = self._retries.backoff_before(tried, error, retry, self._n_calls, now, self.rng)
+        backoff_s = self._retries.backoff_before((*tried[:-1], node), error, retry, self._n_calls, now, self.rng)
         return None if backoff_s is None or now + backoff_s + retry_needs_s(error) >= deadline_at else backoff_s
 
     async def open_path(
@@ -521,35 +547,34 @@ class Caller(PendingCalls):
         options: SendOptions | None = None,
         first: str = "",
     ) -> CallPath:
-        """Choose a node that offers `target`, and return an open path to it with capacity for one message.
+        """Choose an instance of `target`, and return an open path to it with capacity for one message.
 
         Args:
-            tried: The nodes to choose only if there is no other.
+            tried: The instances to choose only if there is no other.
             options: As for `cast_with`.
-            first: The node that load balancing has already chosen for this call. Choosing again would always skip that
-                node.
+            first: The instance or node that load balancing has already chosen. Choosing again would always skip it.
 
         Raises:
             Error: As `cast` raises.
         """
         note_callee(target)
         route = self.route(target, options)
-        key = None if options is None or tried else options.key
-        if tried or first not in route.nodes:
-            first = route.next_but(tried) if key is None else route.of_key(key)
-        node, connection = await self._connector.reach(route, first, tried, deadline_at, options)
+        key = None if options is None else options.key
+        if tried or first not in route.instances:
+            first = route.instance_on(first, key) if first in route.nodes and not tried else route.pick(tried, key)
+        chosen, node, connection = await self._connector.reach_free(route, first, tried, deadline_at, options)
         if connection is None:
-            return CallPath(route, node, None, self.loopback.send, lambda: DirectOutlet(self.loopback.send))
+            return CallPath(route, chosen, None, self.loopback.send, lambda: DirectOutlet(self.loopback.send))
         if options is not None:
             lane, sender = await self._connector.lane(node, options, None, deadline_at, route.to)
-            return CallPath(route, node, lane, sender.send, lambda: LinkOutlet(lane))
+            return CallPath(route, chosen, lane, sender.send, lambda: LinkOutlet(lane))
         if connection.full:
             await self._connector.wait_capacity(connection, node, deadline_at)
         link = self._links[node]
-        return CallPath(route, node, link, connection.send, lambda: LinkOutlet(link))
+        return CallPath(route, chosen, link, connection.send, lambda: LinkOutlet(link))
 
     def route(self, target: str, options: SendOptions | None) -> Route:
-        """Return the route to the nodes that offer `target` and satisfy `options.match`, without its refusers.
+        """Return the route to the instances of `target` that satisfy `options.match`, without its refusers.
 
         Raises:
             NotFound: No node offers it, or none that matches.
@@ -588,17 +613,20 @@ class Caller(PendingCalls):
         began = self._now()
         forwarded = 0
         # A run has no trace and no expiry. If a client of this node serves it, it goes on as a run.
-        if len(bodies) > 1 and route.only == self._node and (workers := self.workers_of(to)) is not None:
+        is_run = len(bodies) > 1 and route.only == self._node and not route.marks_casts
+        if is_run and (workers := self.workers_of(to)) is not None:
             forwarded = workers.forward_run(self._node, bodies, None if scope is None else scope.headers)
         rest, longest = iter(bodies[forwarded:]), max(map(len, bodies))
         for body in rest:
-            connection = connections.get(route.only or route.next())
-            if connection is not None and scope is None:
+            chosen = route.pick() if route.marks_casts else ""
+            connection = connections.get(route.node_of(chosen) if chosen else route.only or route.next())
+            if connection is not None and scope is None and not chosen:
                 run = connection.send_plain(_CAST, to, body)
                 if route.only and len(bodies) > 1:
                     run.fill(rest, longest)
             else:
                 meta = None if scope is None else inherited_meta(scope)
+                meta = route.mark(meta, chosen) if chosen else meta
                 (connection or self.loopback).send(Envelope(_CAST, to, 0, 0, meta, body), expires_at)
         self._n_casts += len(bodies)
         if scope is not None and scope.trace_id and connection is None:  # a local cast has a span; runs have no trace
@@ -610,7 +638,7 @@ class Caller(PendingCalls):
     def on_forward_failed(self, error: Error, node: str, target: str, timeout_s: float) -> None:
         """Update the load shedding from the error of a forwarded call, which has not gone through `call`."""
         if (route := self._routes.get(target)) is not None and route.is_actor:
-            self._backlogs.on_error(error, node, route.to, None, timeout_s, self._now())
+            self._backlogs.on_error(error, node, node, route.to, None, timeout_s, self._now())
 
     def may_forward_as_call(self, target: str) -> bool:
         """Return whether `call` may forward a client's call.
@@ -687,17 +715,17 @@ class Caller(PendingCalls):
         except Error as error:
             # This always raises.
             await self._refuse_cast(target, error)
-        await self._cast_when_ready(route, route.next(), body, get_scope())
+        await self._cast_when_ready(route, route.pick(), body, get_scope())
 
     async def _refuse_cast(self, target: str, error: Error) -> None:
         self._cast_meters[target].failed(self._now(), get_scope(), "", error)
         raise error
 
-    async def _cast_when_ready(self, route: Route, node: str, body: Any, scope: Scope | None) -> None:
+    async def _cast_when_ready(self, route: Route, chosen: str, body: Any, scope: Scope | None) -> None:
         """Send a cast that may have to wait for a link, an allowance or capacity, or that goes to this node."""
         envelope = Envelope(_CAST, route.to, 0, 0, None if scope is None else inherited_meta(scope), body)
         expires_at = 0.0 if scope is None else expiry_of(scope)
-        link = self._links.get(node)
+        link = self._links.get(node := route.node_of(chosen))
         connection = None if link is None else link.connection
         meter, began = self._cast_meters.known.get(route.to) or self._cast_meters[route.to], self._now()
         wait_until = send_deadline(began, self._timeout_s)
@@ -706,7 +734,9 @@ class Caller(PendingCalls):
             self.returned.pin(route.to, node)
         try:
             if connection is None or (self.limited and self.allowances.limits(node, route.to)):
-                node, connection = await self._connector.reach(route, node, (), wait_until)
+                chosen, node, connection = await self._connector.reach(route, chosen, (), wait_until)
+            if route.marks_casts:
+                envelope.meta = route.mark(envelope.meta, chosen)
             if connection is None:
                 self.loopback.send(envelope, expires_at)
             else:

@@ -29,30 +29,34 @@ _BACKPRESSURE_HINT: Final = "the receiver's handlers cannot keep up; slow down o
 
 
 class CallPath:
-    """The open path of one call to the node that was chosen for it.
+    """The open path of one call to the instance that was chosen for it.
 
     Attributes:
         to: The target as it is sent on the wire.
-        node: The node's id.
+        route: The route on which it was chosen.
+        instance: The instance's id.
+        node: The id of its node.
         link: The link to the node, or None for this node.
         send: Sends an envelope that needs credit, with its deadline as loop time.
         outlet: Makes the outlet for the call's request stream.
         watch: The route's callback that watches the outcome of calls, or None.
     """
 
-    __slots__ = ("link", "node", "outlet", "send", "to", "watch")
+    __slots__ = ("instance", "link", "node", "outlet", "route", "send", "to", "watch")
 
     def __init__(
         self,
         route: Route,
-        node: str,
+        instance: str,
         link: Link | None,
         send: Callable[[Envelope, float], None],
         outlet: Callable[[], Outlet],
     ) -> None:
         self.to = route.to
         self.watch = route.watch
-        self.node = node
+        self.route = route
+        self.instance = instance
+        self.node = route.node_of(instance)
         self.link = link
         self.send = send
         self.outlet = outlet
@@ -97,9 +101,10 @@ class Connector:
 
     async def reach(
         self, route: Route, first: str, avoid: Sequence[str], deadline_at: float, options: SendOptions | None = None
-    ) -> tuple[str, Connection | None]:
-        """Return a node of the route, preferably `first`, and its open connection, or None for this node.
+    ) -> tuple[str, str, Connection | None]:
+        """Return an instance, preferably `first`, with its node and the open connection, or None for this node.
 
+        `avoid` holds the instances that have failed.
         Nothing has been sent to a node that cannot be dialled, so the next node is tried safely. A message without a
         key also avoids an instance that is full. If the message cannot avoid that instance, it waits for an allowance.
 
@@ -108,8 +113,21 @@ class Connector:
             Overloaded: The instance is full, and the sender does not wait.
             Unreachable: No node of the route can be dialled.
         """
+        wanted = route.node_of(first)
         with self._senders.waiting(Channel.DATA, route.nodes, route.to):
-            return await self._reach(route, first, avoid, deadline_at, options)
+            node, connection = await self._reach(route, wanted, [*map(route.node_of, avoid)], deadline_at, options)
+        return first if node == wanted else route.instance_on(node, options and options.key), node, connection
+
+    async def reach_free(
+        self, route: Route, first: str, avoid: Sequence[str], deadline_at: float, options: SendOptions | None
+    ) -> tuple[str, str, Connection | None]:
+        """Do `reach` for a call. Choose again if other calls have filled the instance while its link was opening."""
+        found = await self.reach(route, first, avoid, deadline_at, options)
+        for _ in route.nodes if route.marks_calls and (options is None or options.key is None) else ():
+            if not route.is_overbooked(found[0]):
+                break
+            found = await self.reach(route, route.pick(avoid), avoid, deadline_at, options)
+        return found
 
     async def _reach(
         self, route: Route, first: str, avoid: Sequence[str], deadline_at: float, options: SendOptions | None
@@ -147,8 +165,9 @@ class Connector:
             node = route.next_but(avoided)
         # A message from another cluster takes no fallback, which may lead back there.
         if (fallback := route.fallback) is not None and (options is None or not options.clusters):
-            first = fallback.next() if options is None or options.key is None else fallback.of_key(options.key)
-            return await self.reach(fallback, first, (), deadline_at, options)
+            return (await self.reach(fallback, fallback.pick((), options and options.key), (), deadline_at, options))[
+                1:
+            ]
         assert failure is not None
         raise failure
 

@@ -21,7 +21,7 @@ _LONGER_BUDGET_FACTOR: Final = 1.25  # a call with this multiple of the refused 
 
 
 class CallBacklog:
-    """The calls to one method of one node that have begun since the node's first refusal.
+    """The calls to one method of one instance that have begun since its first refusal.
 
     Attributes:
         in_flight: The number of these calls in flight.
@@ -47,11 +47,11 @@ class CallBacklog:
 
 
 class CallBacklogs(dict[tuple[str, str], CallBacklog]):
-    """The backlogs by node and target. It is empty, and costs nothing, unless a node refuses calls."""
+    """The backlogs by instance and target. It is empty, and costs nothing, unless a node refuses calls."""
 
     __slots__ = ()
 
-    def enter(self, node: str, target: str, budget_s: float, now: float) -> CallBacklog | None:
+    def enter(self, instance: str, target: str, budget_s: float, now: float) -> CallBacklog | None:
         """Count a call, and return its backlog if it has one.
 
         Raises:
@@ -60,7 +60,7 @@ class CallBacklogs(dict[tuple[str, str], CallBacklog]):
         # Drop the oldest entry if it has expired. Callers check that the table is not empty.
         if now > next(iter(self.values())).ends_at:
             del self[next(iter(self))]
-        if (backlog := self.get((node, target))) is None or now > backlog.ends_at:
+        if (backlog := self.get((instance, target))) is None or now > backlog.ends_at:
             return None
         has_queue = backlog.in_flight >= backlog.limit and backlog.wait_s > _QUEUEING_SHARE * budget_s
         if has_queue and budget_s < _LONGER_BUDGET_FACTOR * backlog.budget_s:
@@ -69,15 +69,22 @@ class CallBacklogs(dict[tuple[str, str], CallBacklog]):
         return backlog
 
     def on_error(
-        self, error: Error, node: str, target: str, counted: CallBacklog | None, budget_s: float, now: float
+        self,
+        error: Error,
+        node: str,
+        instance: str,
+        target: str,
+        counted: CallBacklog | None,
+        budget_s: float,
+        now: float,
     ) -> None:
         """Lower the limit if the node has refused the call. A refusal that a handler has propagated does not count."""
         # The fact `refused` names the target whose admission control has refused the call.
         if error.facts.get("refused") == target and error.node == node:
-            backlog = self.pop((node, target), None)  # reinserted, so that the entry that expires first stays first
+            backlog = self.pop((instance, target), None)  # reinserted, so that the entries stay in order of expiry
             if backlog is None or now > backlog.ends_at:
                 backlog = CallBacklog()
-            self[node, target] = backlog
+            self[instance, target] = backlog
             backlog.budget_s = budget_s
             backlog.ends_at = now + OVERLOAD_S
             if backlog is counted:

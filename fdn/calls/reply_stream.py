@@ -47,12 +47,14 @@ class Stream(Generic[T]):
         loop: asyncio.AbstractEventLoop,
         tried: list[str] | None = None,
         has_other: Callable[[Error], bool] = lambda error: False,
+        address_of: Callable[[str], str] = str,
     ) -> None:
         self.target = target
         self._opener = opener
-        # the nodes that have refused the call before it began; `opener` avoids them
+        # the instances that have refused the call before it began; `opener` avoids them
         self._tried = [] if tried is None else tried
-        self._has_other = has_other  # whether the error is a refusal of the arguments, and an untried node remains
+        self._has_other = has_other  # whether the error is a refusal of the arguments, and an untried one remains
+        self._address_of = address_of
         self._decoder = decoder
         self._decode = decoder.decode
         self._timeout_s = timeout_s
@@ -64,6 +66,13 @@ class Stream(Generic[T]):
 
     def __repr__(self) -> str:
         return f"<stream {self.target!r}{' closed' * self._closed}>"
+
+    @property
+    def instance(self) -> str:
+        """The instance that serves the stream, for `TARGET@INSTANCE`. It is empty before the first item."""
+        call = self._call
+        has_replied = call is not None and (call.received.items_received or call.received.ended)
+        return self._address_of(call.instance) if call is not None and has_replied else ""
 
     async def __aenter__(self) -> "Stream[T]":
         """Send the call. An error before the first item is raised here if it is known by then.
@@ -140,9 +149,9 @@ class Stream(Generic[T]):
 
     def _may_fail_over(self, call: OpenCall, error: Error) -> bool:
         """Note an instance that has not begun the call. Return whether another instance may run it."""
-        if call.received.items_received or call.sender is not None or call.node in self._tried:
+        if call.received.items_received or call.sender is not None or call.instance in self._tried:
             return False
-        self._tried.append(call.node)
+        self._tried.append(call.instance)
         return bool(error.facts.get("not_begun") and error.node == call.node) or self._has_other(error)
 
     async def _wait(self, call: OpenCall) -> Body:

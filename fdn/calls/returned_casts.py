@@ -7,7 +7,6 @@ of its sender shows that. A cast carries the list of its refusers, so the sender
 import asyncio
 import collections
 import contextlib
-import contextvars
 import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
@@ -21,13 +20,13 @@ from fdn.scopes.background import TaskSet, cancel_all
 from fdn.scopes.context import one_way_scope, scope_var
 from fdn.transports.channel import Channel
 from fdn.transports.parcel import Body
-from fdn.transports.wire.envelope import Envelope
+from fdn.transports.wire.envelope import Envelope, MetaKey
 from fdn.values.unfit_arguments import REASON, REFUSED_BY, refusers_of
 
 if TYPE_CHECKING:
     from fdn.calls.caller import Caller
 
-__all__ = ("ReturnedCasts", "node_is_chosen_var")
+__all__ = ("ReturnedCasts",)
 
 _log = logging.getLogger(__name__)
 _CAST_BYTES: Final = 512  # the memory of a waiting cast, beside its body
@@ -36,8 +35,6 @@ _WAITING_BYTES_MAX: Final = 256 << 20  # above this, a returned cast fails
 _PINS_MAX: Final = 4096
 _POLL_S: Final = 0.005
 _LOG_INTERVAL_S: Final = 10.0
-# Whether this node has added the `@NODE` of the cast that it forwards, so that the cast may still move.
-node_is_chosen_var: Final = contextvars.ContextVar("fdn_node_is_chosen", default=False)
 
 
 class ReturnedCasts:
@@ -63,15 +60,14 @@ class ReturnedCasts:
         self._links = links
         self._now = loop.time
         self._pins: dict[tuple[str, str], None] = {}
-        # By target: each cast, its pinned node or "", and the time of its return.
+        # By target: each cast, its pinned node or client or "", and the time of its return.
         self._waiting: dict[str, collections.deque[tuple[Envelope, str, float]]] = {}
         self._tasks = TaskSet("fdn-returned-casts")
         self._logs_at = 0.0
 
     def pin(self, target: str, node: str) -> None:
         """Note a cast to `target@node`. A cast does not show that it is pinned, so none of these may move."""
-        if not node_is_chosen_var.get():
-            self._pins[target, node] = None
+        self._pins[target, node] = None
         if len(self._pins) > _PINS_MAX:
             del self._pins[next(iter(self._pins))]
 
@@ -85,12 +81,24 @@ class ReturnedCasts:
         if is_full or not refusers_of(returned.meta) or target.startswith("fdn.") or not self.may_cast(node, target):
             self._fail(returned)
             return
+        pinned = node if (target, node) in self._pins else ""
+        if (meta := returned.meta or {}).get(MetaKey.PINNED):
+            if not self._has_moved(target, pinned := str(meta.get(MetaKey.INSTANCE) or node), node):
+                self._fail(returned)
+                return
+            returned.meta = {**meta, REFUSED_BY: ()}
         returned.body = returned.body.copy()
         if target not in self._waiting:
             self._waiting[target] = collections.deque()
             self._tasks.spawn(self._send_all(target))
-        self._waiting[target].append((returned, node if (target, node) in self._pins else "", self._now()))
+        self._waiting[target].append((returned, pinned, self._now()))
         self.waiting_bytes[target] += len(returned.body) + _CAST_BYTES
+
+    def _has_moved(self, target: str, instance: str, node: str) -> bool:
+        try:
+            return node not in self._caller.route(f"{target}@{instance}", None).nodes
+        except Error:
+            return False
 
     def pass_back(self, node: str, returned: Envelope) -> None:
         """Return a serving client's refused cast to the node that has sent it."""
@@ -142,7 +150,7 @@ class ReturnedCasts:
             self._fail(returned)
             return
         self.resent += 1
-        if key_of(returned.meta) is not None and self._now() >= self._logs_at:
+        if not pinned and key_of(returned.meta) is not None and self._now() >= self._logs_at:
             self._logs_at = self._now() + _LOG_INTERVAL_S
             _log.warning(
                 "casts to %s have left the instance of their key, which refuses their arguments; "

@@ -56,6 +56,7 @@ class OpenCall:
     Attributes:
         to: The target, for errors.
         node: The node id or client id of the callee.
+        instance: The id of the instance that serves the call. Its node may correct it with the first frame.
         callee: The identity that the callee's frames must have: its node id, or a client's session.
         call_id: The id on the wire.
         received: The buffer of the reply.
@@ -77,6 +78,7 @@ class OpenCall:
         "callee",
         "ends_at",
         "first_reply",
+        "instance",
         "is_withdrawn",
         "node",
         "on_end",
@@ -100,7 +102,7 @@ class OpenCall:
         cancel: "Callable[[OpenCall, Exception | None], None]",
     ) -> None:
         self.to = to
-        self.node = node
+        self.node = self.instance = node
         self.callee = callee
         self.call_id = call_id
         self.received = received
@@ -243,12 +245,12 @@ class StreamCaller:
         options: SendOptions | None = None,
         first: str = "",
     ) -> OpenCall:
-        """Send the CALL to one of the nodes that offer `target`, and return the open call.
+        """Send the CALL to one of the instances of `target`, and return the open call.
 
         Args:
             items: The request stream, or None. It is consumed as fast as the callee reads.
             timeout_s: The timeout for sending the CALL.
-            tried: The nodes to choose only if there is no other.
+            tried: The instances to choose only if there is no other.
             options: As for `Caller.cast_with`. The items of both directions use the same lane.
             first: As for `Caller.open_path`.
 
@@ -298,11 +300,14 @@ class StreamCaller:
         )
         call = self._begin(path.to, path.node, path.node, path.outlet, items, exempt)
         call.ends_at = deadline_at or self._loop.time() + DEADLINE_S_MAX
+        call.instance = path.instance
         if path.watch is not None:
             call.first_reply = self._loop.create_future()
-            path.watch(path.node, call.first_reply)
+            path.watch(path.instance, call.first_reply)
         try:
             meta = {} if options is None else options.add_to({})
+            if path.route.hosts or path.route.marks_calls:
+                meta = path.route.mark(meta, path.instance, is_exact=bool(options and options.on_reply))
             path.send(self._envelope(call, body, items is not None, meta or {}), call.ends_at)
         except BaseException:
             call.close()
@@ -572,7 +577,11 @@ class StreamCaller:
         if call is None and (switched := self.switch.calls.get(envelope.id)) is not None and switched.callee == sender:
             switched.promote()
             call = self._open[envelope.id]
-        return call if call is not None and call.callee == sender else None
+        if call is None or call.callee != sender:
+            return None
+        if envelope.meta and isinstance(instance := envelope.meta.get(MetaKey.INSTANCE), str):
+            call.instance = instance or call.node
+        return call
 
     @staticmethod
     def _stopped() -> Unreachable:

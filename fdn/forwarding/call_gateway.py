@@ -35,7 +35,6 @@ from fdn.calls.flow_queues import FlowQueues, WaitingMessage
 from fdn.calls.loopback import UNCOUNTED_BYTES_MAX
 from fdn.calls.pending_calls import decode_error
 from fdn.calls.retry import Retry, RetryDecider
-from fdn.calls.returned_casts import node_is_chosen_var
 from fdn.calls.stream_calls import OpenCall, StreamCaller
 from fdn.calls.switch import SwitchedCall
 from fdn.errors import BadRequest, DeadlineExceeded, Denied, Error, Overloaded, Unreachable, to_wire
@@ -54,7 +53,7 @@ from fdn.messages.drop_log import EXPIRED
 from fdn.messages.observers import observed
 from fdn.messages.payloads import encode
 from fdn.messages.preferred_client import EVERY_INSTANCE
-from fdn.messages.route_directory import Route
+from fdn.messages.route_directory import CHOSEN, Route
 from fdn.messages.series_senders import SeriesSenders
 from fdn.parts import DATA_REQUESTS, MEMBERS_ONLY
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
@@ -99,6 +98,7 @@ class _ForwardedCall(SwitchedCall, eq=False):
         began: The loop time of its arrival.
         scope: Its trace and headers. None for a switched call that has neither.
         node: The node that load balancing has chosen, or empty.
+        instance: The instance that it has chosen there, or empty.
         link: The link to that node; None for this node.
         first: See `OpenCall.first_reply`.
         task: None while the call is switched.
@@ -118,6 +118,7 @@ class _ForwardedCall(SwitchedCall, eq=False):
     timeout_s: float
     scope: Scope | None = None
     node: str = ""
+    instance: str = ""
     link: Link | None = None
     first: "asyncio.Future[None] | None" = None
     task: "asyncio.Task[None] | None" = None
@@ -338,6 +339,7 @@ class Gateway:
         call = self._streams.reopen(forwarded, target.partition("@")[0], node, send_exempt)
         call.ends_at = forwarded.began + forwarded.timeout_s
         call.first_reply = forwarded.first
+        call.instance = forwarded.instance
         task = self._start(forwarded, call)
         if self._meters is not None:
             recorded = self._meters, target, forwarded.began, forwarded.scope
@@ -440,7 +442,8 @@ class Gateway:
     def _switch_call(self, forwarded: _ForwardedCall, route: Route) -> bool:
         """Switch a call. Return False if the chosen node cannot take it at once."""
         envelope = forwarded.envelope
-        node = forwarded.node = route.only or route.next()
+        chosen = forwarded.instance = route.pick() if route.hosts else route.only or route.next()
+        node = forwarded.node = route.hosts.get(chosen, chosen)
         if self._caller.limited and self._caller.allowances.limits(node, route.to):
             return False
         connection = None
@@ -455,7 +458,7 @@ class Gateway:
                 return False
         if route.watch is not None:
             forwarded.first = self._loop.create_future()
-            route.watch(node, forwarded.first)
+            route.watch(chosen, forwarded.first)
         deadline_at = forwarded.began + forwarded.timeout_s
         forwarded.callee = node
         forwarded.call_id = call_id = self._caller.next_id()
@@ -463,6 +466,8 @@ class Gateway:
         self._switch.calls[call_id] = forwarded  # first, because a local handler may reply at once
         # True is `is_call`.
         meta = None if forwarded.scope is None else inherited_meta(forwarded.scope, True)
+        if route.marks_calls:
+            meta = route.mark(meta, chosen)
         call = Envelope(_CALL, route.to, call_id, envelope.deadline_ms or self._default_timeout_ms, meta, envelope.body)
         if (
             connection is None
@@ -545,9 +550,8 @@ class Gateway:
 
     async def _forward_cast(self, message: WaitingMessage, node: str = "") -> None:
         envelope = message.envelope
-        if node := node or self._flows.last_resort(message):
-            envelope = msgspec.structs.replace(envelope, to=f"{envelope.to.partition('@')[0]}@{node}")
-        node_is_chosen_var.set("@" not in message.envelope.to)
+        if (node := node or self._flows.last_resort(message)) and "@" not in envelope.to:
+            envelope = msgspec.structs.replace(envelope, to=f"{envelope.to}{CHOSEN}{node}")
         _check_public(envelope.to)
         await self._wait_for_start(envelope.to, message.arrived_at + self._start_wait_s)
         scope = one_way_scope(envelope.meta, envelope.deadline_ms, message.arrived_at)
@@ -620,6 +624,8 @@ class Gateway:
             forwarded.release()
         scope_var.set(forwarded.scope)
         options = options_from_wire(envelope.meta) or self._no_options
+        if wants_instance := MetaKey.INSTANCE in (envelope.meta or ()):
+            options = (options or NO_OPTIONS).telling(len)  # `relay` tells it; the option only binds the node
         try:
             if forwarded.turn is not None:
                 timeout_s = await self._wait_turn(forwarded, forwarded.turn)
@@ -648,7 +654,8 @@ class Gateway:
             kind = Kind.REPLY
         # `STREAMED` means that the reply has been sent already, as a stream.
         if reply is not STREAMED:
-            await self._send_reply(forwarded.origin, Envelope(kind, "", envelope.id, 0, None, reply))
+            meta = sender.meta if wants_instance or MetaKey.WINDOW in (envelope.meta or ()) else None
+            await self._send_reply(forwarded.origin, Envelope(kind, "", envelope.id, 0, meta, reply))
 
     async def _wait_for_start(self, target: str, until: float) -> None:
         """Wait while this node starts, and knows no instance of a target. Its app, or a member, may yet offer one."""
@@ -727,7 +734,7 @@ class Gateway:
             with (
                 self._caller.attempts.begin(call.node, envelope.to, options) if has_retry else contextlib.nullcontext()
             ):
-                return await relay(call, sender, limit_s, lambda error: encode(to_wire(error, node=self._node)))
+                return await self._relay(call, sender, limit_s)
 
         return await self.policies.run(envelope, attempt, timeout_s, options)
 
@@ -749,7 +756,11 @@ class Gateway:
                         self._streams.open, envelope.to, envelope.body, items, timeout_s, tried, options
                     )
                     is_guarded = self.policies.apply_to(envelope)
-                    call = await (self.policies.open(envelope, send, options) if is_guarded else send(forwarded.node))
+                    call = await (
+                        self.policies.open(envelope, send, options)
+                        if is_guarded
+                        else send(forwarded.instance or forwarded.node)
+                    )
                 forwarded.release()
                 if incoming is not None:
                     call.is_withdrawn = lambda: forwarded.is_withdrawn
@@ -757,25 +768,32 @@ class Gateway:
                 has_retry = incoming is None and (envelope.meta or {}).get(MetaKey.RETRIES)
                 begin = self._caller.attempts.begin
                 with begin(call.node, envelope.to, options) if has_retry else contextlib.nullcontext():
-                    return await relay(call, sender, timeout_s, lambda error: encode(to_wire(error, node=self._node)))
+                    return await self._relay(call, sender, timeout_s)
             except Error as error:
-                elsewhere = call and self._caller.after_refusal(error, envelope.to, call.node, options)
+                elsewhere = call and self._caller.after_refusal(error, envelope.to, call.instance, options)
                 if elsewhere and incoming is None:
                     call, options = None, elsewhere
                     continue
                 # "" stands for an attempt that failed before its call was open.
-                tried.append("" if call is None else call.node)
+                node = "" if call is None else call.node
+                tried.append("" if call is None else call.instance)
                 call = None
-                self._caller.on_forward_failed(error, tried[-1], envelope.to, timeout_s)
+                self._caller.on_forward_failed(error, node, envelope.to, timeout_s)
                 if error.facts.get("not_begun") and incoming is None and len(tried) < _ATTEMPTS_MAX:
                     continue  # that node is going away, and has not run the call
                 backoff_s = None
                 if incoming is None:
                     calls, now = self._n_calls, self._loop.time()
-                    backoff_s = self._retries.backoff_before(tried, error, None, calls, now, self._caller.rng)
+                    backoff_s = self._retries.backoff_before(
+                        (*tried[:-1], node), error, None, calls, now, self._caller.rng
+                    )
                 if backoff_s is None:
                     raise
                 await self._caller.sleep(backoff_s)
+
+    def _relay(self, call: OpenCall, sender: StreamSender, timeout_s: float) -> Awaitable[object]:
+        address_of = self._caller.address_of
+        return relay(call, sender, timeout_s, lambda error: encode(to_wire(error, node=self._node)), address_of)
 
     def _fail(self, origin: Origin, call_id: int, error: Error) -> None:
         origin.reply(Envelope(Kind.ERROR, "", call_id, 0, None, encode(to_wire(error, node=self._node))))

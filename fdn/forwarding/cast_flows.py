@@ -18,7 +18,7 @@ from fdn.calls.caller import Caller
 from fdn.calls.flow_queues import FlowKeys, FlowQueues, WaitingMessage
 from fdn.errors import Error
 from fdn.messages.route_directory import Route
-from fdn.runtime.data.send_options import SendOptions, key_of, node_of_key, options_from_wire
+from fdn.runtime.data.send_options import SendOptions, key_of, options_from_wire
 from fdn.runtime.data.unsent import Unsent
 from fdn.runtime.links.sessions import Session
 from fdn.transports.channel import Channel
@@ -48,7 +48,7 @@ class CastFlows:
             return FlowKeys((("to", name, _ANY_INSTANCE), ("to", prefix, _ANY_INSTANCE)))
         service = self._caller.service_of(name)
         key = None if route.only else key_of(envelope.meta)
-        node = (chosen or route.only) if key is None else node_of_key(key, route.nodes)
+        node = (chosen or route.only) if key is None else route.node_of_key(key)
         nodes = (node,) if node else route.nodes
         is_pinned = instance or chosen or key is not None
         # `_ANY_INSTANCE` keeps a service's messages in order while its instances change.
@@ -84,7 +84,7 @@ class CastFlows:
         # Without receivers, the cast had no instance at its arrival.
         if not message.flow.receivers or (route := self._last_route(envelope.to, _match_of(envelope))) is None:
             return ""
-        return node_of_key(key_of(envelope.meta) or envelope.to, route.nodes)
+        return route.node_of_key(key_of(envelope.meta) or envelope.to)
 
     def unsent(self) -> Iterator[Unsent]:
         """Yield the waiting casts that only a draining instance can take, for `fdn.calls.send_barrier`."""

@@ -7,12 +7,17 @@ from fdn.calls.stream_calls import OpenCall
 from fdn.errors import Error
 from fdn.handlers.jobs import STREAMED
 from fdn.handlers.stream_flow_control import StreamSender
+from fdn.transports.wire.envelope import MetaKey
 
 __all__ = ("relay",)
 
 
 async def relay(
-    call: OpenCall, sender: StreamSender, timeout_s: float, error_body: Callable[[BaseException], Any]
+    call: OpenCall,
+    sender: StreamSender,
+    timeout_s: float,
+    error_body: Callable[[BaseException], Any],
+    address_of: Callable[[str], str] | None = None,
 ) -> object:
     """Relay a streamed reply through `sender`, or return a single reply for the caller to send.
 
@@ -21,6 +26,7 @@ async def relay(
         sender: Sends the items of a streamed reply to the original caller.
         timeout_s: The longest wait for each item. The call's deadline also applies.
         error_body: Encodes an error that ends a stream after its first item.
+        address_of: If it is given, `sender.meta` gets the address of the instance that serves the call.
 
     Returns:
         The body of a single reply, or `STREAMED`.
@@ -32,6 +38,8 @@ async def relay(
     try:
         try:
             body = await call.next_body(timeout_s)
+            if address_of is not None:
+                sender.meta = {int(MetaKey.INSTANCE): address_of(call.instance)}
             if call.received.is_single_reply:
                 return body
             while body is not None:

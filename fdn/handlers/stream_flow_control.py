@@ -68,6 +68,7 @@ class StreamSender:
 
     Attributes:
         items: The number of items sent.
+        meta: The meta of the next ITEM or END, or None.
         failure: The error that ends all sending, or None.
     """
 
@@ -84,6 +85,7 @@ class StreamSender:
         "_yield_at",
         "failure",
         "items",
+        "meta",
     )
 
     def __init__(
@@ -100,6 +102,7 @@ class StreamSender:
         # the item count at which `try_send` refuses, for lack of credit or to yield to the loop
         self._stops_at = min(self._items_max, self._yield_at)
         self.items = self._bytes = 0
+        self.meta: dict[int, Any] | None = None
         self._waiter: asyncio.Future[None] | None = None
         self.failure: Exception | None = None
 
@@ -107,8 +110,9 @@ class StreamSender:
         """Send one item if the window and the outlet allow it. Otherwise return False, and the caller uses `send`."""
         if self.items >= self._stops_at or self._bytes >= self._bytes_max or self.failure is not None:
             return False
-        if not self._outlet.try_send(item := Envelope(Kind.ITEM, self._to, self._call_id, 0, None, body)):
+        if not self._outlet.try_send(item := Envelope(Kind.ITEM, self._to, self._call_id, 0, self.meta, body)):
             return False
+        self.meta = None
         self.items += 1
         self._bytes += wire_size(item.body)  # an outlet to a client may have removed type notes
         return True
@@ -140,7 +144,7 @@ class StreamSender:
         Raises:
             Unreachable: The receiver is gone.
         """
-        while not self._outlet.try_send(Envelope(Kind.END, self._to, self._call_id, 0, None, error)):
+        while not self._outlet.try_send(Envelope(Kind.END, self._to, self._call_id, 0, self.meta, error)):
             if self.failure is not None:
                 raise self.failure
             await self._outlet.wait_capacity()

@@ -1,59 +1,90 @@
-"""The `Directory` protocol, which resolves a target name to the nodes that serve it. `fdn.registry` implements it.
+"""The `Directory` protocol, which resolves a target name to its instances. `fdn.registry` implements it.
 
-A lookup is a local read. Names are dotted; `service.method` calls a method, `service` alone a plain function, and
-`@node` behind either picks one node by name or id.
+A lookup is a local read. Names are dotted; `service.method` calls a method, and `service` alone a plain function. An
+*instance* is a node's own handler or a serving client, and has the id of that node or client. `@NAME` behind a target
+picks one instance by name or id. `@@ID` states a choice of this node's load balancing, which the receiving node may
+correct.
 """
 
 import asyncio
 import itertools
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from fdn.errors import NotFound
 from fdn.runtime.data.send_options import Key, node_of_key
+from fdn.transports.wire.envelope import MetaKey
 
-__all__ = ("BalancingPolicy", "Directory", "Route")
+__all__ = ("CHOSEN", "BalancingPolicy", "Directory", "Route")
+
+CHOSEN: Final = "@@"
+_INSTANCE: Final = int(MetaKey.INSTANCE)
+_PINNED: Final = int(MetaKey.PINNED)
+_NO_HOSTS: Final[Mapping[str, str]] = {}
 
 
 class BalancingPolicy(Protocol):
-    """A load balancing policy that replaces a route's plain round-robin."""
+    """A load balancing policy that replaces a route's plain round-robin. It chooses among ids."""
 
     def next(self) -> str: ...
 
     def next_but(self, avoid: Collection[str]) -> str: ...
 
     def of_key(self, key: Key) -> str | None:
-        """Return the node for a call with this key, or None to use the default, `node_of_key`."""
+        """Return the instance for a call with this key, or None to use the default, `node_of_key`."""
+
+    def is_overbooked(self, instance: str) -> bool:
+        """Return whether an instance has no free slot, although another one has."""
+
+    @property
+    def is_selective(self) -> bool:
+        """Whether the instances get unequal shares of the casts."""
 
     @property
     def watch(self) -> "Callable[[str, asyncio.Future[Any]], None] | None":
-        """Called with each call to a node and the future of its outcome; None if calls are not watched.
+        """Called with each call's instance and the future of its outcome; None if calls are not watched.
 
         A reply stream resolves that future at its first item. The result is a second future, for the stream's end.
         """
 
 
 class Route:
-    """The nodes that serve one target, and the choice among them: round-robin, unless a `BalancingPolicy` is given.
+    """The instances that serve one target, and the choice among them: round-robin, or by a `BalancingPolicy`.
+
+    `pick` and `instance_on` return the id of an instance. `next`, `next_but` and `node_of_key` return its node, for a
+    message whose receiving node chooses among its own instances.
+
+    Args:
+        instances: At least one id: the healthy instances, or if there are none, those that may still reply.
+        hosts: The node of each instance, if clients are among them. An id beyond `instances` gets only its keys.
 
     Attributes:
         to: The address in the envelope.
-        nodes: At least one node id: the healthy nodes, or if there are none, the nodes that may still reply.
-        next: Returns the node for the next call.
+        nodes: The nodes of `instances`.
+        next: Returns the node for the next message.
         only: The node id if there is exactly one; else empty.
         watch: Called for each call; None if calls are not watched.
         is_actor: Whether the target is an actor's method on every node, so that it never replies with a stream.
-        is_pinned: Whether the target has named its node.
+        is_pinned: Whether the target has named a node, any of whose instances may take the message.
+        is_exact: Whether the target has named one of several possible instances, which alone may take the message.
+        marks_calls: Whether a call must name its instance, with `mark`.
+        marks_casts: Whether a cast must do so too.
         fallback: The route to farther clusters, for a message that can dial none of `nodes`; or None.
         for_imported: The route for a message from another cluster, if it differs from this route; or None.
     """
 
     __slots__ = (
         "_balance",
+        "_next_instance",
         "fallback",
         "for_imported",
+        "hosts",
+        "instances",
         "is_actor",
+        "is_exact",
         "is_pinned",
+        "marks_calls",
+        "marks_casts",
         "next",
         "nodes",
         "only",
@@ -61,14 +92,28 @@ class Route:
         "watch",
     )
 
-    def __init__(self, to: str, nodes: Sequence[str], first: int = 0, balance: BalancingPolicy | None = None) -> None:
+    def __init__(
+        self,
+        to: str,
+        instances: Sequence[str],
+        first: int = 0,
+        balance: BalancingPolicy | None = None,
+        hosts: Mapping[str, str] = _NO_HOSTS,
+    ) -> None:
         self.to = to
-        self.nodes = (*nodes[first:], *nodes[:first])
-        self.only = nodes[0] if len(nodes) == 1 else ""
-        self.next: Callable[[], str] = itertools.cycle(self.nodes).__next__ if balance is None else balance.next
+        self.hosts = hosts
+        self.instances = self.nodes = (*instances[first:], *instances[:first])
+        self._next_instance = itertools.cycle(self.instances).__next__ if balance is None else balance.next
+        self.next: Callable[[], str] = self._next_instance
+        if hosts:
+            self.nodes = tuple(dict.fromkeys(hosts[it] for it in self.instances))
+            next_instance = self._next_instance
+            self.next = lambda: hosts[next_instance()]
+        self.only = self.nodes[0] if len({*self.nodes, *hosts.values()}) == 1 else ""
         self.watch = None if balance is None else balance.watch
-        self.is_actor = False
-        self.is_pinned = False
+        self.is_actor = self.is_pinned = self.is_exact = False
+        self.marks_calls = len(hosts) > 1
+        self.marks_casts = self.marks_calls and balance is not None and balance.is_selective
         self.fallback: Route | None = None
         self.for_imported: Route | None = None
         self._balance = balance
@@ -77,33 +122,79 @@ class Route:
         """Return the route for one message that some instances have refused. It begins at this route's next choice.
 
         Raises:
-            NotFound: No other node offers the target.
+            NotFound: No other instance offers the target.
         """
-        if not (nodes := [it for it in self.nodes if it not in refusers]):
+        if not (left := [it for it in self.instances if it not in refusers]):
             raise NotFound(f"each instance of {self.to!r} has refused the arguments", hint="deploy the service first")
-        first = self.next_but(refusers)
-        route = Route(self.to, nodes, nodes.index(first) if first in nodes else 0)
+        first = self._pick_but(refusers)
+        hosts = {it: node for it, node in self.hosts.items() if it not in refusers}
+        route = Route(self.to, left, left.index(first) if first in left else 0, None, hosts)
         route.watch = self.watch
-        route.is_pinned = self.is_pinned
+        route.is_pinned, route.is_exact = self.is_pinned, self.is_exact
+        route.marks_calls, route.marks_casts = self.marks_calls, self.marks_casts
         return route
 
-    def of_key(self, key: Key) -> str:
-        """Return the node for a call with this key."""
-        return (self._balance and self._balance.of_key(key)) or node_of_key(key, self.nodes)
+    def pick(self, tried: Collection[str] = (), key: Key | None = None) -> str:
+        """Return the instance for a call. After failed attempts, prefer another node, and then another instance."""
+        if tried:
+            return self._pick_but(self.around(tried))
+        if key is None:
+            return self._next_instance()
+        return (self._balance and self._balance.of_key(key)) or self.owner_of(key)
+
+    def around(self, tried: Collection[str]) -> Collection[str]:
+        """Return the instances that a retry avoids: all on the nodes of `tried`, unless that leaves none."""
+        nodes = {self.node_of(it) for it in tried}
+        return tried if not self.hosts or nodes.issuperset(self.nodes) else self._on(nodes)
+
+    def owner_of(self, key: Key) -> str:
+        """Return the instance that owns a key."""
+        return node_of_key(key, tuple(self.hosts) or self.instances)
+
+    def node_of(self, instance: str) -> str:
+        """Return the node of an instance."""
+        return self.hosts.get(instance, instance)
+
+    def instance_on(self, node: str, key: Key | None = None) -> str:
+        """Return the instance for a message whose node is settled."""
+        if len(there := self._on((node,))) <= 1:
+            return there[0] if there else node
+        return self._pick_but({*self.instances} - {*there}) if key is None else node_of_key(key, there)
+
+    def is_overbooked(self, instance: str) -> bool:
+        """Return whether an instance has no free slot, although another one has."""
+        return self.marks_calls and self._balance is not None and self._balance.is_overbooked(instance)
+
+    def mark(self, meta: Mapping[int, Any] | None, instance: str, *, is_exact: bool = False) -> dict[int, Any]:
+        """Return a copy of `meta` that names an instance to its node."""
+        marked = {**(meta or {}), _INSTANCE: "" if self.node_of(instance) == instance else instance}
+        if is_exact or self.is_exact:
+            marked[_PINNED] = True
+        return marked
+
+    def node_of_key(self, key: Key) -> str:
+        """Return the node of the instance that owns a key. That node finds the same owner among its instances."""
+        return self.only or self.node_of(self.owner_of(key))
 
     def next_but(self, avoid: Collection[str]) -> str:
-        """Return the node for the next call, preferring one that is not in `avoid`."""
+        """Return the node for the next message, preferring one that is not in `avoid`."""
+        return self.node_of(self._pick_but(self._on(avoid) if self.hosts else avoid))
+
+    def _on(self, nodes: Collection[str]) -> list[str]:
+        return [it for it, node in self.hosts.items() if node in nodes]
+
+    def _pick_but(self, avoid: Collection[str]) -> str:
         if self._balance is not None:
             return self._balance.next_but(avoid)
-        for _ in self.nodes:
-            node = self.next()
-            if node not in avoid:
-                return node
-        return self.next()
+        for _ in self.instances:
+            instance = self._next_instance()
+            if instance not in avoid:
+                return instance
+        return self._next_instance()
 
 
 class Directory(Protocol):
-    """Resolves target names to the nodes that serve them.
+    """Resolves target names to the instances that serve them.
 
     Attributes:
         routes: The cached routes by target; always the same mapping object. Call `route` for a target that it lacks.
@@ -118,6 +209,7 @@ class Directory(Protocol):
         Raises:
             NotFound: No member offers the target.
             Unreachable: No member that offers it accepts calls now, or the node that the target names is absent.
+            BadRequest: Several ready clients have the name that follows `@`.
         """
 
     def route_matching(self, target: str, match: str) -> Route:
@@ -137,6 +229,9 @@ class Directory(Protocol):
         The message's refusers and match exclude instances. Of the others, the ready and healthy ones are preferred.
         A key leaves only its owner.
         """
+
+    def address_of(self, instance: str) -> str:
+        """Return the text that follows `@` to address an instance: its node's name, or its client's id."""
 
     def check_ready(self, target: str) -> None:
         """Raise `Unreachable` if only this draining node serves the target.

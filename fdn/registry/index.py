@@ -110,13 +110,15 @@ class InstanceIndex:
             found = self._sorted[service] = TableTuple(_distinct(held).values())
         return found
 
-    def on_node(self, node: str, service: str) -> Collection[Instance]:
-        """Return a node's instances of a service, with the clients that have also reached another node."""
-        return self._by_node.get(node, {}).get(service, {}).values()
-
     def get(self, node: str, service: str) -> Instance | None:
         """Return a node's own instance of a service, or else that of one of its clients, or None."""
-        return min(self.on_node(node, service), key=lambda it: it.client, default=None)
+        return min(self._by_node.get(node, {}).get(service, {}).values(), key=lambda it: it.client, default=None)
+
+    def serving_on(self, node: str, target: str) -> list[Instance]:
+        """Return a node's instances of a target, with the clients that have also reached another node."""
+        held = self._by_node.get(node, {})
+        services = (held.get(service, {}) for service in (target, target.rpartition(".")[0]))
+        return [it for instances in services for it in instances.values() if target in targets_of(it)]
 
     def every(self) -> Iterable[Instance]:
         """Iterate over all instances, in no particular order."""

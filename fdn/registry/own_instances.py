@@ -177,8 +177,8 @@ class OwnInstances:
             overrides |= {"health": "critical", "note": trouble, "keeps_keys": False}
         if condition.is_held or condition.is_ejected:
             overrides |= {"ready": False, "note": own.note}
-        own_handler = ClientOffer("", **{field: getattr(own, field) for field in _INSTANCE_FIELDS})
-        clients = [msgspec.structs.replace(it, **overrides) if it.id else own_handler for it in offer.clients]
+        own_fields = {field: getattr(own, field) for field in _INSTANCE_FIELDS}
+        clients = [msgspec.structs.replace(it, **(overrides if it.id else own_fields)) for it in offer.clients]
         return _summary(offer.name, clients)
 
 

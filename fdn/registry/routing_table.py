@@ -1,11 +1,11 @@
 """The routing table of calls: it indexes the services in each view of the cluster, and caches routes to them.
 
-A *target* is a callable name: a function service, or one method of a service. A *route* holds the nodes among which the
-calls of a target are balanced. Updates are incremental: a change of one member touches only that member's instances,
+A *target* is a callable name: a function service, or one method of a service. A *route* holds the instances among which
+its calls are balanced. Updates are incremental: a change of one member touches only that member's instances,
 and the routes to them. Each kind of cached route has its own rule:
 
 - A plain route, in `routes`, is rebuilt at once when a change `_affects_routes`.
-- A route for `TARGET@NODE`, also in `routes`, is dropped when that member's status or services change.
+- A route for `TARGET@INSTANCE`, also in `routes`, is dropped at such a change.
 - A route with a match, in `_matching`, is dropped at any change of one of the target's instances.
 
 `fdn.registry.announcer` may delay this node's own changes, to publish them together. Until then they are *unpublished*:
@@ -15,6 +15,7 @@ A draining node gets no calls from other nodes. It still calls its own services 
 because its running work could not finish otherwise. Those services are its *last resorts*.
 """
 
+import operator
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
@@ -39,6 +40,10 @@ if TYPE_CHECKING:
 __all__ = ("RegistryDirectory",)
 
 _LIVING = ("alive", "suspect")
+_routing_traits = operator.attrgetter(
+    "is_well", "ready", "weight", "methods", "idempotent", "labels", "concurrency", "keeps_keys", "client_name"
+)
+_IDS_SHOWN_MAX: Final = 16
 _MATCHES_MAX: Final = 1024  # most cached routes for match expressions
 
 
@@ -53,7 +58,7 @@ class RegistryDirectory:
         queries: Finds instances by match expression.
         watches: The open watches.
         routes: The cached routes, by target.
-        balance: Returns the picker among the nodes that serve a target; None means round robin.
+        balance: Returns the picker among some instances of a target; None means round robin.
     """
 
     def __init__(self, warn: "Warn | None" = None) -> None:
@@ -62,10 +67,10 @@ class RegistryDirectory:
         self.queries = QueryCache(self.index, self._check_match)
         self.watches = Watches()
         self.routes: dict[str, Route] = {}
-        self.balance: Callable[[str, Sequence[str]], BalancingPolicy | None] = lambda target, nodes: None
+        self.balance: Callable[[str, Sequence[Instance]], BalancingPolicy | None] = lambda target, instances: None
         self._view = EMPTY_VIEW
         self._known: dict[str, dict[bytes, str]] = {}  # node id -> encoded offer -> its service
-        self._node_routes: dict[str, set[str]] = {}  # name or id after the @ -> the keys of its cached routes
+        self._pinned: dict[str, set[str]] = {}  # by target, the keys of its cached routes with an @
         self._matching: dict[str, dict[str, Route]] = {}  # cached routes, by target and match
         self._n_matching = 0
         # Counts the batches of index changes. Its only use is to vary the start of the round robin in `_make`.
@@ -85,7 +90,6 @@ class RegistryDirectory:
                 if node in former.members:  # otherwise it is this node, whose offers are known before its first view
                     self._known.pop(node, None)
                     self._moving.pop(node, None)
-                    self._forget_routes_to(former.members[node])
                     changes += self.index.put(node, ())
                 continue
             before, encoded, former_encoded = former.members.get(node), view.offers.get(node), former.offers.get(node)
@@ -96,7 +100,6 @@ class RegistryDirectory:
             if not is_same_status or (encoded and sections(encoded)[0]) != (
                 former_encoded and sections(former_encoded)[0]
             ):
-                self._forget_routes_to(member)
                 changes += self.index.put_services(node, self._changed_services(member, encoded, is_same_status))
         return self._propagate(changes)
 
@@ -115,7 +118,6 @@ class RegistryDirectory:
         """Apply a change of this node's own that its record does not have yet. None removes the service."""
         member = self._view.members[node]
         self._unpublished.setdefault(node, {})[service] = offer
-        self._forget_routes_to(member)
         return self._propagate(self.index.put_services(node, {service: instances_of(member, offer) if offer else ()}))
 
     def forget_unpublished(self, node: str) -> None:
@@ -143,13 +145,12 @@ class RegistryDirectory:
         return changes
 
     def route(self, target: str) -> Route:
-        """Return the route for a target, which may end in `@NODE`; see `Directory`."""
+        """Return the route for a target, which may end in `@INSTANCE`; see `Directory`."""
         route = self.routes.get(target)
         if route is not None:
             return route
-        name, at, node = target.partition("@")
-        if at:
-            return self._route_to(name, node)
+        if "@" in target:
+            return self._route_to(target)
         route = self._route_among(target, self.index.serving(target))
         if route is None:
             raise self._none_ready(target)
@@ -158,24 +159,40 @@ class RegistryDirectory:
 
     def choices_on(self, node: str, target: str, meta: Mapping[int, Any] | None) -> list[str]:
         """Return the instances of a node that may take a message that has reached it; see `Directory`."""
-        found = [it for it in self.index.on_node(node, self.index.service_of(target)) if target in targets_of(it)]
+        found, wanted = self._matching_on(node, target, meta and meta.get(MetaKey.MATCH))
         if refusers := refusers_of(meta):
             found = [it for it in found if it.id not in refusers]
-        wanted = None
-        if meta and isinstance(match := meta.get(MetaKey.MATCH), str):
-            from fdn.registry.match_expressions import parse_match
-
-            try:
-                wanted = parse_match(match, is_routed=True)
-            except BadRequest:
-                return []
-            found = list(filter(wanted.test, found))
         key = key_of(meta)
         found = _best(found, wanted, for_keys=key is not None) or found
         if key is not None and found:
             rank = rank_by(key)
             return [max(found, key=lambda it: rank(it.id)).client]
         return [it.client for it in found]
+
+    def list_clients(self, node: str, request: Any) -> list[str]:
+        """Serve `fdn.node.clients`, with which `call_all` of the last release finds the serving clients of a node."""
+        if not isinstance(request, dict) or not isinstance(name := request.get("service"), str):
+            raise BadRequest("expected the name of a service", hint="send a map with the key service")
+        found = self._matching_on(node, name, request.get("match") or None)[0]
+        return sorted(it.client for it in found) if any(it.client for it in found) else []
+
+    def _matching_on(self, node: str, target: str, match: object) -> "tuple[list[Instance], Match | None]":
+        """Return a node's instances of a target that satisfy a received match, and that match."""
+        found = self.index.serving_on(node, target)
+        if not isinstance(match, str):
+            return found, None
+        from fdn.registry.match_expressions import parse_match
+
+        try:
+            wanted = parse_match(match, is_routed=True)
+        except BadRequest:
+            return [], None
+        return list(filter(wanted.test, found)), wanted
+
+    def address_of(self, instance: str) -> str:
+        """Return the text that addresses an instance; see `Directory`."""
+        member = self._view.members.get(instance)
+        return instance if member is None else member.name
 
     def service_of(self, target: str) -> str:
         """Return the service that a target belongs to; see `Directory.service_of`."""
@@ -195,7 +212,7 @@ class RegistryDirectory:
 
         wanted = parse_match(match)
         if "@" in target:
-            raise BadRequest(f"{target!r} with match={match!r}", hint="pass either a node or match=")
+            raise BadRequest(f"{target!r} with match={match!r}", hint="pass either an instance or match=")
         offered = self.index.serving(target)
         self._check_match(wanted, offered)
         matching = tuple(filter(wanted.test, offered))
@@ -231,7 +248,7 @@ class RegistryDirectory:
     def forget_routes(self) -> None:
         """Drop all cached routes, so that they are rebuilt with the current load balancing."""
         self.routes.clear()
-        self._node_routes.clear()
+        self._pinned.clear()
         self._matching.clear()
         self._n_matching = 0
 
@@ -263,9 +280,11 @@ class RegistryDirectory:
         return changed | {it: [] for it in self.index.services_of(member.node) if it not in offered}
 
     def _renew(self, target: str, affects_routes: bool) -> None:
-        """Rebuild a route whose nodes have changed, in place, so that the hot path finds the new one."""
+        """Rebuild a route whose instances have changed, in place, so that the hot path finds the new one."""
         # Routes with a match are always dropped, because a match can test any field, even the load.
         self._n_matching -= len(self._matching.pop(target, ()))
+        for pinned in self._pinned.pop(target, ()) if affects_routes else ():
+            del self.routes[pinned]
         if affects_routes and target in self.routes:
             if route := self._route_among(target, self.index.serving(target)):
                 self.routes[target] = route
@@ -281,10 +300,9 @@ class RegistryDirectory:
         ready = [it for it in offered if it.ready]
         distance = min(map(_distance, ready), default=0)
         nearest = [it for it in ready if _distance(it) == distance]
-        nodes = [it.node for it in _best(nearest, match) or filter(self.is_last_resort, offered)]
-        if not nodes:
+        if not (best := _best(nearest, match) or list(filter(self.is_last_resort, offered))):
             return None
-        route = self._make(target, nodes)
+        route = self._make(target, best, _best(nearest, match, for_keys=True))
         farther = tuple(it for it in ready if _distance(it) > distance and it.is_well)
         if not farther or any("actor" in it.capabilities for it in nearest):
             return route
@@ -295,35 +313,62 @@ class RegistryDirectory:
         detour.for_imported = route  # the detour may lead back to the cluster that has sent the message
         return detour
 
-    def _make(self, target: str, nodes: list[str]) -> Route:
-        # Start the round robin at another position after each change, so that the first node is not favoured.
-        route = Route(target, nodes, self._changes % len(nodes), self.balance(target, nodes))
-        route.is_actor = all("actor" in it.capabilities for it in self.index.serving(target))
+    def _make(self, target: str, instances: Sequence[Instance], key_owners: Sequence[Instance] = ()) -> Route:
+        every = (*instances, *key_owners)
+        hosts = {it.id: it.node for it in every} if any(it.client for it in every) else {}
+        # Start the round robin at another position after each change, so that the first instance is not favoured.
+        first = self._changes % len(instances)
+        route = Route(target, [it.id for it in instances], first, self.balance(target, instances), hosts)
+        route.is_actor = all("actor" in it.capabilities for it in self.index.serving_by_id(target).values())
         return route
 
-    def _forget_routes_to(self, member: Member) -> None:
-        for known_as in (member.node, member.name):
-            for target in self._node_routes.pop(known_as, ()):
-                self.routes.pop(target, None)
+    def _route_to(self, pinned: str) -> Route:
+        """Return the route for `TARGET@NAME` or `TARGET@@ID`. A node's name means its own handler, if it has one."""
+        target, _, name = pinned.partition("@")
+        is_chosen, name = name.startswith("@"), name.removeprefix("@")
+        serving = self.index.serving_by_id(target)
+        member = None if name in serving and serving[name].client else self._view.named(name)
+        node = "" if member is None else member.node
+        if (exact := serving.get(node or name)) is not None:
+            found = [exact]
+        elif there := [it for it in serving.values() if it.node == node]:
+            found = _best(there) or there
+        elif (exact := self._client_named(target, name)) is not None:
+            found = [exact]
+        else:
+            route = Route(target, [self._living(member, target, name)])
+            route.is_pinned = not is_chosen
+            return route  # that node replies with the error; caching such routes would be unbounded
+        route = self.routes[pinned] = self._make(target, found)
+        self._pinned.setdefault(target, set()).add(pinned)
+        if exact is not None and (exact.client or len(self.index.serving_on(exact.node, target)) > 1):
+            route.marks_calls = True
+            route.marks_casts = route.is_exact = not is_chosen
+        route.is_pinned = not (is_chosen or route.is_exact)
+        return route
 
-    def _route_to(self, target: str, node: str) -> Route:
-        member = self._view.named(node)
+    def _client_named(self, target: str, name: str) -> Instance | None:
+        named = [it for it in self.index.serving(target) if it.client and it.client_name == name]
+        if len(named := [it for it in named if it.ready] or named) > 1:
+            raise BadRequest(
+                f"{len(named)} clients named {name!r} serve {target!r}",
+                hint=f"append one of their ids: {', '.join(it.client for it in named[:_IDS_SHOWN_MAX])}",
+            )
+        return named[0] if named else None
+
+    @staticmethod
+    def _living(member: Member | None, target: str, name: str) -> str:
+        """Return the id of the member that a target names, or raise."""
         if member is None:
-            raise NotFound(f"no member is named {node!r}", hint="`fdn members` lists them")
+            raise NotFound(
+                f"no member is named {name!r}, and no such client serves {target!r}",
+                hint="`fdn members` and `fdn clients` list them",
+            )
         if member.status not in _LIVING:
             raise Unreachable(
-                f"node {node!r} is {member.status}: {member.reason}", hint="omit @NODE to call another instance"
+                f"node {name!r} is {member.status}: {member.reason}", hint="omit @NODE to call another instance"
             )
-        if all(instance.node != member.node for instance in self.index.serving(target)):
-            # that node replies with the error; caching such routes would be unbounded
-            route = Route(target, [member.node])
-            route.is_pinned = True
-            return route
-        kept = f"{target}@{node}"
-        route = self.routes[kept] = self._make(target, [member.node])
-        route.is_pinned = True
-        self._node_routes.setdefault(node, set()).add(kept)
-        return route
+        return member.node
 
     def _no_match(self, target: str, match: str, matching: Sequence[Instance]) -> NotFound:
         if matching:
@@ -375,7 +420,7 @@ class RegistryDirectory:
 
 
 def _reasons(unavailable: Sequence[Instance]) -> str:
-    return "; ".join(f"{instance.node_name}: {unavailable_reason(instance)}" for instance in unavailable[:3])
+    return "; ".join(f"{it.client or it.node_name}: {unavailable_reason(it)}" for it in unavailable[:3])
 
 
 def _member_status(member: Member) -> tuple[object, ...]:
@@ -392,13 +437,7 @@ def _affects_routes(change: Change) -> bool:
     before, after = change.before, change.after
     if before is None or after is None:
         return True
-    return (before.is_well, before.ready, before.weight, before.methods, before.idempotent) != (
-        after.is_well,
-        after.ready,
-        after.weight,
-        after.methods,
-        after.idempotent,
-    )
+    return _routing_traits(before) != _routing_traits(after)
 
 
 def _pairs(instance: Instance) -> list[str]:

@@ -40,6 +40,7 @@ from fdn.settings.policy import Policy, with_balance
 from fdn.values.argument_notes import payload_of
 from fdn.values.arrays import plain_integer
 from fdn.values.durations import Duration, to_seconds
+from fdn.values.replies import Reply, value_type_of
 from fdn.verbs.options import T, WhenFull, check_timeout, send_options, with_headers
 from fdn.warnings.messages import MESSAGE_OPTION_IGNORED
 
@@ -91,7 +92,7 @@ class NodeCallMethods(Assembly):
         The sender waits under back-pressure.
 
         Args:
-            target: `service.method`, or the name of a function service. Append `@NODE` to pick a node by name or id.
+            target: `service.method`, or the name of a function service. Append `@NAME` to pick a node or client.
             payload: The handler's argument. Pass a dict or list to a handler with several parameters. Omit it for
                 the handler's defaults; None arrives as None.
             delivery: `at_most_once`, `at_least_once` or `effectively_once`. The last two redeliver an unhandled cast to
@@ -160,10 +161,10 @@ class NodeCallMethods(Assembly):
         """Call a service on one of its instances, and return the result. Calls are load-balanced.
 
         Args:
-            target: `service.method`, or the name of a function service. Append `@NODE` to pick a node by name or id.
+            target: `service.method`, or the name of a function service. Append `@NAME` to pick a node or client.
             payload: The handler's argument. Pass a dict or list to a handler with several parameters. Omit it for
                 the handler's defaults; None arrives as None.
-            returns: The type of the result. None returns plain values.
+            returns: The type of the result. None returns plain values. `fdn.Reply[T]` also tells the instance.
             timeout: The time limit for all attempts together. None uses `calls.timeout_s`. An earlier `fdn.deadline`
                 wins.
             retry: Retries on other instances after transient errors. The handler may then run more than once. The value
@@ -193,7 +194,6 @@ class NodeCallMethods(Assembly):
             payload = payload_of(target, payload)
         if timeout is not None:
             timeout = check_timeout(timeout)
-        decoder = PLAIN if returns is None else decoder_for(returns)  # type: ignore[arg-type]
         if retry is not None:
             retry = plain_integer(retry)
         # a plain number is the number of retries
@@ -201,23 +201,30 @@ class NodeCallMethods(Assembly):
         options = self._no_options
         if key is not None or priority is not None or when_full is not None or match is not None:
             options = send_options(key, priority, None, when_full, self.settings.data.when_full, match)
+        told: list[str] | None = None  # the instance that has replied, if the caller wants to know it
+        if returns is not None and getattr(returns, "__origin__", returns) is Reply:
+            returns, told = value_type_of(returns), []
+            options = (options or send_options(None, None, None, None, self.settings.data.when_full)).telling(
+                told.append
+            )
+        decoder = PLAIN if returns is None else decoder_for(returns)  # type: ignore[arg-type]
         if items is not None:
             if tries is not None and tries.retries:
                 detail = "retry= has no effect, because items cannot be sent twice"
                 self._warnings.warn_or_refuse(MESSAGE_OPTION_IGNORED, f"the call of {target}", detail)
-            if headers:
-                return with_headers(
-                    headers, self._call_with_items, target, payload, decoder, timeout, items, options, policy
-                )
-            return self._call_with_items(target, payload, decoder, timeout, items, options, policy)
-        if headers:
-            return with_headers(
+            arguments = target, payload, decoder, timeout, items, options, policy
+            send = self._call_with_items
+            called = with_headers(headers, send, *arguments) if headers else send(*arguments)
+        elif headers:
+            called = with_headers(
                 headers, self._call_intercepted, target, payload, timeout, decoder, tries, options, policy
             )
-        if policy is not None:
-            return self._call_intercepted(target, payload, timeout, decoder, tries, options, policy)
-        call = self._call
-        return call(target, payload, timeout, decoder, tries, options)  # not awaited here, which saves one coroutine
+        elif policy is not None:
+            called = self._call_intercepted(target, payload, timeout, decoder, tries, options, policy)
+        else:
+            call = self._call
+            called = call(target, payload, timeout, decoder, tries, options)  # not awaited, which saves one coroutine
+        return called if told is None else _as_reply(called, told)
 
     async def call_all(
         self,
@@ -292,7 +299,7 @@ class NodeCallMethods(Assembly):
         The first read sends the call. Reads raise the errors of `call`. A handler with a single reply yields one item.
 
         Args:
-            target: `service.method`, or the name of a function service. Append `@NODE` to pick a node by name or id.
+            target: `service.method`, or the name of a function service. Append `@NAME` to pick a node or client.
             payload: The handler's argument. Pass a dict or list to a handler with several parameters. Omit it for
                 the handler's defaults; None arrives as None.
             items: A request stream, which is sent while the reply is read.
@@ -314,7 +321,7 @@ class NodeCallMethods(Assembly):
         options = self._no_options
         if key is not None or priority is not None or when_full is not None or match is not None:
             options = send_options(key, priority, None, when_full, self.settings.data.when_full, match)
-        # the `Stream` adds each node on which it gives up, and the next opening avoids those nodes
+        # the `Stream` adds each instance on which it gives up, and the next opening avoids those
         tried: list[str] = []
         opener = functools.partial(
             self._open_call, target, payload_of(target, payload), items, timeout_s, options, policy, tried
@@ -327,7 +334,7 @@ class NodeCallMethods(Assembly):
         def has_other(error: Error) -> bool:
             return self._caller.after_refusal(error, target, "", (options or NO_OPTIONS).avoiding(*tried)) is not None
 
-        return Stream(target, opener, decoder, timeout_s, self._loop, tried, has_other)
+        return Stream(target, opener, decoder, timeout_s, self._loop, tried, has_other, self._caller.address_of)
 
     def proxy(
         self,
@@ -556,10 +563,18 @@ class NodeCallMethods(Assembly):
         with ScopeBlock(scope_var, outer, nested(outer, until=min(ends_at, outer.until or ends_at))):
             call = await self._open_call(target, payload, items, timeout_s, options, policy)
             try:
-                return decode(await call.single_reply(timeout_s), decoder)
+                body = await call.single_reply(timeout_s)
+                if options is not None and options.on_reply is not None:
+                    options.on_reply(self._caller.address_of(call.instance))
+                return decode(body, decoder)
             finally:
                 call.close()
                 await call.wait_closed()
+
+
+async def _as_reply(called: Awaitable[Any], told: list[str]) -> Any:
+    """Return a call's result with its instance. There is none if an interceptor has replied in its place."""
+    return Reply(await called, told[-1] if told else "")
 
 
 async def _open_in(scope: Scope, opener: Callable[[], Awaitable[OpenCall]]) -> OpenCall:

@@ -14,13 +14,15 @@ class Backend:
     """The load balancer's state of one instance.
 
     Args:
-        node: The id of the instance's node.
+        node: The id of the instance: that of its serving client, or else of its node.
         weight: The instance's share of the calls, relative to the other instances.
         since: When the instance appeared.
         slow_start_s: Time after `since` in which the weight ramps up to its full value; 0 for none.
 
     Attributes:
         tags: The tags of the instance's node, with the instance's labels.
+        concurrency: The number of calls that the instance runs at once; 0 if it states none.
+        has_backlog: Whether the instance reports that calls wait for it, which may be those of other nodes.
         calls: This node's calls in flight to the instance.
         streams: This node's open reply streams from the instance. Before its first item, a stream counts in `calls`.
         latency: The estimate of the instance's latency.
@@ -33,10 +35,12 @@ class Backend:
     __slots__ = (
         "_weight",
         "calls",
+        "concurrency",
         "credit",
         "ejected_until",
         "ejections",
         "failures",
+        "has_backlog",
         "latency",
         "node",
         "since",
@@ -51,6 +55,8 @@ class Backend:
         self.slow_start_s = slow_start_s
         self._weight = weight
         self.tags: Mapping[str, str] = {}
+        self.concurrency = 0
+        self.has_backlog = False
         self.calls = 0
         self.streams = 0
         self.latency = PeakEwma()
@@ -72,6 +78,11 @@ class Backend:
     def load(self, now: float) -> float:
         """Return the calls in flight and the open streams, per weight."""
         return (self.calls + self.streams) / self.weight(now)
+
+    @property
+    def has_free_slot(self) -> bool:
+        """Whether a further call would begin at once, as far as this node knows."""
+        return not (self.has_backlog or 0 < self.concurrency <= self.calls + self.streams)
 
     def set_weight(self, weight: float) -> None:
         """Set the full weight."""

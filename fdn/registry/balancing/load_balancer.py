@@ -1,14 +1,14 @@
 """The driver of load balancing: it supplies the pools with time, randomness, member tags and call outcomes.
 
-A service has a pool only if it needs one: it has a policy in the settings, a caller has passed one for single calls, or
-its instances have different weights. All other services use plain round robin, and their calls are not observed, which
-costs nothing. A *target* is a callable name: a function service, or one method of a service.
+A service has a pool only if it needs one: it has a policy in the settings, a caller has passed one for single calls,
+its instances have different weights, or one of several is a client. All other services use plain round robin, and their
+calls are not observed, which costs nothing. A *target* is a function service, or one method of a service.
 """
 
 import asyncio
 import functools
 import random
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 from fdn.messages.route_directory import BalancingPolicy
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 __all__ = ("LoadBalancer",)
 
-_NO_POLICY: Final = Policy()
+_NO_POLICY: Final = Policy(eject_after=0)
 
 
 class LoadBalancer:
@@ -69,17 +69,20 @@ class LoadBalancer:
         for pool in self._groups.values():
             pool.retain(view.members.keys())
 
-    def on_changes(self, changes: Iterable[Change]) -> None:
+    def on_changes(self, changes: Sequence[Change]) -> None:
         """Remove departed instances from the pools, after the directory has applied a view.
 
         An instance that returns counts as new, and gets a slow start.
         """
+        for it in (change.after for change in changes if change.after is not None and change.after.client):
+            if (pool := self.pools.get(it.service)) is not None and it.id in pool.backends:
+                pool.backends[it.id].has_backlog = _has_backlog(it)
         for service in sorted(
             # `after` is None for an instance that is gone.
             {change.instance.service for change in changes if change.after is None} & self.pools.keys()
         ):
             pool = self.pools[service]
-            pool.retain({instance.node for instance in self._directory.index.instances(service)})
+            pool.retain({instance.id for instance in self._directory.index.instances(service)})
             if not pool.backends:
                 del self.pools[service]
                 self._watched.discard(service)
@@ -91,21 +94,17 @@ class LoadBalancer:
         offered = self._directory.index.serving(target)
         return self._policy_for(target, offered[0].service if offered else "")
 
-    def balance(self, target: str, nodes: Sequence[str]) -> BalancingPolicy | None:
+    def balance(self, target: str, instances: Sequence[Instance]) -> BalancingPolicy | None:
         """Return the directory's picker for these instances; None means round robin."""
-        offered = self._directory.index.serving(target)
-        if not offered:
-            return None
-        service = offered[0].service
+        service = instances[0].service
         policy = self._policy_for(target, service)
-        is_watched = policy is not None or service in self._watched
-        if not is_watched and len({instance.weight for instance in offered}) == 1:
+        counts_slots = any(it.client for it in instances) and len(self._directory.index.serving_by_id(target)) > 1
+        is_watched = policy is not None or service in self._watched or counts_slots
+        if not is_watched and len({instance.weight for instance in instances}) == 1:
             return None
         from fdn.registry.balancing.pool import InstancePicker, ObservingPicker
 
-        return self._make_picker(
-            ObservingPicker if is_watched else InstancePicker, offered, nodes, policy or _NO_POLICY
-        )
+        return self._make_picker(ObservingPicker if is_watched else InstancePicker, instances, policy or _NO_POLICY)
 
     def _policy_for(self, target: str, service: str) -> Policy | None:
         return self._policies.get(target) or self._policies.get(service) or self._policies.get("*")
@@ -130,7 +129,7 @@ class LoadBalancer:
         ]
         return InstancePicker(pool, backends, policy, self._local_tags, self._now, self._rng)
 
-    def picker_for_policy(self, target: str, nodes: Sequence[str], policy: Policy) -> "InstancePicker":
+    def picker_for_policy(self, target: str, ids: Sequence[str], policy: Policy) -> "InstancePicker":
         """Return the picker for a policy that was given for single calls.
 
         All calls to a service share its ejections and slow start. Without a policy in the settings, these follow the
@@ -138,28 +137,30 @@ class LoadBalancer:
         """
         from fdn.registry.balancing.pool import InstancePicker
 
-        offered = self._directory.index.serving(target)
-        service = offered[0].service
+        serving = self._directory.index.serving_by_id(target)
+        instances = [serving[it] for it in sorted(ids)]
+        service = instances[0].service
         if service not in self._watched:
             self._watched.add(service)
             self._directory.forget_routes()  # rebuild the routes, so that they observe this service's calls
-        choice = self._make_picker(InstancePicker, offered, nodes, policy)
+        choice = self._make_picker(InstancePicker, instances, policy)
         if self._policies.get(service) is None and "*" not in self._policies:
             self.pools[service].policy = policy
         return choice
 
     def _make_picker(
-        self, kind: "type[InstancePicker]", offered: Sequence[Instance], nodes: Sequence[str], policy: Policy
+        self, kind: "type[InstancePicker]", instances: Sequence[Instance], policy: Policy
     ) -> "InstancePicker":
         from fdn.registry.balancing.pool import BackendPool
 
-        service, now = offered[0].service, self._now()
+        service, now = instances[0].service, self._now()
         pool = self.pools.get(service)
         if pool is None:
             pool_policy = self._policies.get(service) or self._policies.get("*") or _NO_POLICY
             pool = self.pools[service] = BackendPool(pool_policy, now, functools.partial(self._on_ejected, service))
-        candidates = set(nodes)
-        backends = [pool.backend(one.node, self._traits(one), now) for one in offered if one.node in candidates]
+        if pool.policy is _NO_POLICY and policy is not _NO_POLICY:
+            pool.policy = Policy()  # a method has a policy of its own
+        backends = [pool.backend(one.id, self._traits(one), now) for one in instances]
         return kind(pool, backends, policy, self._local_tags, self._now, self._rng)
 
     def _traits(self, instance: Instance) -> "BackendTraits":
@@ -167,13 +168,17 @@ class LoadBalancer:
         from fdn.registry.balancing.pool import BackendTraits
 
         member = self._view.members.get(instance.node)
-        return BackendTraits(instance.weight, {**({} if member is None else member.tags), **instance.labels})
+        tags = {**({} if member is None else member.tags), **instance.labels}
+        return BackendTraits(instance.weight, tags, instance.concurrency, _has_backlog(instance))
 
     def _on_ejected(self, service: str, backend: "Backend", seconds: float) -> None:
         """Publish the fact of an ejection for `seconds`, or of a recovery if `seconds` is 0."""
-        member = self._view.members.get(backend.node)
-        name = backend.node if member is None else member.name
+        name = self._directory.address_of(backend.node)
         if seconds:
             self._publish(InstanceEjected(self._now(), service, backend.node, name, backend.failures, seconds))
         else:
             self._publish(InstanceReturned(self._now(), service, backend.node, name))
+
+
+def _has_backlog(instance: Instance) -> bool:
+    return bool(instance.client) and instance.load >= 1.0

@@ -26,7 +26,7 @@ from fdn.errors import DeadlineExceeded, RemoteError, Unreachable, WorkerDied
 from fdn.registry.balancing.backend import Backend, Backends
 from fdn.registry.balancing.consistent_hashing import backend_of_key
 from fdn.registry.balancing.outliers import ejected_s
-from fdn.registry.balancing.strategies import STRATEGIES
+from fdn.registry.balancing.strategies import STRATEGIES, by_free_capacity, round_robin
 from fdn.runtime.data.send_options import Key
 from fdn.settings.policy import Policy
 
@@ -44,13 +44,15 @@ class BackendTraits:
 
     weight: float = 1.0
     tags: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    concurrency: int = 0
+    has_backlog: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class InstanceStats:
     """One instance, as this node sees it."""
 
-    node: str
+    node: str  # the id of the instance: that of its serving client, or else of its node
     state: str  # in, out (ejected), or trial (one call at a time, until one succeeds or fails)
     calls: int  # calls in flight from this node to the instance
     latency_ms: float  # expected latency; 0 if unknown
@@ -66,7 +68,7 @@ class BackendPool:
         on_ejected: Called with each ejected instance and the seconds of its ejection; with 0 when it has recovered.
 
     Attributes:
-        backends: The instances, by node id.
+        backends: The instances, by id.
         changes: Grows with each change of the eligible instances.
         next_change_at: When the next ejection or slow start ends.
         trials: Instances whose ejection has ended, and that have had no successful call since.
@@ -84,7 +86,7 @@ class BackendPool:
         self._on_ejected = on_ejected
 
     def backend(self, node: str, traits: BackendTraits, now: float) -> Backend:
-        """Return the instance on a node, with updated traits. Add it if it is new."""
+        """Return the instance with an id, with updated traits. Add it if it is new."""
         backend = self.backends.get(node)
         if backend is None:
             newcomer = now > self._began_at
@@ -93,10 +95,12 @@ class BackendPool:
             self._changed()
         backend.set_weight(traits.weight)
         backend.tags = traits.tags
+        backend.concurrency = traits.concurrency
+        backend.has_backlog = traits.has_backlog
         return backend
 
     def retain(self, nodes: Collection[str]) -> None:
-        """Remove all instances that are not on these nodes."""
+        """Remove all instances but those with these ids."""
         gone = self.backends.keys() - nodes
         for node in gone:
             del self.backends[node]
@@ -104,7 +108,7 @@ class BackendPool:
             self._changed()
 
     def begin(self, node: str) -> Backend | None:
-        """Count a call in flight, and return its instance; None if the pool has no instance on that node."""
+        """Count a call in flight, and return its instance; None if the pool has no instance with that id."""
         backend = self.backends.get(node)
         if backend is not None:
             backend.calls += 1
@@ -202,6 +206,9 @@ class InstancePicker:
         self._pool = pool
         self._backends = backends
         self._choose = STRATEGIES[policy.balance]
+        self._has_slots = any(backend.concurrency for backend in backends)
+        if self._has_slots and self._choose is round_robin:
+            self._choose = by_free_capacity
         self._by_key = policy.balance == "hash"
         # A tag, and its preferred value. Without one, instances that have this node's value are preferred.
         self._prefer, _, self._preferred_value = policy.prefer.partition("=")
@@ -211,6 +218,7 @@ class InstancePicker:
         self._seen = -1  # the value of `BackendPool.changes` for which `_usable` was computed
         # Start the round robin at a random position after each change, so that the first instance is not favoured.
         self._usable = Backends(backends, clock(), int(rng.random() * len(backends)))
+        self.is_selective = bool(self._prefer) or not self._usable.even
 
     @property
     def watch(self) -> Callable[[str, Any], None] | None:
@@ -218,23 +226,36 @@ class InstancePicker:
         return None
 
     def next(self) -> str:
-        """Return the node for the next call. An idle instance on trial goes first."""
+        """Return the instance for the next call. An idle instance on trial goes first."""
         now = self._refresh()
         for backend in self._pool.trials:
             if not backend.calls and backend in self._backends:
                 return backend.node
-        return self._choose(self._usable, now, self._rng).node
+        chosen = self._choose(self._usable, now, self._rng)
+        if self._has_slots and not chosen.has_free_slot and (free := self._free()):
+            chosen = self._choose(Backends(free, now, self._usable.turn), now, self._rng)
+        return chosen.node
+
+    def is_overbooked(self, instance: str) -> bool:
+        """Return whether an instance has no free slot, although another one has."""
+        backend = self._pool.backends.get(instance)
+        return backend is not None and not backend.has_free_slot and bool(self._free())
+
+    def _free(self) -> list[Backend]:
+        """Return the eligible instances with a free slot."""
+        return [backend for backend in self._usable if backend.has_free_slot]
 
     def next_but(self, avoid: Collection[str]) -> str:
-        """Like `next`, but prefer a node that is not in `avoid`."""
+        """Like `next`, but prefer an instance that is not in `avoid`."""
         now = self._refresh()
         others = [backend for backend in self._usable if backend.node not in avoid]
         # Prefer an ejected or distant instance to one that has just failed.
         others = others or [backend for backend in self._backends if backend.node not in avoid] or self._usable
+        others = [backend for backend in others if backend.has_free_slot] or others
         return self._choose(Backends(others, now, int(self._rng.random() * len(others))), now, self._rng).node
 
     def of_key(self, key: Key) -> str | None:
-        """Return the node for a call with this key.
+        """Return the instance for a call with this key.
 
         Unless the policy is `hash`, return None, so that the default hashing of keys applies.
         """

@@ -6,6 +6,7 @@ kept in the backends.
 | name | algorithm |
 |---|---|
 | round-robin | nginx's smooth weighted round robin (its commit 52327e0627f4 explains it) |
+| round-robin, with serving clients | the same, among the instances with free capacity |
 | random | weighted random choice |
 | least-loaded | join the shortest queue, as one caller sees it; HAProxy's `leastconn` |
 | p2c | Mitzenmacher, The Power of Two Choices in Randomized Load Balancing, 2001 |
@@ -13,6 +14,7 @@ kept in the backends.
 | hash | see `fdn.registry.balancing.consistent_hashing`; a call without a key uses round robin |
 """
 
+import operator
 import random
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, TypeAlias
@@ -22,6 +24,7 @@ from fdn.registry.balancing.backend import Backend, Backends
 __all__ = (
     "STRATEGIES",
     "Strategy",
+    "by_free_capacity",
     "least_loaded",
     "peak_ewma",
     "power_of_two_choices",
@@ -31,6 +34,10 @@ __all__ = (
 
 Strategy: TypeAlias = Callable[[Backends, float, random.Random], Backend]
 _UNKNOWN_LATENCY_S: Final = 60.0  # assumed wait per call in flight, at an instance without a latency sample
+_credit_of = operator.attrgetter("credit")
+_SCANNED_MAX: Final = 32  # among more instances, two are compared before all are
+_LOAD_RATIO_MAX: Final = 2  # an instance with more than this multiple of the least load is skipped
+_OWED_TURNS_MAX: Final = 8  # the skipped turns that an instance makes up for
 
 
 def round_robin(backends: Backends, now: float, rng: random.Random) -> Backend:
@@ -42,6 +49,35 @@ def round_robin(backends: Backends, now: float, rng: random.Random) -> Backend:
         backends.turn = turn = (backends.turn + 1) % len(backends)
         return backends[turn]
     return _by_credit(backends, now)
+
+
+def by_free_capacity(backends: Backends, now: float, rng: random.Random) -> Backend:
+    """Pick in turn, by weight, but skip an instance that is full or far busier than another one.
+
+    A skipped instance keeps some of its turns, so equal instances get equal shares, whatever their distance.
+    """
+    if backends.even and len(backends) > _SCANNED_MAX:
+        one, other = round_robin(backends, now, rng), weighted_random(backends, now, rng)
+        chosen = one if one.has_free_slot and one.load(now) <= _LOAD_RATIO_MAX * other.load(now) else other
+        if chosen.has_free_slot:
+            return chosen
+    weights = [backend.weight(now) for backend in backends]
+    free = [
+        ((it.calls + it.streams) / weight, it) for it, weight in zip(backends, weights, strict=True) if it.has_free_slot
+    ]
+    if not free:  # the shortest queue per slot
+        free = [((it.calls + it.streams) / (it.concurrency or 1), it) for it in backends]
+        limit = min([load for load, _ in free])
+    else:
+        limit = _LOAD_RATIO_MAX * min([load for load, _ in free])
+    credit_max, gained = _OWED_TURNS_MAX * sum(weights), 0.0
+    for backend, weight in zip(backends, weights, strict=True):
+        if backend.credit < credit_max:
+            backend.credit += weight
+            gained += weight
+    chosen = max([it for load, it in free if load <= limit], key=_credit_of)
+    chosen.credit -= gained
+    return chosen
 
 
 def weighted_random(backends: Backends, now: float, rng: random.Random) -> Backend:

@@ -20,7 +20,7 @@ from fdn.calls.retry import Retry, was_not_begun
 from fdn.calls.stream_calls import OpenCall
 from fdn.errors import DeadlineExceeded, Error, Overloaded, may_have_run, retry_needs_s
 from fdn.messages.observers import observe_instant
-from fdn.messages.route_directory import Route
+from fdn.messages.route_directory import CHOSEN, Route
 from fdn.registry.balancing.load_balancer import LoadBalancer
 from fdn.registry.balancing.pool import InstancePicker, InstanceStats
 from fdn.registry.resilience.circuit_breaker import BreakerState
@@ -86,12 +86,13 @@ class _Call:
     """The state of one call, across all its attempts.
 
     Attributes:
-        tried: The node of each attempt, in order; an empty string if the target names its node.
+        tried: The instance of each attempt, in order; an empty string if the target names its instance.
+        node: The node of the last attempt; empty if the target names its instance.
         match: The match expression that an instance must satisfy.
         may_have_run: Whether any attempt may have been executed.
     """
 
-    __slots__ = ("deadline_at", "guarded", "match", "may_have_run", "options", "send", "target", "tried")
+    __slots__ = ("deadline_at", "guarded", "match", "may_have_run", "node", "options", "send", "target", "tried")
 
     def __init__(
         self, target: str, send: Attempt[Any], guarded: _GuardedTarget, deadline_at: float, options: SendOptions | None
@@ -104,6 +105,7 @@ class _Call:
         self.options = None if options is None else options.without_match()
         self.match = "" if options is None else options.match
         self.tried: list[str] = []
+        self.node = ""
 
     @property
     def is_refused(self) -> bool:
@@ -358,11 +360,11 @@ class ResilientCaller:
                     continue
                 if not error.node and len(call.tried) > before and was_not_begun(error, "") and self._has_untried(call):
                     continue
+                if call.node and self._caller.is_replaced(error, call.target, call.node, call.tried, _routing(call)):
+                    continue
                 failed_attempts += 1
                 # `tries.retries` is the number of retries after the first attempt.
-                if failed_attempts > tries.retries or not may_retry(
-                    error, call.tried[-1] if call.tried else "", may_run_twice
-                ):
+                if failed_attempts > tries.retries or not may_retry(error, call.node, may_run_twice):
                     raise
                 backoff_s = tries.pause(failed_attempts, self._caller.rng)
                 if now + backoff_s + retry_needs_s(error) >= call.deadline_at:
@@ -396,8 +398,8 @@ class ResilientCaller:
         except Error as error:
             if is_unfit(error, target):
                 if "@" not in call.target:
-                    node = target.partition("@")[2]
-                    call.options = self._caller.after_refusal(error, call.target, node, call.options) or call.options
+                    chosen = target.partition(CHOSEN)[2]
+                    call.options = self._caller.after_refusal(error, call.target, chosen, call.options) or call.options
                 raise  # it says nothing about the service's health
             call.may_have_run = call.may_have_run or not error.retryable
             failed = _outcome_of(error)
@@ -438,13 +440,12 @@ class ResilientCaller:
                 one.add_done_callback(_forget)
 
     def _watched(self, call: _Call) -> contextlib.AbstractContextManager[object]:
-        # An empty entry means that the target names its node, so the route has only that one.
         """Return a context that abandons the latest attempt if its node becomes suspect."""
-        node = call.tried[-1] or self._route(call).only
-        return self._caller.attempts.begin(node, call.target, SendOptions(match=call.match) if call.match else None)
+        node = call.node or self._route(call).only
+        return self._caller.attempts.begin(node, call.target, _routing(call))
 
     def _next(self, call: _Call) -> str:
-        """Choose the instance for the next attempt, and return it as `target@node`."""
+        """Choose the instance for the next attempt, and return it as `target@@instance`."""
         if "@" in call.target:
             call.tried.append("")
             return call.target
@@ -452,15 +453,16 @@ class ResilientCaller:
         is_own = call.guarded.is_per_call and not call.is_refused
         choice = self._choice(call.target, call.match, call.guarded, route) if is_own else None
         key = None if call.options is None else call.options.key
-        if call.tried:
-            node = (choice or route).next_but(call.tried)
-        elif key is None:
-            node = (choice or route).next()
+        if choice is None:
+            chosen = route.pick(call.tried, key)
+        elif call.tried:
+            chosen = choice.next_but(route.around(call.tried))
         else:
             # A picker's `of_key` returns None unless its policy is `hash`. The route's own hashing then decides.
-            node = (choice and choice.of_key(key)) or route.of_key(key)
-        call.tried.append(node)
-        return f"{call.target}@{node}"
+            chosen = choice.next() if key is None else choice.of_key(key) or route.pick((), key)
+        call.tried.append(chosen)
+        call.node = route.node_of(chosen)
+        return f"{call.target}{CHOSEN}{chosen}"
 
     def _choice(self, target: str, match: str, guarded: _GuardedTarget, route: Route) -> InstancePicker:
         """Return the cached instance picker of a per-call policy, for the call's match expression."""
@@ -469,7 +471,7 @@ class ResilientCaller:
         if choice is None:
             if len(choices) >= _MATCHES_MAX:
                 choices.clear()
-            choice = self._balancing.picker_for_policy(target, route.nodes, guarded.safeguard.policy)
+            choice = self._balancing.picker_for_policy(target, route.instances, guarded.safeguard.policy)
             choices[match] = choice
         return choice
 
@@ -485,7 +487,7 @@ class ResilientCaller:
         if "@" in call.target:
             return False
         try:
-            return any(node not in call.tried for node in self._route(call).nodes)
+            return any(it not in call.tried for it in self._route(call).instances)
         except Error:
             return False
 
@@ -543,6 +545,10 @@ class ResilientCaller:
 def _outcome_of(error: BaseException) -> bool | None:
     """Return True for a failure of the service, False for another reply, and None for an error of this node."""
     return (is_failure(error) or (False if error.node else None)) if isinstance(error, Error) else None
+
+
+def _routing(call: _Call) -> SendOptions | None:
+    return SendOptions(match=call.match) if call.match else None
 
 
 def _forget(task: "asyncio.Task[Any]") -> None:

@@ -60,6 +60,7 @@ class SendOptions:
         reply_ms: The deadline of a stream call if its handler returns a single reply; 0 for none.
         lends: Whether the sender lends its buffers until `flush`.
         refused_by: The ids of the nodes and clients that have refused the message's arguments, and do not get it again.
+        on_reply: Receives the address of the instance that has replied. Its node then chooses no other instance.
         is_counted: Whether this node's metrics count the call.
     """
 
@@ -69,6 +70,7 @@ class SendOptions:
         "latest",
         "lends",
         "match",
+        "on_reply",
         "priority",
         "refuse",
         "refused_by",
@@ -113,11 +115,18 @@ class SendOptions:
         self.reply_ms = reply_ms
         self.lends = lends
         self.refused_by: tuple[str, ...] = ()
+        self.on_reply: Callable[[str], object] | None = None
 
     def avoiding(self, *ids: str) -> "SendOptions":
         """Return these options for a message that further instances have refused."""
         options = copy.copy(self)
         options.refused_by += ids
+        return options
+
+    def telling(self, on_reply: Callable[[str], object]) -> "SendOptions":
+        """Return these options for a call whose caller wants to know the instance."""
+        options = copy.copy(self)
+        options.on_reply = on_reply
         return options
 
     def with_id(self, id: str) -> "SendOptions":
@@ -135,6 +144,7 @@ class SendOptions:
         options = _RoutedOptions(self.key, self.priority, self.latest, self.refuse, "", self.clusters, self.reply_ms)
         options.applied_match = self.match
         options.refused_by = self.refused_by
+        options.on_reply = self.on_reply
         return options
 
     def add_to(self, meta: dict[int, Any] | None) -> dict[int, Any] | None:

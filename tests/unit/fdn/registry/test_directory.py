@@ -214,7 +214,7 @@ def test_a_query_without_a_match_reports_the_existing_instances():
         made.route_matching("who", "tpu")
     with pytest.raises(NotFound, match="no node offers 'why'; did you mean 'who'"):
         made.route_matching("why", "gpu")
-    with pytest.raises(BadRequest, match="pass either a node or match="):
+    with pytest.raises(BadRequest, match="pass either an instance or match="):
         made.route_matching("who@a", "gpu")
 
 
