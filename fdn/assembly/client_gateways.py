@@ -18,12 +18,12 @@ from fdn.forwarding.client_probe import ClientProbe
 from fdn.forwarding.client_services import ClientServices
 from fdn.forwarding.event_gateway import EventGateway
 from fdn.forwarding.late_subscribers import LateSubscribers
-from fdn.forwarding.stall_fence import StallFence
 from fdn.handlers.holdup_watch import HoldupWatch
 from fdn.handlers.stream_flow_control import StreamSender
 from fdn.messages.holdups import HOLDUP, MARK, REFUSED, REPORT
 from fdn.registry.variant_scores import VariantScores
 from fdn.runtime.links.sessions import Session
+from fdn.runtime.links.stall_fence import StallFence
 from fdn.transports.wire.envelope import Envelope
 
 if TYPE_CHECKING:

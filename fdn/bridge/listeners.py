@@ -12,6 +12,7 @@ from typing import Final
 import zmq
 
 from fdn.bridge.bridge_end import is_taken, unusable
+from fdn.transports.descriptors import require_descriptors
 from fdn.transports.endpoint import Endpoint
 
 __all__ = ("dial", "limit_silence", "listen", "tune")
@@ -102,6 +103,7 @@ def _interface_address(endpoint: Endpoint) -> str:
     """Return the host to bind. libzmq resolves the name of an interface, such as `eth0`, which Python cannot."""
     if not endpoint.is_name:
         return endpoint.host
+    require_descriptors()
     with zmq.Context() as context, context.socket(zmq.PAIR) as probe:
         probe.bind(str(dataclasses.replace(endpoint, port=0)))
         return Endpoint.parse(probe.get_string(zmq.LAST_ENDPOINT)).host

@@ -41,6 +41,7 @@ from fdn.bridge.large_messages import FRAME_BYTES, LARGE_BYTES, FrameReleases, R
 from fdn.bridge.options import BridgeOptions
 from fdn.bridge.relay import ProgramRelay
 from fdn.scopes.background import cancel_all, start_task
+from fdn.transports.descriptors import require_descriptors
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.limits import Limits
 from fdn.transports.offload import offload
@@ -145,6 +146,7 @@ class BridgeSocket(BridgeEnd):
         self._unread = 0  # the messages that a stop has discarded
         self._goodbyes = Goodbyes()
 
+        require_descriptors()
         # one context for each socket, because a context has one ZAP handler, and so one list of keys
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._relay: ProgramRelay | None = None

@@ -36,7 +36,7 @@ from fdn.transports.wire.handshake import DELIVERY_REPORTS
 from fdn.transports.wire.runs import run_length
 
 if TYPE_CHECKING:
-    from fdn.forwarding.stall_fence import StallFence
+    from fdn.runtime.links.stall_fence import StallFence
 
 __all__ = ("INTAKE", "FlowKeys", "FlowQueues", "WaitingMessage")
 
@@ -379,7 +379,7 @@ class FlowQueues:
         """Send the message at the head of its queues, and then each message that it has blocked."""
         sends_left = _SENDS_PER_PASS_MAX
         while True:
-            if sends_left <= 0 and message.turn is None:
+            if sends_left <= 0:
                 sends_left = _SENDS_PER_PASS_MAX
                 await yield_to_loop()
             while self.fence.is_shut():
@@ -399,8 +399,7 @@ class FlowQueues:
                 await self._send(backlog, message)
                 if self.backlogs.get(session) is not backlog:
                     return  # dropped meanwhile
-                # after a marker, yield so that its call is sent first
-                sends_left = 0 if message.turn is not None else sends_left - 1
+                sends_left -= 1
                 following = backlog.leave(message)
                 self._forget(backlog, message)
             if not following:

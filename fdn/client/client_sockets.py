@@ -30,6 +30,7 @@ from fdn.client.connection import (
 )
 from fdn.client.core import CancelJob, Core, StartJob
 from fdn.errors import Denied, Error, Unreachable
+from fdn.transports.descriptors import require_descriptors
 
 if TYPE_CHECKING:
     import socket
@@ -523,11 +524,11 @@ class ClientSockets:
                     case StartJob():
                         self._start_job(effect)
                     case OpenSocket(channel, endpoint):
-                        self._dial(channel, endpoint)
+                        self._try_dial(channel, endpoint)
                     case CloseSocket(channel, bye_frame):
                         if (
                             # `former` is set after a lost connection.
-                            self._links[channel].former
+                            (self._links[channel].former or self._links[channel].name == "coordination")
                             and bye_frame is None
                             and type(channel_socket := self._open.get(channel)) is _ChannelSocket
                         ):
@@ -542,7 +543,19 @@ class ClientSockets:
                     case CancelJob():
                         self._cancel_job(effect)
 
+    def _try_dial(self, channel: str, endpoint: str) -> None:
+        try:
+            self._dial(channel, endpoint)
+        except (OSError, zmq.ZMQError) as error:
+            lack = Unreachable(
+                f"this process cannot open a socket for {endpoint}: {error.strerror}",
+                hint="close files or clients, or raise `ulimit -n`",
+            )
+            self._connections[channel].on_lost(self._links[channel].name, self._clock(), lack)
+
     def _dial(self, channel: str, endpoint: str) -> None:
+        if not endpoint.startswith("memory://"):
+            require_descriptors()
         if self._context is None:
             self._context = zmq.Context(io_threads=1)
             _in_use.add(self._context)

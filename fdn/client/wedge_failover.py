@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 __all__ = ("WedgeFailover",)
 
 # The bounds of the wait for a recovery. The lower one exceeds the stall after which a node holds back the messages of
-# its clients: see `fdn.forwarding.stall_fence`.
+# its clients: see `fdn.runtime.links.stall_fence`.
 _RECOVERY_S_MIN: Final = 5.0
 _RECOVERY_S_MAX: Final = 15.0
 # Requests about the node itself. An operator sends them to a wedged node on purpose.

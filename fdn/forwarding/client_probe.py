@@ -10,15 +10,12 @@ import collections
 from collections.abc import Callable
 from typing import Final
 
-from fdn.messages.payloads import encode
 from fdn.runtime.links.sessions import Session
-from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.runtime.links.stall_fence import PROBE, has_left
 
 __all__ = ("PROBE", "ClientProbe")
 
 _PROBE_S: Final = 1.0  # between two probes of one client
-# A CREDIT for an epoch that never exists. Receivers ignore it: see spec 0001, section 6.
-PROBE: Final = Envelope(Kind.CREDIT, "", 0, 0, None, encode((0, 0, 0)))
 
 
 class ClientProbe:
@@ -55,8 +52,7 @@ class ClientProbe:
     def _probe_all(self) -> None:
         self._timer = None
         for session in list(self._watched):
-            # A full queue means that the client is connected, and only slow.
-            if not session.listener.send(session.source, PROBE) and session.listener.gone:
+            if has_left(session):
                 self._end_session(session, "it is gone")
         if self._watched:
             self._timer = self._loop.call_later(_PROBE_S, self._probe_all)

@@ -7,6 +7,7 @@ import threading
 import zmq
 
 from fdn.transports.channel import Channel
+from fdn.transports.descriptors import require_descriptors
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.errors import EndpointInvalid, NoSocket, TransportClosed
 from fdn.transports.keys import Keys
@@ -53,6 +54,7 @@ class ZmqTransport:
         io_threads: int = 1,
         keys: Keys | None = None,
     ) -> None:
+        require_descriptors(io_threads)
         self._loop = loop
         self._limits = limits or Limits()
         self._reactor = Reactor(loop, self._limits)

@@ -28,6 +28,7 @@ from fdn.coordination.leaderless.replica_rollback import ReplicaRollback
 from fdn.errors import ConfigError, Conflict, Error, Unreachable
 from fdn.migrations.copies import add_checksums
 from fdn.parts import PartOf
+from fdn.runtime.control.control_requests import session_var
 from fdn.runtime.control.request_fields import TIMEOUT_S, bytes_of, read
 from fdn.runtime.loops.storage_thread import StorageThread
 from fdn.runtime.membership.disks import has_disk, no_disk_error, sees_disk
@@ -117,7 +118,7 @@ class LeaderlessPart(Part):
         self._obstacle = ""
         # The damage that the start has found in the storage, and the time until which `problems` reports it.
         self._loss, self._loss_shown_until = "", 0.0
-        cluster = RegisterNetwork(self._send_request, self._staying)
+        cluster = RegisterNetwork(self._send_request, self._staying, self._confirm_requester)
         self.eventual = EventualDriver(control, settings, self._persist, loop, rng, wall)
         self.registers = Registers(cluster, settings, self._persist, loop, rng, wall)
         self._holders, self._rollback = self._recovery_from(())
@@ -354,6 +355,9 @@ class LeaderlessPart(Part):
     def _note_held(self, request: _ReplicaRequest) -> None:
         if self._identity.name in request.replicas and self.registers.holds(request.key):
             self._rollback.note_held(request.name, request.replicas)
+
+    async def _confirm_requester(self) -> None:
+        await self._control.requests.clients.confirm(session_var.get())
 
     async def _send_request(self, member: str, request: str, payload: Any, timeout_s: float) -> Any:
         found = next((it for it in self._members.values() if it.name == member and it.status in _LIVE_STATUSES), None)

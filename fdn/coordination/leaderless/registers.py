@@ -101,10 +101,12 @@ class RegisterNetwork:
     Attributes:
         send_request: Sends a system request to a member by name, which may be this node, with a timeout in seconds.
         live_members: Returns the names of the live members that are not retiring.
+        confirm_requester: Returns when the running request was cancelled, or its client is known to wait for it.
     """
 
     send_request: Callable[[str, str, Any, float], Awaitable[Any]]
     live_members: Callable[[], Iterable[str]]
+    confirm_requester: Callable[[], Awaitable[None]]
 
 
 class Registers:
@@ -264,13 +266,11 @@ class Registers:
             new,
             # The second half of a write's stamp.
             self._rng.getrandbits(62),
-            # In a sloppy quorum, writers may miss each other's writes. The time then lets the last write win.
-            counter_min=int(self._wall() * 1000) if request.sloppy else 0,
+            # A writer may miss a failed write, or in a sloppy quorum any write. The time then lets the last one win.
+            counter_min=int(self._wall() * 1000),
             stand_ins=self._stand_ins(request) if request.sloppy else None,
         )
-        run = _PendingQuorumOperation(
-            operation, request, self._loop.create_future(), self._loop.time() + bounded(request.timeout_s)
-        )
+        run = _PendingQuorumOperation(operation, request, self._loop.create_future(), self._loop.time())
         self._send_all(run, operation.begin())
         try:
             async with asyncio.timeout_at(run.ends_at):
@@ -292,7 +292,11 @@ class Registers:
         """Send one request to a replica, and retry until it replies. Stop retrying once the operation has ended."""
         request, operation = run.request, run.operation
         fields = {"name": request.name, "key": f"{request.name}/{request.key}", "replicas": request.replicas}
-        while self._loop.time() < run.ends_at:
+        while not run.done.cancelled():
+            if self._loop.time() > run.began_at + _ATTEMPT_S and not run.done.done():
+                await self._cluster.confirm_requester()  # a client that has left may have written a newer value
+            if run.done.cancelled() or self._loop.time() >= run.ends_at:
+                return
             timeout_s = min(_ATTEMPT_S, run.ends_at - self._loop.time())
             try:
                 if isinstance(step, LoadRegister):
@@ -352,12 +356,13 @@ class _PendingQuorumOperation:
     """A quorum operation with a waiting caller. `errors` holds the latest error of each replica."""
 
     def __init__(
-        self, operation: QuorumOperation, request: RegisterRequest, done: asyncio.Future[None], ends_at: float
+        self, operation: QuorumOperation, request: RegisterRequest, done: asyncio.Future[None], began_at: float
     ) -> None:
         self.operation = operation
         self.request = request
         self.done = done
-        self.ends_at = ends_at
+        self.began_at = began_at
+        self.ends_at = began_at + bounded(request.timeout_s)
         self.errors: dict[str, str] = {}
         self._full: set[str] = set()
         self._diskless: set[str] = set()

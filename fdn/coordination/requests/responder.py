@@ -62,7 +62,8 @@ __all__ = ("Responder", "first_changes")
 _CONFIRM_S: Final = 5.0
 _WATCH_CONFIRM_S: Final = 0.5  # a watch's reply is due, and waits only this long for a majority
 _WAIT_MAX_S: Final = 60.0  # the longest long poll; the requester then polls again
-_WAITING_MAX: Final = 16_384  # reads and watches in flight
+_WAITING_MAX: Final = 16_384  # watches and waiters in flight; as many further places are left to reads and renewals
+_LONG_POLLS: Final = (ConsensusRequestKind.WATCH, ConsensusRequestKind.LINE)
 _CHANGES_MAX: Final = 1000  # in one reply
 # For the values in one reply, which must fit into a frame of 16 MiB together with its keys.
 _CHANGES_BYTES_MAX: Final = 12 << 20
@@ -122,7 +123,7 @@ class Responder:
         for request in requests:
             if request.about is ConsensusRequestKind.COMMAND:
                 self._propose(requester, request)
-            elif len(self._tasks) >= _WAITING_MAX:
+            elif len(self._tasks) >= _WAITING_MAX * (1 if request.about in _LONG_POLLS else 2):
                 self._reply(requester, request, Overloaded(f"{_WAITING_MAX} reads and watches wait here"))
             else:
                 self._tasks.keep(start_task(self._serve_one(requester, request), self._loop))

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
+from fdn.runtime.control.client_fence import ClientFence
 from fdn.runtime.control.idle_links import REOPEN_TIMEOUT_FACTOR, RestingLinks, TransientLinks
 from fdn.runtime.control.return_paths import RETURN_FEATURE, ReturnPaths, may_return
 from fdn.runtime.data.outlets import remove_notes
@@ -163,6 +164,7 @@ class ControlLinks:
         self._paced: set[str] = set()
         self._slow: set[str] = set()  # endpoints at which the last dial timed out
         self._returns = ReturnPaths(loop)
+        self.client_fence: ClientFence | None = None
         self.on_client: Callable[[Session], None] = lambda session: None
         self._sessions = Sessions(
             greeter,
@@ -171,7 +173,7 @@ class ControlLinks:
             (1 << 30, 1 << 40),
             self._on_session,
             self._on_session_refused,
-            self._returns.on_session_closed,
+            self._on_session_closed,
         )
         self.unsent = 0  # messages dropped because no link to the peer was open, or it was full
 
@@ -527,12 +529,21 @@ class ControlLinks:
             elif self._returns.uses(session):
                 self._sessions.give_up(session, "all replies are sent")
             else:
+                if session.is_client and self.client_fence is not None:
+                    self.client_fence.on_bye(session, envelope)
                 self._sessions.close(session)
+
+    def _on_session_closed(self, session: Session) -> None:
+        self._returns.on_session_closed(session)
+        if session.is_client and self.client_fence is not None:
+            self.client_fence.session_closed(session)
 
     def _on_session(self, session: Session) -> None:
         if session.is_client:
             if session.is_client_without(NOTES):
                 session.reply = lambda envelope: _reply_without_notes(session, envelope)
+            if self.client_fence is not None:
+                self.client_fence.session_opened(session)
             self.on_client(session)
         if session.is_client or session.lane == DIRECT_LANE:
             return

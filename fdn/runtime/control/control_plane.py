@@ -168,6 +168,7 @@ class ControlPlane:
             round_trip_s=lambda node: self.round_trip_s([node]),
         )
         self.requests = ControlRequests(identity.node, loop, rng.getrandbits(63), self._send_envelope)
+        self.links.client_fence = self.requests.clients
         self.bulk = ControlBulk(self.links, loop, rng.getrandbits(63), self._on_bulk, endpoint_of=self._gossip_endpoint)
         self.overlays: OverlayDriver | None = None
         self.advisor: AdvisorDriver | None = None
@@ -212,8 +213,7 @@ class ControlPlane:
         self.broadcast, self.on_neighbours = membership.broadcast, membership.on_neighbours
         self.join, self.set_discovered = self.joiner.join, self.joiner.set_discovered
         self.seeds = self.joiner.seeds
-        self.next_view = self._views.next_view
-        self.wait_current_view = self._views.wait_current
+        self.next_view, self.wait_current_view = self._views.next_view, self._views.wait_current
         self._view = EMPTY_VIEW
         self._cut_off = CutOffNotices(lambda: self.links.send_clients(Envelope(Kind.CORE, "fdn.cut_off")))
         self.requests.guard = lambda *request: self._store_guard().guard(*request)

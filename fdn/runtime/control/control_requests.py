@@ -25,6 +25,7 @@ from fdn.errors import (
     from_wire,
     to_wire,
 )
+from fdn.runtime.control.client_fence import ClientFence
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import cancel_all, settle, start_task
 from fdn.transports.channel import Channel
@@ -43,7 +44,9 @@ _log = logging.getLogger(__name__)
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
 _REQUEST_BYTES_MAX = 2 * 1024 * 1024  # twice the Raft log's limit; decoding more would delay heartbeats
-_HANDLERS_RUNNING_MAX = 4096  # asynchronous handlers at a time, watches included; further requests are refused
+# The asynchronous handlers of one request at a time. So watches and other long polls use no capacity of writes.
+_HANDLERS_RUNNING_MAX = 4096
+_ALL_HANDLERS_MAX = 32_768
 _LATE_REPLY_GRACE_S = 1.0
 
 
@@ -56,6 +59,7 @@ class ControlRequests:
         send: Sends an envelope to a node on `coordination` or `gossip`. Returns False if there is no usable link.
 
     Attributes:
+        clients: Drops the requests that their clients have given up.
         handlers: The handlers, by request name.
         find_handler: Looks up a handler that `handlers` lacks, given the name and whether the requester is a client.
         hooks: Callbacks by request name. Each gets the requester's id before the handler runs.
@@ -78,8 +82,9 @@ class ControlRequests:
         self._pending: dict[int, tuple[str, asyncio.Future[Any]]] = {}
         self._retryable: set[int] = set()  # the ids of pending requests that fail when their link is lost
         self._tasks: set[asyncio.Task[None]] = set()
-        # the number of `_tasks`, by `Session.owner`
-        self._tasks_by_owner: collections.Counter[bytes | str] = collections.Counter()
+        # The number of `_tasks`: by request, by `Session.owner`, and by both. None stands for any.
+        self._running: collections.Counter[tuple[bytes | str | None, str | None]] = collections.Counter()
+        self.clients = ClientFence(self._on_call, loop)
         self.is_closed = False
         self.handlers: dict[str, SystemRequestHandler] = {}
         self.find_handler: Callable[[str, bool], SystemRequestHandler | None] = lambda name, is_client: None
@@ -172,13 +177,15 @@ class ControlRequests:
         return _decode(_encode(await result if inspect.isawaitable(result) else result))
 
     def on_envelope(self, session: Session, envelope: Envelope) -> bool:
-        """Handle a CALL, REPLY or ERROR, and ignore a CANCEL. Return False for any other kind."""
+        """Handle a CALL, REPLY, ERROR or CANCEL. Return False for any other kind."""
         if envelope.kind == Kind.CALL:
             self._on_call(session, envelope)
         elif envelope.kind in (Kind.REPLY, Kind.ERROR):
             self.on_reply(session.peer, envelope)
+        elif envelope.kind == Kind.CANCEL:
+            self.clients.on_cancel(session, envelope.id)
         else:
-            return envelope.kind == Kind.CANCEL  # handlers here are quick, and the requester ignores a late reply
+            return False
         return True
 
     def on_reply(self, sender: str, envelope: Envelope) -> None:
@@ -190,6 +197,7 @@ class ControlRequests:
     async def close(self) -> None:
         """Cancel the running handlers, and fail this node's pending requests."""
         self.is_closed = True
+        self.clients.close()
         for node, future in self._pending.values():
             if not future.done():
                 future.set_exception(
@@ -216,6 +224,12 @@ class ControlRequests:
 
     def _on_call(self, session: Session, envelope: Envelope) -> None:
         """Check a request's limits and permission, and run its handler. An awaitable result gets its own task."""
+        if session.has_moved:
+            return
+        if session.is_client and not self.is_closed and self.clients.is_shut():
+            if not self.clients.hold(session, envelope):
+                self._fail(session, envelope.id, Overloaded("this node has just been stalled", hint="try again"))
+            return
         handler = self.handlers.get(envelope.to) or self.find_handler(envelope.to, session.is_client)
         if handler is None:
             hint = "services are called on the data channel" if not envelope.to.startswith("fdn.") else ""
@@ -223,12 +237,15 @@ class ControlRequests:
             self._fail(session, envelope.id, NotFound(message, hint=hint, reason="unknown_request"))
             return
         if (
-            len(self._tasks) >= _HANDLERS_RUNNING_MAX
+            len(self._tasks) >= _ALL_HANDLERS_MAX
+            or self._running[None, envelope.to] >= _HANDLERS_RUNNING_MAX
             # One requester may use only half of the capacity, so that it cannot lock out the others.
-            or self._tasks_by_owner[session.owner] >= _HANDLERS_RUNNING_MAX // 2
+            or self._running[session.owner, None] >= _ALL_HANDLERS_MAX // 2
+            or self._running[session.owner, envelope.to] >= _HANDLERS_RUNNING_MAX // 2
         ):
             full = Overloaded(
-                f"{len(self._tasks)} requests are being answered, or half that number for one caller", hint="try again"
+                f"{len(self._tasks)} requests are being answered, too many of them for {envelope.to} or one caller",
+                hint="try again",
             )
             self._fail(session, envelope.id, full)
             return
@@ -261,16 +278,23 @@ class ControlRequests:
             return
         task = start_task(self._reply_later(session, envelope, payload, result), self._loop)
         self._tasks.add(task)
-        self._tasks_by_owner[session.owner] += 1
-        task.add_done_callback(lambda task: self._done(session.owner, task, result))
+        counted = (None, envelope.to), (session.owner, None), (session.owner, envelope.to)
+        for key in counted:
+            self._running[key] += 1
+        if session.is_client:
+            self.clients.on_started(session, envelope, task)
 
-    def _done(self, owner: bytes | str, task: "asyncio.Task[None]", result: Awaitable[Any]) -> None:
-        if inspect.iscoroutine(result):
-            result.close()  # a task that is cancelled before its first step never awaits it
-        self._tasks.discard(task)
-        self._tasks_by_owner[owner] -= 1
-        if not self._tasks_by_owner[owner]:
-            del self._tasks_by_owner[owner]
+        def on_done(task: asyncio.Task[None]) -> None:
+            if inspect.iscoroutine(result):
+                result.close()  # a task that is cancelled before its first step never awaits it
+            self._tasks.discard(task)
+            self.clients.on_ended(session, envelope.id)
+            for key in counted:
+                self._running[key] -= 1
+                if not self._running[key]:
+                    del self._running[key]
+
+        task.add_done_callback(on_done)
 
     async def _reply_later(self, session: Session, call: Envelope, payload: Any, result: Awaitable[Any]) -> None:
         """Await a handler's result, authorise the requester again, and send the reply or the error."""

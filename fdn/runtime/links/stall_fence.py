@@ -1,4 +1,4 @@
-"""Keeps a node that was frozen from forwarding the stale messages of clients that have moved to another node.
+"""Keeps a node that was frozen from acting on the stale messages of clients that have moved to another node.
 
 A client leaves a node that misses its heartbeats, and sends its newer messages through another node. The older messages
 wait in the frozen node's sockets, and would arrive out of order. So after such a stall, the fence is *shut*: the node
@@ -14,20 +14,29 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from fdn.forwarding.client_probe import PROBE
+import msgspec
+
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import cancel, settle
+from fdn.transports.wire.envelope import Envelope, Kind
 
-__all__ = ("StallFence",)
+__all__ = ("PROBE", "StallFence", "has_left")
 
+# A CREDIT for an epoch that never exists. Receivers ignore it: see spec 0001, section 6.
+PROBE: Final = Envelope(Kind.CREDIT, "", 0, 0, None, msgspec.Raw(msgspec.msgpack.encode((0, 0, 0))))
 _TICK_S: Final = 2.0
 _STALL_S: Final = 4.5  # since the last tick; a client's heartbeats time out after 5 s
 _HOLD_S: Final = 0.25  # for libzmq to read each connection up to its end
 _HOLDS_MAX: Final = 8  # consecutive holds, while messages still arrive or the loop is late
 
 
+def has_left(client: Session) -> bool:
+    """Send a probe, and return whether the connection has ended. A full queue means that the client is only slow."""
+    return not client.listener.send(client.source, PROBE) and client.listener.gone
+
+
 class StallFence:
-    """Detects a stall of this node, and finds the clients that have left. It runs on the data plane's loop.
+    """Detects a stall of this node, and finds the clients that have left. Each plane has one, on its loop.
 
     Args:
         has_peers: Returns whether the cluster has another member, to which a client could have moved.
@@ -37,6 +46,7 @@ class StallFence:
         open_until: The loop time from which `is_shut` is true.
         count_held: Returns the number of messages that wait.
         on_abandoned: Called with each session that its client has left during the stall.
+        on_opened: Called whenever the fence is opened.
     """
 
     def __init__(self, has_peers: Callable[[], bool], loop: asyncio.AbstractEventLoop) -> None:
@@ -47,9 +57,10 @@ class StallFence:
         self._timer: asyncio.TimerHandle | None = None
         self._opened: asyncio.Future[None] | None = None
         self.open_until = math.inf
-        # `int()` is 0, until `FlowQueues` sets the real counter.
+        # `int()` is 0, until the owner sets the real counter.
         self.count_held: Callable[[], int] = int
         self.on_abandoned: Callable[[Session], None] = lambda session: None
+        self.on_opened: Callable[[], object] = bool
 
     def is_shut(self) -> bool:
         """Return whether the node has stalled, and does not know yet which clients have left it."""
@@ -90,8 +101,7 @@ class StallFence:
     def _end_hold(self, holds_left: int, held_before: int) -> None:
         """End one hold: extend it while input may be unread, or else report the abandoned sessions and open."""
         assert self._timer is not None
-        # Send a probe to each client. After a failed send, `listener.gone` says whether the connection has ended.
-        gone = [it for it in self.sessions if not it.listener.send(it.source, PROBE) and it.listener.gone]
+        gone = list(filter(has_left, self.sessions))
         late_s = self._loop.time() - self._timer.when()
         if late_s >= _STALL_S:
             self._hold(_HOLDS_MAX)  # the node has stalled again
@@ -108,3 +118,4 @@ class StallFence:
         self._timer = self._loop.call_later(_TICK_S, self._tick) if self.sessions else None
         opened, self._opened = self._opened, None
         settle(opened)
+        self.on_opened()
