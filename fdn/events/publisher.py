@@ -324,7 +324,8 @@ class Publisher:
             if route.is_stored and self._gate.stores(subject):
                 return "to a stream"
             return "its subscribers are absent" if route.absent else "no subscriber"
-        return f"to {len(route.nodes)} node(s)" + (f" and {len(route.groups)} queue group(s)" if route.groups else "")
+        counts = (len(route.nodes), "node(s)"), (len(route.groups), "queue group(s)")
+        return "to " + " and ".join(f"{count} {what}" for count, what in counts if count)
 
     def get_backlogs(self) -> "HandshakeBacklogs":
         """Return the component that holds and counts the events for blocked members. Most nodes never build it."""

@@ -12,6 +12,7 @@ from typing import Annotated, Final, NamedTuple
 import msgspec
 
 from fdn.errors import BadRequest
+from fdn.forwarding.client_probe import PROBE
 from fdn.messages.holdups import REPORT, REPORTS
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.links.sessions import Session
@@ -62,17 +63,22 @@ class ClientCensus:
         self._complete = asyncio.Event()
 
     async def take(self, timeout_s: float) -> tuple[list[ClientReceiver], set[str]]:
-        """Return all receivers, and the ids of the clients whose last report counts because no new one has come."""
-        sessions = dict.fromkeys(it.session for source in self._sources for it in source())
-        for session in sessions:
-            if REPORTS in session.hello.features and session not in self._awaited:
+        """Return the receivers of the connected clients, and the ids of the clients whose report is overdue."""
+        gone = set[Session]()
+        for session in dict.fromkeys(it.session for source in self._sources for it in source()):
+            is_due = REPORTS in session.hello.features and session not in self._awaited
+            # Only a send shows that the connection of a killed client has ended.
+            if not session.listener.send(session.source, _REQUEST if is_due else PROBE):
+                if session.listener.gone:
+                    gone.add(session)
+                    self._end_wait(session)
+            elif is_due:
                 self._reports.setdefault(session, {})
-                if session.listener.send(session.source, _REQUEST):
-                    self._awaited.add(session)
+                self._awaited.add(session)
         if self._awaited:
             self._complete.clear()
             await done_within(timeout_s, self._complete.wait())
-        return self._join(), {it.peer for it in self._awaited}
+        return [it for it in self._join() if it.session not in gone], {it.peer for it in self._awaited}
 
     async def backlogs(self, timeout_s: float) -> collections.Counter[str]:
         """Return the backlog of each name in the metrics."""

@@ -268,14 +268,16 @@ def test_every_page_shows_its_data_is_accessible_and_fits_a_phone(page, shop):
 
 
 def test_a_client_leads_to_its_subscriptions_and_its_text_stays_text(page, shop):
-    with fdn.sync.Client(shop[1].address, name="meter") as meter, meter.subscribe("usage.<b>", queue="<i>"):
-        meter.serve("<u>count", lambda: None)
-        meter.publish("usage.<b>", 1)
+    meter = fdn.sync.Client(shop[1].endpoint)
+    meter._core._identity["name"] = f"meter {MARKUP}"  # as a client in another language could send it
+    with meter, meter.subscribe("usage.<b", queue="meters"):
+        meter.serve("count", lambda: None)
+        meter.publish("usage.<b", 1)
         page.visit("clients?text=usage")
-        page.shows("meter", meter.id, "python", "n2", "<u>count", "usage.<b>")
+        page.shows(MARKUP, meter.id, "python", "n2", "count", "usage.<b")
         page.click("main a", "meter")
-        page.shows("Queue group", "<i>", "Running")
-        assert page.evaluate("document.querySelectorAll('main :is(b, i, u)').length") == 0
+        page.shows("Queue group", "meters", "Running")
+        assert page.evaluate("document.querySelectorAll('main :is(b, img)').length") == 0
         found = page.violations() if AXE.exists() else []
     page.shows("No client has this name")
     assert found == []
