@@ -29,9 +29,10 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from fdn.client.client_operations import Steps
 from fdn.client.client_serving import ClientServingMethods
 from fdn.client.client_sockets import ClientSockets
+from fdn.client.codec import Meta
 from fdn.client.connection import Phase
 from fdn.client.decoded import UNTYPED, Decoded
-from fdn.client.driver import decode_as
+from fdn.client.driver import decode_as, decode_reply_as
 from fdn.client.handler_coroutines import feed
 from fdn.client.pending import Pending
 from fdn.client.scopes import meta_of, within_deadline
@@ -43,6 +44,7 @@ from fdn.scopes.child_exit import run_at_child_exit
 from fdn.scopes.interruptions import start_daemon
 from fdn.values.argument_notes import payload_of
 from fdn.values.durations import Duration
+from fdn.values.replies import Reply
 
 if TYPE_CHECKING:
     import asyncio
@@ -268,7 +270,7 @@ class Client(ClientServingMethods):
         """Call a service anywhere in the cluster, and return the result.
 
         Args:
-            target: `service.method`, or the name of a function service. Append `@NODE` to pick a node by name or id.
+            target: `service.method`, or the name of a function service. Append `@NAME` to pick a node or client.
             payload: The handler's argument: plain values, a dataclass, a `msgspec.Struct` or a pydantic model.
             items: A request stream for the handler. A call with `items` is never retried, and uses the channel `data`.
             timeout: The time limit for all attempts together. None uses the client's timeout.
@@ -281,18 +283,21 @@ class Client(ClientServingMethods):
             priority: -4 to 4. Higher priorities leave the connected node first. The client itself sends in order.
             match: Selects instances, such as `gpu & version>=1.2 & zone=eu`. `fdn.Registry.find` describes the syntax.
             policy: Overrides the fields that it states of the service's policy at the connected node, which applies it.
-            returns: The type of the result. None returns plain values.
+            returns: The type of the result. None returns plain values. `fdn.Reply[T]` also tells the instance.
 
         Raises:
             Error: The handler or the cluster reported an error.
             DeadlineExceeded: No reply came in time. The handler is cancelled.
             Unreachable: The connection was lost. `facts["maybe_carried_out"]` is true if the call had been sent.
         """
-        decode: Callable[[Body], Decoded] = decode_as(returns)
+        wants_instance = returns is not None and getattr(returns, "__origin__", returns) is Reply
+        decode: Callable[[Body], Decoded] = decode_reply_as(returns) if wants_instance else decode_as(returns)
         if payload is None or payload is ...:
             payload = payload_of(target, payload)
         send_options = meta_of(self, key, priority, match, None, policy)
         if channel == "data":
+            if wants_instance:
+                send_options = {**(send_options or {}), Meta.INSTANCE: True}
             timeout = within_deadline(target, timeout, self._operations.timeout_s)
             # `_direct` is None without `direct=True`. Only a call without routing options or retries may bypass the
             # node.
@@ -300,7 +305,7 @@ class Client(ClientServingMethods):
                 (direct := self._direct)
                 and items is None
                 and key is None
-                and not (retry or priority or match or policy)
+                and not (retry or priority or match or policy or wants_instance)
             ):
                 result = await direct.call(target, payload, timeout, headers, send_options)
                 return decode(result)

@@ -235,7 +235,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         """Call a streaming handler, and iterate over its items: `async for item in client.stream(...)`.
 
         Args:
-            target: `service.method`, or the name of a function service. Append `@NODE` to pick a node by name or id.
+            target: `service.method`, or the name of a function service. Append `@NAME` to pick a node or client.
             payload: The handler's argument: plain values, a dataclass, a `msgspec.Struct` or a pydantic model.
             items: A request stream, which a task or thread sends while the reply is read.
             timeout: The longest wait for each item. None uses the client's timeout.

@@ -114,6 +114,7 @@ class Meta:
     EXPIRES_MS: Final = 29
     LATEST: Final = 30
     STAMP: Final = 31
+    INSTANCE: Final = 36
     TERM: Final = 42
     POLICY: Final = 48
 

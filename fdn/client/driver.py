@@ -42,6 +42,7 @@ from fdn.values.durations import Duration, to_seconds
 from fdn.values.entropy import random_bits, random_bytes
 from fdn.values.imported_modules import is_interactive_session
 from fdn.values.monotonic_clock import monotonic
+from fdn.values.replies import Reply, value_type_of
 
 if TYPE_CHECKING:
     from fdn.client.client_keys import ClientKeys
@@ -488,6 +489,12 @@ os.register_at_fork(after_in_child=_after_fork)
 def decode_as(kind: Any, may_note: Callable[[], bool] | None = None) -> Decode:
     """Return the function that decodes a body as `returns=`, or with `may_note` as `payload=`. None is no type."""
     return plain if kind is None else _typed().decode_as(kind, may_note)
+
+
+def decode_reply_as(reply_type: Any) -> Decode:
+    """Return the function that decodes a call's result as `fdn.Reply[T]`. A system request has no instance."""
+    decode = decode_as(value_type_of(reply_type))
+    return lambda it: Reply(decode(it.value), it.instance) if isinstance(it, Reply) else Reply(decode(it), "")
 
 
 @functools.cache

@@ -7,10 +7,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from fdn.client.bodies import NIL, Body
 from fdn.client.client_send_queue import PING, QueuedEnvelope
-from fdn.client.codec import Kind, ReceivedEnvelope
+from fdn.client.codec import Kind, Meta, ReceivedEnvelope
 from fdn.client.signals import Signal
 from fdn.client.stream_windows import StreamReceiveWindow, StreamSendWindow
 from fdn.errors import BadRequest, Error, from_wire
+from fdn.values.replies import Reply
 
 if TYPE_CHECKING:
     from fdn.client.client_link import ClientLink
@@ -80,7 +81,10 @@ class Pending:
         """Handle a REPLY, ERROR, ITEM or END. Return whether the core must send CANCEL."""
         match received.kind:
             case Kind.REPLY:
-                self.finish(received.body)
+                body: Any = received.body
+                # The node names the instance only to a call that has asked for it.
+                is_named = received.meta and Meta.INSTANCE in received.meta
+                self.finish(Reply(body, str(received.meta[Meta.INSTANCE])) if is_named else body)
             case Kind.ERROR:
                 self.fail(from_wire(received.body))
             case Kind.ITEM | Kind.END:
@@ -131,17 +135,21 @@ class ReplyStream(Pending):
 
     Attributes:
         one: Whether the callee has sent a single reply instead of a stream.
+        instance: The address of the serving instance, which the first frame tells.
     """
 
     def __init__(self, target: str, channel: str, number: int, deadline_at: float) -> None:
         super().__init__(target, channel, number, deadline_at)
         self.reply = StreamReceiveWindow(WINDOW_ITEMS, WINDOW_BYTES, granted=True)
         self.one = False
+        self.instance = ""
 
     def on_reply(self, received: ReceivedEnvelope) -> bool:
         """Queue an item, or end the stream. Return whether the core must send CANCEL."""
         if self.over:
             return False
+        if received.meta and Meta.INSTANCE in received.meta:
+            self.instance = str(received.meta[Meta.INSTANCE])
         match received.kind:
             case Kind.ITEM:
                 if not self.reply.put(received.body, len(received.body)):

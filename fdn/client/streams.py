@@ -193,6 +193,11 @@ class ClientStream(Generic[Decoded]):
         raise StopAsyncIteration
 
     @property
+    def instance(self) -> str:
+        """The instance that serves the stream, for `TARGET@INSTANCE`. It is empty before the first item."""
+        return "" if self._stream is None else self._stream.instance
+
+    @property
     def one(self) -> bool:
         """Whether the handler has replied with one value, and not with a stream."""
         return self._stream is not None and self._stream.one

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from fdn.client.client_methods import ClientMethods
 from fdn.client.client_operations import END, Steps
-from fdn.client.codec import headers_of
+from fdn.client.codec import Meta, headers_of
 from fdn.client.core import StartJob
 from fdn.client.decoded import UNTYPED, Decoded
-from fdn.client.driver import decode_as
+from fdn.client.driver import decode_as, decode_reply_as
 from fdn.client.handler_coroutines import Items, feed, send_items, serve_job
 from fdn.client.pending import Pending
 from fdn.client.scopes import enter, meta_of, within_deadline
@@ -32,6 +32,7 @@ from fdn.sync.deferred_sends import POLL_S
 from fdn.values.argument_notes import payload_of
 from fdn.values.durations import Duration
 from fdn.values.monotonic_clock import monotonic
+from fdn.values.replies import Reply
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -139,17 +140,20 @@ class Client(BlockingDriver, BlockingClientVerbs):
         returns: TypeForm[Decoded] = UNTYPED,
     ) -> Decoded:
         """Blocking form of `fdn.Client.call`: call a service anywhere in the cluster, and return the result."""
-        decode: Callable[[Body], Decoded] = decode_as(returns)
+        wants_instance = returns is not None and getattr(returns, "__origin__", returns) is Reply
+        decode: Callable[[Body], Decoded] = decode_reply_as(returns) if wants_instance else decode_as(returns)
         if payload is None or payload is ...:
             payload = payload_of(target, payload)
         send_options = meta_of(self, key, priority, match, None, policy)
         if channel == "data":
+            if wants_instance:
+                send_options = {**(send_options or {}), Meta.INSTANCE: True}
             timeout = within_deadline(target, timeout, self._operations.timeout_s)
             if (
                 (direct := self._direct)
                 and items is None
                 and key is None
-                and not (retry or priority or match or policy)
+                and not (retry or priority or match or policy or wants_instance)
             ):
                 result = run_at_once(lambda: direct.call(target, payload, timeout, headers, send_options))
                 return decode(result)

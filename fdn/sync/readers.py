@@ -17,6 +17,11 @@ class BlockingStream(Generic[T]):
         self._run = run
         self._run_close = run_close
 
+    @property
+    def instance(self) -> str:
+        """The instance that serves the stream, for `TARGET@INSTANCE`. It is empty before the first item."""
+        return str(self._stream.instance)
+
     def __enter__(self) -> Self:
         self._run(self._stream.__aenter__)
         return self

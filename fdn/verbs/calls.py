@@ -365,7 +365,7 @@ class NodeCallMethods(Assembly):
 
         Args:
             protocol: A Protocol, or any class with annotated methods.
-            name: The service. Append `@NODE` to pick a node.
+            name: The service. Append `@NAME` to pick a node or client.
             retry: Retries on other instances after transient errors. The handler may then run more than once. The value
                 replaces a policy's `retries`, within the policy's budget.
             timeout: The time limit for each call or stream item. None uses `calls.timeout_s`.

@@ -213,21 +213,8 @@ async def test_a_client_that_drains_has_a_reply_or_is_left_out(is_client):
 
 
 @virtual
-async def test_a_burst_shares_its_requests_for_the_serving_clients_and_misses_no_new_one():
-    async with Cluster(2) as cluster, serving(cluster, [0], lambda _: lambda: "done") as (first,):
-        handlers, requests = cluster[0]._control.requests.handlers, []
-        serve = handlers["fdn.node.clients"]
-
-        async def slowly(request):
-            requests.append(clients := await serve(request))
-            await asyncio.sleep(1)
-            return clients
-
-        handlers["fdn.node.clients"] = slowly
-        early = asyncio.create_task(cluster[1].call_all("work"))
-        await asyncio.sleep(0.1)
-        async with serving(cluster, [0], lambda _: lambda: "done") as (second,):
-            assert not early.done()
-            for results in await asyncio.gather(*(cluster[1].call_all("work") for _ in range(50))):
-                assert results.keys() == {first.id, second.id}
-        assert ((await early).keys(), len(requests)) == ({first.id}, 2)
+async def test_a_member_of_the_last_release_can_list_the_matching_clients_of_a_node():
+    async with Cluster(1) as cluster, serving(cluster, [0, 0], lambda _: lambda: "done", version="2") as clients:
+        serve = cluster[0]._control.requests.handlers["fdn.node.clients"]
+        assert await serve({"service": "work", "match": ""}) == sorted(it.id for it in clients)
+        assert await serve({"service": "work", "match": "version=1"}) == []
