@@ -22,6 +22,7 @@ from fdn.errors import ConfigError, Error
 from fdn.events.handler_options import (
     OrderedBy,
     SubscribeOptions,
+    check_client_queue,
     check_concurrency,
     check_latest,
     event_key,
@@ -301,6 +302,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         handler: Callable[..., Any] | None = None,
         *,
         payload: TypeForm[Decoded] | None = None,
+        policy: str | None = None,
         on_gap: Callable[[], object] | None = None,
         **options: Unpack[SubscribeOptions],
     ) -> ClientSubscription[Decoded]: ...
@@ -325,6 +327,8 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         *,
         payload: Any = None,
         queue: str = "",
+        policy: str | None = None,
+        queue_max: int | None = None,
         concurrency: int = 1,
         ordered_by: OrderedBy | None = None,
         retries: int | None = None,
@@ -338,9 +342,6 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
     ) -> ClientSubscription | DurableSubscription[Any]:
         """Subscribe to a subject or pattern. Iterate over the result, or pass `handler`.
 
-        A slow member of a `queue` makes publishers wait. Any other slow reader loses its oldest at-most-once events,
-        and the next event's `missed` counts them.
-
         Args:
             pattern: A subject. `*` matches one token, and a final `>` matches one or more tokens.
             handler: A `def` or `async def` that runs for each event in turn. Its annotations ask for the payload, an
@@ -349,6 +350,11 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             payload: The type of each event's payload. None yields plain values. Events of another type are logged and
                 dropped.
             queue: A consumer group. Each event reaches one member of the group in the whole cluster.
+            policy: What a full queue does, as on a node: `wait`, `drop_oldest` or `drop_newest`. The next event's
+                `missed` counts the drops. With None, publishers wait for a `queue` and for at-least-once events. Any
+                other slow reader then loses its oldest events.
+            queue_max: The number of unread events at which the queue is full. The node queues as many again, at most
+                its `events.queue_max`.
             concurrency: The number of concurrent runs of the handler, in tasks or on threads. Above 1, events start in
                 order and may finish in any order.
             ordered_by: Keeps events with one key sequential under `concurrency`. Pass the name of a payload field, or
@@ -372,6 +378,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             Overloaded: The node has too many subscriptions, or their names exceed its record.
         """
         check_latest(latest, is_durable=bool(durable))
+        check_client_queue(policy, queue_max, is_durable=bool(durable))
         # The last argument is the number of handler threads; 0 on an event loop.
         handler = limited_handler(pattern, handler, handler_timeout, max(1, concurrency) if self._BLOCKS else 0)
         is_durable = bool(durable) or since is not None or backoff is not None
@@ -386,6 +393,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             if on_gap is not None:
                 raise ConfigError("on_gap= with a durable subscription", hint="omit it: the stream keeps the events")
             options = {"queue": queue, "retries": retries, "durable": durable, "since": since, "backoff": backoff}
+            concurrency_options["queue_max"] = queue_max
             function, payload = (handler, payload) if bound is None else bound.for_stored_events()
             opening = self._subscribe_durably(
                 pattern, function, payload=payload, timeout=timeout, **options, **concurrency_options
@@ -410,7 +418,8 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             from fdn.client.gap_notices import GapNotices
 
             notify = GapNotices(self, pattern, on_gap).notify
-        inbox = await resolved(self._run_steps(self._operations.subscribe(pattern, queue, timeout, notify, latest)))
+        steps = self._operations.subscribe(pattern, queue, timeout, notify, latest, policy, queue_max)
+        inbox = await resolved(self._run_steps(steps))
         inbox.has_handler = handler is not None
         self._note_handler(
             f"the subscription to {pattern}", handler, inbox, lambda it: not (it.closed or it.is_draining)

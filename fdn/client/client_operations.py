@@ -427,6 +427,8 @@ class ClientOperations:
         timeout: Duration | None,
         on_gap: Callable[[], object] = bool,
         latest: bool = False,
+        policy: str | None = None,
+        queue_max: int | None = None,
     ) -> Steps[Inbox]:
         """Subscribe, and return the subscription's inbox when the node has confirmed it."""
         timeout = to_seconds("timeout", timeout)
@@ -435,7 +437,8 @@ class ClientOperations:
         deadline_at = self.deadline_at(None) + (_SUBSCRIBE_S if timeout is None else timeout)
         yield from self.wait_sendable("events", deadline_at)
         kind = LatestInbox if latest else Inbox
-        inbox = kind(pattern, queue, self.core.new_number(), None if timeout is None else int(timeout * 1000))
+        timeout_ms = None if timeout is None else int(timeout * 1000)
+        inbox = kind(pattern, queue, self.core.new_number(), timeout_ms, policy, queue_max)
         inbox.on_gap = on_gap
         if (twin := self.core.receivers.twin_of(inbox)) is not None and twin.confirmed:
             yield from self.pass_events_in_flight()  # they are older than this subscription

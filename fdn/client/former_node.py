@@ -203,7 +203,7 @@ class FormerNode(ConnectionListener):
             held.end(link, has_gap=True)
         receiver.on_left()
         # A withdrawal would fail the running calls of a service.
-        self._unsubscribe(receiver, "" if isinstance(receiver, Inbox) else "drain")
+        self._unsubscribe(receiver, "moved" if isinstance(receiver, Inbox) else "drain")
 
     def _on_hurry(self, link: ClientLink, *, drains_all: bool) -> None:
         """Open the windows of the draining receivers, whose backlogs are bounded. `HeldMessages` keeps the excess."""

@@ -34,6 +34,7 @@ _WAITING_MAX: Final = 8192
 _DRAINING_MAX: Final = 262_144  # the capacity of a draining iterator. Half of it holds a node's default backlog.
 # The value of `missed` after a reconnect, when the number of lost events is unknown.
 _UNKNOWN: Final = -1
+_DROPPING: Final = ("drop_oldest", "drop_newest")
 _STAMPS_MAX: Final = 65_536
 _TAKEN_IDS_MAX: Final = 16_384  # more than a full queue and the node's window, whose reports one connection can lose
 _BEHIND_MARKS: Final = 4  # the unreturned marks from which the node's window may be closed
@@ -56,8 +57,8 @@ class ClientEvent(_EventFields[Decoded], Marks):
         subject: The subject of the event.
         payload: The payload, as plain values or as the subscription's `payload` type.
         origin: Node id of the publisher's node.
-        missed: The number of events dropped just before this event, by overflow or decoding errors. It is -1 after a
-            reconnect.
+        missed: The number of events dropped just before this event, by overflow or decoding errors. It is -1 if that
+            number is unknown, as after a reconnect.
         headers: The sender's headers.
         redelivered: Whether the message was delivered before. A handler may already have processed it.
         attempt: 1 for the first run; each retransmission, redelivery and retry adds 1.
@@ -182,6 +183,8 @@ class Inbox:
         pattern: The subject or pattern.
         queue: The consumer group, or empty.
         number: The subscription's id on the wire.
+        policy: What a full queue does, as on a node; or None.
+        queue_max: The number of events at which the queue is full, or None.
         timeout_ms: How long the node may wait for the members' confirmations before it replies. None uses the node's
             setting.
 
@@ -212,7 +215,17 @@ class Inbox:
     dropped_last = 1  # the events that `put` has dropped when it last returned False
     _reliable_mark = 0  # the last mark that has followed an at-least-once event
 
-    def __init__(self, pattern: str, queue: str, number: int, timeout_ms: int | None) -> None:
+    def __init__(
+        self,
+        pattern: str,
+        queue: str,
+        number: int,
+        timeout_ms: int | None,
+        policy: str | None = None,
+        queue_max: int | None = None,
+    ) -> None:
+        self.policy = policy
+        self.queue_max = queue_max
         self.pattern = pattern
         self.queue = queue
         self.number = number
@@ -245,7 +258,9 @@ class Inbox:
         # The last stamp, by origin and stamp. For the events of a series, the key is that series instead.
         self._stamps: collections.OrderedDict[tuple[str, object], int] = collections.OrderedDict()
         self.has_new_stamps = False
-        self.capacity = _WAITING_MAX
+        # Without a dropping policy, the node's window keeps the queue below `queue_max`.
+        self._sheds = policy in _DROPPING
+        self.capacity = queue_max if queue_max and (self._sheds or queue_max > _WAITING_MAX) else _WAITING_MAX
         self.decodes_on_arrival = False
 
     def __len__(self) -> int:
@@ -286,6 +301,8 @@ class Inbox:
         """Return whether a new subscription may share this one at the node."""
         if self.pattern != new.pattern or self.queue or new.queue or self.is_latest or new.is_latest:
             return False
+        if self.policy or self.queue_max or new.policy or new.queue_max:
+            return False
         is_ending = self.is_draining or self.is_barrier
         # With the timeout 0, the node's reply does not prove that the members know the subscription.
         return not (is_ending or self.is_behind) and (self.timeout_ms != 0 or new.timeout_ms == 0)
@@ -308,7 +325,7 @@ class Inbox:
         self.is_draining = True
         if not self.has_handler:
             self.takes_backlog = True
-            self.capacity = _DRAINING_MAX
+            self.capacity = max(self.capacity, _DRAINING_MAX)
             if self.backlog:
                 self.backlog.return_mark(self.backlog[-1][1])
 
@@ -335,7 +352,8 @@ class Inbox:
         A report covers all earlier events, so it stops before the oldest running event.
         """
         del self._running[number]
-        self._finished = max(self._finished, number)
+        # A dropping policy may have dropped the later events, which count as handled.
+        self._finished = max(self._finished, self._last_number if self._sheds and not self._waiting else number)
         oldest = next(iter(self._running), self._finished + 1)
         return oldest - 1 if number < oldest else 0
 
@@ -494,9 +512,13 @@ class Inbox:
         self.on_gap()
 
     def put(self, event: ClientEvent) -> bool:
-        """Queue an event. Return False if the queue was full, and has dropped its oldest event."""
+        """Queue an event. Return False if the queue was full, and has dropped an event."""
         if event.missed:
             self.on_gap()
+        if self.policy == "drop_newest" and len(self._waiting) >= self.capacity and event._series not in self._newest:
+            self.dropped += 1
+            self.skip(event.missed)
+            return False
         # `_missed` counts the events that were lost since the last queued one, or is `_UNKNOWN`. This event reports
         # them.
         if self._missed:
@@ -511,9 +533,9 @@ class Inbox:
             # Queue a placeholder. `_pop` exchanges it for the newest event of the series.
             event = event._copy_with(payload=None, missed=0)
         has_capacity = len(self._waiting) < self.capacity
+        self._waiting.append(event)
         if not has_capacity:
             self.drop_oldest()
-        self._waiting.append(event)
         self.signal.fire()
         return has_capacity
 
@@ -549,7 +571,7 @@ class Inbox:
 
         A full queue causes no pause, so that a stuck reader does not slow the other readers.
         """
-        return self.capacity <= 2 * len(self._waiting) < 2 * self.capacity
+        return self.capacity <= 2 * len(self._waiting) < 2 * self.capacity and self.capacity >= _WAITING_MAX
 
     def take(self) -> ClientEvent | None:
         """Take the oldest event, or return None."""

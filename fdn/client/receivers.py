@@ -76,6 +76,7 @@ class ReceiverTable:
         self._on_envelope = on_envelope
         self._route = route
         self.inboxes: dict[int, Inbox] = {}
+        self._by_pattern: dict[str, dict[int, None]] = {}  # the ids of the `inboxes` that others may share
         self.services: dict[str, ServedName] = {}
         self.targets: dict[str, ServedName] = {}
         self._withdrawn: list[ServedName] = []  # withdrawn services whose handlers may still have work
@@ -102,6 +103,8 @@ class ReceiverTable:
     def subscribe(self, inbox: Inbox) -> None:
         """Register a subscription, and send its SUBSCRIBE on this connection and on every later one."""
         self.inboxes[inbox.number] = inbox
+        if inbox.can_share_with(inbox):
+            self._by_pattern.setdefault(inbox.pattern, {})[inbox.number] = None
         if self._connection.links["events"].ready:
             self._send_subscribe(inbox)
 
@@ -129,7 +132,15 @@ class ReceiverTable:
 
     def twin_of(self, inbox: Inbox) -> Inbox | None:
         """Return the subscription at the node that a new one can share, or None."""
-        return next((it for it in self.inboxes.values() if it.can_share_with(inbox)), None)
+        twins = (self.inboxes[number] for number in self._by_pattern.get(inbox.pattern, ()))
+        return next((it for it in twins if it.can_share_with(inbox)), None)
+
+    def _remove_inbox(self, inbox: Inbox) -> None:
+        del self.inboxes[inbox.number]
+        numbers = self._by_pattern.get(inbox.pattern, {})
+        numbers.pop(inbox.number, None)
+        if not numbers:
+            self._by_pattern.pop(inbox.pattern, None)
 
     def unsubscribe(self, inbox: Inbox) -> None:
         """End a subscription, and count its unread events. Idempotent."""
@@ -137,7 +148,8 @@ class ReceiverTable:
             inbox.shared.remove(inbox)
             if not inbox.shared.readers:
                 self.unsubscribe(inbox.shared)
-        elif self.inboxes.pop(inbox.number, None) is not None:
+        elif inbox.number in self.inboxes:
+            self._remove_inbox(inbox)
             self.closed_inboxes[inbox.number] = inbox
             if len(self.closed_inboxes) > _CLOSED_INBOXES_MAX:
                 del self.closed_inboxes[next(iter(self.closed_inboxes))]
@@ -282,6 +294,7 @@ class ReceiverTable:
         for inbox in self.inboxes.values():
             inbox.end(Unreachable(f"{error.message} while events were waited for", hint="subscribe again, elsewhere"))
         self.inboxes.clear()
+        self._by_pattern.clear()
         for service in list(self.services.values()):
             self._remove_service(service)
             service.end(Unreachable(f"{error.message}: {service.name} is not served any more", hint="serve it again"))
@@ -311,7 +324,7 @@ class ReceiverTable:
         """End a subscription, or schedule a retry if it has run before, and this node has no space for it."""
         error = from_wire(refusal)
         if not (inbox.is_resuming and isinstance(error, Overloaded)):
-            del self.inboxes[inbox.number]
+            self._remove_inbox(inbox)
             self._end_at_formers(inbox)
             inbox.on_ended(refusal)
             return
@@ -422,6 +435,12 @@ class ReceiverTable:
         inbox.arrived = 0
         if any(former.sends_for(inbox.number) for former in self._formers):
             body["moved"] = True
+        if inbox.is_resuming:
+            body["resumed"] = True
+        if inbox.policy:
+            body["policy"] = inbox.policy
+        if inbox.queue_max:
+            body["queue_max"] = inbox.queue_max
         if inbox.is_latest:
             body["latest"] = True
         self._connection.links["events"].has_receivers = True

@@ -62,6 +62,7 @@ class EventTrees:
         node: This node's id.
         generation: This node's boot generation.
         deliver: Called once for each event of another node, with that node's id, in the order of publication.
+        on_gap: Called when events are lost.
     """
 
     def __init__(
@@ -72,11 +73,13 @@ class EventTrees:
         settings: EventSettings,
         loop: asyncio.AbstractEventLoop,
         deliver: Callable[[str, TreeEvent], None],
+        on_gap: Callable[[], object] = bool,
     ) -> None:
         self._node = NodeId(node)
         self._data_links = plane.links
         self._loop = loop
         self._deliver = deliver
+        self._on_gap = on_gap
         self._core = plumtree.Plumtree(self._node, generation, _SETTINGS)
         self._reorder_buffer: EventReorderBuffer[tuple[str, TreeEvent]] = EventReorderBuffer(
             settings.gap_s, _SETTINGS.missing_max
@@ -152,6 +155,7 @@ class EventTrees:
         """Report a gap, whose subjects are unknown."""
         # ">" is the pattern that matches every subject.
         self._data_links.on_dropped("event", ">", f"the broadcast tree of {publisher} has not brought them", count)
+        self._on_gap()
 
     def _connections(self) -> list[Connection]:
         found = []

@@ -7,6 +7,7 @@ the others concurrently. A client's event never waits here. It enters a *flow*, 
 import asyncio
 import functools
 import sys
+import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -14,12 +15,13 @@ from fdn.calls.flow_queues import FlowKeys, WaitingMessage
 from fdn.errors import Error, Unreachable, may_have_run
 from fdn.events.broadcast_trees import EventTrees
 from fdn.events.flows import ClientSender, EventFlows
-from fdn.events.interests import QueueGroup, SubjectRoute
+from fdn.events.interests import SubjectRoute
 from fdn.events.local_receivers import LocalReceivers
+from fdn.events.queue_groups import QueueGroup
 from fdn.events.remote_receivers import RemoteReceivers
 from fdn.events.savings import TrafficSavings
 from fdn.events.send_targets import SendTarget
-from fdn.runtime.data.send_options import Key, SendOptions, node_of_key
+from fdn.runtime.data.send_options import Key, SendOptions
 from fdn.runtime.data.unsent import WaitingSenders
 from fdn.scopes.context import DEADLINE_S_MAX, Scope, set_scope
 from fdn.transports.channel import Channel
@@ -30,6 +32,12 @@ if TYPE_CHECKING:
     from fdn.events.handshake_backlogs import HandshakeBacklogs
 
 __all__ = ("GeneralPath",)
+
+_MayFailOver = Callable[[str, str], bool]  # takes the name of a queue group, and a node id
+
+
+class _NewestEvents(dict[tuple[object, str], int]):
+    """For one queue group, the number of the newest event by client's session and receiving node."""
 
 
 class GeneralPath:
@@ -43,6 +51,7 @@ class GeneralPath:
     Attributes:
         direct_max: An event for more nodes than this is broadcast along the trees.
         unreachable: How often a subscribing node could not be reached.
+        waiting_groups: Has the names of the queue groups for which a client's event waits in a flow to another node.
         savings: Compares the envelopes with those of a broadcast.
     """
 
@@ -67,6 +76,8 @@ class GeneralPath:
         self._loop = loop
         self.direct_max = sys.maxsize
         self.unreachable = 0
+        self.waiting_groups: weakref.WeakValueDictionary[str, _NewestEvents] = weakref.WeakValueDictionary()
+        self._client_events = 0
         self.savings = TrafficSavings()
 
     async def send(
@@ -93,6 +104,8 @@ class GeneralPath:
         later: list[SendTarget] = []
         plainly = not route.groups and options is None
         for target in map(SendTarget, route.nodes) if plainly else self._send_targets(route, event.to, options):
+            if client is not None and target.groups:
+                self._number(client, target)
             if target.node == self._node:
                 waiting = self._local.try_send(target, event, deadline_at, client)
                 later += waiting
@@ -105,7 +118,7 @@ class GeneralPath:
                 later.append(target)
         if later and client is not None:
             for target in later:
-                send = functools.partial(self._send_queued, target, deadline_at)
+                send = functools.partial(self._send_queued, target, deadline_at, self._order_check(client, target))
                 client.queues.put(
                     client.session, WaitingMessage(self._flow_of(target, event), event, client.ticket, send)
                 )
@@ -128,31 +141,52 @@ class GeneralPath:
         return len(reached)
 
     def pick(self, group: QueueGroup, subject: str) -> str:
-        """Return the next node of a queue group, skipping full and unreachable nodes unless all are so."""
+        """Return the node of a queue group's next member, skipping full and unreachable nodes unless all are so."""
         node = first = group.next()
-        for _ in group.nodes:
+        for _ in range(group.size):
             is_here = node == self._node
             if self._local.may_take(group.name, subject) if is_here else self._remote.may_take(node, subject):
                 return node
             node = group.next()
         return first
 
+    def _number(self, client: ClientSender, target: SendTarget) -> None:
+        self._client_events += 1
+        for group in target.groups:
+            if (newest := self.waiting_groups.get(group.name)) is not None:
+                newest[client.session, target.node] = self._client_events
+
+    def _order_check(self, client: ClientSender, target: SendTarget) -> _MayFailOver:
+        """Return the check that lets a waiting event fail over only to a node without a newer event of its client."""
+        number, groups = self._client_events, () if target.here else target.groups
+        newest = {it.name: self.waiting_groups.setdefault(it.name, _NewestEvents()) for it in groups}
+        session = client.session
+        return lambda group, node: newest[group].get((session, node), 0) <= number
+
     def _flow_of(self, target: SendTarget, event: Envelope) -> FlowKeys:
         if target.here:
             return self._flows.to_subscription(target.here[0])
         return self._flows.to_node(target.node, event.to)
 
-    async def _send_queued(self, target: SendTarget, deadline_at: float, message: WaitingMessage) -> None:
+    async def _send_queued(
+        self, target: SendTarget, deadline_at: float, may_fail_over: _MayFailOver, message: WaitingMessage
+    ) -> None:
         """Send a client's event from its flow. The client's call has returned, so only an expiry limits the wait."""
         event = message.envelope
         if target.here and not target.here[0]._blocks(event, self._node, target.is_acknowledged):
             self._local.deliver(target.here, target, event, deadline_at)
         elif target.here or not self._remote.try_send(target, event, deadline_at, None):
             set_scope(Scope(deadline_at=deadline_at or self._loop.time() + DEADLINE_S_MAX))
-            await self._send_with_failover(target, {target.node}, set(), event, deadline_at)
+            await self._send_with_failover(target, {target.node}, set(), event, deadline_at, may_fail_over)
 
     async def _send_with_failover(
-        self, target: SendTarget, tried: set[str], reached: set[str], event: Envelope, deadline_at: float
+        self,
+        target: SendTarget,
+        tried: set[str],
+        reached: set[str],
+        event: Envelope,
+        deadline_at: float,
+        may_fail_over: _MayFailOver = lambda group, node: True,
     ) -> None:
         """Wait for a target's link or capacity, and send. If a group's node is unreachable, try another member."""
         remaining = [target]
@@ -167,8 +201,8 @@ class GeneralPath:
                 self.unreachable += 1
                 stranded = []
                 for group in target.groups:
-                    other = group.next_but(tried)
-                    if other is None:
+                    other = self._stand_in(group, target.options, tried)
+                    if other is None or not may_fail_over(group.name, other):
                         stranded.append(group)
                     else:
                         tried.add(other)
@@ -179,6 +213,11 @@ class GeneralPath:
                     send = functools.partial(self._send_held, rest, deadline_at)
                     if self._get_backlogs().hold_or_drop(rest.node, event, rest.group_names(), send, error):
                         reached.add(rest.node)
+
+    def _stand_in(self, group: QueueGroup, options: SendOptions | None, tried: set[str]) -> str | None:
+        if options is None or options.key is None:
+            return group.next_but(tried)
+        return group.node_among(options.key, set(group.nodes) - tried) or group.next_but(tried)
 
     def _send_held(self, target: SendTarget, deadline_at: float, connection: Connection, event: Envelope) -> None:
         self._remote.send(connection, target, event, deadline_at)
@@ -197,5 +236,7 @@ class GeneralPath:
 
     def _pick_by_key(self, group: QueueGroup, key: Key) -> str:
         """Return the node of a key, even if it is full, to keep the order. Pick another only if it is unreachable."""
-        node = node_of_key(key, group.nodes)
-        return group.next() if self._remote.is_failing(node) else node
+        node = group.node_of(key)
+        if self._remote.is_failing(node):
+            return group.node_among(key, [it for it in group.nodes if not self._remote.is_failing(it)]) or node
+        return node

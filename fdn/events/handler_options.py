@@ -31,6 +31,7 @@ class SubscribeOptions(TypedDict, total=False):
     """The options of `subscribe` that all four API variants share, and that do not change its result type."""
 
     queue: str
+    queue_max: int | None
     latest: bool
     concurrency: int
     ordered_by: OrderedBy | None
@@ -56,6 +57,16 @@ def check_latest(latest: object, *, is_durable: bool) -> None:
         raise ConfigError(f"latest={latest!r}", hint="expected True or False; only a publisher passes a name")
     if latest and is_durable:
         raise ConfigError("latest=True with a durable subscription", hint="omit one: a durable group gets every event")
+
+
+def check_client_queue(policy: object, queue_max: object, *, is_durable: bool) -> None:
+    """Raise `ConfigError` unless a client's subscription can obey `policy` and `queue_max`."""
+    if policy not in (None, "wait", "drop_oldest", "drop_newest"):
+        raise ConfigError(f"policy={policy!r}", hint="expected wait, drop_oldest, drop_newest")
+    if queue_max is not None and (type(queue_max) is not int or queue_max < 1):
+        raise ConfigError(f"queue_max={queue_max!r}", hint="expected at least 1")
+    if is_durable and policy not in (None, "wait"):
+        raise ConfigError(f"policy={policy!r} with durable=", hint="omit policy: a durable subscription drops nothing")
 
 
 def limited_handler(pattern: str, handler: Any, handler_timeout: Duration | None, threads: int = 0) -> Any:

@@ -32,7 +32,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import msgspec
 
 from fdn.events.handler_options import OrderedBy, check_concurrency, key_function
-from fdn.events.queue import Gap, OverflowPolicy, QueuedEvent, missed_of
+from fdn.events.queue import Gap, OverflowPolicy, QueuedEvent, missed_of, sum_missed
 from fdn.events.subscriptions import Subscription, event_of
 from fdn.handlers.handler_retries import Retrier, raise_again
 from fdn.handlers.inline_runs import run_observed
@@ -622,7 +622,7 @@ class HandledSubscription(Subscription[Any]):
 
     def _context(self, delivery: QueuedEvent, scope: Scope, missed: int) -> Context:
         subject, meta = delivery.envelope.to, delivery.envelope.meta
-        missed += missed_of(meta)
+        missed = sum_missed(missed, missed_of(meta))
         return context_of(self._receiver, scope, delivery.origin, subject, attempt_of(meta), missed=missed)
 
     def _fail_before_start(self, delivery: QueuedEvent, error: BaseException) -> None:

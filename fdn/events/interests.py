@@ -5,24 +5,35 @@ needs no network request. Routes are cached for up to `_ROUTES_MAX` subjects, an
 cache.
 
 An *absent* member is wedged or silent. It keeps its interests, but routes list it apart.
+
+A client's subscription is *lost* if its connection or its node has ended. It gets no events, but routes list it for
+`delivery.member_wait_s`, so that its at-least-once events wait: see `fdn.events.delivery.client_copies`.
 """
 
-import itertools
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Final, NamedTuple
+import collections
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import Final, NamedTuple, TypeAlias
+
+import msgspec
 
 from fdn.errors import Error
+from fdn.events.interest_index import InterestIndex, Place
+from fdn.events.queue_groups import QueueGroup, member_name
 from fdn.events.silent_members import Silence
-from fdn.messages.offers import FULL_GROUP_SUFFIX, Interest, decode_interests, sections
+from fdn.messages.offers import FULL_GROUP_SUFFIX, Interest, Subscriber, decode_interests, sections
 from fdn.messages.route_directory import BalancingPolicy
 from fdn.messages.subject_matching import PatternTrie, is_pattern
 from fdn.runtime.data.send_options import rank_by
 from fdn.runtime.membership.view import EMPTY_VIEW, Member, NodeState, View
 
-__all__ = ("LINK_GROUP_PREFIX", "MISSED_EVENTS", "Interests", "QueueGroup", "SubjectRoute", "VacantGroups")
+__all__ = ("AWAY", "LINK_GROUP_PREFIX", "MISSED_EVENTS", "Audience", "Interests", "SubjectRoute", "VacantGroups")
+
+Audience: TypeAlias = frozenset[tuple[str, int]]  # clients' subscriptions, each with the epoch of its connection
 
 MISSED_EVENTS: Final = "fdn.missed"  # the core protocol that tells a member how many events each interest has lost
 LINK_GROUP_PREFIX: Final = "fdn.federation."  # of the queue group of the gateways that link to another cluster
+AWAY: Final = ""  # stands for the node of the lost subscriptions
+_ONLY_THE_NODE: Final = (Subscriber(),)
 _ROUTES_MAX: Final = 4096
 _VACANCIES_MAX: Final = 1024
 
@@ -32,38 +43,14 @@ class _MemberInterests(NamedTuple):
     is_healthy: bool
     drains: bool
     is_wedged: bool
+    generation: int
 
 
-class QueueGroup:
-    """The nodes of one queue group, and the load balancer that picks one of them for each event.
-
-    Attributes:
-        name: The name of the group.
-        nodes: The ids of the group's healthy nodes, or of all its nodes if none is healthy. Never empty.
-        next: Returns the next node, by round robin or by the given `BalancingPolicy`.
-        standby: Further nodes, which only `next_but` returns.
-    """
-
-    __slots__ = ("_balance", "name", "next", "nodes", "standby")
-
-    def __init__(self, name: str, nodes: tuple[str, ...], first: int, balance: BalancingPolicy | None = None) -> None:
-        self.name = name
-        self.nodes = nodes
-        self.standby: Sequence[str] = ()
-        first %= len(nodes)
-        rotation = itertools.cycle((*nodes[first:], *nodes[:first]))
-        self.next: Callable[[], str] = rotation.__next__ if balance is None else balance.next
-        self._balance = balance
-
-    def next_but(self, avoid: Collection[str]) -> str | None:
-        """Return the next node that is not in `avoid`, or None if there is none."""
-        if self._balance is not None:
-            return None if all(node in avoid for node in self.nodes) else self._balance.next_but(avoid)
-        for _ in self.nodes:
-            node = self.next()
-            if node not in avoid:
-                return node
-        return next((node for node in self.standby if node not in avoid), None)
+class _GroupMember(NamedTuple):
+    name: str
+    node: str
+    is_blocked: bool
+    is_client: bool
 
 
 class SubjectRoute:
@@ -79,9 +66,23 @@ class SubjectRoute:
         patterns: The subscribed patterns that match, by node.
         absent: The ids of the absent nodes, by queue group. The empty name stands for the plain subscribers.
         skipped: By absent node, the groups that lose an at-most-once event.
+        clients: By node or `AWAY`, the clients' plain subscriptions, which at-least-once events follow.
+        only_clients: The nodes that have no other plain subscribers.
     """
 
-    __slots__ = ("absent", "groups", "is_stamped", "is_stored", "latest_nodes", "nodes", "only", "patterns", "skipped")
+    __slots__ = (
+        "absent",
+        "clients",
+        "groups",
+        "is_stamped",
+        "is_stored",
+        "latest_nodes",
+        "nodes",
+        "only",
+        "only_clients",
+        "patterns",
+        "skipped",
+    )
 
     def __init__(self, nodes: tuple[str, ...], groups: tuple[QueueGroup, ...]) -> None:
         self.nodes = nodes
@@ -92,6 +93,8 @@ class SubjectRoute:
         self.patterns: dict[str, list[str]] = {}
         self.absent: dict[str, list[str]] = {}
         self.skipped: dict[str, list[str]] = {}
+        self.clients: dict[str, Audience] = {}
+        self.only_clients: Collection[str] = ()
 
 
 class VacantGroups:
@@ -139,41 +142,50 @@ class Interests:
         own: Returns this node's interests. Call `own_changed` when they change.
 
     Attributes:
-        balance: Returns the load balancer for a queue group's name and nodes, or None for round robin.
+        balance: Returns the load balancer for a queue group's name and its members by node, or None for round robin.
         restrict: Returns a member's permission check, or None if the member may do everything. The check takes an
             action and a subject, and returns the error that denies them. The attribute is None without keys.
         is_stored: Whether a durable stream may store a subject. Such routes, stamped ones, and those that skip an
             absent node are cached in `stored_routes`.
         vacancies: Learns of the queue groups that other nodes leave.
         routes: The cached routes on which an event can leave at once.
+        changes: The number of changes of the table.
+        on_change: Called after each change.
+        on_departed: Called with a function that forgets the clients of an ended node, to schedule it.
     """
 
     def __init__(self, me: str, own: Callable[[], Iterable[Interest]] = tuple) -> None:
         self._me = me
         self._own = own
-        self.balance: Callable[[str, Sequence[str]], BalancingPolicy | None] = lambda group, nodes: None
+        self.balance: Callable[[str, Mapping[str, int]], BalancingPolicy | None] = lambda group, nodes: None
         self.restrict: Callable[[str], Callable[[str, str], Error | None] | None] | None = None
         self.vacancies = VacantGroups(0.0, float)
         self._view = EMPTY_VIEW
-        self._blocked: set[tuple[str, str, str]] = set()  # the interests with `blocked`, as `_all` yields them
-        self._latest: set[tuple[str, str, str]] = set()  # the other nodes' interests with `latest`
-        # a cache of decoded interests, filled only when this node publishes
-        self._decoded: dict[bytes, tuple[Interest, ...]] = {}
+        self._index = InterestIndex()
+        self._indexed = -1  # `changes` at the index's last update, which only a publishing node makes
+        self._own_interests: dict[Interest, None] | None = None
+        self._decoded: dict[tuple[bytes, bool, bool], dict[Interest, None]] = {}  # by the arguments of `_decode`
+        self._departed: dict[str, bytes] = {}  # the last interests of ended nodes with clients, by id and generation
         self._remote_interests: dict[str, _MemberInterests] = {}  # by node id
         self._silent: Mapping[str, Silence] = {}
         # Whether this node is draining, which makes it unhealthy for queue groups.
         self._own_drains = False
-        self._patterns: PatternTrie[tuple[str, str, str]] | None = None  # an index of `_all`; None until it is rebuilt
-        self._groups: dict[tuple[str, tuple[str, ...]], QueueGroup] = {}
-        # counts invalidations, so that each new rotation starts at another node
-        self._changes = 0
+        self._groups: dict[tuple[str, tuple[_GroupMember, ...]], QueueGroup] = {}
+        self.changes = 0
+        self.on_change: Callable[[], object] = bool
+        self.on_departed: Callable[[Callable[[], None]], object] = lambda forget: None
         self.routes: dict[str, SubjectRoute] = {}
         self.stored_routes: dict[str, SubjectRoute] = {}
         self.is_stored: Callable[[str], bool] = lambda subject: False
 
-    def on_view(self, view: View) -> None:
-        """Apply a membership change, and clear the cached routes if any member's interests or health have changed."""
+    def on_view(self, view: View, silent: Mapping[str, Silence] | None = None) -> None:
+        """Apply a membership change, and clear the cached routes if any member's interests or health have changed.
+
+        Args:
+            silent: See `set_silent`.
+        """
         former, self._view = self._view, view
+        self.set_silent(silent or {})
         remote = dict(self._remote_interests)
         for node in view.changed_since(former):
             member, encoded = view.members.get(node), view.offers.get(node)
@@ -189,7 +201,9 @@ class Interests:
                 remote[node] = _interests_of(member, encoded_interests)
             if (before := self._remote_interests.get(node)) is not None and before != remote.get(node):
                 for pattern, group in sorted(_groups_of(before) - _groups_of(remote.get(node))):
-                    self.vacancies.on_left(pattern, group)
+                    if is_pattern(pattern):
+                        self.vacancies.on_left(pattern, group)
+                self._depart_if_ended(node, before)
         me = view.members.get(self._me)
         drains = me is not None and me.state is NodeState.DRAINING
         if remote != self._remote_interests or drains != self._own_drains:
@@ -199,11 +213,14 @@ class Interests:
     def set_silent(self, silent: Mapping[str, Silence]) -> None:
         """Replace the silent members, whose former interests stay in force."""
         if silent != self._silent:
-            self._silent = dict(silent)
+            former, self._silent = self._silent, dict(silent)
+            for node, silence in former.items():
+                self._depart_if_ended(node, _interests_of_silent(silence))
             self._invalidate()
 
     def own_changed(self) -> None:
         """Clear the cached routes, because this node's interests have changed."""
+        self._own_interests = None
         self._invalidate()
 
     def route(self, subject: str) -> SubjectRoute:
@@ -223,12 +240,26 @@ class Interests:
 
         A node that may not subscribe to the subject is left out, whichever of its patterns match.
         """
-        if self._patterns is None:
-            self._patterns = PatternTrie()
-            for interest in self._all():
-                self._patterns.add(interest[0], interest)
-        found = self._patterns.matching(subject)
-        return found if self.restrict is None else [it for it in found if self._may_subscribe(it[1], subject)]
+        return [(it.pattern, node, it.queue) for node, it in self._matching(subject) if not it.lost]
+
+    def group_of(self, subject: str, name: str) -> QueueGroup | None:
+        """Return a queue group of a subject, or None if it has no member that is present."""
+        return next((it for it in self.route(subject).groups if it.name == name), None)
+
+    def place_of(self, subscriber: str) -> Place | None:
+        """Return the place of a client's subscription, or None if it has ended."""
+        return self._current().places.get(subscriber)
+
+    def is_living(self, node: str) -> bool:
+        """Return whether a node is this one, or a member that is alive or suspect."""
+        member = self._view.members.get(node)
+        return node == self._me or (member is not None and member.status in ("alive", "suspect"))
+
+    def hands_over(self, node: str, subscriber: str) -> bool:
+        """Return whether a node drains, and so sends a client's subscription its backlog by itself."""
+        member = self._view.members.get(node)
+        drains = member is not None and member.status == "alive" and member.state is NodeState.DRAINING
+        return drains and (node, subscriber) not in self._current().lost
 
     def patterns_of(self, subject: str) -> dict[str, list[str]]:
         """Return the subscribed patterns that match a subject, by node."""
@@ -236,8 +267,9 @@ class Interests:
 
     def groups_elsewhere(self, pattern: str) -> list[str]:
         """Return the queue group of each other node's interest in exactly this pattern. Empty text is no group."""
-        found = ((node, group) for wanted, node, group in self._all() if wanted == pattern and node != self._me)
-        return [group for node, group in found if not self._is_absent(node) and self._may_subscribe(node, pattern)]
+        found = [(node, it) for node, it in self._current().patterns.overlapping(pattern) if it.pattern == pattern]
+        present = [(node, it) for node, it in found if not it.lost and node != self._me and not self._is_absent(node)]
+        return [it.queue for node, it in present if self._may_subscribe(node, pattern)]
 
     def is_silent(self, node: str) -> bool:
         """Return whether only the failure detector calls a member dead."""
@@ -249,32 +281,84 @@ class Interests:
         self.stored_routes.clear()
 
     def _invalidate(self) -> None:
-        self._patterns = None
         self.forget_routes()
         self._groups.clear()
-        self._changes += 1
+        self.changes += 1
+        self.on_change()
+
+    def _depart_if_ended(self, node: str, last: _MemberInterests) -> None:
+        """Remember the clients of a node's process if it has ended. Their subscriptions count as lost."""
+        name = f"{node}/{last.generation}"
+        has_ended = not self.is_living(node) or self._view.members[node].generation != last.generation
+
+        def forget() -> None:
+            del self._departed[name]
+            self._invalidate()
+
+        # An interest without clients omits the key `members`.
+        if has_ended and node not in self._silent and b"members" in last.encoded and name not in self._departed:
+            self._departed[name] = last.encoded
+            self.on_departed(forget)
+
+    def _current(self) -> InterestIndex:
+        """Return the index, with all changes."""
+        if self._indexed != self.changes:
+            self._indexed = self.changes
+            if self._own_interests is None:
+                self._own_interests = dict.fromkeys(self._own())
+            silent = {node: _interests_of_silent(it) for node, it in self._silent.items()}
+            records = {name: (encoded, False, True) for name, encoded in self._departed.items()}
+            records |= {node: (it.encoded, it.drains, False) for node, it in (self._remote_interests | silent).items()}
+            self._decoded = {it: self._decoded.get(it) or _decode(*it) for it in records.values()}
+            others = {node: self._decoded[record] for node, record in records.items()}
+            self._index.update({self._me: self._own_interests} | others)
+        return self._index
+
+    def _matching(self, subject: str) -> list[tuple[str, Interest]]:
+        found = self._current().patterns.matching(subject)
+        return (
+            found
+            if self.restrict is None
+            else [it for it in found if it[1].lost or self._may_subscribe(it[0], subject)]
+        )
 
     def _build_route(self, subject: str) -> SubjectRoute:
         # These dicts with None values are ordered sets of node ids.
         plain: dict[str, None] = {}
-        groups: dict[str, dict[str, bool]] = {}  # True if the node's members are all blocked
+        groups: dict[str, list[_GroupMember]] = {}
         patterns: dict[str, list[str]] = {}
         absent: dict[str, dict[str, None]] = {}
         wants_all: set[str] = set()
-        for pattern, node, name in self.matching(subject):
+        clients: dict[str, list[tuple[str, int]]] = {}
+        has_others: set[str] = set()  # the nodes with plain subscribers that no event follows
+        for node, interest in self._matching(subject):
+            name, members = interest.queue, self._members_at(node, interest)
+            for member in () if name else members:
+                if member.epoch:
+                    clients.setdefault(AWAY if interest.lost else node, []).append((member.id, member.epoch))
+                else:
+                    has_others.add(node)
+            if interest.lost or (name and not members):
+                continue
+            if not name:
+                clients.setdefault(node, [])
             if self._is_absent(node):
                 absent.setdefault(name, {})[node] = None
                 continue
-            if (pattern, node, name) not in self._latest:
+            if not interest.latest or node == self._me:
                 wants_all.add(node)
-            if pattern not in patterns.setdefault(node, []):
-                patterns[node].append(pattern)
+            if interest.pattern not in patterns.setdefault(node, []):
+                patterns[node].append(interest.pattern)
             if name:
-                members = groups.setdefault(name, {})
-                members[node] = members.get(node, True) and (pattern, node, name) in self._blocked
+                groups.setdefault(name, []).extend(
+                    _GroupMember(member_name(node, it), node, it.blocked or interest.blocked, bool(it.epoch))
+                    for it in members
+                )
             else:
                 plain[node] = None
-        route = SubjectRoute(tuple(plain), tuple(self._group(name, nodes) for name, nodes in sorted(groups.items())))
+        route = SubjectRoute(tuple(plain), tuple(self._group(name, it) for name, it in sorted(groups.items())))
+        route.clients = {node: frozenset(audience) for node, audience in clients.items() if audience}
+        route.only_clients = clients.keys() - has_others
         route.latest_nodes = [node for node in plain if node not in wants_all]
         route.patterns = patterns
         route.absent = {name: list(nodes) for name, nodes in absent.items()}
@@ -287,22 +371,37 @@ class Interests:
         route.is_stamped = any(map(self._drains, plain))
         return route
 
-    def _group(self, name: str, nodes: Mapping[str, bool]) -> QueueGroup:
+    def _members_at(self, node: str, interest: Interest) -> list[Subscriber]:
+        """Return the members of an interest, without the clients that have a newer connection."""
+        members, places = interest.members or _ONLY_THE_NODE, self._index.places
+        if interest.lost:
+            return [it for it in members if places.get(it.id) == (node, it.epoch, True)]
+        return [it for it in members if it.id not in places or places[it.id].epoch <= it.epoch]
+
+    def _group(self, name: str, members: list[_GroupMember]) -> QueueGroup:
+        # All subjects share one rotation. Otherwise the first node would get the first event of every subject.
+        selector = name, tuple(sorted(members))
+        if (group := self._groups.get(selector)) is None:
+            group = self._groups[selector] = self._new_group(*selector)
+        return group
+
+    def _new_group(self, name: str, members: Sequence[_GroupMember]) -> QueueGroup:
         # A draining node is the last resort. Otherwise a moving client would get events from two nodes in turn.
-        staying = [node for node in nodes if not self._drains(node)] or list(nodes)
-        staying = [node for node in staying if not nodes[node]] or staying
-        healthy = tuple(sorted(filter(self._is_node_healthy, staying))) or tuple(sorted(staying))
+        staying = [it for it in members if not self._drains(it.node)] or members
+        free = [it for it in staying if not it.is_blocked] or staying
+        healthy = [it for it in free if self._is_node_healthy(it.node)] or free
+        turns = collections.Counter(sorted(it.node for it in healthy))
         if name.startswith(LINK_GROUP_PREFIX):
             # Two gateways would reorder this node's events, so it uses one of them.
-            first, *standby = sorted(healthy, key=rank_by(self._me))
-            gateways = QueueGroup(name, (first,), 0)
+            first, *standby = sorted(turns, key=rank_by(self._me))
+            gateways = QueueGroup(name, {first: 1}, {first: first}, 0)
             gateways.standby = standby
             return gateways
-        # All subjects share one rotation. Otherwise the first node would get the first event of every subject.
-        group = self._groups.get((name, healthy))
-        if group is None:
-            group = self._groups[name, healthy] = QueueGroup(name, healthy, self._changes, self.balance(name, healthy))
-        return group
+        # A blocked member keeps its keys, and so does a client that has yet to move from a draining node.
+        owners = [it for it in members if self._is_node_healthy(it.node) or (it.is_client and self._drains(it.node))]
+        nodes = {it.name: it.node for it in owners or staying}
+        # Each new rotation starts at another member.
+        return QueueGroup(name, turns, nodes, self.changes, self.balance(name, turns))
 
     def _may_subscribe(self, node: str, pattern: str) -> bool:
         check_permission = None if self.restrict is None else self.restrict(node)
@@ -317,32 +416,17 @@ class Interests:
     def _drains(self, node: str) -> bool:
         return self._own_drains if node == self._me else self._remote_interests[node].drains
 
-    def _all(self) -> Iterator[tuple[str, str, str]]:
-        """Yield the pattern, node id and queue group of every interest."""
-        self._blocked.clear()
-        self._latest.clear()
-        for interest in self._own():
-            if interest.blocked:
-                self._blocked.add((interest.pattern, self._me, interest.queue))
-            yield interest.pattern, self._me, interest.queue
-        # Rebuilding the cache drops the entries that no member has any more.
-        former, self._decoded = self._decoded, {}
-        silent = {node: _interests_of(it.member, sections(it.offers)[1]) for node, it in self._silent.items()}
-        for node, (encoded, _, drains, _) in (self._remote_interests | silent).items():
-            interests = self._decoded[encoded] = former.get(encoded) or _valid_interests(decode_interests(encoded))
-            for interest in interests:
-                if drains and not interest.moving:
-                    continue  # a draining node gets events only for the clients that have yet to move
-                if interest.blocked:
-                    self._blocked.add((interest.pattern, node, interest.queue))
-                if interest.latest:
-                    self._latest.add((interest.pattern, node, interest.queue))
-                yield interest.pattern, node, interest.queue
 
-
-def _valid_interests(interests: tuple[Interest, ...]) -> tuple[Interest, ...]:
-    """Return the interests without a peer's invalid entries."""
-    return tuple(interest for interest in interests if is_pattern(interest.pattern))
+def _decode(encoded: bytes, drains: bool, has_ended: bool) -> dict[Interest, None]:
+    """Return the ordered set of a member's interests. Of those that get no events, only the clients remain, as lost."""
+    interests: dict[Interest, None] = {}
+    for interest in decode_interests(encoded):
+        # A draining node gets events only for the clients that have yet to move.
+        if not has_ended and (interest.moving or not drains):
+            interests[interest] = None
+        elif interest.members and not interest.queue:
+            interests[msgspec.structs.replace(interest, lost=True)] = None
+    return interests
 
 
 def _groups_of(member: _MemberInterests | None) -> set[tuple[str, str]]:
@@ -350,7 +434,7 @@ def _groups_of(member: _MemberInterests | None) -> set[tuple[str, str]]:
     if member is None or b"queue" not in member.encoded:  # an interest without a group omits that key
         return set()
     groups = (it for it in decode_interests(member.encoded) if it.queue and (it.moving or not member.drains))
-    return {(it.pattern, it.queue) for it in groups if is_pattern(it.pattern)}
+    return {(it.pattern, it.queue) for it in groups}
 
 
 def _interests_of(member: Member, encoded: bytes) -> _MemberInterests:
@@ -359,4 +443,9 @@ def _interests_of(member: Member, encoded: bytes) -> _MemberInterests:
         is_healthy=member.status == "alive" and member.state is NodeState.SERVING,
         drains=member.state is NodeState.DRAINING,
         is_wedged=member.state is NodeState.WEDGED,
+        generation=member.generation,
     )
+
+
+def _interests_of_silent(silence: Silence) -> _MemberInterests:
+    return _interests_of(silence.member, sections(silence.offers)[1])

@@ -62,6 +62,7 @@ class KeyHandover:
     Attributes:
         on_given_back: Called after events have been given back, so that no newer event precedes their redelivery.
         has_other_member: Returns whether another node can take a message, by its kind, subject and group.
+        is_key_elsewhere: Returns whether a member on another node owns a key, by group, key and subject.
     """
 
     def __init__(self, here: LocalSubscriptions, settings: DeliverySettings, loop: asyncio.AbstractEventLoop) -> None:
@@ -75,6 +76,7 @@ class KeyHandover:
         self._waiting_bytes = 0
         self.on_given_back: Callable[[], None] = lambda: None
         self.has_other_member: Callable[[int, str, str], bool] = lambda *_: False
+        self.is_key_elsewhere: Callable[[str, Key, str], bool] = lambda *_: False
 
     def backlog_of(self, group: str, key: Key | None, subject: str) -> KeyBacklog | None:
         """Return the backlog that a new event must follow, or None."""
@@ -260,6 +262,8 @@ class KeyHandover:
             del self._by_key[selector]
         moving = [(receipt, it) for receipt, it in backlog.events.items() if receipt in backlog.waiting]
         may_stay = not (backlog.is_revoked or any(self._leaves_node(backlog, it.envelope.to) for _, it in moving))
+        if may_stay and backlog.member._is_for_client:  # the client may have taken the key to another node
+            may_stay = not any(self.is_key_elsewhere(*selector, it.envelope.to) for _, it in moving)
         for receipt in tuple(backlog.events):
             self._remove(backlog, receipt)
         declined = [receipt for receipt, delivery in moving if not (may_stay and self._deliver_here(delivery, receipt))]

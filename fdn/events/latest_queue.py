@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from fdn.events.queue import EventQueue, OverflowPolicy, QueuedEvent
+from fdn.events.queue import EventQueue, OverflowPolicy, QueuedEvent, sum_missed
 from fdn.messages.conflation import LATEST, Series
 from fdn.runtime.data.data_plane import NoTicket, Ticket
 
@@ -117,7 +117,7 @@ class LatestQueue(EventQueue):
     def _drop_oldest_series(self) -> None:
         waiting = iter(self.by_series.values())
         oldest = next(waiting)
-        next(waiting).add_missed(oldest.missed + 1)
+        next(waiting).add_missed(sum_missed(oldest.missed, 1))
         del self.items[next(place for place, item in enumerate(self.items) if item is oldest)]
         self.count -= 1
         self.size -= len(oldest.envelope.body)

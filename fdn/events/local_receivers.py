@@ -12,11 +12,12 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.events.flows import ClientSender, EventFlows
-from fdn.events.interests import QueueGroup
 from fdn.events.local_subscriptions import LocalSubscriptions
 from fdn.events.queue import OverflowPolicy, QueuedEvent
+from fdn.events.queue_groups import QueueGroup
 from fdn.events.send_targets import IssueReceipt, SendTarget, too_slow
 from fdn.events.subscriptions import Subscription
+from fdn.messages.delivery_receipt import Receipt
 from fdn.messages.drop_log import DropLog
 from fdn.messages.payloads import prepare_local_delivery
 from fdn.messages.send_deadline import AtMostOnceDeadline, SoftDeadline, extended, send_deadline, wait_until
@@ -165,6 +166,7 @@ class LocalReceivers:
         groups: Sequence[QueueGroup],
         deadline_at: float,
         issue: IssueReceipt | None = None,
+        receipt: Receipt | None = None,
     ) -> bool:
         """Deliver an at-least-once event to subscriptions on this node, and wait while they are full.
 
@@ -172,6 +174,7 @@ class LocalReceivers:
             plain: Whether the subscriptions without a queue group get the event.
             groups: The queue groups of which one local member gets the event.
             issue: Makes the receipt of an at-least-once event for one group.
+            receipt: Ends when all subscriptions without a queue group have finished the event.
 
         Returns:
             False if no subscription matches, or all have closed during the wait.
@@ -181,6 +184,7 @@ class LocalReceivers:
         """
         target = SendTarget(self._node, plain, groups)
         target.issue = issue
+        target.receipt = receipt
         target.is_acknowledged = True
         if issue and self.handover and (backlog := self.handover.must_wait_for(groups[0].name, event)):
             delivery = self._delivery_of(target, event, deadline_at)
@@ -190,6 +194,8 @@ class LocalReceivers:
         for waiting in self.try_send(target, event, deadline_at, None):
             with self._senders.waiting(Channel.EVENTS, (self._node,), event.to):
                 await self.wait_and_send(waiting, event, deadline_at)
+        if receipt is not None:
+            receipt.handled()  # each subscription has added its own count
         return any(not subscription.closed for subscription in target.here)
 
     def try_send(
@@ -244,11 +250,14 @@ class LocalReceivers:
         if target.issue is not None and subscriptions and not subscriptions[0].closed:
             delivery.receipt = target.issue(delivery.envelope, subscriptions[0].queue, deadline_at)
             self._here.pins.add(subscriptions[0], delivery.receipt)
+        elif target.receipt is not None:
+            delivery.receipt = target.receipt
+            target.receipt.open += len(subscriptions)
         for subscription in subscriptions:
             subscription.deliver(delivery, _NO_TICKET)
         if delivery.is_refused:
             delivery.handled()
             self._drops.report("event", event.to, "a client makes no progress, and its queue is at its limit")
             self.on_refused()
-        elif delivery.receipt is not None and self.handover is not None:
+        elif target.issue is not None and self.handover is not None:
             self.handover.track(subscriptions[0], delivery)

@@ -3,18 +3,19 @@
 An *interest* is a subscribed pattern with its queue group. In a queue group, only one member gets each event.
 """
 
-import bisect
-import collections
 import itertools
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final
 
+import msgspec
+
 from fdn.events.event_runs import SharedRun
+from fdn.events.queue_groups import member_name
 from fdn.events.subscriptions import Subscription
 from fdn.messages.delivery_receipt import Receipt
-from fdn.messages.offers import Interest
+from fdn.messages.offers import Interest, Subscriber
 from fdn.messages.subject_matching import PatternTrie
-from fdn.runtime.data.send_options import Key, key_of, rank_by
+from fdn.runtime.data.send_options import Key, key_of, node_of_key
 
 __all__ = ("LocalQueueGroup", "LocalSubscriptions", "SubjectSubscriptions")
 
@@ -23,24 +24,28 @@ _PINS_MIN: Final = 16  # small, because an outdated pin holds its event in memor
 
 
 class LocalQueueGroup:
-    """The subscriptions of one queue group on this node. They take turns, and a key is hashed to one of them.
+    """The subscriptions of one queue group on this node. `fdn.events.queue_groups` has the rule of the choice.
 
     Args:
-        members: Each member, with its name in the rendezvous hashing of keys.
+        members: All members.
+        owners: By name, the members that own keys.
         blocked: The members that take no turn while another one does. They keep their keys.
         pins: The keys that stay with a member.
     """
 
-    __slots__ = ("_hash_ids", "_members", "_next", "_pins")
+    __slots__ = ("_all", "_members", "_names", "_next", "_owners", "_pins")
 
     def __init__(
         self,
-        members: Mapping[Subscription[Any], str],
+        members: Sequence[Subscription[Any]],
+        owners: Mapping[str, Subscription[Any]],
         blocked: Collection[Subscription[Any]],
         pins: "KeyPins",
         first: int = 0,
     ) -> None:
-        self._hash_ids = members
+        self._all = frozenset(members)
+        self._owners = owners
+        self._names = tuple(owners)
         self._pins = pins
         order = tuple(it for it in members if it not in blocked) or tuple(members)
         first %= len(order)
@@ -71,7 +76,7 @@ class LocalQueueGroup:
         A key gets its member even if that is full. Any other event gets the next member whose queue has free space, or
         simply the next member if all are full.
         """
-        if meta and len(self._hash_ids) > 1 and (key := key_of(meta)) is not None:
+        if meta and len(self._all) > 1 and (key := key_of(meta)) is not None:
             return self._member_of(key)
         for _ in self._members:
             member = self._next()
@@ -81,10 +86,7 @@ class LocalQueueGroup:
 
     def _member_of(self, key: Key) -> Subscription[Any]:
         pinned = self._pins.member_of(self._members[0].queue, key)
-        if pinned is not None and pinned in self._hash_ids:
-            return pinned
-        rank = rank_by(key)
-        return max(self._hash_ids, key=lambda it: rank(self._hash_ids[it]))
+        return pinned if pinned is not None and pinned in self._all else self._owners[node_of_key(key, self._names)]
 
 
 class KeyPins:
@@ -124,15 +126,19 @@ class SubjectSubscriptions:
 
 
 class LocalSubscriptions:
-    """The subscriptions of one node, indexed by pattern."""
+    """The subscriptions of one node, indexed by pattern. `node` is that node's id."""
 
-    def __init__(self) -> None:
-        self._all: dict[Subscription[Any], int] = {}  # oldest first, each with a unique number
+    def __init__(self, node: str = "") -> None:
+        self._node = node
+        self._all: dict[Subscription[Any], None] = {}  # oldest first
         self.pins = KeyPins()
-        # the number of announced subscriptions, by pattern and queue group
-        self._interest_counts: collections.Counter[tuple[str, str]] = collections.Counter()
-        self._latest_counts: collections.Counter[tuple[str, str]] = collections.Counter()  # those with `latest=True`
-        self._interests: list[Interest] = []  # the keys of `_interest_counts`, sorted
+        # The announced subscriptions, by pattern and queue group.
+        self._announced: dict[tuple[str, str], dict[Subscription[Any], None]] = {}
+        self._interests: dict[tuple[str, str], Interest] = {}  # of `_announced`; sorted, unless any key is outdated
+        self._outdated: set[tuple[str, str]] = set()
+        self._lost: dict[str, Interest] = {}  # the clients' lost subscriptions, by `Subscriber.id`
+        self._own_members: set[tuple[str, str]] = set()  # the group and the `Subscriber.id` of this node's own members
+        self._drains = False
         # The subscriptions that still get events, but are not announced.
         self._withdrawn: set[Subscription[Any]] = set()
         self._blocked: set[Subscription[Any]] = set()  # the group members whose clients do not reply
@@ -155,17 +161,48 @@ class LocalSubscriptions:
 
     def add(self, subscription: Subscription[Any]) -> bool:
         """Add a subscription. Return whether the node's interests may have changed."""
-        self._all[subscription] = self._changes
+        if subscription.queue and not subscription._subscriber.epoch:
+            ids = (f"#{number}" if number else "" for number in itertools.count())
+            free = next(it for it in ids if (subscription.queue, it) not in self._own_members)
+            self._own_members.add((subscription.queue, free))
+            subscription._subscriber = Subscriber(free)
+        self._all[subscription] = None
         self._patterns.add(subscription.pattern, subscription)
         self._invalidate()
-        return self._count(subscription, 1) or bool(self._blocked)
+        others = self._announced.setdefault((subscription.pattern, subscription.queue), {})
+        is_change = self._note_change(subscription, others)
+        others[subscription] = None
+        return is_change
 
     def withdraw(self, subscription: Subscription[Any]) -> bool:
         """Stop announcing a subscription, but keep delivering to it. Return whether the interests may have changed."""
         if subscription in self._withdrawn or subscription not in self._all:
             return False
         self._withdrawn.add(subscription)
-        return self._count(subscription, -1) or bool(self._blocked)
+        others = self._announced[subscription.pattern, subscription.queue]
+        del others[subscription]
+        if not others:
+            del self._announced[subscription.pattern, subscription.queue]
+        return self._note_change(subscription, others)
+
+    def add_lost(self, subscription: Subscription[Any], count_max: int) -> Interest:
+        """Announce a client's subscription as lost, until `discard_lost`. Beyond `count_max`, forget the oldest one."""
+        self.withdraw(subscription)
+        lost = Interest(subscription.pattern, members=(subscription._subscriber,), lost=True)
+        self._lost[subscription._subscriber.id] = lost
+        if len(self._lost) > count_max:
+            del self._lost[next(iter(self._lost))]
+        return lost
+
+    def discard_lost(self, lost: Interest) -> bool:
+        """Forget a result of `add_lost`. Return whether the interests have changed."""
+        return self._lost.get(lost.members[0].id) is lost and bool(self._lost.pop(lost.members[0].id))
+
+    def set_draining(self, drains: bool) -> None:
+        """Set whether the node drains. Of its group members, only clients then own keys, as publishers assume."""
+        if drains != self._drains:
+            self._drains = drains
+            self._invalidate()
 
     def discard(self, subscription: Subscription[Any]) -> bool:
         """Remove a subscription. Return whether the node has lost an interest."""
@@ -173,6 +210,7 @@ class LocalSubscriptions:
             return False
         lost_interest = self.withdraw(subscription)
         del self._all[subscription]
+        self._own_members.discard((subscription.queue, subscription._subscriber.id))
         self._withdrawn.discard(subscription)
         self._blocked.discard(subscription)
         self._patterns.discard(subscription.pattern, subscription)
@@ -186,19 +224,21 @@ class LocalSubscriptions:
         if member not in self._all or is_blocked == (member in self._blocked):
             return False
         self._blocked ^= {member}
+        self._outdated.add((member.pattern, member.queue))
         self._invalidate()
         return True
 
     def interests(self) -> tuple[Interest, ...]:
-        """Return the sorted interests that this node announces to the cluster."""
-        if not self._blocked:
-            return tuple(self._interests)
-        counts = collections.Counter((it.pattern, it.queue) for it in self._blocked - self._withdrawn)
-        blocked = {key for key, count in counts.items() if count == self._interest_counts[key]}
-        return tuple(
-            Interest(it.pattern, it.queue, blocked=(it.pattern, it.queue) in blocked, latest=it.latest)
-            for it in self._interests
-        )
+        """Return the interests that this node announces to the cluster: the sorted ones, and then the lost ones."""
+        if self._outdated:
+            for key in self._outdated:
+                if key in self._announced:
+                    self._interests[key] = self._interest_of(*key)
+                else:
+                    self._interests.pop(key, None)
+            self._outdated.clear()
+            self._interests = dict(sorted(self._interests.items()))
+        return (*self._interests.values(), *self._lost.values())
 
     def groups_of(self, pattern: str) -> list[str]:
         """Return the queue group of each announced subscription to exactly this pattern. Empty text is no group."""
@@ -235,25 +275,29 @@ class LocalSubscriptions:
             expired += subscription.expired
         return dropped, failed, expired
 
-    def _count(self, subscription: Subscription[Any], change: int) -> bool:
-        """Add `change` to the reference count of a subscription's interest.
+    def _note_change(self, subscription: Subscription[Any], others: Collection[Subscription[Any]]) -> bool:
+        """Note that a subscription joins or leaves the `others` of its interest. Return whether that may change it."""
+        is_listed = subscription.queue or subscription._subscriber.epoch
+        if not is_listed and any(
+            not it._subscriber.epoch and it._is_latest == subscription._is_latest for it in others
+        ):
+            return False
+        self._outdated.add((subscription.pattern, subscription.queue))
+        return True
 
-        Return whether the interests have changed.
-        """
-        key = (subscription.pattern, subscription.queue)
-        self._interest_counts[key] += change
-        if subscription._is_latest and not subscription.queue:
-            self._latest_counts[key] += change
-        place = bisect.bisect_left(self._interests, key, key=lambda each: (each.pattern, each.queue))
-        if not self._interest_counts[key]:
-            del self._interest_counts[key], self._latest_counts[key], self._interests[place]
-            return True
-        interest = Interest(*key, latest=self._latest_counts[key] == self._interest_counts[key])
-        if change > 0 and self._interest_counts[key] == 1:
-            self._interests.insert(place, interest)
-            return True
-        former, self._interests[place] = self._interests[place], interest
-        return former != interest
+    def _interest_of(self, pattern: str, queue: str) -> Interest:
+        subscriptions = self._announced[pattern, queue]
+        members = dict.fromkeys(
+            msgspec.structs.replace(it._subscriber, blocked=True) if it in self._blocked else it._subscriber
+            for it in subscriptions
+        )
+        return Interest(
+            pattern,
+            queue,
+            blocked=all(it.blocked for it in members),
+            latest=not queue and all(it._is_latest for it in subscriptions),
+            members=() if list(members) == [Subscriber()] else tuple(members),
+        )
 
     def _invalidate(self) -> None:
         self._changes += 1
@@ -265,6 +309,8 @@ class LocalSubscriptions:
         # not favoured.
         group_rotation = self._groups.get(members)
         if group_rotation is None:
-            hash_ids = {it: str(self._all[it]) for it in members}
-            group_rotation = self._groups[members] = LocalQueueGroup(hash_ids, self._blocked, self.pins, self._changes)
+            owners = [it for it in members if it._subscriber.epoch or not self._drains] or members
+            by_name = {member_name(self._node, it._subscriber): it for it in owners}
+            group_rotation = LocalQueueGroup(members, by_name, self._blocked, self.pins, self._changes)
+            self._groups[members] = group_rotation
         return group_rotation

@@ -13,6 +13,7 @@ import msgspec
 from fdn.errors import Unreachable
 from fdn.events.interests import MISSED_EVENTS, Interests, SubjectRoute
 from fdn.events.local_subscriptions import LocalSubscriptions
+from fdn.events.queue import UNKNOWN
 from fdn.messages.drop_log import DropLog
 from fdn.messages.payloads import encode
 from fdn.runtime.data.data_links import DataLinks
@@ -36,6 +37,7 @@ class MissedEvents:
         self._here = here
         self._drops = drops
         self._counts: dict[str, collections.Counter[tuple[str, str]]] = {}  # by node, then by pattern and group
+        self._generations: dict[str, int] = {}  # the boot generation of each node whose link has broken
 
     def on_skipped(self, route: SubjectRoute, subject: str, *, is_broadcast: bool) -> None:
         """Count an event for the absent nodes that its route skips. A broadcast reaches wedged plain subscribers."""
@@ -56,8 +58,10 @@ class MissedEvents:
                     left.remove(group)  # only one member of a group would have got the event
 
     def on_link_broken(self, node: str) -> None:
-        """Note that a silent member may not have got the last events on its link."""
-        self._counts.setdefault(node, collections.Counter())[_UNCOUNTED] = 1
+        """Note that a member may not have got the last events on its link."""
+        if (member := self._links.view.members.get(node)) is not None:
+            self._counts.setdefault(node, collections.Counter())[_UNCOUNTED] = 1
+            self._generations[node] = member.generation
 
     def on_view(self) -> None:
         """Notify the members that have recovered, and forget the members that are gone."""
@@ -66,6 +70,7 @@ class MissedEvents:
                 continue
             if not self._links.is_member(node):
                 del self._counts[node]
+                self._generations.pop(node, None)
             elif self._links.view.members[node].state is not NodeState.WEDGED:
                 self.notify(node)
 
@@ -78,8 +83,11 @@ class MissedEvents:
             if link.connection is None:
                 link.dial_until_open()
                 return
-            rows = [(pattern, group, count) for (pattern, group), count in self._counts.pop(node).items()]
-            link.send_exempt(Envelope(Kind.CORE, MISSED_EVENTS, body=encode(rows)))
+            counts, member = self._counts.pop(node), self._links.view.members.get(node)
+            if self._generations.pop(node, None) != (member and member.generation):
+                del counts[_UNCOUNTED]  # a new process has missed nothing on the former one's link
+            if rows := [(pattern, group, count) for (pattern, group), count in counts.items()]:
+                link.send_exempt(Envelope(Kind.CORE, MISSED_EVENTS, body=encode(rows)))
 
     def on_notice(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Pass a member's counts to the subscriptions. Ignore a client's notice, and a malformed one."""
@@ -92,5 +100,5 @@ class MissedEvents:
             interest = subscription.pattern, subscription.queue
             if count := counts.pop(interest, 0) if subscription.queue else counts.get(interest):
                 subscription._note_missed(count)
-            elif _UNCOUNTED in counts:
-                subscription._on_gap()
+            if _UNCOUNTED in counts:
+                subscription._note_missed(UNKNOWN)

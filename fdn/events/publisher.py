@@ -207,7 +207,7 @@ class Publisher:
     ) -> int:
         """Publish an event through the general path, which handles `SendOptions`, durable streams and clients' events.
 
-        Within a queue group, events of one key go to one node as long as the group's nodes stay the same. The event of
+        Within a queue group, events of one key go to one member as long as the members stay the same. The event of
         a `client` never waits for a receiver here: it enters that receiver's flow.
 
         It also raises the errors of `publish`.
@@ -289,6 +289,8 @@ class Publisher:
             local_group = self._here.of(subject).groups.get(group.name)
             if group.nodes != (self._node,) or local_group is None or not local_group.takes(count, size):
                 return False
+            if group.name in self.general.waiting_groups:
+                return False
             groups.append(local_group)
         connections = self._remote.ready_connections([node for node in route.nodes if node != self._node], subject)
         if connections is None:
@@ -338,6 +340,11 @@ class Publisher:
                 self._data_links, missed, lambda node: self.earlier_events(node), self._settings, self._loop
             )
         return self.backlogs
+
+    def on_link_broken(self, node: str) -> None:
+        """Note that the at-most-once events in flight to a node may be lost."""
+        if node in self._links:
+            self.get_backlogs().missed.on_link_broken(node)
 
     def on_view(self, view: View) -> None:
         """Apply a membership change: forget the former members."""

@@ -15,7 +15,7 @@ policy `wait` keeps the credit of the batch, and so eventually blocks the link f
 import asyncio
 import functools
 import inspect
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
@@ -29,7 +29,7 @@ from fdn.events.interests import MISSED_EVENTS, Interests, VacantGroups
 from fdn.events.local_subscriptions import LocalSubscriptions, SubjectSubscriptions
 from fdn.events.predecessor import Predecessor
 from fdn.events.publisher import Publisher
-from fdn.events.queue import QueuedEvent
+from fdn.events.queue import UNKNOWN, QueuedEvent
 from fdn.events.send_targets import PLAIN_GROUP
 from fdn.events.silent_members import SilentMembers
 from fdn.events.stream_gate import StreamGate
@@ -42,13 +42,14 @@ from fdn.messages.holdups import Holdup
 from fdn.messages.interceptors import Incoming, Interceptor, compose_dispatch
 from fdn.messages.message_metrics import Recorder
 from fdn.messages.observers import Observer
-from fdn.messages.offers import Interest
+from fdn.messages.offers import Interest, Subscriber
 from fdn.messages.retries_argument import valid_retries
 from fdn.messages.route_directory import BalancingPolicy
 from fdn.messages.subject_matching import PatternTrie
 from fdn.receiving.cursor import finish_readers
 from fdn.runtime.data.data_plane import DataPlane, Handler, NoTicket, Origin, Ticket
-from fdn.runtime.membership.view import EMPTY_VIEW, View
+from fdn.runtime.data.send_options import Key, key_of
+from fdn.runtime.membership.view import EMPTY_VIEW, NodeState, View
 from fdn.scopes.background import cancel, start_task
 from fdn.scopes.context import DEADLINE_S_MAX, scope_var
 from fdn.settings import Settings
@@ -63,6 +64,7 @@ __all__ = ("ClientEvents", "Events")
 _NO_TICKET: Final = NoTicket()
 _EVENT: Final = int(Kind.EVENT)  # looking up an enum member costs as much as making an envelope
 _GROUPS: Final = int(MetaKey.GROUPS)
+_SUBSCRIBERS: Final = int(MetaKey.SUBSCRIBERS)
 _TOO_MANY: Final = "prefer few subscriptions with wide patterns"
 
 
@@ -87,6 +89,7 @@ class Events:
 
     Attributes:
         publisher: The sending side.
+        routing: The routing table.
         gate: Passes the events of durable streams to their part.
         predecessor: Recognises the events for this node's former process.
         vacancies: The queue groups that have recently lost a member.
@@ -119,9 +122,12 @@ class Events:
         self.settings = settings.events
         self._drain_timeout_s = settings.drain_timeout_s
         self.intercept = compose_dispatch(interceptors, _invoke) if interceptors else None
-        self._local = LocalSubscriptions()
-        self._trees = EventTrees(node, generation, plane, settings.events, loop, self._on_tree_event)
-        self._interests = Interests(node, self.interests)
+        self._local = LocalSubscriptions(node)
+        self._trees = EventTrees(node, generation, plane, settings.events, loop, self._on_tree_event, self._on_gap)
+        self._interests = self.routing = Interests(node, self.interests)
+        self._member_wait_s = settings.delivery.member_wait_s
+        self._timers: set[asyncio.TimerHandle] = set()
+        self._interests.on_departed = self._after_member_wait
         self.vacancies = self._interests.vacancies = VacantGroups(settings.delivery.member_wait_s, loop.time)
         self.silent = SilentMembers(settings.delivery.member_wait_s, loop)
         self.silent.on_given_up.append(lambda node, reason: self._interests.set_silent(self.silent.by_node))
@@ -143,10 +149,11 @@ class Events:
         )
         plane.protocols[MISSED_EVENTS] = lambda *notice: self.publisher.get_backlogs().missed.on_notice(*notice)
         self._view = EMPTY_VIEW
-        self._broken_links: list[str] = []  # the nodes whose open link the newest view has closed
-        plane.links.on_events_link_forgotten = self._broken_links.append
+        self._drains = False
+        plane.links.on_events_link_broken = self.publisher.on_link_broken
         # Announcements that have not begun, by timeout. None is for changes that no caller awaits.
         self._announcements: dict[float | None, asyncio.Task[tuple[str, ...]]] = {}
+        self._held_receipts: dict[asyncio.Task[Any], list[Receipt]] = {}  # by announcement; see `announce_lost`
         self._tasks: set[asyncio.Task[Any]] = set()
         self._closed = False
         self.for_clients: ClientEvents | None = None
@@ -174,15 +181,21 @@ class Events:
         retries: int | None = 0,
         latest: bool = False,
         decoder: "msgspec.msgpack.Decoder[Any]",
+        subscriber: Subscriber | None = None,
+        is_moving: bool = False,
     ) -> Subscription[Any]:
         """Add a subscription. It gets this node's own events at once; `announced` makes it known to the cluster.
+
+        Args:
+            subscriber: How the node's record lists the subscription of a client.
+            is_moving: Whether a client has had the subscription on an earlier connection. Its limit is twice as high.
 
         Raises:
             ConfigError: The pattern, the group, the policy or the handler is invalid.
             Overloaded: The node has `events.subscriptions_max` subscriptions.
             Denied: This node may not subscribe to the pattern.
         """
-        self.check_may_subscribe(pattern, len(self._local))
+        self.check_may_subscribe(pattern, len(self._local) - self.settings.subscriptions_max * is_moving)
         valid_retries(retries)
         common: dict[str, Any] = {
             "queue": queue,
@@ -213,6 +226,7 @@ class Events:
                 may_note=self.publisher.may_note,
                 **common,
             )
+        subscription._subscriber = subscriber or subscription._subscriber
         if self._local.add(subscription):
             self._interests.own_changed()
         self.predecessor.on_handler()
@@ -223,6 +237,7 @@ class Events:
     def check_may_subscribe(self, pattern: str, count: int) -> None:
         """Raise `Overloaded` or `Denied` unless this node may add a subscription to the `count` that it has."""
         if count >= self.settings.subscriptions_max:
+            count = max(count, len(self._local))
             raise Overloaded(f"this node has {count} subscriptions (events.subscriptions_max)", hint=_TOO_MANY)
         if self.check_permission is not None and (denied := self.check_permission(self._node, "subscribe", pattern)):
             raise denied
@@ -241,19 +256,65 @@ class Events:
             await subscription.close()
             raise
 
+    def announce_lost(self, subscription: Subscription[Any], receipts: Iterable[Receipt]) -> None:
+        """Announce that a client's subscription has lost its connection, so that publishers keep its events.
+
+        A publisher forgets a handled event. So the subscription's `receipts`, and those of the events that arrive
+        meanwhile, stay open until the members have confirmed the announcement.
+        """
+        if self._closed:
+            return
+        lost = self._local.add_lost(subscription, self.settings.subscriptions_max)
+
+        def forget() -> None:
+            if self._local.discard_lost(lost):
+                self._interests.own_changed()
+                self._schedule_announcement(None)
+
+        self._after_member_wait(forget)
+        self._interests.own_changed()
+        announcement = self._schedule_announcement(self.settings.subscribe_timeout_s)
+        if announcement not in self._held_receipts:
+            self._held_receipts[announcement] = []
+            announcement.add_done_callback(self._release_receipts)
+        for receipt in receipts:
+            self._hold_receipt(receipt)
+
+    def _hold_receipt(self, receipt: Receipt) -> None:
+        receipt.open += 1
+        next(reversed(self._held_receipts.values())).append(receipt)
+
+    def _release_receipts(self, announcement: "asyncio.Task[Any]") -> None:
+        receipts = self._held_receipts.pop(announcement)
+        for receipt in () if self._closed else receipts:
+            receipt.handled()
+
+    def _after_member_wait(self, callback: Callable[[], None]) -> None:
+        def run() -> None:
+            self._timers.discard(timer)
+            callback()
+
+        if not self._closed:
+            self._timers.add(timer := self._loop.call_later(self._member_wait_s, run))
+
+    def is_key_elsewhere(self, group: str, key: Key, subject: str) -> bool:
+        """Return whether a member on another node owns a key of a queue group."""
+        members = self._interests.group_of(subject, group)
+        return members is not None and members.node_of(key) != self._node
+
     def set_blocked(self, member: Subscription[Any], *, is_blocked: bool) -> None:
         """Set whether the client of a group member is blocked, so that publishers prefer the other members."""
         if self._local.set_blocked(member, is_blocked=is_blocked) and not self._closed:
             self._interests.own_changed()
             self._schedule_announcement(None)
 
-    def balance_groups(self, balance: Callable[[str, Sequence[str]], BalancingPolicy | None]) -> None:
-        """Set the function that returns the load balancer for a queue group's name and nodes."""
+    def balance_groups(self, balance: Callable[[str, Mapping[str, int]], BalancingPolicy | None]) -> None:
+        """Set the function that returns the load balancer for a queue group's name and its members by node."""
         self._interests.balance = balance
 
     def interests(self) -> tuple[Interest, ...]:
         """Return the sorted interests that this node announces to the cluster."""
-        return () if self._closed else self._local.interests()
+        return tuple(it for it in self._local.interests() if it.lost) if self._closed else self._local.interests()
 
     def groups_of(self, pattern: str) -> list[str]:
         """Return the queue group of each subscription to exactly this pattern. Another node counts once per group."""
@@ -275,20 +336,22 @@ class Events:
         former, self._view = self._view, view
         if self.gate.sink is not None and _has_lost_member(former, view):
             self._report_stored_gaps(self.gate.sink.subjects())
-        self._interests.on_view(view)
-        self._interests.set_silent(self.silent.by_node)
+        self._drains = self._node in view.members and view.members[self._node].state is NodeState.DRAINING
+        self._local.set_draining(self._drains)
+        self._interests.on_view(view, self.silent.by_node)
         self._trees.set_neighbours(view.broadcast_peers)
         self.publisher.on_view(view)
 
     def _report_gaps(self, view: View, were_silent: list[str]) -> None:
         """Report the events that no publisher can count: those in flight at a cut, whichever side has noticed it."""
-        while self._broken_links:
-            if (node := self._broken_links.pop()) in self.silent.by_node:
-                self.publisher.get_backlogs().missed.on_link_broken(node)
         ended = (view.members.get(node) for node in were_silent if node not in self.silent.by_node)
         if any(it.status in ("alive", "suspect") for it in ended if it is not None):
-            for subscription in self._local:
-                subscription._on_gap()
+            self._on_gap()
+
+    def _on_gap(self) -> None:
+        """Tell every subscription that it may have missed events."""
+        for subscription in self._local:
+            subscription._note_missed(UNKNOWN)
 
     def _report_stored_gaps(self, stored_patterns: list[str]) -> None:
         """Report the events that a dead member has stored and not sent. A publisher's retry only finds a duplicate."""
@@ -297,7 +360,7 @@ class Events:
             stored.add(pattern, pattern)
         for subscription in self._local:
             if stored.overlapping(subscription.pattern):
-                subscription._on_gap()
+                subscription._note_missed(UNKNOWN)
 
     def on_event(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Handle an EVENT: pass it to the client gateway, to acknowledged delivery, or to the local subscriptions."""
@@ -383,12 +446,21 @@ class Events:
         meta = envelope.meta or {}
         groups = meta.get(_GROUPS)
         targets = local.plain if groups is None else self._targets_of_groups(local, meta)
+        if isinstance(addressed := meta.get(_SUBSCRIBERS), list):
+            ids = {it for it in addressed if isinstance(it, str)}
+            targets = [it for it in targets if it._subscriber.id in ids]
+        elif self._drains and receipt and handover and (key := key_of(meta)) and targets and targets[-1]._is_for_client:
+            selector = receipt.group, key, envelope.to
+            if self.is_key_elsewhere(*selector) and not handover.is_here(*selector):
+                return DispatchOutcome.REFUSED  # the key has moved with its client
         if not targets:
             self._n_unwanted += 1
             # A refusal makes the sender try another member of the group, or log the loss.
             if groups is not None or self.predecessor.has_subscribed(envelope.to):
                 return DispatchOutcome.REFUSED
             if receipt is not None:
+                if self._held_receipts:
+                    self._hold_receipt(receipt)
                 receipt.handled()
             return DispatchOutcome.ACCEPTED  # the program has closed its subscription
         if isinstance(ticket, NoTicket) and any(subscription.full for subscription in targets):
@@ -398,6 +470,8 @@ class Events:
             # the number of subscriptions that must finish the event before it counts as handled
             receipt.open = len(targets)
             self._local.pins.add(targets[-1], receipt)
+            if self._held_receipts and not receipt.group:
+                self._hold_receipt(receipt)
         delivery = QueuedEvent(envelope, peer, deadline_at, receipt, is_acknowledged=True)
         for subscription in targets:
             deliver = subscription.deliver  # CPython calls a local faster than a function that is an attribute
@@ -460,7 +534,7 @@ class Events:
             subscription.end()
             self._local.discard(subscription)
         self._interests.own_changed()
-        cancel(*self._tasks)
+        cancel(*self._tasks, *self._timers)
         handled = (each.cancel() for each in subscriptions if isinstance(each, HandledSubscription))
         await asyncio.gather(*self._tasks, *handled, return_exceptions=True)
 

@@ -31,6 +31,7 @@ from fdn.values.progress import EXHAUSTED, NORMAL, OVERFULL
 
 __all__ = (
     "COPIED_BYTES_MAX",
+    "UNKNOWN",
     "Dropped",
     "EventQueue",
     "Gap",
@@ -38,10 +39,12 @@ __all__ = (
     "QueuedEvent",
     "UnlimitedTicket",
     "missed_of",
+    "sum_missed",
 )
 
 T = TypeVar("T")
 
+UNKNOWN: Final = -1  # a number of missed events that no node can count
 # A body is a view into its received batch. Small bodies are copied, or each could keep 64 KiB alive.
 COPIED_BYTES_MAX: Final = 16 * 1024
 # The reserve for the handlers of a cycle, beyond the queue's limits. It equals that of a flow.
@@ -71,9 +74,14 @@ class Gap(msgspec.Struct, Marks, frozen=True):
 
 
 def missed_of(meta: Mapping[int, Any] | None) -> int:
-    """Return the number of events that were dropped before the event with this meta."""
+    """Return the number of events that were dropped before the event with this meta, or `UNKNOWN`."""
     count = None if meta is None else meta.get(_MISSED)
-    return count if type(count) is int and count > 0 else 0
+    return count if type(count) is int and count >= UNKNOWN else 0
+
+
+def sum_missed(first: int, second: int) -> int:
+    """Add two numbers of missed events. The sum is unknown if either is."""
+    return UNKNOWN if UNKNOWN in (first, second) else first + second
 
 
 class QueuedEvent(msgspec.Struct, gc=False):
@@ -107,7 +115,7 @@ class QueuedEvent(msgspec.Struct, gc=False):
 
     def add_missed(self, count: int) -> None:
         """Report further dropped events. The envelope is copied, because other subscriptions share it."""
-        meta = {**(self.envelope.meta or {}), _MISSED: self.missed + count}
+        meta = {**(self.envelope.meta or {}), _MISSED: sum_missed(self.missed, count)}
         self.envelope = msgspec.structs.replace(self.envelope, meta=meta)
 
     def handled(self) -> None:
@@ -171,6 +179,7 @@ class EventQueue:
         "_events_max",
         "_held",
         "_is_held",
+        "_overruns",
         "_policy",
         "admits_one",
         "by_series",
@@ -195,6 +204,7 @@ class EventQueue:
         self.items: collections.deque[QueuedEvent | Dropped] = collections.deque()
         self.count = 0
         self.size = 0
+        self._overruns = 0  # the missed events that the next queued event will count
         self.dropped = self.taken_while_full = 0
         self.full = False
         self.by_series: dict[Series, QueuedEvent] = {}
@@ -265,6 +275,8 @@ class EventQueue:
             if not delivery.is_refused:
                 delivery.handled()  # an event that the policy drops counts as handled
             return
+        if self._overruns:
+            delivery = self._with_overruns(delivery)
         body = delivery.envelope.body
         size = len(body)
         if size <= COPIED_BYTES_MAX:
@@ -395,7 +407,7 @@ class EventQueue:
         elif not self._admit_one() and self._is_beyond_limits():
             # Drop even under `wait` if the event has no credit to hold. A peer that ignores credit must not fill this
             # node's memory.
-            self._drop_newest()
+            self._drop_newest(delivery)
             return False
         return True
 
@@ -410,10 +422,19 @@ class EventQueue:
             self._held.append(NoTicket())
         return is_admitted
 
-    def _drop_newest(self) -> None:
+    def _with_overruns(self, delivery: QueuedEvent) -> QueuedEvent:
+        # Other subscriptions share the event, unless `put` has copied it for its series.
+        own = delivery if delivery.series is not None else msgspec.structs.replace(delivery)
+        own.add_missed(self._overruns)
+        self._overruns = 0
+        return own
+
+    def _drop_newest(self, delivery: QueuedEvent) -> None:
         self.dropped += 1
+        self._overruns = sum_missed(self._overruns, delivery.missed)
         if self._policy is OverflowPolicy.WAIT:
-            # Under `wait`, the reader gets no `Gap`, so the drop is only reported.
+            # Under `wait`, the reader gets no `Gap`, so the next event counts the drop.
+            self._overruns = sum_missed(self._overruns, 1)
             self.on_overrun()
             return
         last = self.items[-1]
@@ -444,8 +465,19 @@ class EventQueue:
         if self.by_series:
             self._unindex_series(oldest)
         oldest.handled()  # an event that the policy drops counts as handled
+        if oldest.missed:
+            self._pass_on_missed(oldest.missed)
         mark.count += 1
         self.dropped += 1
+
+    def _pass_on_missed(self, missed: int) -> None:
+        """Let the next event report what a dropped event would have reported."""
+        if self.items and type(following := self.items[0]) is QueuedEvent:
+            if following.series is None:
+                following = self.items[0] = msgspec.structs.replace(following)
+            following.add_missed(missed)
+        else:
+            self._overruns = sum_missed(self._overruns, missed)
 
     def _on_taken_while_full(self) -> None:
         """Use the space of a taken event: release one held credit, or else recompute `full`."""

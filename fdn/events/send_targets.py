@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from fdn.errors import DeadlineExceeded
-from fdn.events.interests import QueueGroup
+from fdn.events.queue_groups import QueueGroup
 from fdn.events.subscriptions import Subscription
 from fdn.messages.delivery_receipt import Receipt
 from fdn.runtime.data.send_options import SendOptions
@@ -26,10 +26,11 @@ class SendTarget:
         groups: The queue groups for which this node was picked.
         here: The selected subscriptions, if the node is this one.
         issue: Makes the event's receipt, if it needs one.
+        receipt: The receipt that all subscriptions without a queue group share, or None.
         options: The event's send options, or None.
     """
 
-    __slots__ = ("groups", "here", "is_acknowledged", "issue", "node", "options", "plain")
+    __slots__ = ("groups", "here", "is_acknowledged", "issue", "node", "options", "plain", "receipt")
 
     def __init__(
         self, node: str, plain: bool = True, groups: Sequence[QueueGroup] = (), options: SendOptions | None = None
@@ -40,6 +41,7 @@ class SendTarget:
         self.options = options
         self.here: Sequence[Subscription[Any]] = ()
         self.issue: IssueReceipt | None = None
+        self.receipt: Receipt | None = None
         self.is_acknowledged = False
 
     def only_for(self, subscription: Subscription[Any]) -> "SendTarget":
@@ -47,6 +49,7 @@ class SendTarget:
         part = SendTarget(self.node, self.plain, self.groups, self.options)
         part.here = (subscription,)
         part.issue = self.issue
+        part.receipt = self.receipt
         part.is_acknowledged = self.is_acknowledged
         return part
 

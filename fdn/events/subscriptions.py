@@ -17,7 +17,7 @@ import msgspec
 
 from fdn.errors import BadRequest, ConfigError
 from fdn.events.event_runs import SharedRun
-from fdn.events.queue import EventQueue, Gap, OverflowPolicy, QueuedEvent, missed_of
+from fdn.events.queue import UNKNOWN, EventQueue, Gap, OverflowPolicy, QueuedEvent, missed_of, sum_missed
 from fdn.handlers.worker_tasks import yield_to_loop
 from fdn.messages.conflation import series_of
 from fdn.messages.delivery_receipt import attempt_of
@@ -26,6 +26,7 @@ from fdn.messages.failure_log import FailureLog
 from fdn.messages.holdups import Holdup
 from fdn.messages.message_metrics import Recorder
 from fdn.messages.observers import Observer, observe_instant
+from fdn.messages.offers import Subscriber
 from fdn.messages.payloads import DECODE_ERRORS, decode
 from fdn.messages.subject_matching import valid_pattern, valid_queue, warn_of_mqtt
 from fdn.receiving.cursor import finish_readers
@@ -102,7 +103,7 @@ class Event(msgspec.Struct, Marks, Generic[T], frozen=True, dict=True):
 
     @property
     def missed(self) -> int:
-        """The number of earlier events dropped by publishers while this node was blocked, or by `latest=True`."""
+        """The number of events that were lost just before this one, or -1 if it is unknown, as after a broken link."""
         return 0
 
     @classmethod
@@ -146,12 +147,12 @@ def event_of(delivery: QueuedEvent, payload: Any, dropped: int = 0) -> Event[Any
         flags,
         state,
     )
-    return after_gap(event, missed) if (missed := dropped + missed_of(meta)) else event
+    return after_gap(event, missed) if (missed := sum_missed(dropped, missed_of(meta))) else event
 
 
 def after_gap(event: Event[Any], dropped: int) -> Event[Any]:
     """Return an event whose `missed` also counts the `dropped` events before it."""
-    return _EventAfterGap(**{**msgspec.structs.asdict(event), "missed": event.missed + dropped})
+    return _EventAfterGap(**{**msgspec.structs.asdict(event), "missed": sum_missed(event.missed, dropped)})
 
 
 def meta_to_forward(event: Event[Any]) -> dict[int, Any]:
@@ -212,6 +213,7 @@ class Subscription(OnLoop[I_co]):
         # A program that iterates decides itself when to stop, so its unread events are logged as information.
         self._warns_of_discards = False
         self._is_for_client = False
+        self._subscriber = Subscriber()  # how the node's record lists this subscription
         self._on_gap: Callable[[], object] = bool  # tells a client at once that events may have been missed
         # An iterator's drain is short, because publishers may wait for its queue, and its reader for the drain.
         self._has_long_drain = False
@@ -376,7 +378,7 @@ class Subscription(OnLoop[I_co]):
         return Holdup(self._queue.taken_while_full, self.pending, locator(self._reader and self._reader()))
 
     def _note_missed(self, count: int) -> None:
-        """Count events that a publisher has dropped, in `dropped` and in the next event that arrives."""
+        """Count events that a publisher has dropped, in `dropped` and in the next event. `count` may be `UNKNOWN`."""
         deliver = self.deliver
 
         # It replaces `deliver` for one event, so that the other events pay for no check.
@@ -392,8 +394,8 @@ class Subscription(OnLoop[I_co]):
 
         if not self._unreported:
             self.deliver = deliver_with_count
-        self._unreported += count
-        self._queue.dropped += count
+        self._unreported = sum_missed(self._unreported, count)
+        self._queue.dropped += 0 if count == UNKNOWN else count
         self._on_gap()
 
     def _count_superseded(self) -> None:

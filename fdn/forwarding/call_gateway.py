@@ -49,12 +49,12 @@ from fdn.handlers.dispatch import PING
 from fdn.handlers.jobs import STREAMED
 from fdn.handlers.request_stream import RequestItems, deliver_item, has_request_stream, receive_items
 from fdn.handlers.stream_flow_control import REPLY_STREAM, StreamReceiver, StreamSender, Window, read_window
+from fdn.messages.conflation import name_client
 from fdn.messages.drop_log import EXPIRED
 from fdn.messages.observers import observed
 from fdn.messages.payloads import encode
 from fdn.messages.preferred_client import EVERY_INSTANCE
 from fdn.messages.route_directory import CHOSEN, Route
-from fdn.messages.series_senders import SeriesSenders
 from fdn.parts import DATA_REQUESTS, MEMBERS_ONLY
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.outlets import send_to_client
@@ -221,7 +221,6 @@ class Gateway:
         # The options of a message that names none. With parallel lanes they are not None, which rules out switching.
         self._no_options = NO_OPTIONS if settings.data.parallelism > 1 else None
         self._drops = caller.recorder.drops
-        self._series_senders = SeriesSenders(caller.recorder.warnings.warn)
         self._cast_senders = CastSenders(self._now)
         caller.returned.notify_clients = self._report_failed_cast
         self._n_calls = 0
@@ -512,7 +511,7 @@ class Gateway:
             self.dropped += 1
             self._drops.report("cast", envelope.to, f"{waiting} casts of a client without credit wait")
         else:
-            self._series_senders.on_message(origin.peer, envelope.to, envelope.meta)
+            name_client(origin.peer, envelope.meta)
             self._flows.remember_route(envelope)
             node = self._flows.choose(origin, envelope)
             send = functools.partial(self._forward_cast_to, node) if node else self._forward_cast

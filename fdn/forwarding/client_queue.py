@@ -4,11 +4,13 @@ A client never makes a publisher fail. What a full queue does depends on the eve
 
 - An at-least-once event makes its publisher wait while the client makes progress. Without progress, the queue takes it
   up to `delivery.unhandled_max` and `delivery.unhandled_bytes_max`. Beyond those, its sender gets a refusal.
-- An at-most-once event for a queue group is *paced* in the same way, but beyond those limits the oldest is dropped.
+- An at-most-once event for a queue group, or with the policy `wait`, is *paced* in the same way. Beyond those limits,
+  the oldest is dropped.
 - Any other at-most-once event makes its publisher wait only in the *grace period* of a burst of large events. After
   that, the queue keeps two further windows of bytes for a client that makes progress, and then drops its oldest events.
 
-No at-least-once event is dropped for a newer event.
+A subscription that states a dropping policy makes no publisher wait, as on a node. In any other, no at-least-once
+event is dropped for a newer event.
 """
 
 import collections
@@ -24,9 +26,7 @@ from fdn.values.progress import EXHAUSTED
 __all__ = ("ClientEventQueue",)
 
 _BURST_WINDOWS: Final = 2
-_LATEST_QUEUES: Final = (
-    16  # with `latest=True`, a drop costs a subject's last value, and a client cannot raise `queue_max`
-)
+_LATEST_QUEUES: Final = 16  # with `latest=True`, a drop costs a subject's last value
 
 
 class ClientEventQueue(EventQueue):
@@ -35,32 +35,55 @@ class ClientEventQueue(EventQueue):
     Args:
         on_dropped: Called for each dropped at-most-once event.
         is_latest: Whether the subscription has `latest=True`, and so has a longer queue and no grace period.
+        policy: The policy that the client has stated, or None.
+        events_max: The `queue_max` that the client has stated, or None. It cannot raise the node's own limit.
 
     Attributes:
+        sheds: Whether the client has stated a dropping policy.
         has_grace: Whether the client gets a grace period whenever it has caught up.
         is_in_grace: Whether at-most-once publishers wait, while only the limit on bytes is reached.
     """
 
-    __slots__ = ("_burst_bytes", "_delivery", "_held_in_grace", "_on_dropped", "_window", "has_grace", "is_in_grace")
+    __slots__ = (
+        "_burst_bytes",
+        "_delivery",
+        "_held_in_grace",
+        "_on_dropped",
+        "_window",
+        "has_grace",
+        "is_in_grace",
+        "sheds",
+    )
 
     def __init__(
-        self, window: ClientWindow, settings: Settings, on_dropped: Callable[[], None], *, is_latest: bool = False
+        self,
+        window: ClientWindow,
+        settings: Settings,
+        on_dropped: Callable[[], None],
+        *,
+        is_latest: bool = False,
+        policy: OverflowPolicy | None = None,
+        events_max: int | None = None,
     ) -> None:
-        events_max = settings.events.queue_max * (_LATEST_QUEUES if is_latest else 1)
-        super().__init__(OverflowPolicy.DROP_OLDEST, events_max, settings.events.queue_bytes_max)
+        limit = settings.events.queue_max * (_LATEST_QUEUES if is_latest else 1)
+        self.sheds = policy in (OverflowPolicy.DROP_OLDEST, OverflowPolicy.DROP_NEWEST)
+        overflow = policy if policy is not None and self.sheds else OverflowPolicy.DROP_OLDEST
+        super().__init__(overflow, min(limit, events_max or limit), settings.events.queue_bytes_max)
         self._window = window
         self._delivery = settings.delivery
         self._burst_bytes = _BURST_WINDOWS * settings.data.client_window_bytes
         self._on_dropped = on_dropped
         self._held_in_grace: collections.deque[Ticket] = collections.deque()
         # Only a client that returns flow-control marks shows its progress, and so gets a grace period.
-        self.is_in_grace = self.has_grace = window.has_marks and not is_latest
+        self.is_in_grace = self.has_grace = window.has_marks and not is_latest and policy is None
 
     @property
     def level(self) -> int:
-        return EXHAUSTED if self._is_at_limit() else super().level
+        return EXHAUSTED if not self.sheds and self._is_at_limit() else super().level
 
     def makes_wait(self, *, is_acknowledged: bool) -> bool:
+        if self.sheds:
+            return False
         if is_acknowledged or self._window.is_paced:
             return self._window.makes_progress
         return self.is_in_grace and self.size >= self._bytes_max and self.count < self._events_max
@@ -95,6 +118,8 @@ class ClientEventQueue(EventQueue):
         return self.count >= events_max or self.size >= bytes_max
 
     def _apply_overflow_policy(self, delivery: QueuedEvent, ticket: Ticket) -> bool:
+        if self.sheds:
+            return super()._apply_overflow_policy(delivery, ticket)
         if self.makes_wait(is_acknowledged=delivery.is_acknowledged):
             if not isinstance(ticket, NoTicket):
                 ticket.held += 1
@@ -132,7 +157,7 @@ class ClientEventQueue(EventQueue):
         else:
             self._on_dropped()
         if delivery.receipt is None or not delivery.receipt.group:
-            self._drop_newest()
+            self._drop_newest(delivery)
 
     def _on_taken_while_full(self) -> None:
         if self._held_in_grace and self.count:

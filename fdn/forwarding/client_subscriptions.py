@@ -18,30 +18,32 @@ Each way must report its bytes and events to `window.on_sent`.
 """
 
 import asyncio
+import collections
 import functools
 import itertools
 import weakref
 from collections.abc import Callable, Iterator
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
+import blake3
 import msgspec
 
 from fdn.errors import BadRequest, Error, Overloaded, Unreachable, to_wire
 from fdn.events.delivery.wire_format import HANDLED, read_message_id
 from fdn.events.event_runs import CLIENT_RUN_BYTES_MAX, SharedRun
 from fdn.events.pubsub import Events
-from fdn.events.queue import Gap, OverflowPolicy, QueuedEvent
+from fdn.events.queue import Gap, OverflowPolicy, QueuedEvent, UnlimitedTicket, sum_missed
 from fdn.events.subscriptions import Subscription, meta_to_forward
 from fdn.forwarding.client_census import ClientReceiver
 from fdn.forwarding.client_probe import ClientProbe
 from fdn.forwarding.client_queue import ClientEventQueue
-from fdn.forwarding.client_receipts import ClientReceipts
+from fdn.forwarding.client_receipts import ClientReceipts, PlainReceipts
 from fdn.forwarding.client_window import ClientWindow
 from fdn.forwarding.unconfirmed_events import LostSubscriptions, SentEvents, UnconfirmedEvents
 from fdn.handlers.holdup_watch import Bottleneck, WatchedReceiver
 from fdn.messages.conflation import LATEST
-from fdn.messages.holdups import Holdup
-from fdn.messages.offers import Interest
+from fdn.messages.holdups import MARKS, Holdup
+from fdn.messages.offers import Interest, Subscriber
 from fdn.messages.payloads import encode
 from fdn.receiving.delivery import current_runner
 from fdn.runtime.data.data_plane import Origin, Ticket
@@ -61,6 +63,8 @@ _LOST_WINDOWS: Final = 4  # the bytes that a node keeps for all lost connections
 _RUN: Final = int(Kind.RUN)  # looking up an enum member costs as much as making an envelope
 _HEADERS: Final = int(MetaKey.HEADERS)
 _STAMP: Final = int(MetaKey.STAMP)
+_NUMBER: Final = int(MetaKey.NUMBER)
+_ID_BYTES: Final = 6  # of a `Subscriber.id`, which every member of the cluster gets
 _LATEST_WINDOW_BYTES: Final = 256 * 1024  # small, because no event can be replaced on its way to a blocked client
 _STALL_GRACE_S: Final = 2.0  # how long publishers wait for a client that takes no event
 _BURST_GRACE_S: Final = 30.0  # how long publishers wait for a client that takes events but does not catch up
@@ -77,6 +81,9 @@ class SubscribeBody(msgspec.Struct, frozen=True):
         queue: The queue group, or empty.
         timeout_ms: How long the reply may wait for members to confirm. None means `events.subscribe_timeout_s`.
         moved: Whether the client still has this subscription at a draining node.
+        resumed: Whether the client has had this subscription on an earlier connection.
+        policy: What a full queue does. With None, publishers wait only for a queue group, or for at-least-once events.
+        queue_max: The number of events at which the queue is full, or None.
         latest: Whether a newer at-most-once event replaces the waiting event of its subject.
         former: The node id and the epoch of a lost connection that had this subscription, or None.
         received: The number of events that the client has got for this subscription on that connection, or None.
@@ -85,6 +92,9 @@ class SubscribeBody(msgspec.Struct, frozen=True):
     queue: str = ""
     timeout_ms: int | None = None
     moved: bool = False
+    resumed: bool = False
+    policy: OverflowPolicy | None = None
+    queue_max: Annotated[int, msgspec.Meta(ge=1)] | None = None
     latest: bool = False
     former: tuple[str, int] | None = None
     received: int | None = None
@@ -150,7 +160,7 @@ class ClientSubscriptions:
         self._node = node
         self._loop = loop
         self._per_session_max = settings.events.client_subscriptions_max
-        # The limit for all sessions of one client name, so that a client with many connections cannot starve others.
+        # The limit for all sessions of one key, so that a client with many connections cannot starve others.
         self._per_owner_max = max(1, settings.events.subscriptions_max // 2)
         # The key of a subscription is its session and the id of its SUBSCRIBE, which the methods call `number`.
         self._receipts: dict[tuple[Session, int], ClientReceipts] = {}
@@ -159,6 +169,10 @@ class ClientSubscriptions:
         self._windows: dict[tuple[Session, int], ClientWindow] = {}  # same keys as `_forwarding`
         self._queues: dict[tuple[Session, int], ClientEventQueue] = {}  # same keys as `_forwarding`
         self._unconfirmed: dict[tuple[Session, int], UnconfirmedEvents] = {}  # only outside queue groups
+        self._plain_receipts: dict[tuple[Session, int], PlainReceipts] = {}  # of those that follow their client
+        self._numbers: dict[Session, dict[int, None]] = {}  # the keys of `_forwarding`, by session
+        self._sessions: dict[tuple[str, int], Session] = {}  # those of `_numbers`, by the client's id and the epoch
+        self._owned: collections.Counter[bytes | str] = collections.Counter()  # subscriptions by `Session.owner`
         lost_bytes_max = _LOST_WINDOWS * settings.data.client_window_bytes
         self._lost = LostSubscriptions(settings.delivery.member_wait_s, lost_bytes_max, loop)
         self._window_bytes = settings.data.client_window_bytes
@@ -171,6 +185,8 @@ class ClientSubscriptions:
 
     async def close(self) -> None:
         """End all subscriptions."""
+        for key in self._forwarding:
+            self._announce_lost(key)
         self._unconfirmed.clear()
         self._lost.close()
         await cancel_all(*self._tasks)
@@ -197,6 +213,8 @@ class ClientSubscriptions:
         """Drain the subscriptions of the clients with `handover`, because this node stops."""
         for key in self._forwarding:
             if key[0].has_handover:
+                if key not in self._draining:  # the client has no next node yet
+                    self._announce_lost(key)
                 self._drain(key)
 
     async def send_backlogs(self) -> None:
@@ -222,22 +240,12 @@ class ClientSubscriptions:
         if key in self._forwarding:
             self._fail(origin, envelope.id, BadRequest(f"subscription {envelope.id} exists", hint="choose another id"))
             return
-        if sum(each.owner == origin.owner for each, _ in self._forwarding) >= self._per_owner_max:
-            full = Overloaded(
-                f"clients of one name have {self._per_owner_max} subscriptions, half of `events.subscriptions_max`",
-                hint="subscribe to fewer, wider patterns, or at another node",
-            )
-            self._fail(origin, envelope.id, full)
-            return
-        if sum(each is origin for each, _ in self._forwarding) >= self._per_session_max:
-            full = Overloaded(
-                f"this client has {self._per_session_max} subscriptions (events.client_subscriptions_max)",
-                hint="subscribe to fewer, wider patterns",
-            )
-            self._fail(origin, envelope.id, full)
-            return
         try:
             request = _subscribe_decoder.decode(envelope.body) or SubscribeBody()
+            is_moving = request.moved or request.resumed or request.former is not None
+            self._check_limits(origin, is_moving)
+            # Only such a client repeats its subscriptions, confirms their events, and recognises a second copy.
+            follows = not request.queue and origin.has_handover and MARKS in origin.hello.features
             # There is no handler (None): `_forward` iterates over the subscription, and the payloads stay encoded.
             subscription = self._events.add(
                 envelope.to,
@@ -248,6 +256,8 @@ class ClientSubscriptions:
                 concurrency=1,
                 latest=request.latest,
                 decoder=_raw,
+                subscriber=_subscriber_of(origin, envelope.id) if follows or request.queue else None,
+                is_moving=is_moving,
             )
         except Error as error:
             self._fail(origin, envelope.id, error)
@@ -261,9 +271,21 @@ class ClientSubscriptions:
         window_bytes = min(self._window_bytes, _LATEST_WINDOW_BYTES) if request.latest else self._window_bytes
         window = self._windows[key] = ClientWindow(origin, envelope.id, window_bytes, self._loop)
         on_dropped = functools.partial(self._drops.report, "event", subscription.pattern, "a client reads too slowly")
-        queue = self._queues[key] = ClientEventQueue(window, self._settings, on_dropped, is_latest=request.latest)
+        queue = self._queues[key] = ClientEventQueue(
+            window,
+            self._settings,
+            on_dropped,
+            is_latest=request.latest,
+            policy=request.policy,
+            events_max=request.queue_max,
+        )
+        waits = bool(request.queue) if request.policy is None else request.policy is OverflowPolicy.WAIT
+        window.is_paced = waits and window.has_marks and not request.latest
+        if request.queue_max is not None and not queue.sheds:
+            window.limit_count(request.queue_max)
+        if follows:
+            self._plain_receipts[key] = PlainReceipts(window, self._loop)
         if request.queue:
-            window.is_paced = window.has_marks and not request.latest
             window.on_stuck = lambda: self._events.set_blocked(
                 subscription, is_blocked=window.is_silent or (window.is_paced and queue.full and not queue.waits)
             )
@@ -271,15 +293,71 @@ class ClientSubscriptions:
         subscription._use_queue(self._queues[key])
         deliver = None
         if request.moved and not request.queue:  # events may arrive before the first step of `_serve`
-            deliver, subscription.deliver = subscription.deliver, _skip
+            deliver, subscription.deliver = subscription.deliver, functools.partial(_skip, subscription.deliver)
+        elif follows and is_moving:
+            self._hold_newer(subscription)
         task = self._start(self._serve(origin, envelope.id, subscription, timeout_s, deliver))
         self._forwarding[key], self._subscriptions[key] = task, subscription
+        self._numbers.setdefault(origin, {})[envelope.id] = None
+        self._sessions[origin.peer, origin.hello.epoch] = origin
+        self._owned[origin.owner] += 1
         task.add_done_callback(lambda _: self._forget(key, subscription))
         if request.former is not None:
             self.on_resubscribed(origin, envelope.id, *request.former)
         if not request.queue and self._windows[key].has_marks:
             self._unconfirmed[key] = self._resume(origin, envelope, request)
             self._windows[key].on_arrived = self._unconfirmed[key].confirm
+
+    def _check_limits(self, session: Session, is_moving: bool) -> None:
+        """Raise `Overloaded` unless a client may add a subscription. A moving one has twice the limit of its key."""
+        if self._owned[session.owner] >= self._per_owner_max * (2 if is_moving else 1):
+            raise Overloaded(
+                f"clients of one key have {self._per_owner_max} subscriptions, half of `events.subscriptions_max`",
+                hint="subscribe to fewer, wider patterns, or at another node",
+            )
+        if len(self._numbers.get(session, ())) >= self._per_session_max:
+            raise Overloaded(
+                f"this client has {self._per_session_max} subscriptions (events.client_subscriptions_max)",
+                hint="subscribe to fewer, wider patterns",
+            )
+
+    def _hold_newer(self, subscription: Subscription[Any]) -> None:
+        """Hold a resumed subscription's events back until their publishers have sent the older ones again.
+
+        A publisher that has yet to learn of the move sends this node its newer events for other subscribers.
+        """
+        deliver, held = subscription.deliver, list[QueuedEvent]()
+        is_over = False
+
+        def hold(delivery: QueuedEvent, ticket: Ticket) -> None:
+            meta = delivery.envelope.meta or {}
+            if is_over or MetaKey.SUBSCRIBERS in meta or not (held or _NUMBER in meta):
+                deliver(delivery, ticket)
+                return
+            held.append(delivery)
+            if len(held) >= self._settings.events.queue_max:
+                release()
+
+        def release() -> None:
+            nonlocal is_over
+            is_over = True
+            if subscription.deliver is hold:
+                subscription.deliver = deliver
+            for delivery in held:
+                if subscription.closed:
+                    delivery.give_back()
+                else:
+                    deliver(delivery, UnlimitedTicket())
+            held.clear()
+
+        async def wait() -> None:
+            try:
+                await self._events.flush_members(subscription.pattern, self._settings.events.subscribe_timeout_s)
+            finally:
+                release()
+
+        subscription.deliver = hold
+        self._start(wait())
 
     def _resume(self, session: Session, envelope: Envelope, request: SubscribeBody) -> UnconfirmedEvents:
         """Return the events that a repeated subscription has missed on its lost connection to this node."""
@@ -289,17 +367,19 @@ class ClientSubscriptions:
 
     def end_lost(self, client: str, epoch: int, number: int) -> None:
         """End a subscription of a connection that its client has lost. The subscription goes on at a newer one."""
-        for session, each in self._forwarding:
-            if (session.peer, session.hello.epoch, each) == (client, epoch, number):
-                self._end_with_connection(session, number)
+        if (session := self._sessions.get((client, epoch))) is not None and number in self._numbers[session]:
+            self._end_with_connection(session, number)
 
     def on_unsubscribe(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """Handle a client's UNSUBSCRIBE: cancel the subscription, or drain it if `to` is "drain"."""
+        """Handle a client's UNSUBSCRIBE. Its `to` may be "drain", or "moved" if the subscription goes on elsewhere."""
         if not isinstance(origin, Session) or (key := (origin, envelope.id)) not in self._forwarding:
             return
         if envelope.to == "drain":
             self._drain(key)
         else:
+            if envelope.to == "moved":
+                self._announce_lost(key)
+            self._end_plain_receipts(key)
             self._unconfirmed.pop(key, None)
             self._subscriptions[key]._take_run = None  # nothing may follow the reply to the client's next ping
             self._forwarding[key].cancel()
@@ -338,8 +418,8 @@ class ClientSubscriptions:
 
     def session_closed(self, session: Session) -> None:
         """End the subscriptions of a client whose session has ended."""
-        for key in [key for key in self._forwarding if key[0] is session]:
-            self._end_with_connection(*key)
+        for number in list(self._numbers.get(session, ())):
+            self._end_with_connection(session, number)
 
     def recheck_permissions(self, check_permission: Callable[[str, str, str], Error | None]) -> None:
         """End the subscriptions that the changed permission rules deny."""
@@ -349,10 +429,23 @@ class ClientSubscriptions:
                 self._fail(session, number, denied)
 
     def _end_with_connection(self, session: Session, number: int) -> None:
+        if not (session.has_sent_bye and (session, number) in self._draining):
+            self._announce_lost((session, number))
+        self._end_plain_receipts((session, number))
         self._forwarding[session, number].cancel()
         if (unconfirmed := self._unconfirmed.pop((session, number), None)) and not session.has_sent_bye:
             pattern = self._subscriptions[session, number].pattern
             self._lost.keep((session.peer, session.hello.epoch, number), pattern, unconfirmed)
+
+    def _announce_lost(self, key: tuple[Session, int]) -> None:
+        """Leave the at-least-once events of a subscription to their publishers, which send them to its next node."""
+        if (sent := self._plain_receipts.get(key)) is not None:
+            queued = [it.receipt for it in self._queues[key].items if type(it) is QueuedEvent and it.receipt]
+            self._events.announce_lost(self._subscriptions[key], (*sent.receipts(), *queued))
+
+    def _end_plain_receipts(self, key: tuple[Session, int]) -> None:
+        if (sent := self._plain_receipts.pop(key, None)) is not None:
+            sent.close()
 
     def _drain(self, key: tuple[Session, int]) -> None:
         if key not in self._draining:
@@ -361,6 +454,15 @@ class ClientSubscriptions:
 
     def _forget(self, key: tuple[Session, int], subscription: Subscription[Any]) -> None:
         del self._forwarding[key], self._subscriptions[key], self._queues[key]
+        session, number = key
+        del self._numbers[session][number]
+        if not self._numbers[session]:
+            del self._numbers[session]
+            self._sessions.pop((session.peer, session.hello.epoch), None)
+        self._owned[session.owner] -= 1
+        if not self._owned[session.owner]:
+            del self._owned[session.owner]
+        self._end_plain_receipts(key)
         self._windows.pop(key).close()
         self._unconfirmed.pop(key, None)
         self._draining.discard(key)
@@ -434,6 +536,7 @@ class ClientSubscriptions:
         is_waiting = False  # true while an event has left the queue and waits for capacity
         window = self._windows[session, number]
         unconfirmed = self._unconfirmed.get((session, number))
+        plain_receipts = self._plain_receipts.get((session, number))
         grace = _SlowClientGrace(queue, window, self._loop)
 
         def try_send(run: SharedRun) -> bool:
@@ -466,7 +569,7 @@ class ClientSubscriptions:
         subscription._reader = weakref.ref(current_runner())
         while (queued := await subscription._next_queued()) is not None:
             if isinstance(queued, Gap):
-                missed += queued.count
+                missed = sum_missed(missed, queued.count)
                 continue
             if (event := subscription._event(queued)) is None:
                 continue
@@ -494,7 +597,9 @@ class ClientSubscriptions:
                     meta[int(MetaKey.PARTITION_KEY)] = key
                 if _STAMP in given:
                     meta[_STAMP] = given[_STAMP]
-            missed += event.missed
+                elif _NUMBER in given and plain_receipts is not None:
+                    meta[_STAMP] = given[_NUMBER]
+            missed = sum_missed(missed, event.missed)
             if missed:
                 meta[int(MetaKey.MISSED)] = missed
             envelope = Envelope(Kind.EVENT, event.subject, number, 0, meta, event.payload)
@@ -514,6 +619,8 @@ class ClientSubscriptions:
                 meters[event.subject].untimed += len(bodies)
                 count += len(bodies)
             is_waiting = True
+            if plain_receipts is not None and receipt is not None:
+                plain_receipts.add(receipt)
             try:
                 while not outlet.try_send(envelope):
                     grace.on_blocked()
@@ -522,11 +629,14 @@ class ClientSubscriptions:
                     await (window.wait_capacity(outlet) if is_kept else outlet.wait_capacity())
             except BadRequest as too_large:
                 self._drops.report("event", event.subject, too_large)
-                missed += 1
+                missed = sum_missed(missed, 1)
+                if plain_receipts is not None and receipt is not None:
+                    plain_receipts.on_refused()
             except asyncio.CancelledError, Unreachable:
                 if not is_reported:  # otherwise its receipt goes to another member of the group
                     subscription._leave()
-                    queued.give_back()
+                    if plain_receipts is None:
+                        queued.give_back()
                     self._drops.report("event", subscription.pattern, "the subscription was closed", count)
                 raise
             else:
@@ -537,7 +647,9 @@ class ClientSubscriptions:
                     unconfirmed.append(SentEvents(envelope, count, window.sent_messages))
                 if not queue.count:
                     queue.has_acknowledged = False
-            if receipt is not None and not is_reported:
+            if plain_receipts is not None:
+                plain_receipts.request_mark()
+            elif receipt is not None and not is_reported:
                 receipt.handled()
             if window.is_closed or grace.is_lagging:
                 await grace.wait_open()
@@ -556,5 +668,15 @@ class ClientSubscriptions:
         session.reply(Envelope(Kind.ERROR, "", number, 0, None, encode(to_wire(error, node=self._node))))
 
 
-def _skip(delivery: QueuedEvent, ticket: Ticket) -> None:
-    delivery.handled()
+def _subscriber_of(session: Session, number: int) -> Subscriber:
+    """Return how the node's record lists a client's subscription. A client cannot claim the id of another key's."""
+    identity = b"%b/%b/%d" % (session.key or b"", session.peer.encode(), number)
+    return Subscriber(blake3.blake3(identity).hexdigest(length=_ID_BYTES), max(1, session.hello.epoch))
+
+
+def _skip(deliver: _Deliver, delivery: QueuedEvent, ticket: Ticket) -> None:
+    """Drop an event, unless its number lets the client recognise it as a second copy."""
+    if _NUMBER in (delivery.envelope.meta or ()):
+        deliver(delivery, ticket)
+    else:
+        delivery.handled()

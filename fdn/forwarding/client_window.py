@@ -83,6 +83,7 @@ class ClientWindow:
         arrived_messages: The number of those whose arrival the client has confirmed.
         on_arrived: Called with `arrived_messages` at each confirmation.
         on_taken: Called when the client has returned a mark, or the count is waived.
+        on_passed: Called with the number of the messages before each returned mark.
         on_stuck: Called at each change of `is_stuck` or `is_silent`.
     """
 
@@ -92,6 +93,7 @@ class ClientWindow:
         self.sent_messages = self.arrived_messages = 0
         self.on_arrived: Callable[[int], None] = lambda total: None
         self.on_taken: Callable[[], None] = lambda: None
+        self.on_passed: Callable[[int], None] = lambda total: None
         self.on_stuck: Callable[[], None] = lambda: None
         self._session = session
         self._is_for_events = session.channel is Channel.EVENTS
@@ -146,6 +148,16 @@ class ClientWindow:
             self._is_count_waived = True
             self.is_closed = False
             self.on_taken()
+
+    def limit_count(self, count: int) -> None:
+        """Close the window at no more than `count` counted messages. Call it before the first message."""
+        self._counted_max = min(self._counted_max, count)
+        self._mark_at_count = self._counted_max // _MARKS_PER_WINDOW
+
+    def mark_unless_awaited(self) -> None:
+        """Send a mark for the messages so far, unless an earlier one has yet to return."""
+        if self.has_marks and self._sent > self._marked and not self._marks and self._retry is None:
+            self._mark()
 
     def end_count(self) -> None:
         """Limit only the bytes from now on."""
@@ -270,6 +282,7 @@ class ClientWindow:
             while self._marks and self._marks[0][0] <= total:
                 _, self._counted_taken, messages = self._marks.popleft()
                 self._confirm_arrival(messages)
+                self.on_passed(messages)
             self.is_closed = self._is_full()
             self._progress_at = self._loop.time()
             if self._counted - self._counted_taken < _PACED_FROM:

@@ -34,10 +34,10 @@ from fdn.forwarding.acked_messages import AckedMessages, acknowledgement, is_rep
 from fdn.forwarding.client_probe import ClientProbe
 from fdn.forwarding.client_runs import ClientRuns
 from fdn.forwarding.client_subscriptions import ClientSubscriptions
+from fdn.messages.conflation import name_client
 from fdn.messages.drop_log import EXPIRED
 from fdn.messages.observers import observed
 from fdn.messages.payloads import encode
-from fdn.messages.series_senders import SeriesSenders
 from fdn.messages.subject_matching import valid_event_id, valid_subject
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.send_options import NO_OPTIONS, SendOptions, options_from_wire
@@ -92,7 +92,6 @@ class EventGateway:
         self._storing = 0
         self._runs = ClientRuns(events, queues, self._default_timeout_s, loop, self._start, self._refuse)
         self._drops = events.recorder.drops
-        self._series_senders = SeriesSenders(events.recorder.warnings.warn)
 
     # -- publishing
 
@@ -110,6 +109,8 @@ class EventGateway:
         """Handle a client's EVENT or RUN: forward it at once if possible, or else put it into the intake queue."""
         assert isinstance(origin, Session)
         origin.client.on_published(envelope, run_length(envelope) if envelope.kind == _RUN else 1)
+        if envelope.meta:
+            name_client(origin.peer, envelope.meta)
         queues = self._queues
         # `must_wait` is true if earlier events of this client are still in the queue.
         if not queues.must_wait(origin, INTAKE):
@@ -165,7 +166,6 @@ class EventGateway:
         if event.meta and not event.id and not session.client_transit.shorten_expiry(event.meta, message.arrived_at):
             self._drops.report("event", event.to, EXPIRED)
             return
-        self._series_senders.on_message(session.peer, event.to, event.meta)
         scope_var.set(one_way_scope(event.meta, event.deadline_ms, message.arrived_at))
         await self._publish_with(event.to, event.body, options, ClientSender(self._queues, session, ticket))
 

@@ -16,6 +16,7 @@ __all__ = (
     "Interest",
     "Offer",
     "Offers",
+    "Subscriber",
     "Variant",
     "cut_marker",
     "decode_interests",
@@ -137,6 +138,20 @@ class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
     clients: tuple[ClientOffer, ...] = ()
 
 
+class Subscriber(msgspec.Struct, frozen=True, array_like=True):
+    """One subscription behind an `Interest`.
+
+    Attributes:
+        id: For a client, a name that is the same at every node. For the node itself, it is empty or `#NUMBER`.
+        epoch: The epoch of the client's connection, so that its newest one counts. It is 0 for the node itself.
+        blocked: Whether the client of a group member is blocked, so that other members go first.
+    """
+
+    id: str = ""
+    epoch: int = 0
+    blocked: bool = False
+
+
 class Interest(msgspec.Struct, frozen=True, omit_defaults=True):
     """One subscription on the node, as the node gossips it.
 
@@ -146,6 +161,9 @@ class Interest(msgspec.Struct, frozen=True, omit_defaults=True):
         moving: Whether a client subscribes, and still has to move from this draining node to another one.
         blocked: Whether all members of the queue group on the node are blocked clients, so that other nodes go first.
         latest: Whether all these subscriptions have `latest=True` and no group, so that a publisher may conflate.
+        members: The group's members on the node, or the clients that at-least-once events follow. Empty stands for one
+            subscription of the node itself.
+        lost: Whether the members' connection has ended, so that publishers only keep their at-least-once events.
     """
 
     pattern: str
@@ -153,6 +171,8 @@ class Interest(msgspec.Struct, frozen=True, omit_defaults=True):
     moving: bool = False
     blocked: bool = False
     latest: bool = False
+    members: tuple[Subscriber, ...] = ()
+    lost: bool = False
 
 
 class Offers(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -206,12 +206,13 @@ class EventSettings(Section):
     unplaced_bytes_max: int = within(8 * _MIB, 0, 4 * _GIB)
 
     # Subscriptions of this node, those of its clients included. All their patterns travel in one record to every
-    # member: prefer few wide ones.
-    subscriptions_max: int = within(1024, 1, 100_000)
+    # member: prefer few wide ones. The clients of one key may use half. Clients that move here from another node may
+    # fill the node, and their key's share, to twice the limit.
+    subscriptions_max: int = within(20_000, 1, 100_000)
 
     # Subscriptions per client, and also served names per client. Higher lets one client take a larger share of the
     # node's limits.
-    client_subscriptions_max: int = within(256, 1, 100_000)
+    client_subscriptions_max: int = within(10_000, 1, 100_000)
 
     # Seconds that `subscribe` waits for members to confirm a subscription. A member that has not confirmed by then is
     # listed as unaware.

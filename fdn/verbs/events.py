@@ -46,7 +46,6 @@ _SOCKET_POLL_S = 0.001
 
 
 class _NodeSubscribeOptions(SubscribeOptions, total=False):
-    queue_max: int | None
     processes: int | str
     threads: int
     memory: int | str | None

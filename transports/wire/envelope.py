@@ -79,6 +79,8 @@ class MetaKey(enum.IntEnum):
     REFUSED_BY = 34
     REASON = 35
     INSTANCE = 36
+    NUMBER = 40
+    SUBSCRIBERS = 41
     EXPORTED = 47
     PINNED = 37
     TERM = 42

@@ -14,10 +14,13 @@ import logging
 from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
+from fdn.events.delivery.message_copies import Destination, Message, destination_of
 from fdn.events.delivery.redelivery import Redelivery
 from fdn.events.delivery.sender import Sender
 from fdn.events.delivery.transmitter import DeliveryTransmitter
+from fdn.events.interests import SubjectRoute
 from fdn.events.silent_members import SilentMembers
+from fdn.runtime.data.send_options import node_of_key
 from fdn.runtime.membership.view import EMPTY_VIEW, NodeState, View
 from fdn.scopes.background import cancel
 
@@ -75,6 +78,17 @@ class Absences:
             for node in self._overdue_at:
                 self._redelivery.move_groups(node, verdict_on(node, view))
         self._set_timer()
+
+    def copies(self, route: SubjectRoute, message: Message) -> list[tuple[Destination, str]]:
+        """Return the copies for absent members: for plain subscribers, and for each group without another member."""
+        copies: list[tuple[Destination, str]] = []
+        for group, nodes in route.absent.items():
+            if not group:
+                copies += [(destination_of(node, message.kind), group) for node in nodes]
+            elif all(each.name != group for each in route.groups):
+                pinned = self._redelivery.pinned_destination(group, message.key) if message.key else None
+                copies.append((pinned or destination_of(node_of_key(message.key, nodes), message.kind), group))
+        return copies
 
     def close(self) -> None:
         """Stop the timer."""

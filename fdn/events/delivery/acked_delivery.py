@@ -26,6 +26,7 @@ from fdn.errors import BadRequest, DeadlineExceeded, NotFound, Overloaded, Unrea
 from fdn.events.delivery.absences import Absences, verdict_on
 from fdn.events.delivery.backoff import RetransmitBackoff
 from fdn.events.delivery.causal import CausalPast
+from fdn.events.delivery.client_copies import ClientCopies
 from fdn.events.delivery.confirmation import unacked_error, wait_confirmed
 from fdn.events.delivery.dedup_windows import DedupWindow
 from fdn.events.delivery.guarantees import ClientMessage, DeliveryGuarantees
@@ -51,9 +52,9 @@ from fdn.events.delivery.wire_format import (
     read_handled,
     read_query,
 )
-from fdn.events.interests import QueueGroup, SubjectRoute
 from fdn.events.key_handover import KeyHandover
 from fdn.events.pubsub import Events
+from fdn.events.queue_groups import QueueGroup
 from fdn.events.subscriptions import Subscription
 from fdn.handlers.dispatch import Dispatcher
 from fdn.handlers.worker_tasks import yield_to_loop
@@ -170,6 +171,7 @@ class AckedDelivery:
         # The sequence number of the last `MessageId` that this node has generated.
         self._sequence = first_sequence
         self._timer: asyncio.TimerHandle | None = None
+        self._for_clients = ClientCopies(node, events, self._sender, self._submit, bounds, loop)
         self._redelivery = Redelivery(
             node,
             self._sender,
@@ -177,6 +179,8 @@ class AckedDelivery:
             self._backoff,
             bounds,
             loop,
+            routing=events.routing,
+            for_clients=self._for_clients,
             members=self._members,
             absent_members=self._absent_members,
             silent=self._silent,
@@ -205,6 +209,7 @@ class AckedDelivery:
         events.publisher.local.on_refused = self._count_refused
         self._keys = events.publisher.local.handover = KeyHandover(events.publisher.local.subscriptions, bounds, loop)
         self._keys.has_other_member = self._receipts.has_other_member
+        self._keys.is_key_elsewhere = events.is_key_elsewhere
         self._keys.on_given_back = self.intake.send_acks
         events.on_member_left = self._on_member_leaving
         # Deferred, because the subscription's owner has yet to set it up.
@@ -269,11 +274,8 @@ class AckedDelivery:
             if pinned is not None:
                 copies.append((pinned, group.name))
                 continue
-            node = (
-                node_of_key(guarantees.key, group.nodes)
-                if guarantees.key
-                else self._events.publisher.general.pick(group, subject)
-            )
+            general = self._events.publisher.general
+            node = group.node_of(guarantees.key) if guarantees.key else general.pick(group, subject)
             if node == self._node or self._keys.is_here(group.name, guarantees.key, subject):
                 groups_here.append(group)
             else:
@@ -285,7 +287,9 @@ class AckedDelivery:
                 for node in nodes:
                     await allowances.spend(node, subject, ends_at, refuses=guarantees.refuse)
                     ends_at = allowances.extend(ends_at, node, subject)
-        self._submit(message, copies, guarantees.label, self._kept_copies(route, message) if route.absent else ())
+        if route.clients:
+            self._for_clients.keep(message, route)
+        self._submit(message, copies, guarantees.label, self._absences.copies(route, message) if route.absent else ())
         # for the statistics of saved sends
         self._events.publisher.general.savings.on_other_event(len(copies))
         self._sends += 1
@@ -294,12 +298,12 @@ class AckedDelivery:
             await yield_to_loop()
         members = len(copies) + plain_here + len(groups_here) + len(followers)
         # `is_new` also adds the message to the dedup window. A duplicate still counts in `members`.
-        plain_here = plain_here and self._local.is_new(message, "")
+        if plain_here and not (plain_here := self._local.is_new(message, "")):
+            self._for_clients.on_handled(self._node, (message,))
         groups_here = [group for group in groups_here if self._local.is_new(message, group.name)]
         try:
             if plain_here:
-                # To the plain subscribers (True), and to no queue group.
-                await self._events.publisher.local.send_acknowledged(_event(message), True, (), message.deadline_at)
+                await self._for_clients.deliver_here(message, _event(message))
             passed_on = [await self._deliver_to_local_group(message, group, guarantees) for group in groups_here]
         except BaseException:
             self._forget_identity(message, "", *(group.name for group in groups_here))  # a client sends it again
@@ -428,6 +432,7 @@ class AckedDelivery:
             elif node not in self._silent:
                 self._on_gone(node, verdict_on(node, view))
         self._absences.on_view(view)
+        self._for_clients.follow()
         if self._drains_in(view) and not self._drains_in(former):
             for subscription in self._events.subscriptions():
                 if subscription.queue and not subscription._is_for_client:
@@ -495,6 +500,7 @@ class AckedDelivery:
         self._closed = True
         self.intake.close()
         self._absences.close()
+        self._for_clients.close()
         self._redelivery.close()
         if left := sum(not self._receipts.has_sender(receipt) for receipt in self._receipts.open_receipts()):
             _log.warning(
@@ -567,17 +573,6 @@ class AckedDelivery:
             priority=guarantees.priority,
         )
         return message, ends_at
-
-    def _kept_copies(self, route: SubjectRoute, message: Message) -> list[tuple[Destination, str]]:
-        """Return the copies for absent members: for plain subscribers, and for each group without another member."""
-        copies: list[tuple[Destination, str]] = []
-        for group, nodes in route.absent.items():
-            if not group:
-                copies += [((node, _EVENTS), group) for node in nodes]
-            elif all(each.name != group for each in route.groups):
-                pinned = self._redelivery.pinned_destination(group, message.key) if message.key else None
-                copies.append((pinned or (node_of_key(message.key, nodes), _EVENTS), group))
-        return copies
 
     def _submit(
         self,
@@ -743,7 +738,7 @@ class AckedDelivery:
             left = next((each for each in publisher.route(message.to).groups if each.name == group.name), None)
             if left is None:
                 return None  # the queue group has no members any more
-            node = node_of_key(guarantees.key, left.nodes) if guarantees.key else left.next()
+            node = left.node_of(guarantees.key) if guarantees.key else left.next()
             if node != self._node and not self._keys.is_here(group.name, guarantees.key, message.to):
                 copy = message.copy()
                 self._submit(copy, [((node, _EVENTS), group.name)], "")

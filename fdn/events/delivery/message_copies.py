@@ -1,5 +1,6 @@
 """The sender's records of acknowledged delivery: a message, and one copy for each receiving node or queue group."""
 
+from collections.abc import Collection
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from msgspec import Raw
@@ -32,6 +33,8 @@ class Message:
         copies: The number of copies submitted. A redelivery does not add to it.
         open: The number of copies that are neither acknowledged nor given up.
         unconfirmed: For each copy that was given up, the receiver's node id (empty if unknown) and the reason.
+        serial: Identifies an event that follows clients, or 0: see `fdn.events.delivery.client_copies`.
+        followed_at: The nodes whose copy without a queue group is only for such clients.
         waiter: The future on which a sender with `confirm` waits, or None. The pure cores do not use it.
     """
 
@@ -39,12 +42,14 @@ class Message:
         "body",
         "copies",
         "deadline_at",
+        "followed_at",
         "identity",
         "key",
         "kind",
         "meta",
         "open",
         "priority",
+        "serial",
         "size",
         "to",
         "unconfirmed",
@@ -75,10 +80,12 @@ class Message:
         self.copies = self.open = 0
         self.unconfirmed: list[tuple[str, str]] = []
         self.waiter: Any = None
+        self.serial = 0
+        self.followed_at: Collection[str] = ()
 
     def copy(self) -> "Message":
         """Return a new message with the same content and no copies, to be submitted separately."""
-        return Message(
+        message = Message(
             self.kind,
             self.to,
             self.meta,
@@ -88,6 +95,9 @@ class Message:
             identity=self.identity,
             priority=self.priority,
         )
+        message.serial = self.serial
+        message.followed_at = self.followed_at
+        return message
 
     def for_redelivery(self) -> "Message":
         """Return a `copy` that no fence drops. Its client may have forgotten it, because a receiver had it."""

@@ -22,6 +22,7 @@ Between two inputs, a copy is in one of four places:
 import asyncio
 import collections
 import functools
+import itertools
 import logging
 import math
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -29,18 +30,20 @@ from dataclasses import dataclass
 from typing import Final
 
 from fdn.events.delivery.backoff import RetransmitBackoff
+from fdn.events.delivery.client_copies import ClientCopies
 from fdn.events.delivery.message_copies import CHANNELS, Destination, Message, MessageCopy, destination_of
 from fdn.events.delivery.sender import Effect, GaveUp, MessageSettled, Reroute, Sender
 from fdn.events.delivery.transmitter import DeliveryTransmitter
 from fdn.events.delivery.unhandled import UnhandledCopies
 from fdn.events.delivery.wire_format import DeliveryAck, pack_query, read_message_id
+from fdn.events.interests import Interests
 from fdn.messages.delivery_receipt import Receipt, attempt_of
 from fdn.messages.dispatch_outcome import DispatchOutcome
 from fdn.runtime.data.send_options import NO_OPTIONS, node_of_key, options_from_wire
 from fdn.runtime.diagnostics.facts import DeliveryGivenUp, Fact
 from fdn.scopes.background import cancel
 from fdn.settings import DeliverySettings
-from fdn.transports.wire.envelope import MetaKey
+from fdn.transports.wire.envelope import Kind, MetaKey
 
 __all__ = ("Redelivery", "RedeliveryStats")
 
@@ -69,6 +72,8 @@ class Redelivery:
 
     Args:
         node: This node's id.
+        routing: The routing table of events.
+        for_clients: Keeps the events of clients without a queue group, which need no copy at their former node.
         members: Returns the nodes that can take a message, by envelope kind, subject and group.
         absent_members: Returns the silent and wedged nodes of a copy's group.
         silent: The ids of the silent members. The owner keeps it current.
@@ -89,6 +94,8 @@ class Redelivery:
         settings: DeliverySettings,
         loop: asyncio.AbstractEventLoop,
         *,
+        routing: Interests,
+        for_clients: ClientCopies,
         members: Callable[[int, str, str], Sequence[str]],
         absent_members: Callable[[MessageCopy], Sequence[str]],
         silent: Collection[str],
@@ -103,6 +110,8 @@ class Redelivery:
         self._backoff = backoff
         self._settings = settings
         self._loop = loop
+        self._routing = routing
+        self._for_clients = for_clients
         self._members = members
         self._absent_members = absent_members
         self._silent = silent
@@ -155,7 +164,11 @@ class Redelivery:
 
     def on_handled(self, destination: Destination, handled: Iterable[int], returned: Iterable[int]) -> None:
         """Process a HANDLED: drop the handled copies, and redeliver the returned copies."""
-        self._handled += len(self._copies.take(destination, handled))
+        finished = self._copies.take(destination, handled)
+        self._handled += len(finished)
+        self._for_clients.on_handled(
+            destination[0], (it.message for it in finished if it.message.serial and not it.group)
+        )
         if copies := self._copies.take(destination, returned):
             reason = "the receiver gave it back"
             # Unacknowledged copies with the same keys move too, after the returned ones, to keep their order.
@@ -210,7 +223,7 @@ class Redelivery:
                 case Reroute(copies, reason):
                     for copy in copies:
                         queue.extend(self._reroute(copy, reason))
-                case GaveUp(copy, reason):
+                case GaveUp(copy, reason) if self._closed or not _follows_clients(copy):
                     node = copy.tried[-1] if copy.tried else copy.destination[0]
                     given_up.setdefault((node, reason, copy.was_queued), []).append(copy.message.to)
         for (node, reason, was_queued), targets in given_up.items():
@@ -277,7 +290,7 @@ class Redelivery:
     def expire_unhandled(self, node: str) -> None:
         """Give up the copies that a silent node has acknowledged."""
         for channel in CHANNELS:
-            if copies := self._copies.take_older((node, channel), math.inf):
+            if copies := [it for it in self._copies.take_older((node, channel), math.inf) if not _follows_clients(it)]:
                 self._report_given_up(node, copies[-1].message.to, len(copies), self._overdue, was_queued=True)
 
     def report_expired(self) -> None:
@@ -304,7 +317,7 @@ class Redelivery:
 
     def _note_expired(self, copies: Iterable[MessageCopy], reason: str) -> None:
         """Report kept copies as given up. A long absence costs copies all the time, so later ones share a report."""
-        for copy in copies:
+        for copy in itertools.filterfalse(_follows_clients, copies):
             key = copy.destination[0], reason, copy.was_queued
             _, count = self._expired.get(key, ("", 0))
             self._expired[key] = copy.message.to, count + 1
@@ -389,8 +402,13 @@ class Redelivery:
         if not untried:
             return already_tried
         # Start at the node that the key hashes to; spread copies without a key by their number.
-        first = untried.index(node_of_key(message.key, untried)) if message.key else copy.number % len(untried)
+        first = untried.index(self._node_of_key(copy, untried)) if message.key else copy.number % len(untried)
         return [*untried[first:], *untried[:first], *already_tried]
+
+    def _node_of_key(self, copy: MessageCopy, nodes: Sequence[str]) -> str:
+        message = copy.message
+        group = self._routing.group_of(message.to, copy.group) if message.kind == Kind.EVENT else None
+        return (group and group.node_among(message.key, nodes)) or node_of_key(message.key, nodes)
 
     # -- limits, timers and the log
 
@@ -455,6 +473,11 @@ class Redelivery:
             reason,
             extra={"peer": node, "target": to, "given_up": count},
         )
+
+
+def _follows_clients(copy: MessageCopy) -> bool:
+    """Return whether a copy is only for clients, which get the event at their next node if this copy is given up."""
+    return not copy.group and copy.destination[0] in copy.message.followed_at
 
 
 def _message_of(receipt: Receipt) -> Message:

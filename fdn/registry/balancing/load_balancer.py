@@ -109,7 +109,7 @@ class LoadBalancer:
     def _policy_for(self, target: str, service: str) -> Policy | None:
         return self._policies.get(target) or self._policies.get(service) or self._policies.get("*")
 
-    def balance_group(self, group: str, nodes: Sequence[str]) -> BalancingPolicy | None:
+    def balance_group(self, group: str, nodes: Mapping[str, int]) -> BalancingPolicy | None:
         """Return the picker of a queue group, by the policy with its name; None means round robin.
 
         Events report no outcome, so the statistics of calls play no part.
@@ -123,9 +123,9 @@ class LoadBalancer:
         pool = self._groups.setdefault(group, BackendPool(policy, now))
         members = self._view.members
         backends = [
-            # All members of a queue group have the same weight.
-            pool.backend(node, BackendTraits(1.0, members[node].tags if node in members else {}), now)
-            for node in nodes
+            # All members of a queue group have the same weight, and `nodes` counts them.
+            pool.backend(node, BackendTraits(float(count), members[node].tags if node in members else {}), now)
+            for node, count in nodes.items()
         ]
         return InstancePicker(pool, backends, policy, self._local_tags, self._now, self._rng)
 

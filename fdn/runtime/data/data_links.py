@@ -71,7 +71,7 @@ class DataLinks:
         on_close: Callbacks that `close` calls first.
         on_dropped: Called with the arguments of `DropLog.report` for lost casts and events.
         on_events_link_open: Called with a node id and the connection when lane 0 of its `events` link has opened.
-        on_events_link_forgotten: Called with a node id when `forget` closes an open `events` link.
+        on_events_link_broken: Called with a node id when `forget` closes an open `events` link.
         patterns_of: Returns the subscribed patterns that match a subject, by node.
         may_note: Returns whether every member reads the type notes of values.
         service_of: Returns the service that a target belongs to.
@@ -200,7 +200,7 @@ class DataLinks:
             for link in () if first is None else (first, *first.siblings):
                 self._sent_before.pop(link, None)
                 if channel is Channel.EVENTS and link.connection is not None:
-                    self.on_events_link_forgotten(node)
+                    self.on_events_link_broken(node)
                 link.close()
 
     def lanes_of(self, link: Link) -> Lanes | None:
@@ -575,6 +575,8 @@ class DataLinks:
         if self._trials.get(link.peer) is link or link in self._claimed_links.values():
             return  # the loss of a trial or claimed-address link proves nothing about the member
         self._publish(LinkDown(self._loop.time(), link.peer, link.channel.value, link.endpoint, reason, dropped))
+        if was_open and link.channel is Channel.EVENTS:
+            self.on_events_link_broken(link.peer)
         if link.peer not in self._routes:
             # On a starved machine a dial times out without a broken route, and a search for relays adds to the load.
             is_only_slow = self.is_starved() and link.was_connected

@@ -62,17 +62,26 @@ async def test_a_message_expires_on_a_cut_link(verb, direction, caplog):
 
 
 @pytest.mark.parametrize("verb", ["cast", "publish"])
-@pytest.mark.parametrize(
-    ("senders", "name", "warns"), [("aba", "pose", True), ("aabb", "pose", False), ("abab", "pose {}", False)]
-)
+@pytest.mark.parametrize("receiver", ["n1", "n2", "client"])
 @virtual
-async def test_clients_that_share_a_conflation_name_cause_a_warning(verb, senders, name, warns, caplog):
-    async with Cluster(1) as cluster, cluster.client() as a, cluster.client() as b:
-        cluster[0].serve("pose", lambda _: None)
-        for sender in senders:
-            await getattr({"a": a, "b": b}[sender], verb)("pose", 1, latest=name.format(sender))
+async def test_each_client_has_its_own_conflation_names(verb, receiver):
+    async with Cluster(2) as cluster, cluster.client("n1") as a, cluster.client("n1") as b:
+        seen, home = [], cluster.client("n2") if receiver == "client" else cluster[receiver]
+
+        async def handle(pose: str) -> None:
+            await asyncio.sleep(5)
+            seen.append(pose)
+
+        if verb == "publish":
+            await home.subscribe("pose", handle)
+        elif (serving := home.serve("pose", handle, concurrency=1)) is not None:
+            await serving
+        await cluster.advance(1)
+        for pose in ("a0", "a1", "b1", "a2", "b2"):
+            await getattr({"a": a, "b": b}[pose[0]], verb)("pose", pose, latest="pose")
             await asyncio.sleep(0.1)
-    assert ("[fdn warning latest_name_shared]" in caplog.text) is warns
+        await cluster.advance(30)
+        assert seen == ["a0", "a2", "b2"]
 
 
 @pytest.mark.parametrize("is_client", [False, True])

@@ -115,7 +115,8 @@ async def test_missed_counts_the_events_that_skip_a_frozen_node(queue):
         cluster.resume(1)
         await send(cluster[0], range(104, 140))
         events = await read(subscription)
-        assert sum(missed for _, missed in events) == 140 - len(events) > 0
+        assert [missed for _, missed in events if missed] == [-1]  # the link has broken too
+        assert subscription.dropped == 140 - len(events) > 0
 
 
 @pytest.mark.parametrize(("trouble", "size", "seconds"), [("cut", 3, 12), ("cut", 5, 3), ("crash", 3, 12)])

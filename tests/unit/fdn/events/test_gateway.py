@@ -118,10 +118,10 @@ async def test_a_clients_queue_group():
         ]
         for client in clients:
             assert await client.subscribe("jobs", wanted={"queue": "workers"}) == []
-        for number in range(40):
+        for number in range(42):
             assert await first.publish("jobs", number) == 1
-        await until(lambda: sum(len(client.events()) for client in clients) == 40)
-        assert [len(client.events()) for client in clients] == [20, 10, 10]
+        await until(lambda: sum(len(client.events()) for client in clients) == 42)
+        assert [len(client.events()) for client in clients] == [14, 14, 14]
 
 
 @virtual

@@ -160,7 +160,7 @@ class Last:
 
 def test_a_custom_chooser_may_select_the_receiver():
     table = interests({"n2": ["a q"], "n3": ["a q"]})
-    table.balance = lambda group, nodes: Last(nodes) if group == "q" else None
+    table.balance = lambda group, nodes: Last(list(nodes)) if group == "q" else None
     group = table.route("a").groups[0]
     assert [group.next(), group.next(), group.next_but({"n3"}), group.next_but({"n2", "n3"})] == [
         "n3",

@@ -142,7 +142,7 @@ async def test_one_member_of_a_group_over_the_whole_cluster():
         for number in range(60):
             assert await nodes[0].publish(f"jobs.{number}", number) in (1, 2)
         await until(lambda: watcher.pending == 60 and sum(member.pending for member in members) == 60)
-        assert [member.pending for member in members] == [10, 20, 20, 10]
+        assert [member.pending for member in members] == [15, 15, 15, 15]
         got = [number for member in members for number in await payloads(member, member.pending)]
         assert sorted(got) == list(range(60))
 

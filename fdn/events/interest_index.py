@@ -1,0 +1,65 @@
+"""The interests of all members, indexed by pattern, and the place of each client's subscription. Pure.
+
+An update costs a comparison for each interest of a changed member, and further work only for the changed interests.
+"""
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from fdn.messages.offers import Interest
+from fdn.messages.subject_matching import PatternTrie, is_pattern
+
+__all__ = ("InterestIndex", "Place")
+
+
+class Place(NamedTuple):
+    """The newest connection on which a client has a subscription. `is_lost` says that this connection has ended."""
+
+    node: str
+    epoch: int
+    is_lost: bool
+
+
+class InterestIndex:
+    """The interests by pattern.
+
+    Attributes:
+        patterns: Each valid interest, with its node's id.
+        places: The place of each client's subscription, by its `Subscriber.id`.
+        lost: The node id and the `Subscriber.id` of each lost subscription, also if it has a newer place.
+    """
+
+    def __init__(self) -> None:
+        self.patterns: PatternTrie[tuple[str, Interest]] = PatternTrie()
+        self.places: dict[str, Place] = {}
+        self.lost: set[tuple[str, str]] = set()
+        self._by_node: Mapping[str, Mapping[Interest, None]] = {}
+
+    def update(self, by_node: Mapping[str, Mapping[Interest, None]]) -> None:
+        """Replace all interests. Each node has an ordered set, which is the same object if it has not changed."""
+        former, self._by_node = self._by_node, by_node
+        for node, interests in former.items():
+            if (kept := by_node.get(node, {})) is not interests:
+                for interest in [it for it in interests if it not in kept]:
+                    self._remove(node, interest)
+        for node, interests in by_node.items():
+            if (known := former.get(node, {})) is not interests:
+                for interest in [it for it in interests if it not in known and is_pattern(it.pattern)]:
+                    self._add(node, interest)
+
+    def _add(self, node: str, interest: Interest) -> None:
+        self.patterns.add(interest.pattern, (node, interest))
+        for client in (it for it in interest.members if it.epoch):
+            known = self.places.get(client.id)
+            if known is None or (known.epoch, not known.is_lost) < (client.epoch, not interest.lost):
+                self.places[client.id] = Place(node, client.epoch, interest.lost)
+            if interest.lost:
+                self.lost.add((node, client.id))
+
+    def _remove(self, node: str, interest: Interest) -> None:
+        self.patterns.discard(interest.pattern, (node, interest))
+        for client in interest.members:
+            if self.places.get(client.id) == (node, client.epoch, interest.lost):
+                del self.places[client.id]
+            if interest.lost:
+                self.lost.discard((node, client.id))

@@ -1,0 +1,251 @@
+"""A subscribing client is an instance: it gets its share and its keys, and its at-least-once events follow it."""
+
+import asyncio
+import collections
+
+import pytest
+
+import fdn
+from fdn.settings import DeliverySettings, EventSettings
+from fdn.testing import Cluster, virtual
+
+ONCE = {"delivery": "at_least_once"}
+
+
+def publisher_of(cluster: Cluster, name: str):
+    return cluster.client(name.split()[-1]) if name.startswith("client") else cluster[name]
+
+
+async def client_at(cluster: Cluster, node: str) -> fdn.Client:
+    """Return a client of one node that knows the other members."""
+    client = cluster.client(node)
+    await client.connect()
+    await cluster.advance(1)
+    return client
+
+
+def recorder(seen: list, name: object = None, run_s: float = 0.0):
+    async def handle(number: int) -> None:
+        await asyncio.sleep(run_s)
+        seen.append(number if name is None else (name, number))
+
+    return handle
+
+
+async def publish_for(seconds: float, publisher, keys: int = 1, **options) -> int:
+    for number in range(count := int(seconds * 50)):
+        await publisher.publish("orders", number, key=f"k{number % keys}", **options)
+        await asyncio.sleep(0.02)
+    return count
+
+
+@pytest.mark.parametrize("sender", ["n1", "n3", "client of n2"])
+@pytest.mark.parametrize("options", [{}, ONCE])
+@pytest.mark.parametrize("kind", ["plain", "keyed", "balanced"])
+@virtual
+async def test_equal_members_get_equal_shares_however_they_are_spread(sender, options, kind):
+    async with Cluster(3, services={"*": fdn.Policy()} if kind == "balanced" else {}) as cluster:
+        seen, publisher = [], publisher_of(cluster, sender)
+        members = [cluster["n1"], cluster["n1"], *map(cluster.client, ["n1"] * 3 + ["n2"] * 2 + ["n3"])]
+        for name, member in enumerate(members):
+            await member.subscribe("orders", recorder(seen, name), queue="billing")
+        count = 2400 if kind == "keyed" else 400
+        for number in range(count):
+            await publisher.publish("orders", number, key=str(number) if kind == "keyed" else None, **options)
+        await cluster.advance(5)
+        shares = collections.Counter(name for name, _ in seen)
+        assert len(seen) == count
+        assert all(share == pytest.approx(count / 8, rel=0.2 if kind == "keyed" else 0.04) for share in shares.values())
+
+
+@pytest.mark.parametrize("options", [{}, ONCE])
+@pytest.mark.parametrize("run_s", [0.0, 0.05])
+@virtual
+async def test_a_key_stays_with_its_client_in_a_move(options, run_s):
+    async with Cluster(3) as cluster:
+        seen = []
+        for name, node in enumerate(["n1", "n1", "n1", "n2"]):
+            await (await client_at(cluster, node)).subscribe("orders", recorder(seen, name, run_s), queue="billing")
+        publishing = asyncio.create_task(publish_for(12, cluster["n3"], keys=20, **options))
+        await cluster.advance(3)
+        await cluster.stop("n1")
+        count = await publishing
+        await cluster.advance(20)
+        assert len({(name, number % 20) for name, number in seen}) == 20
+        for key in range(20):
+            assert [number for _, number in seen if number % 20 == key] == list(range(key, count, 20))
+
+
+async def inflict(fault: str, cluster: Cluster, client: fdn.Client) -> None:
+    if fault == "kill":
+        cluster.kill("n1")
+    elif fault == "freeze":
+        cluster.pause("n1")
+        await cluster.advance(25)
+        cluster.resume("n1")
+    elif fault == "cut":
+        cluster.partition("n1")
+        await cluster.advance(25)
+        cluster.heal()
+    elif fault == "cut client":
+        cluster.cut("n1", client)
+    elif fault == "reset":
+        cluster.disconnect("n1", client)
+    else:
+        await cluster.stop("n1")
+
+
+@pytest.mark.parametrize("fault", ["kill", "freeze", "cut", "cut client", "reset", "stop"])
+@pytest.mark.parametrize("queue", ["", "billing"])
+@pytest.mark.parametrize("has_neighbours", [False, True])
+@virtual
+async def test_at_least_once_events_follow_their_client(fault, queue, has_neighbours):
+    async with Cluster(3) as cluster:
+        seen, client = [], await client_at(cluster, "n1")
+        await client.subscribe("orders", recorder(seen, run_s=0.01), queue=queue)
+        for node in cluster.nodes if has_neighbours else ():
+            await node.subscribe("orders", recorder([]))
+        publishing = asyncio.create_task(publish_for(32, cluster["n3"], **ONCE))
+        await cluster.advance(1)
+        await inflict(fault, cluster, client)
+        count = await publishing
+        await cluster.advance(20)
+        assert (list(dict.fromkeys(seen)) if queue else seen) == list(range(count))
+        assert not cluster["n3"]._acked_delivery._for_clients._copies
+        if not has_neighbours:
+            assert await cluster["n3"].flush() == 0
+
+
+@pytest.mark.parametrize("fault", ["cut client", "reset"])
+@virtual
+async def test_the_events_of_a_clients_own_node_follow_it(fault):
+    async with Cluster(2) as cluster:
+        seen, client = [], await client_at(cluster, "n1")
+        await client.subscribe("orders", recorder(seen))
+        publishing = asyncio.create_task(publish_for(30, cluster["n1"], **ONCE))
+        await cluster.advance(1)
+        await inflict(fault, cluster, client)
+        count = await publishing
+        await cluster.advance(5)
+        assert seen == list(range(count))
+
+
+@virtual
+async def test_a_client_that_never_returns_holds_no_publisher_up(caplog):
+    async with Cluster(3, delivery=DeliverySettings(unhandled_max=50, member_wait_s=20)) as cluster:
+        client, clock = await client_at(cluster, "n1"), asyncio.get_running_loop().time
+        await client.subscribe("orders", recorder([]))
+        for node in "n2", "n3":
+            cluster.cut(node, client)
+        cluster.kill("n1")
+        began, copies = clock(), cluster["n3"]._acked_delivery._for_clients._copies
+        await publish_for(10, cluster["n3"], **ONCE)
+        assert clock() - began < 11
+        assert len(copies) == 50
+        await cluster.advance(30)
+        assert not copies
+        assert "gave up 50 event(s) for clients" in caplog.text
+
+
+@virtual
+async def test_a_closed_subscription_leaves_nothing_behind(caplog):
+    async with Cluster(2) as cluster:
+        async with cluster.client("n1") as client:
+            await client.subscribe("orders", recorder([]))
+            await publish_for(1, cluster["n2"], **ONCE)
+        await cluster.advance(1)
+        await publish_for(1, cluster["n2"], **ONCE)
+        assert not cluster["n2"]._acked_delivery._for_clients._copies
+        assert cluster["n1"]._events.interests() == ()
+
+
+@pytest.mark.parametrize("fault", ["stop", "kill"])
+@virtual
+async def test_a_full_node_takes_the_subscriptions_of_a_moving_client(fault):
+    async with Cluster(2, events=EventSettings(subscriptions_max=4)) as cluster:
+        seen, clients = [], [await client_at(cluster, node) for node in ("n1", "n1", "n2", "n2")]
+        for number in range(8):
+            await clients[number // 2].subscribe(f"orders.{number}", recorder(seen))
+        await inflict(fault, cluster, clients[0])
+        await cluster.advance(10)
+        for number in range(8):
+            await cluster["n2"].publish(f"orders.{number}", number)
+        await cluster.advance(1)
+        assert sorted(seen) == list(range(8))
+        with pytest.raises(fdn.Overloaded):
+            await cluster.client("n2").subscribe("more")
+
+
+@pytest.mark.parametrize("reader", ["n1", "client of n1"])
+@pytest.mark.parametrize("fault", ["cut", "reset"])
+@virtual
+async def test_missed_is_exact_or_unknown(reader, fault):
+    async with Cluster(3) as cluster:
+        rows = []
+
+        def note(number: int, context: fdn.Context) -> None:
+            rows.append((number, context.missed))
+
+        await publisher_of(cluster, reader).subscribe("orders", note)
+        cluster.slow("n1", "n2", 0.1)
+        publishing = asyncio.create_task(publish_for(40, cluster["n2"]))
+        await cluster.advance(2)
+        if fault == "cut":
+            cluster.partition(["n1", "n3"], ["n2"])
+            await cluster.advance(25)
+            cluster.heal()
+        else:
+            cluster.disconnect("n1", "n2")
+        await publishing
+        lost, missed = rows[-1][0] + 1 - len(rows), [count for _, count in rows]
+        assert lost
+        assert -1 in missed or sum(missed) == lost
+
+
+@pytest.mark.parametrize("fault", ["kill", "freeze and kill"])
+@virtual
+async def test_no_event_fails_over_behind_a_newer_one(fault):
+    async with Cluster(3) as cluster:
+        seen, publisher = [], await client_at(cluster, "n3")
+        await cluster["n1"].subscribe("orders", recorder([]), queue="billing")
+        await cluster.client("n2").subscribe("orders", recorder(seen), queue="billing")
+        cluster.kill("n1") if fault == "kill" else cluster.pause("n1")
+        for number in range(200):
+            await publisher.publish("orders", number)
+            if number == 100 and fault != "kill":
+                await cluster.advance(0.5)
+                cluster.kill("n1")
+        await cluster.advance(20)
+        assert len(seen) >= 100
+        assert seen == sorted(seen)
+
+
+@pytest.mark.parametrize("reader", ["n1", "client of n1"])
+@pytest.mark.parametrize("queue", ["", "billing"])
+@pytest.mark.parametrize("options", [{}, ONCE])
+@pytest.mark.parametrize(
+    ("policy", "expected"),
+    [("wait", range(100)), ("drop_oldest", [0, *range(95, 100)]), ("drop_newest", range(6))],
+)
+@virtual
+async def test_a_full_queue_obeys_its_policy(reader, queue, options, policy, expected):
+    async with Cluster(1) as cluster:
+        seen, clock = [], asyncio.get_running_loop().time
+        await publisher_of(cluster, reader).subscribe(
+            "orders", recorder(seen, run_s=1), queue=queue, policy=policy, queue_max=5
+        )
+        began = clock()
+        for number in range(100):
+            await cluster[0].publish("orders", number, **options)
+            await asyncio.sleep(0.005)
+        assert (clock() - began > 80) is (policy == "wait")
+        await cluster.advance(20)
+        assert seen == list(expected)
+
+
+@pytest.mark.parametrize("options", [{"policy": "newest"}, {"queue_max": 0}, {"policy": "drop_oldest", "durable": "d"}])
+@virtual
+async def test_a_client_refuses_an_invalid_queue(options):
+    async with Cluster(1) as cluster:
+        with pytest.raises(fdn.ConfigError):
+            await cluster.client().subscribe("orders", **options)
