@@ -48,7 +48,6 @@ from fdn.handlers.dispatch import Dispatcher
 from fdn.messages.interceptors import Interceptor, sees_messages
 from fdn.messages.message_metrics import Recorder
 from fdn.messages.observers import Observer, combined
-from fdn.messages.offers import Offer
 from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.messages.spans import SpanRing
 from fdn.parts import PARTS
@@ -437,7 +436,7 @@ class Assembly:
             loads=self._dispatcher.loads,
             announce=self._announcer.publish,
             announce_one=self._announcer.service_changed,
-            declared=self._offer_of,
+            declared=self._dispatcher.offer_of,
             counts_cpu=not self._inline,
         )
         self._closers += (self._announcer.close, self._own_services.close)
@@ -637,11 +636,6 @@ class Assembly:
         self._host.post(self._control.offer, self._announcer.gossiped, self._draining)
         self._directory.forget_unpublished(self.id)
         self._on_view(self._view)
-
-    def _offer_of(self, name: str) -> Offer | None:
-        """Return the offer of a local service, or None for an unknown name or a system service."""
-        service = self._dispatcher.service(name)
-        return None if service is None or service.system else self._dispatcher.offer_of(service)
 
     async def _announce(self, timeout_s: float | None, *, only_interests: bool = False) -> tuple[str, ...]:
         """Publish the offers, and return the names of the members that have not confirmed them in time.

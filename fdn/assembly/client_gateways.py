@@ -21,7 +21,6 @@ from fdn.forwarding.late_subscribers import LateSubscribers
 from fdn.handlers.holdup_watch import HoldupWatch
 from fdn.handlers.stream_flow_control import StreamSender
 from fdn.messages.holdups import HOLDUP, MARK, REFUSED, REPORT
-from fdn.registry.variant_scores import VariantScores
 from fdn.runtime.links.sessions import Session
 from fdn.runtime.links.stall_fence import StallFence
 from fdn.transports.wire.envelope import Envelope
@@ -84,21 +83,7 @@ class ClientGateways:
         )
         self.calls.call_all = self._call_all
         barrier.sources.append(self.calls.unsent)
-        self.services = ClientServices(
-            kernel.dispatcher,
-            kernel.streams,
-            self.probe,
-            node,
-            settings,
-            loop,
-            announce,
-            arrivals.of_service,
-            kernel.data.give_up,
-            self._is_offered_elsewhere,
-            VariantScores(kernel.directory.index, node, kernel.identity.name).score,
-            kernel.data.flows.is_backlogged,
-            self._make_workers,
-        )
+        self.services = ClientServices(kernel, self.probe, announce, arrivals.of_service, self._make_workers)
         self.events = EventGateway(kernel.events, acked, self.queues, self.probe, node, settings, loop)
         self.events.subscriptions.on_resubscribed = self.handover.on_resubscribed
         self.handover.end_subscription = self.events.subscriptions.end_lost
@@ -110,7 +95,7 @@ class ClientGateways:
             loop,
         )
         kernel.dispatcher.client_forwarder = self.calls
-        kernel.caller.returned.from_client = functools.partial(self.services.on_returned, kernel.caller.returned)
+        kernel.caller.returned.from_client = self.services.on_returned
         kernel.events.for_clients = self.events
         holdups.sources += (self.services.holdups, self.events.subscriptions.holdups)
         holdups.bottlenecks = self.events.subscriptions.bottlenecks
@@ -178,9 +163,6 @@ class ClientGateways:
             before, progress = sent.get(session, 0), window.progress
             sent[session] = None if before is None or progress is None else before + progress
         return sent
-
-    def _is_offered_elsewhere(self, name: str) -> bool:
-        return any(it.node != self._kernel.identity.node for it in self._kernel.directory.index.serving(name))
 
     def _make_workers(self) -> "ClientWorkers":
         from fdn.forwarding.client_workers import ClientWorkers

@@ -38,7 +38,7 @@ TransportFactory = Callable[[asyncio.AbstractEventLoop, Limits, Keys | None], Tr
 _DATA_FEATURES: Final = (
     *(ATTACHMENTS, CHUNKS, FLOWS, PROGRESS, HANDLED, HANDOVER, CAST_RUNS, EVENT_RUNS, HEADER_RUNS, DELIVERY_REPORTS),
     *("zlib", "sent", "runs", "member_event_runs", "drains", "detours", "wide_stripes", "batch_trace"),
-    *("match", "subscription_end", "latest", "call_all", "policies"),
+    *("match", "subscription_end", "latest", "call_all", "policies", "instances"),
 )
 
 

@@ -142,7 +142,7 @@ class Caller(PendingCalls):
         self.check_ready = directory.check_ready
         self._routes = directory.routes
         self.observer = dispatcher.observer
-        self.workers_of = dispatcher.workers_of
+        self._sole_mailbox = dispatcher.sole_mailbox
         self.recorder = recorder = dispatcher.recorder
         self._call_meters = recorder.tables["call.out"] if recorder.is_on else None
         self._cast_meters = recorder.tables["cast.out"]
@@ -614,8 +614,8 @@ class Caller(PendingCalls):
         forwarded = 0
         # A run has no trace and no expiry. If a client of this node serves it, it goes on as a run.
         is_run = len(bodies) > 1 and route.only == self._node and not route.marks_casts
-        if is_run and (workers := self.workers_of(to)) is not None:
-            forwarded = workers.forward_run(self._node, bodies, None if scope is None else scope.headers)
+        if is_run and (workers := self._sole_mailbox(to)) is not None:
+            forwarded = workers.forward_run(to, self._node, bodies, None if scope is None else scope.headers)
         rest, longest = iter(bodies[forwarded:]), max(map(len, bodies))
         for body in rest:
             chosen = route.pick() if route.marks_casts else ""

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from fdn.client.client_link import ClientLink
 from fdn.client.client_send_queue import QueuedEnvelope
-from fdn.client.codec import TO_CALLEE, Kind, ReceivedEnvelope, encode
+from fdn.client.codec import TO_CALLEE, Kind, Meta, ReceivedEnvelope, encode
 from fdn.client.connection import ConnectionEffect
 from fdn.client.core_notices import CoreNotices
 from fdn.client.pending import Confirmation
@@ -82,6 +82,8 @@ class CoreJobs:
         if not job.number:  # the result of a cast is discarded
             self._finish_job(job, Kind.REPLY, b"", now)
             return
+        if Meta.DELIVERY in job.meta:  # an at-least-once cast, whose reply only says that it is handled
+            value = None
         try:
             body = encode(value, self.may_note, is_result=True)
             job.link.send_queue.check_size(body)

@@ -41,9 +41,9 @@ from fdn.errors import BadRequest, DeadlineExceeded, Denied, Error, Overloaded, 
 from fdn.forwarding.cast_flows import CastFlows
 from fdn.forwarding.cast_senders import CastSenders
 from fdn.forwarding.client_handover import ClientHandover
-from fdn.forwarding.client_jobs import ClientJobs
 from fdn.forwarding.client_policies import ClientPolicies
 from fdn.forwarding.client_probe import ClientProbe
+from fdn.forwarding.client_switch import TargetSwitch
 from fdn.forwarding.reply_relay import relay
 from fdn.handlers.dispatch import PING
 from fdn.handlers.jobs import STREAMED
@@ -481,8 +481,8 @@ class Gateway:
             connection.send(call, deadline_at)
             return True
         # A client of this node serves the target. If `begin_local` takes the call, it bypasses the dispatcher.
-        if type(jobs := self._caller.workers_of(route.to)) is ClientJobs:
-            forwarded.need_job = jobs.begin_local(forwarded, self._loopback, call, forwarded.began, deadline_at)
+        if type(switch := self._loopback.dispatcher.client_targets.get(route.to)) is TargetSwitch:
+            forwarded.need_job = switch.begin_local(forwarded, self._loopback, call, forwarded.began, deadline_at)
         if forwarded.need_job is None:
             self._loopback.send(call, deadline_at)
         return True

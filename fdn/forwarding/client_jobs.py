@@ -1,9 +1,9 @@
-"""The mailbox of a service that clients serve: it forwards calls and casts to those clients, in arrival order.
+"""The mailbox of one client's service: it forwards calls and casts to that client, in arrival order.
 
-A job waits without a task until a client has capacity. It is then *switched*, which means forwarded without a task: see
-`fdn.calls.switch`. It is *promoted* to a task if it has a request stream, the client's liveness is in doubt, or the
-connection is full. The dispatcher begins and ends every job, so limits, counters and spans work as for any other
-service.
+A job waits without a task until the client has a free slot. It is then *switched*, or forwarded without a task:
+see `fdn.calls.switch`. It is *promoted* to a task if it has a stream, if it fails, or if the connection is full.
+Interceptors and observers need a context, so on a node that has any, each job gets a task. The dispatcher begins and
+ends every job, so limits, admission control, counters and spans work as for any other service.
 
 A call that this node's own gateway has switched needs no job of the dispatcher, because the gateway holds its deadline
 and its reply route. It gets a job when either side promotes it, so the task-based path never sees a call without a job.
@@ -12,92 +12,117 @@ While calls wait, the slots that replies free are *refilled* together, in the ne
 slots is also refilled as soon as half are free. It then handles one half of its calls while the node forwards the
 replies to the other half. With a single batch, each of the two processes would be idle while the other works.
 
-A *run* is consecutive casts in one envelope. While nothing waits here, a run goes on to a name's only client as a run,
-and its casts get no jobs. Otherwise each cast becomes a job, so the order and the limits have one implementation.
+A *run* is consecutive casts in one envelope. While nothing waits here, a run goes on to a target's only instance as a
+run, and its casts get no jobs. Otherwise each cast becomes a job, so the order and the limits have one implementation.
 
-Casts have no reply, so the client's window counts them: see `client_window`. Behind a closed window they fill
-the mailbox and hold their credit, which makes their senders wait. A client with the feature `event_runs` stops reading
-while it is behind. For any other client, the node buffers a burst, and sends it in paced *rounds*. Pings follow each
-round, because rounds that pile up in the connection would reach the client's queue together.
-
-A large job stays in the mailbox until it is the next to be sent. It holds its credit there, so its sender waits for a
-client whose window is closed. A cast with `latest=` also stays in the mailbox, where a newer cast can replace it.
-
-Interceptors and observers need a context for each job. A node that has any uses ordinary worker tasks instead of this
-module.
+A plain cast has no reply, so the client's window counts it: see `client_window`. Behind a closed window, casts fill the
+mailbox and hold their credit, which makes their senders wait. An at-least-once cast travels as a CALL, whose reply says
+that the client has handled it. Wire format: spec 0001, section 4.7.
 """
 
 import asyncio
 import collections
 import contextlib
+import contextvars
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
 
 from fdn.calls.stream_calls import OpenCall, StreamCaller
 from fdn.calls.switch import SwitchedCall
-from fdn.errors import BadRequest
-from fdn.forwarding.serving_clients import ServingClient, ServingClients, routing_meta
+from fdn.errors import BadRequest, Error, Unreachable, to_wire
+from fdn.forwarding.client_liveness import ClientLiveness
+from fdn.forwarding.client_service_options import ClientServiceOptions
+from fdn.forwarding.client_window import ClientWindow
+from fdn.forwarding.reply_relay import relay
+from fdn.handlers.client_instances import INSTANCE, PINNED, NamingOrigin, is_misrouted
 from fdn.handlers.dispatch import Dispatcher
 from fdn.handlers.jobs import SMALL_JOB_BYTES_MAX, CallJob, Job, scope_of
+from fdn.handlers.request_stream import RequestItems
+from fdn.handlers.services import Service
 from fdn.handlers.worker_tasks import GRACE_S, WorkerTasks
 from fdn.messages.conflation import LATEST
 from fdn.messages.payloads import encode
 from fdn.messages.preferred_client import NAMED_CLIENT
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.outlets import send_to_client
-from fdn.scopes.background import start_task
-from fdn.scopes.context import Scope, inherited_meta, set_scope
+from fdn.runtime.links.sessions import Session
+from fdn.scopes.background import cancel, start_task
+from fdn.scopes.context import Scope, current_scope, inherited_meta
 from fdn.transports.parcel import Body
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
-from fdn.transports.wire.runs import CAST_RUNS, EVENT_RUNS
+from fdn.transports.wire.runs import CAST_RUNS
 from fdn.values.transit_time import CLOCK, clock_ms
+from fdn.values.unfit_arguments import REFUSED_BY, is_unfit, refusers_of
 
-__all__ = ("ClientJobs",)
+if TYPE_CHECKING:
+    from fdn.forwarding.client_switch import TargetSwitch
 
-_CAST_INTERVAL_S: Final = 50e-6  # the time per cast while a burst is paced
-_ROUND_CASTS_MAX: Final = 256  # casts per client in one round
-_ROUND_CASTS_MIN: Final = 64
-_PINGS: Final = 2  # after each round: a client needs two loop iterations to begin and end the handlers
-_PING_TIMEOUT_S: Final = 0.5  # for one ping
-_BUFFER_FACTOR: Final = 16  # times `concurrency`: the number of jobs of a burst that the node buffers
+__all__ = ("ClientJobs", "ForwardedJob")
+
+_YEAR_S: Final = 86_400.0 * 365  # stands for "no timeout"
+_QUIET_S: Final = 0.1  # after this silence, a client must reply to a ping before it gets a job that another could take
+_PING_TIMEOUT_S: Final = 0.25  # for that ping
+_PING_GRACE_S: Final = 0.05  # for this long, the shared queue waits for its reply
+_REFILL_CALLS_MIN: Final = 32  # a smaller batch costs both processes more than its head start gains
+# A client without a window gets this many casts in each such interval, because its queue would drop a faster burst.
+_ROUND_CASTS: Final = 256
+_ROUND_S: Final = _ROUND_CASTS * 50e-6
+_UNFIT_CASTS_MAX: Final = 4096
 # The size of one RUN to a client. It is that of a batch of single casts, on which a client's read pauses rely.
 _RUN_CASTS_MAX: Final = 128
 _RUN_BYTES_MAX: Final = 16 * 1024
 # Plain numbers: looking up an enum member costs as much as making an envelope.
+_CALL: Final = int(Kind.CALL)
+_CAST: Final = int(Kind.CAST)
 _RUN: Final = int(Kind.RUN)
+_DELIVERY: Final = int(MetaKey.DELIVERY)
 _HEADERS: Final = int(MetaKey.HEADERS)
 _ORIGIN: Final = int(MetaKey.ORIGIN)
 _WINDOW: Final = int(MetaKey.WINDOW)
+# The meta that a client gets. By that of a plain cast, the cast finds another instance if the client returns it.
+_AWAITED_META: Final = (int(MetaKey.PARTITION_KEY), int(MetaKey.ATTEMPT))
+_CAST_META: Final = (*map(int, (MetaKey.PARTITION_KEY, MetaKey.MATCH, MetaKey.PRIORITY, MetaKey.CLUSTERS)), REFUSED_BY)
+_PINNED_CAST_META: Final = (*_CAST_META, INSTANCE, PINNED)
+_raw = msgspec.msgpack.Decoder(msgspec.Raw)
 
 
-class _ForwardedJob(SwitchedCall, eq=False):
-    """A job that has left the mailbox. It stays in `ClientJobs._running` until it ends, and is in one of three states.
+class ForwardedJob(SwitchedCall, eq=False):
+    """A job for a client. `call_id` orders the jobs by their arrival. A job is in one of three states.
 
-    - Unsent: it is in `ClientJobs._unsent`, and waits for a client.
-    - Switched: a call has been sent to its `provider`, and is in the switch's table. A cast ends when it is sent.
-    - Promoted, from either state: its `task` continues it with `ServingClients.relay`.
-
-    While `provider` is set, the job holds the slot that `ServingClients.acquire` has taken. `_send` returns the slot of
-    a cast, and `on_reply` that of a switched call. A task passes it to `relay`, or releases it if it never ran.
+    - Waiting: it is in its client's mailbox, or in its target's shared queue. It has no `scope`.
+    - Switched: it has been sent as a CALL, and is in the switch's table. A plain cast ends when it is sent.
+    - Promoted: its `task` sends it, or awaits the reply to its `call`.
 
     Attributes:
-        jobs: The mailbox that it belongs to.
-        job: The dispatcher's job, and the key in `_running`. None for a call of this node's gateway, which is its own
-            key until `ensure_job` creates the job.
+        jobs: The mailbox of its client.
+        job: The dispatcher's job. None for a call of this node's gateway, until `ensure_job` creates it.
         local: The gateway's call, while `job` is None.
+        may_move: Whether another instance could take it.
+        is_sent: Whether it has left for the client.
+        is_declined: Whether the client will not handle it, so that another instance may.
     """
 
     jobs: "ClientJobs"
     origin: Origin
     envelope: Envelope
-    scope: Scope
     began: float
     deadline_at: float
     job: Job | None
     local: SwitchedCall | None = None
-    provider: ServingClient | None = None
+    scope: Scope | None = None
     task: "asyncio.Task[object] | None" = None
+    call: OpenCall | None = None
+    may_move: bool = False
+    is_sent: bool = False
+    is_declined: bool = False
     is_expired: bool = False
+
+    @property
+    def message(self) -> Envelope:
+        """Its envelope, which a newer cast with `latest=` may have replaced."""
+        return self.envelope if self.job is None else self.job.envelope
 
     def forward_reply(self, body: Body) -> bool:
         self.jobs.on_reply(self, body)
@@ -110,6 +135,20 @@ class _ForwardedJob(SwitchedCall, eq=False):
         """Return the dispatcher's job, and create it if there is none yet."""
         return self.job or self.jobs.make_job(self)
 
+    def assign(self, jobs: "ClientJobs") -> None:
+        """Give a waiting job to a client."""
+        if jobs is self.jobs:
+            return
+        for mailbox, change in ((self.jobs, -1), (jobs, 1)):
+            mailbox.jobless += change * (self.job is None)
+            if self.envelope.kind == _CALL:
+                mailbox.service.counts.calls += change
+            else:
+                mailbox.service.counts.casts += change
+        self.jobs = jobs
+        if self.job is not None:
+            self.job.method = jobs.service.methods[self.envelope.to]
+
     def expire(self) -> None:
         self.is_expired = True
         self.cancel()
@@ -120,316 +159,548 @@ class _ForwardedJob(SwitchedCall, eq=False):
 
 
 class ClientJobs(WorkerTasks):
-    """The mailbox of a name that clients serve. `concurrency` bounds the jobs that have begun."""
+    """One instance: a client's registration of one service. Each job in `_running` takes one of the client's slots.
+
+    Args:
+        end_session: Ends a client's session, with a reason.
+
+    Attributes:
+        id: The client's id.
+        number: The id of the client's SUBSCRIBE.
+        switches: The switch of each of its targets.
+        shared: The number of jobs in shared queues for which this client was chosen.
+        is_draining: Whether it gets only the jobs that no other instance here may take.
+        is_drained: Whether it gets no further job. It may still reply.
+        loses_keys: Whether it has been blocked for so long that other instances take its keys.
+    """
 
     def __init__(
         self,
-        clients: ServingClients,
+        name: str,
+        options: ClientServiceOptions,
+        session: Session,
+        number: int,
+        liveness: ClientLiveness,
+        window: ClientWindow,
         dispatcher: Dispatcher,
         streams: StreamCaller,
-        loop: asyncio.AbstractEventLoop,
+        end_session: Callable[[Session, str], None],
     ) -> None:
-        service = clients.service
-        super().__init__(
-            dispatcher.begin_job, dispatcher.end_job, service.concurrency, service.mailbox_max, loop, service.name
-        )
-        self._clients = clients
+        loop = asyncio.get_running_loop()
+        super().__init__(dispatcher.begin_job, dispatcher.end_job, 1, 1, loop, name)
+        self.service = Service.of_client(name, options.methods, self.relay)
+        self.id = session.peer
+        self.session = session
+        self.number = number
+        self.liveness = liveness
+        self.window = window
+        self.joined_at = loop.time()
+        self.switches: dict[str, TargetSwitch] = {}
+        self.shared = 0
+        self.is_draining = self.is_drained = self.loses_keys = False
+        self._jobs: collections.deque[ForwardedJob] = collections.deque()  # type: ignore[assignment]
+        self._running: dict[object, ForwardedJob] = {}  # type: ignore[assignment]  # by its job, or else by itself
         self._dispatcher = dispatcher
         self._streams = streams
         self._switch = streams.switch
+        self._end_session = end_session
         self._meters = dispatcher.recorder.tables["call.in"] if dispatcher.recorder.is_on else None
         self._now = dispatcher.recorder.now
-        # The jobs that have begun and wait for a client. `WorkerTasks` has the rest of the state: `_jobs` is the
-        # mailbox, and `_running` holds the jobs that have begun.
-        self._unsent: collections.OrderedDict[_ForwardedJob, None] = collections.OrderedDict()
-        self._is_deferred = False
+        self._occupied = 0  # the slots of calls that have moved here with the client
+        self._ahead: set[ForwardedJob] = set()  # the promoted jobs that no later job may overtake
+        self._turn = asyncio.Lock()  # held by the task that sends
         self._is_refill_scheduled = False
-        # Set between two rounds, while sending pauses.
-        self._pacing_task: asyncio.Task[None] | None = None
-        # casts per round; it shrinks to the shortest ping round trip divided by `_CAST_INTERVAL_S`
-        self._round_casts: float = _ROUND_CASTS_MAX
-        self._round_casts_left: float = _ROUND_CASTS_MAX
-        self._round_ends_at = 0.0
-        clients.on_capacity = self._wake_one
+        self._round_casts = 0
+        self._round_timer: asyncio.TimerHandle | None = None
+        self._ping_task: asyncio.Task[None] | None = None
+        self._is_ping_awaited = False
+        self._unfit_casts: dict[int, None] = {}  # the hashes of the at-least-once casts that the client has refused
+        self.configure(options)
+        window.on_taken = self._wake_one
 
-    async def close(self) -> None:
-        """See `WorkerTasks.close`."""
-        while self._unsent:
-            self.promote(next(iter(self._unsent)))
-        self._switch.promote(lambda call: type(call) is _ForwardedJob and call.jobs is self)
-        await asyncio.sleep(0)  # lets a job whose clients have left reply with that reason
-        await super().close()
+    def configure(self, options: ClientServiceOptions) -> None:
+        """Apply the options of a SUBSCRIBE."""
+        self.options = options
+        self._concurrency = self.service.concurrency = options.concurrency
+        self._queue_max = self.service.mailbox_max = options.mailbox_max
+        self.service.retries = options.retries
+        self._refill_at = options.concurrency // 2 if options.concurrency >= 2 * _REFILL_CALLS_MIN else None
+
+    # -- its state
 
     @property
-    def unsent(self) -> int:
-        """The number of jobs that wait for a client."""
-        return len(self._unsent) + self.queued
+    def queued(self) -> int:
+        """The number of jobs that wait for this client."""
+        return len(self._jobs) + self.shared
 
-    def waiting(self) -> Iterable[object]:
-        """See `WorkerTasks.waiting`."""
-        return [*(it.job for it in self._unsent), *self._jobs]
+    @property
+    def in_flight(self) -> int:
+        """The number of its taken slots."""
+        return len(self._running) + self._occupied
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether its event loop is blocked, or its handlers hold up their messages."""
+        return self.liveness.is_blocked or self.window.is_stuck
+
+    @property
+    def is_free(self) -> bool:
+        """Whether it has a slot for a further job."""
+        return self.in_flight + self.queued < self._concurrency and not self.window.is_closed
+
+    @property
+    def can_send(self) -> bool:
+        """Whether a job can leave for the client now."""
+        has_slot = len(self._running) + self._occupied < self._concurrency
+        return has_slot and not (self._ahead or self.window.is_closed or self.is_drained or self._is_paused)
+
+    @property
+    def _is_paused(self) -> bool:
+        return self._round_casts >= _ROUND_CASTS
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether it must reply to a ping before it gets a job that another instance could take."""
+        liveness = self.liveness
+        return self._now() - liveness.last_heard_at >= _QUIET_S and liveness.has_begun_feature and not self.is_blocked
+
+    @property
+    def expects_jobs(self) -> bool:
+        """Whether a job that this node has accepted may yet leave for the client."""
+        is_sending = any(not it.is_sent for it in self._running.values())
+        return is_sending or bool(self._jobs) or any(it.may_get_jobs(self) for it in self.switches.values())
+
+    def may_take(self, forwarded: ForwardedJob) -> bool:
+        """Return whether a job of a shared queue can leave for the client now, and overtakes no job of its mailbox."""
+        return self.can_send and not (self._jobs and self._jobs[0] < forwarded)
+
+    def has_refused(self, cast: Envelope) -> bool:
+        """See `WorkerTasks.has_refused`."""
+        return bool(self._unfit_casts) and _hash_of(cast) in self._unfit_casts
+
+    def ping(self) -> bool:
+        """Ping the client unless a ping is under way. Return whether the shared queues still wait for the reply."""
+        if self._ping_task is None:
+            self._is_ping_awaited = True
+            self._ping_task = start_task(
+                self._ping(), self._loop, name="fdn-client-ping", context=contextvars.Context()
+            )
+        return self._is_ping_awaited
+
+    def occupy(self) -> Callable[[], None]:
+        """Take a slot for a call that runs at the client already. Return the function that frees the slot."""
+
+        def free() -> None:
+            self._occupied -= 1
+            self._wake_one()
+
+        self._occupied += 1
+        return free
+
+    # -- waiting jobs
+
+    def put(self, job: Any) -> bool:
+        """See `WorkerTasks.put`."""
+        if self.queued >= self._queue_max and self.full:
+            return False
+        self.put_overflow(job)
+        return True
+
+    def put_overflow(self, job: Any) -> None:
+        """See `WorkerTasks.put_overflow`."""
+        forwarded = ForwardedJob(self, job.origin, job.envelope, 0.0, job.deadline_at, job)
+        forwarded.call_id = self._streams.next_id()
+        self.switches[job.envelope.to].enqueue(forwarded)
 
     def begin_local(
         self, call: SwitchedCall, here: Origin, envelope: Envelope, began: float, deadline_at: float
     ) -> Callable[[], object] | None:
-        """Begin a call of this node's gateway, unless it must wait in the mailbox.
+        """Accept a call of this node's gateway, unless it needs the dispatcher's limits or must hold credit.
 
         Returns:
             A function that the gateway must call before it promotes the call. None if the call was not accepted.
         """
-        if self._jobs or len(self._running) >= self._concurrency or self._closing:
+        if self.queued >= self._queue_max or self._dispatcher.wraps_handlers:
             return None
-        if self._unsent and len(envelope.body) > SMALL_JOB_BYTES_MAX:
+        if len(envelope.body) > SMALL_JOB_BYTES_MAX and not self.is_free:
             return None
-        scope, call_id = scope_of(envelope, deadline_at), self._streams.next_id()
-        forwarded = _ForwardedJob(self, here, envelope, scope, began, deadline_at, None, call, call_id=call_id)
-        self._clients.service.counts.calls += 1
-        # `jobless` counts the running calls that have no job of the dispatcher.
+        forwarded = ForwardedJob(self, here, envelope, began, deadline_at, None, call, call_id=self._streams.next_id())
+        self.service.counts.calls += 1
         self.jobless += 1
-        self._running[forwarded] = forwarded
-        is_first = not self._unsent  # otherwise the end of another call sends it
-        self._unsent[forwarded] = None
-        if is_first:
-            self._wake_one()
+        self.switches[envelope.to].enqueue(forwarded)
         return forwarded.ensure_job
 
-    def forward_run(self, peer: str, bodies: Sequence[Body], headers: Mapping[str, str] | None) -> int:
+    def queue(self, forwarded: ForwardedJob) -> None:
+        """Add a job to this client's own mailbox."""
+        self._jobs.append(forwarded)
+        if len(self._jobs) == 1:  # otherwise the end of another job sends it
+            self._wake_one()
+
+    def take_waiting(self) -> list[ForwardedJob]:
+        """Empty the mailbox, and return its jobs."""
+        taken = list(self._jobs)
+        self._jobs.clear()
+        return taken
+
+    def waiting(self) -> Iterable[object]:
+        """See `WorkerTasks.waiting`."""
+        return [it.job for it in self._jobs]
+
+    def stop_accepting(self) -> list[Any]:
+        """See `WorkerTasks.stop_accepting`."""
+        shared = [it for switch in self.switches.values() for it in switch.take_waiting()]
+        taken = [it.ensure_job() for it in (*self.take_waiting(), *shared)]
+        self.is_drained = True
+        super().stop_accepting()
+        return taken
+
+    def forward_run(self, target: str, peer: str, bodies: Sequence[Body], headers: Mapping[str, str] | None) -> int:
         """Send the first casts of a run to the client at once, and return their number. The others need jobs."""
-        clients = self._clients
-        # Several clients share the casts one by one, so that a burst is balanced among them.
-        if len(clients.providers) != 1 or CAST_RUNS not in clients.providers[0].session.hello.features:
+        session = self.session
+        if CAST_RUNS not in session.hello.features or self.queued or self._dispatcher.wraps_handlers:
             return 0
-        if self._jobs or self._unsent or self._tasks or self._closing:  # a job with a task may still be unsent
-            return 0
-        provider = clients.providers[0]
-        session = provider.session
         meta = {_ORIGIN: peer, _HEADERS: headers} if headers else {_ORIGIN: peer}
         step, sent = min(_RUN_CASTS_MAX, _RUN_BYTES_MAX // max(map(len, bodies))), 0
         with contextlib.suppress(BadRequest):  # the job of the cast that the client cannot read reports it
-            while step > 1 and sent < len(bodies) and provider.load() < 1:
+            while step > 1 and sent < len(bodies) and self.can_send:
                 part = bodies[sent : sent + step]
-                run = Envelope(_RUN, self._name, 0, 0, meta, encode(part))
+                run = Envelope(_RUN, target, 0, 0, meta, encode(part))
                 if not send_to_client(session.listener, session.source, session.hello.features, run):
                     break
-                provider.window.on_sent(sum(map(len, part)), len(part), is_counted=True)
+                self.window.on_sent(sum(map(len, part)), len(part), is_counted=True)
                 sent += len(part)
-        clients.service.counts.casts += sent
-        self._dispatcher.recorder.tables["cast.in"][self._name].untimed += sent
+        self.service.counts.casts += sent
+        self._dispatcher.recorder.tables["cast.in"][target].untimed += sent
         return sent
 
     def on_run_forwarded(self, ticket: Ticket) -> None:
         """See `ClientWindow.pace`."""
-        if len(providers := self._clients.providers) == 1:
-            providers[0].window.pace(ticket)
+        self.window.pace(ticket)
 
-    def make_job(self, forwarded: _ForwardedJob) -> Job:
+    def _wake_one(self) -> None:
+        """Send the client the oldest jobs of its mailbox and of the shared queues, while it can take them."""
+        jobs, switches = self._jobs, self.switches.values()
+        while self.can_send:
+            oldest = None
+            for switch in switches:
+                if switch.waiting and (oldest is None or switch.waiting[0] < oldest.waiting[0]):
+                    oldest = switch
+            if oldest is not None and oldest.send_oldest(self):
+                continue
+            if not jobs:
+                return
+            if jobs[0].may_move and self.is_silent:
+                self.ping()
+                return
+            self.begin(jobs.popleft())
+
+    def _wake_all(self) -> None:
+        """Also let the other clients take the shared jobs that have waited for this client."""
+        self._wake_one()
+        for switch in self.switches.values():
+            switch.flush()
+
+    async def _ping(self) -> None:
+        def end_grace() -> None:
+            self._is_ping_awaited = False
+            self._wake_all()
+
+        grace = self._loop.call_later(_PING_GRACE_S, end_grace)
+        try:
+            if await self.liveness.ping(_PING_TIMEOUT_S):
+                self.liveness.last_heard_at = self._now()  # on a busy node, the reply would be outdated already
+        finally:
+            grace.cancel()
+            self._ping_task = None
+        end_grace()
+
+    # -- running jobs
+
+    def begin(self, forwarded: ForwardedJob) -> None:
+        """Send a job that has left its queue, unless the dispatcher drops it as cancelled or too late."""
+        job, now = forwarded.job, self._now()
+        if job is None:
+            envelope = forwarded.envelope
+            admission = self.service.methods[envelope.to].admission
+            if admission.should_check(forwarded.deadline_at - now, envelope.deadline_ms / 1000, now):
+                job = forwarded.ensure_job()
+            else:
+                forwarded.scope = scope_of(envelope, forwarded.deadline_at)
+                self._running[forwarded] = forwarded
+        if job is not None:
+            if not self._dispatcher.begin_switched(job):
+                return
+            forwarded.scope = job.scope
+            self._running[job] = forwarded
+            self._name_instance(job)
+            if job.deadline_at:
+                forwarded.bucket = self._switch.deadlines.add(forwarded, job.deadline_at + GRACE_S)
+        if self._dispatcher.wraps_handlers:
+            self.promote(forwarded)
+        elif not self._send(forwarded, now):
+            self._ahead.add(forwarded)
+            self.promote(forwarded)
+
+    def make_job(self, forwarded: ForwardedJob) -> Job:
         """Give a call of `begin_local` the job and the deadline that any other call has."""
-        method = self._clients.service.methods[forwarded.envelope.to]
-        job = CallJob(method, forwarded.origin, forwarded.envelope, NoTicket(), forwarded.deadline_at)
-        job.began, job.scope = forwarded.began, forwarded.scope
-        forwarded.job, forwarded.local = job, None
-        forwarded.bucket = self._switch.deadlines.add(forwarded, job.deadline_at + GRACE_S)
+        method = self.service.methods[forwarded.envelope.to]
+        job = forwarded.job = CallJob(method, forwarded.origin, forwarded.envelope, NoTicket(), forwarded.deadline_at)
+        forwarded.local = None
         self.jobless -= 1
-        self._running[job] = self._running.pop(forwarded)
         self._dispatcher.adopt(job)
+        if self._running.pop(forwarded, None) is not None:
+            job.began, job.scope = forwarded.began, forwarded.scope
+            forwarded.bucket = self._switch.deadlines.add(forwarded, job.deadline_at + GRACE_S)
+            self._running[job] = forwarded
+            self._name_instance(job)
         return job
 
-    def on_reply(self, forwarded: _ForwardedJob, body: Body) -> None:
-        """End a switched call with its reply, and free its client's slot for the next job."""
-        provider = forwarded.provider
-        assert provider is not None
-        provider.liveness.last_heard_at = self._now()
+    def on_reply(self, forwarded: ForwardedJob, body: Body) -> None:
+        """End a switched job with its reply, and free its slot for the next job."""
+        self.liveness.last_heard_at = self._now()
         if forwarded.local is not None and forwarded.local.forward_reply(body):
             forwarded.local = None  # break the reference cycle
             del self._switch.calls[forwarded.call_id], self._running[forwarded]
             self.jobless -= 1
             if (meters := self._meters) is not None:
-                meter = meters.known.get(self._name) or meters[self._name]
+                target = forwarded.envelope.to
+                meter = meters.known.get(target) or meters[target]
                 meter.done(forwarded.began, forwarded.scope, forwarded.origin.peer)
         else:
             self._finish(forwarded, body, None)
-        if self._unsent and not self._is_refill_scheduled:
-            self._is_refill_scheduled = True
-            self._loop.call_soon(self._refill)
-        if not self._unsent or self._clients.waiters or provider.queued:
-            self._clients.release(provider)
+        if not self._jobs and not any(it.waiting for it in self.switches.values()):
             return
-        # Unlike `release`, this sends no single call into the free slot.
-        provider.running -= 1
-        if provider.running == provider.refill_at:
+        self._schedule_refill()
+        if len(self._running) == self._refill_at:
             self._wake_one()
-            provider.session.listener.flush(provider.session.source)
+            self.session.listener.flush(self.session.source)
 
-    def promote(self, forwarded: _ForwardedJob) -> "asyncio.Task[object]":
-        """Continue a job in a task. The switch keeps watching its deadline."""
-        job, provider, call = forwarded.ensure_job(), forwarded.provider, None
-        self._unsent.pop(forwarded, None)
-        # `callee` is set once the call has been sent, so the task only has to await the reply.
-        if provider is not None and forwarded.callee is not None:
-            session = provider.session
-            call = self._streams.reopen(forwarded, job.envelope.to, session.peer, session.reply)
-            provider.calls.add(call)
+    def promote(self, forwarded: ForwardedJob) -> "asyncio.Task[object]":
+        """Continue a running job in a task. The switch keeps watching its deadline."""
+        job = forwarded.ensure_job()
+        if forwarded.is_sent:  # so the task only has to await the reply
+            forwarded.call = self._streams.reopen(forwarded, job.envelope.to, self.id, self.session.reply)
 
         def on_done(task: "asyncio.Task[object]") -> None:
             self._tasks.discard(task)
+            self._ahead.discard(forwarded)
+            if forwarded.call is not None:
+                forwarded.call.close()  # a task that is cancelled before its first step has not closed the call
             error = asyncio.CancelledError() if task.cancelled() else task.exception()
-            self._finish(forwarded, task.result() if error is None else None, error)
-            if provider is not None and call is not None:
-                call.close()  # a task that is cancelled before its first step has not closed the call
-                provider.calls.discard(call)
-            if forwarded.provider is not None:
-                self._clients.release(forwarded.provider)
+            if not (forwarded.is_declined and self._pass_on(forwarded, job)):
+                if job.receipt is not None and not forwarded.is_expired and (task.cancelled() or forwarded.is_declined):
+                    job.receipt.give_back()
+                self._finish(forwarded, task.result() if error is None else None, error)
             self._wake_one()
 
-        context = self._context.copy()
-        forwarded.task = start_task(self._relay(forwarded, call), self._loop, name=f"fdn-{self._name}", context=context)
+        work, context = self._dispatcher.run_relayed(job), self._context.copy()
+        forwarded.task = start_task(work, self._loop, name=f"fdn-{self._name}", context=context)
         forwarded.task.add_done_callback(on_done)
         self._tasks.add(forwarded.task)
         return forwarded.task
 
-    async def _relay(self, forwarded: _ForwardedJob, call: OpenCall | None) -> object:
-        job, provider = forwarded.ensure_job(), forwarded.provider
-        set_scope(job.scope)
-        # `attach_streams` returns an error, or None on success.
-        if type(job) is CallJob and job.sender is None and (gone := self._dispatcher.attach_streams(job)):
-            raise gone
-        forwarded.provider = None  # `relay` releases it
-        return await self._clients.relay(job, provider, call)
+    async def relay(self, job: Job) -> object:
+        """Forward a promoted job, or repeat a failed cast. Return the body of a call's reply, or `STREAMED`."""
+        forwarded = self._running[job]
+        try:
+            if forwarded.call is None:
+                await self._send_in_turn(forwarded, job)
+            return None if forwarded.call is None else await self._await_reply(job, forwarded.call)
+        except BadRequest as error:
+            if not is_unfit(error, job.envelope.to) or (type(job) is CallJob and job.incoming is not None):
+                raise
+            # The calls of a batch may share their meta.
+            job.envelope.meta = {**(job.envelope.meta or {}), REFUSED_BY: (*refusers_of(job.envelope.meta), self.id)}
+            forwarded.is_declined = True
+            if job.is_call:
+                raise
+            self._unfit_casts[_hash_of(job.envelope)] = None
+            if len(self._unfit_casts) > _UNFIT_CASTS_MAX:
+                del self._unfit_casts[next(iter(self._unfit_casts))]
+            return None  # an error would be retried
+        finally:
+            if forwarded.call is not None:
+                forwarded.call.close()
+                forwarded.call = None
 
-    def _wake_one(self) -> None:
-        """Begin the jobs that `concurrency` allows, and send those for which a client has capacity."""
-        jobs, running, unsent = self._jobs, self._running, self._unsent
-        while True:
-            if (
-                jobs
-                and (len(running) < self._concurrency or self._may_buffer(jobs[0]))
-                and not (unsent and _waits_in_mailbox(jobs[0]))
-            ):
-                job: Any = jobs.popleft()
-                # False means that the dispatcher has dropped the job as cancelled or too late.
-                if self._dispatcher.begin_switched(job):
-                    forwarded = running[job] = _ForwardedJob(
-                        self, job.origin, job.envelope, job.scope, job.began, job.deadline_at, job
-                    )
-                    forwarded.call_id = self._streams.next_id()
-                    unsent[forwarded] = None
-                    if job.deadline_at:
-                        forwarded.bucket = self._switch.deadlines.add(forwarded, job.deadline_at + GRACE_S)
-            # Between two rounds nothing is sent, unless the mailbox is full.
-            elif self._pacing_task is not None and len(jobs) < self._queue_max:
-                return
-            elif unsent and not self._is_deferred and (provider := self._clients.acquire()) is not None:
-                forwarded, _ = unsent.popitem(last=False)
-                forwarded.provider = provider
-                if not self._send(forwarded, provider):
-                    self.promote(forwarded)
-                    self._defer_sends()  # until the task has had its first step, which no later job may overtake
-            else:
-                return
+    def on_gone(self, error: Error) -> None:
+        """Fail the calls that the client has not replied to. Other instances get its other running jobs."""
+        self.is_drained = True
+        cancel(self._ping_task, self._round_timer)
+        for forwarded in sorted(self._running.values()):
+            job, task = forwarded.ensure_job(), forwarded.task or self.promote(forwarded)
+            if not forwarded.is_sent or job.receipt is not None:
+                forwarded.is_declined |= not forwarded.is_sent
+                task.cancel()
+            elif forwarded.call is not None:
+                self._streams.fail(forwarded.call, error)
 
-    def _refill(self) -> None:
-        self._is_refill_scheduled = False
-        self._wake_one()
+    async def close(self, *, is_patient: bool = False) -> None:
+        """See `WorkerTasks.close`. If it `is_patient`, the tasks first pass on what the client has replied."""
+        try:
+            if is_patient and self._tasks:
+                await asyncio.wait(self._tasks)
+        finally:
+            cancel(self._ping_task, self._round_timer)
+            for forwarded in [it for it in self._running.values() if it.task is None]:
+                self.promote(forwarded)
+            await super().close()
 
-    def _defer_sends(self) -> None:
-        """Send nothing until the next loop iteration."""
-        self._is_deferred = True
-        self._loop.call_soon(self._resume_sends)
+    def _name_instance(self, job: Job) -> None:
+        meta = job.envelope.meta
+        if meta and is_misrouted(meta, self.id, is_sole=not self.switches[job.envelope.to].is_shared):
+            job.origin = NamingOrigin(job.origin, self.id)
 
-    def _resume_sends(self) -> None:
-        self._is_deferred = False
-        self._wake_one()
-
-    def _send(self, forwarded: _ForwardedJob, provider: ServingClient) -> bool:
-        """Send a job at once. Return False if it needs a task."""
-        job, envelope, scope, now = forwarded.job, forwarded.envelope, forwarded.scope, self._now()
-        is_call = job is None or job.is_call
-        # A call without a job has no send options.
-        if job is not None and envelope.meta and (selected := self._clients.select(envelope.meta)) is not None:
-            if (exchanged := self._clients.exchange(provider, selected)) is None:
-                return False
-            forwarded.provider = provider = exchanged
-        elif len(self._clients.providers) > 1 and self._clients.needs_ping(provider, now):
-            return False
-        session = provider.session
-        if scope.headers and NAMED_CLIENT in scope.headers:
-            return False
+    def _envelope_of(self, forwarded: ForwardedJob, scope: Scope, now: float) -> Envelope:
+        """Return the CALL or CAST that takes a job to the client. A CALL still lacks its id and its window."""
+        job, received = forwarded.job, forwarded.message
         # True is `is_call`: it passes the scope's expiry on, here for casts too.
         meta = inherited_meta(scope, True) or {}
         meta[_ORIGIN] = forwarded.origin.peer
-        if job is not None and envelope.meta:
-            meta |= routing_meta(job)
-        # `series` is set for a cast with `latest=`, and ends with that name.
-        if job is not None and job.series is not None:
-            meta[LATEST] = job.series[-1]
-        meta |= session.client.lend_span(scope)
-        outgoing = Envelope(envelope.kind, envelope.to, 0, 0, meta, envelope.body)
-        if forwarded.deadline_at:
-            outgoing.deadline_ms = max(1, int((forwarded.deadline_at - now) * 1000))
-            if not is_call:
-                meta[CLOCK] = clock_ms(now)
-        if is_call:
+        meta |= self.session.client.lend_span(scope)
+        if scope.headers and NAMED_CLIENT in scope.headers:  # the client may forward its headers to other services
+            meta[_HEADERS] = {name: value for name, value in scope.headers.items() if name != NAMED_CLIENT}
+        outgoing = Envelope(_CALL, received.to, 0, 0, meta, received.body)
+        deadline_at = forwarded.deadline_at
+        if job is not None:  # a call without a job has no send options
+            deadline_at = job.deadline_at
+            if job.receipt is not None:
+                meta[_DELIVERY] = [0]
+            elif not job.is_call:
+                outgoing.kind = _CAST
+                if job.series is not None:  # of a cast with `latest=`; it ends with that name
+                    meta[LATEST] = job.series[-1]
+                if deadline_at:
+                    meta[CLOCK] = clock_ms(now)
+            if given := received.meta:
+                keys = _AWAITED_META if outgoing.kind == _CALL else _PINNED_CAST_META if PINNED in given else _CAST_META
+                meta |= {key: given[key] for key in keys if key in given}
+        if deadline_at:
+            outgoing.deadline_ms = max(1, int((deadline_at - now) * 1000))
+        return outgoing
+
+    def _send(self, forwarded: ForwardedJob, now: float) -> bool:
+        """Send a job at once. Return False if it needs a task."""
+        job, session, scope = forwarded.job, self.session, forwarded.scope
+        assert scope is not None
+        outgoing = self._envelope_of(forwarded, scope, now)
+        if is_awaited := outgoing.kind == _CALL:
             if (type(job) is CallJob and job.incoming is not None) or not self._streams.has_capacity():
                 return False
             outgoing.id = forwarded.call_id
-            meta[_WINDOW] = self._streams.window
+            outgoing.meta[_WINDOW] = self._streams.window  # type: ignore[index]
         try:
             if not send_to_client(session.listener, session.source, session.hello.features, outgoing):
                 return False
         except BadRequest:
             return False  # the task reports that the body is too large
-        provider.window.on_sent(len(envelope.body), is_counted=not is_call)
-        if is_call:
+        self._on_sent(forwarded, outgoing)
+        if is_awaited:
             forwarded.callee = session
             self._switch.calls[forwarded.call_id] = forwarded
         else:
-            # A cast ends when it is sent, so it gives back the slot that `acquire` took.
-            provider.running -= 1
             self._finish(forwarded, None, None)
-            if self._pacing_task is None and EVENT_RUNS not in session.hello.features:
-                self._pace()
         return True
 
-    def _may_buffer(self, job: Any) -> bool:
-        """Return whether a small job may be buffered beyond `concurrency`, between two rounds."""
-        if self._pacing_task is None or len(self._running) >= _BUFFER_FACTOR * self._concurrency:
+    async def _send_in_turn(self, forwarded: ForwardedJob, job: Job) -> None:
+        """Send a job behind those of the other tasks, and wait for space on the connection."""
+        self._ahead.add(forwarded)
+        try:
+            async with self._turn:
+                await self._send_patiently(forwarded, job)
+        except Unreachable:
+            self._end_session(self.session, "it accepts no messages")
+            await self._loop.create_future()  # the end of the session cancels this task, and moves its job
+        finally:
+            self._ahead.discard(forwarded)
+            self._schedule_refill()
+
+    async def _send_patiently(self, forwarded: ForwardedJob, job: Job) -> None:
+        if self.is_drained:  # only the repetition of a cast comes so late
+            forwarded.is_declined = True
+            return
+        assert job.scope is not None
+        self.session.client.lend_span(job.scope)  # an observer may have replaced it as the current scope
+        outgoing = self._envelope_of(forwarded, current_scope() or job.scope, self._now())
+        if outgoing.kind == _CALL:
+            incoming = job.incoming if type(job) is CallJob else None
+            items = None if incoming is None else RequestItems(incoming, _raw)
+            forwarded.call = await self._streams.open_to_client(
+                self.session, outgoing.to, outgoing.body, items, outgoing.meta or {}, job.deadline_at
+            )
+        else:
+            outlet = self.session.outlet()
+            while not outlet.try_send(outgoing):
+                await self.window.wait_capacity(outlet)
+        self._on_sent(forwarded, outgoing)
+
+    def _on_sent(self, forwarded: ForwardedJob, outgoing: Envelope) -> None:
+        forwarded.is_sent = True
+        is_plain_cast = outgoing.kind == _CAST
+        self.window.on_sent(len(outgoing.body), is_counted=is_plain_cast)
+        if forwarded.job is not None:
+            forwarded.job.release_kept()
+        if is_plain_cast and not self.window.has_marks:
+            self._round_casts += 1
+            self._round_timer = self._round_timer or self._loop.call_later(_ROUND_S, self._begin_round)
+
+    async def _await_reply(self, job: Job, call: OpenCall) -> object:
+        left_s = job.deadline_at - self._now() if job.deadline_at else _YEAR_S
+        reply = None
+        if type(job) is not CallJob:
+            while await call.next_body(left_s) is not None and not call.received.is_single_reply:
+                pass
+        else:
+            self._dispatcher.attach_sender(job)
+            assert job.sender is not None
+            if job.incoming is not None:
+                call.is_withdrawn = lambda: job.is_withdrawn
+                job.incoming.open()
+            node = self._dispatcher.node
+            reply = await relay(call, job.sender, left_s, lambda error: encode(to_wire(error, node=node)))
+        self.liveness.last_heard_at = self._now()
+        return reply
+
+    def _pass_on(self, forwarded: ForwardedJob, job: Job) -> bool:
+        """Let a job that the client has declined wait for another instance here. Return False if it must end."""
+        switch = self.switches[job.envelope.to]
+        if job.cancelled or forwarded.is_expired or self._closing:
             return False
-        return len(job.envelope.body) <= SMALL_JOB_BYTES_MAX
+        others = switch.candidates(job.envelope.meta)
+        if self.id in others or (forwarded.is_sent and not others):
+            return False
+        self._switch.remove(forwarded)
+        del self._running[job]
+        job.release_kept()
+        job.ticket, job.series = NoTicket(), None
+        if type(job) is CallJob:
+            job.sender = None
+        again = ForwardedJob(self, forwarded.origin, job.envelope, 0.0, job.deadline_at, job)
+        again.call_id = self._streams.next_id()
+        switch.place(again)
+        return True
 
-    def _pace(self) -> None:
-        """Count a sent cast, and stop sending when the round is complete."""
-        # The round's size is per client, and the casts spread over all clients.
-        self._round_casts_left -= 1 / max(1, len(self._clients.providers))
-        if self._round_casts_left <= 0:
-            self._pacing_task = start_task(
-                self._start_next_round(), self._loop, name="fdn-casts", context=self._context.copy()
-            )
-            self._pacing_task.add_done_callback(self._tasks.discard)
-            self._tasks.add(self._pacing_task)
+    def _schedule_refill(self) -> None:
+        if not self._is_refill_scheduled:
+            self._is_refill_scheduled = True
+            self._loop.call_soon(self._refill)
 
-    async def _start_next_round(self) -> None:
-        """Wait until the clients have read the last round and its time has passed. Then start the next round."""
-        for _ in range(_PINGS):
-            began = self._now()
-            clients = [it.liveness for it in self._clients.providers]
-            await asyncio.gather(
-                *(it.ping(_PING_TIMEOUT_S) for it in clients if it.has_begun_feature and not it.is_blocked)
-            )
-            self._round_casts = min(self._round_casts, max((self._now() - began) / _CAST_INTERVAL_S, _ROUND_CASTS_MIN))
-        await asyncio.sleep(self._round_ends_at - self._now())
-        # While no job waits, the burst is over, and the next round has the full size.
-        self._round_casts_left = self._round_casts if self._unsent else _ROUND_CASTS_MAX
-        self._round_ends_at = self._now() + self._round_casts * _CAST_INTERVAL_S
-        self._pacing_task = None
+    def _refill(self) -> None:
+        self._is_refill_scheduled = False
         self._wake_one()
 
-    def _finish(self, forwarded: _ForwardedJob, result: object, error: BaseException | None) -> None:
+    def _begin_round(self) -> None:
+        self._round_casts, self._round_timer = 0, None
+        self._wake_one()
+
+    def _finish(self, forwarded: ForwardedJob, result: object, error: BaseException | None) -> None:
         job = forwarded.ensure_job()
         self._switch.remove(forwarded)
         del self._running[job]
+        job.release_kept()
         self._end(job, result, error, forwarded.is_expired)
 
 
-def _waits_in_mailbox(job: Any) -> bool:
-    """Return whether a job stays in the mailbox while others are unsent: it has `latest=`, or is large."""
-    return job.series is not None or len(job.envelope.body) > SMALL_JOB_BYTES_MAX
+def _hash_of(cast: Envelope) -> int:
+    body = cast.body
+    return hash((cast.to, bytes(body if isinstance(body, msgspec.Raw) else body.body)))

@@ -7,8 +7,8 @@ a call, `begin_plain_call` takes that call.
 
 A *ticket* holds the flow-control credit of a received message. A queued job holds its ticket until it begins, so a
 backlog slows the sender. A RUN is one frame with consecutive casts to one method. A *relayed* service is served by a
-client or another cluster, and this node only forwards its jobs. A *switch* (`fdn.calls.switch`) does that at once, in
-place of worker tasks.
+client or another cluster, and this node only forwards its jobs. Each client's service has a mailbox of its own, beside
+the node's own service of that name: `fdn.forwarding.client_switch` chooses among them.
 
 Invariants:
 
@@ -19,44 +19,32 @@ Invariants:
 """
 
 import asyncio
-import collections
-import dataclasses
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 from msgspec import Raw
-from msgspec.structs import force_setattr, replace
+from msgspec.structs import force_setattr
 
-from fdn.errors import (
-    BadRequest,
-    ConfigError,
-    Error,
-    NotFound,
-    Unreachable,
-)
-from fdn.handlers.holdup_watch import WatchedReceiver
+from fdn.errors import BadRequest, NotFound
+from fdn.handlers.client_instances import INSTANCE, PINNED, NamingOrigin, is_misrouted
 from fdn.handlers.inline_runs import run_inline, run_observed
 from fdn.handlers.job_runner import JobRunner
 from fdn.handlers.jobs import BegunCast, CallJob, Job, scope_of
-from fdn.handlers.queued_jobs import QueuedJobs
 from fdn.handlers.request_stream import WITHDRAWN, deliver_item
 from fdn.handlers.result_encoder import ResultEncoder
-from fdn.handlers.services import Method, Service
+from fdn.handlers.service_table import ServiceTable, no_longer_served
+from fdn.handlers.services import Method
 from fdn.handlers.stream_flow_control import Window, read_window
-from fdn.handlers.worker_tasks import CastRun, WorkerTasks
+from fdn.handlers.worker_tasks import CastRun
 from fdn.messages.conflation import LATEST
 from fdn.messages.delivery_receipt import Receipt
 from fdn.messages.dispatch_outcome import DispatchOutcome
-from fdn.messages.holdups import Holdup
 from fdn.messages.interceptors import Interceptor
 from fdn.messages.message_metrics import Recorder, RunTimer
-from fdn.messages.name_hints import NameHints
 from fdn.messages.observers import Observer, observe_instant
-from fdn.messages.offers import Offer, Offers
 from fdn.messages.payloads import DECODE_ERRORS
 from fdn.runtime.data.data_plane import Handler, NoTicket, Origin, Ticket
-from fdn.scopes.background import start_task
-from fdn.scopes.context import Scope, end_deadline, get_callees, lift_callbacks, new_span, new_trace, set_scope
+from fdn.scopes.context import Scope, end_deadline, lift_callbacks, new_span, new_trace, set_scope
 from fdn.scopes.process_exits import from_signal
 from fdn.scopes.submissions import UNAWAITED, Submissions, set_submissions
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
@@ -65,7 +53,7 @@ from fdn.values.unfit_arguments import REFUSED_BY, is_own_refusal, mark_unfit, r
 from fdn.warnings.messages import DELIVERY_ENDS_EARLY
 
 if TYPE_CHECKING:
-    from fdn.handlers.stats import DispatchStats
+    pass
 
 __all__ = ("PING", "ClientForwarder", "Dispatcher", "no_longer_served")
 
@@ -74,15 +62,11 @@ _CAST = int(Kind.CAST)
 _REPLY = int(Kind.REPLY)
 _REQUEST_STREAM = int(MetaKey.REQUEST_STREAM)
 _NO_TICKET = NoTicket()
-_WITHDRAWN_S = 30.0  # for this long after a withdrawal, callers may not know of it
 PING = "fdn.node.ping"  # the node itself replies to this target, on every channel
 
 
-def no_longer_served(message: str) -> NotFound:
-    """Return the retryable error of a call whose instance was withdrawn before the call began."""
-    error = NotFound(message, hint="`fdn service ls` shows what is offered", unserved=True, not_begun=True)
-    error.retryable = True
-    return error
+def _no_instance(target: str) -> NotFound:
+    return no_longer_served(f"no client that may take the message serves {target!r} here any more")
 
 
 class ClientForwarder(Protocol):
@@ -99,8 +83,8 @@ class ClientForwarder(Protocol):
     def on_credit(self, origin: Origin, envelope: Envelope) -> None: ...
 
 
-class Dispatcher(QueuedJobs):
-    """The table of one node's services, and the entry point for their messages.
+class Dispatcher(ServiceTable):
+    """The entry point for the messages of one node's services.
 
     Args:
         node_name: The node's name, for handler contexts and errors.
@@ -112,11 +96,10 @@ class Dispatcher(QueuedJobs):
         observer: Sees every handler run, refusal and stream item.
 
     Attributes:
-        workers_of: Returns the worker tasks of a service by its name, or None.
         results: Encodes the results and errors of handlers.
     """
 
-    __slots__ = ("_accepting", "_methods", "_plain_bytes", "_run_inline")
+    __slots__ = ("_plain_bytes", "_run_inline")
 
     def __init__(
         self,
@@ -131,190 +114,16 @@ class Dispatcher(QueuedJobs):
         interceptors: Sequence[Interceptor] = (),
         observer: Observer | None = None,
     ) -> None:
-        self._services: dict[str, Service] = {}
-        # By target, such as `math.add`. `_services` and `_workers` are by service name.
-        self._methods: dict[str, Method] = {}
-        self._withdrawn_at: dict[str, float] = {}  # the time of each recent withdrawal of a relayed target
-        self._hints = NameHints()
-        self._workers: dict[str, WorkerTasks] = {}
-        self.workers_of = self._workers.get
-        # the removals of services that another service has replaced
-        self._replaced_closings: set[asyncio.Task[None]] = set()
+        self._open_table(intercepts=bool(interceptors), is_observed=observer is not None)
         results = ResultEncoder(node, body_bytes_max, loop, self._methods, may_note)
         runner = JobRunner(node_name, results, interceptors, loop, observer, node_id=node)
         super().__init__(node_name, default_timeout_s, stream_window, loop, recorder, results, runner, observer)
         self._run_inline = runner.run_inline
         # A result of type `bytes` below this size is sent as it is, without `body_of`.
         self._plain_bytes = results.plain_bytes
-        self._intercepts = bool(interceptors)
-        self._accepting = True
-        self.is_restarting = False  # whether the node may still add a service that its former process has offered
-        # returns the error if this node may not serve a name
-        self.check_access: Callable[[str], Error | None] | None = None
-        self.suspended: dict[str, Error] = {}  # the services that a later rule denies, each with its denial
         self.client_forwarder: ClientForwarder | None = None
-        self._node = node
+        self.node = node
         self.on_numbered: Handler | None = None  # handles the CASTs that require an ACK
-        self._n_calls = self._n_casts = 0  # in addition to the counters of the current services
-        self._n_not_found = self._n_overruns = 0
-
-    # -- services
-
-    def add(self, service: Service, switch: WorkerTasks | None = None) -> None:
-        """Start serving a service.
-
-        Args:
-            switch: Replaces the workers of a relayed service, unless interceptors or observers must wrap its jobs.
-
-        Raises:
-            ConfigError: A service of this name, or one of its targets, is served already.
-            Denied: This node may not serve the name.
-        """
-        if self.check_access is not None and (denied := self.check_access(service.name)):
-            raise denied
-        existing = self._services.get(service.name)
-        replaced = existing if existing is not None and existing.is_replaceable and not service.is_replaceable else None
-        taken = [it for it in service.methods if it in self._methods and self._methods[it].service is not replaced]
-        if existing is not replaced or taken:
-            raise ConfigError(
-                f"service {service.name!r} is served by this node already{f' ({taken[0]})' if taken else ''}",
-                hint="give it another name, or remove the first",
-            )
-        if replaced is not None:
-            # `remove` frees the name at once; only the closing runs in the task.
-            ending = start_task(self.remove(service.name), self._loop, name=f"fdn-yield-{service.name}")
-            self._replaced_closings.add(ending)
-            ending.add_done_callback(self._replaced_closings.discard)
-        self._services[service.name] = service
-        self._methods.update(service.methods)
-        begin, end = (self.begin_job, self.end_job) if switch is None else (self.begin_relayed, self.end_relayed)
-        if self._intercepts or self.observer is not None:
-            switch = None
-        workers = switch or service.fresh_context().run(
-            WorkerTasks,
-            begin,
-            end,
-            service.concurrency,
-            service.mailbox_max,
-            self._loop,
-            service.name,
-            service.callees,
-            self.observer,
-        )
-        self._workers[service.name] = workers
-        for method in service.methods.values():
-            method.workers = workers
-            method.is_switched = workers is switch
-            self._hints.add(method.target)
-            if self._intercepts:  # interceptors are coroutines, and need the arguments
-                method.inline, method.fast_decode, method.decode_run = False, None, None
-
-    def remove(self, name: str) -> Coroutine[Any, Any, None]:
-        """Stop serving a service at once, and return the coroutine that closes it.
-
-        The caller must await the coroutine, which cancels the running jobs and refuses the queued jobs.
-
-        Raises:
-            NotFound: This node does not serve the name.
-        """
-        service = self._services.pop(name, None)
-        if service is None:
-            raise NotFound(f"this node does not serve {name!r}")
-        now = self._now()
-        self._withdrawn_at = {target: at for target, at in self._withdrawn_at.items() if now < at + _WITHDRAWN_S}
-        self.suspended.pop(name, None)
-        self._stop_routing(service)
-        for target, method in service.methods.items():
-            if method.relay is not None:
-                self._withdrawn_at[target] = now
-            self._hints.remove(target)
-        self._n_calls += service.counts.calls
-        self._n_casts += service.counts.casts
-        self.recorder.superseded += service.counts.superseded
-        return self._close_service(service, self._workers.pop(name))
-
-    def recheck_access(self) -> bool:
-        """Suspend the services that the rules deny, and resume the others. Return whether any service has changed.
-
-        A suspended service takes no new message, and finishes those that it has accepted.
-        """
-        assert self.check_access is not None
-        former, self.suspended = self.suspended, {}
-        for name, service in self._services.items():
-            if not service.system and (denied := self.check_access(name)):
-                self.suspended[name] = denied
-                self._stop_routing(service)
-            elif name in former:
-                for target, method in service.methods.items():
-                    self._methods.setdefault(target, method)
-        return former.keys() != self.suspended.keys()
-
-    def _stop_routing(self, service: Service) -> None:
-        for target, method in service.methods.items():
-            if self._methods.get(target) is method:
-                del self._methods[target]
-
-    def offer_of(self, service: Service) -> Offer:
-        """Return the offer of one of this node's services. A suspended service is not ready."""
-        if service.name in self.suspended:
-            return replace(service.offer, ready=False, note="a rule denies it to this node")
-        return service.offer
-
-    def service(self, name: str) -> Service | None:
-        """Return the service with this name, or None."""
-        return self._services.get(name)
-
-    def method(self, target: str) -> Method | None:
-        """Return the method with this full name, or None."""
-        return self._methods.get(target)
-
-    def running_service(self) -> Service | None:
-        """Return the service whose handler is the running code, or None."""
-        callees = get_callees()
-        return None if callees is None else next((it for it in self._services.values() if it.callees is callees), None)
-
-    def callees(self) -> dict[str, tuple[str, ...]]:
-        """Return the names that each application service has called since it was added. Thread-safe."""
-        return {name: tuple(service.callees) for name, service in tuple(self._services.items()) if not service.system}
-
-    def runs_inline(self, target: str) -> bool:
-        """Return whether the handler of this method has ended when `on_call` returns."""
-        return target in self._methods and self._methods[target].inline
-
-    def is_handling(self, target: str) -> bool:
-        """Return whether the running code is a handler of the service that has this method."""
-        method = self._methods.get(target)
-        return method is not None and get_callees() is method.service.callees
-
-    def targets(self) -> list[str]:
-        """Return the full names of the application's methods. Thread-safe."""
-        return [target for it in tuple(self._services.values()) if not it.system for target in it.methods]
-
-    def offers(self) -> Offers:
-        """Return the descriptions of the application's services that this node announces to the cluster."""
-        return Offers(tuple(self.offer_of(it) for _, it in sorted(self._services.items()) if not it.system))
-
-    def loads(self) -> dict[str, float]:
-        """Return each application service's load: its running and queued jobs, divided by its concurrency."""
-        return {name: workers.load for name, workers in self._workers.items() if not self._services[name].system}
-
-    def holdups(self) -> Iterator[tuple[WatchedReceiver, Holdup]]:
-        """Yield each application service whose queued messages are blocked by a running handler."""
-        for name, service in self._services.items():
-            is_relayed = any(method.relay is not None for method in service.methods.values())
-            if not service.system and not is_relayed and (holdup := self._workers[name].holdup(service.executor)):
-                yield WatchedReceiver(service, name, is_service=True), holdup
-
-    def set_default_concurrency(self, concurrency: int) -> None:
-        """Resize the services that chose no `concurrency` of their own."""
-        for service in self._services.values():
-            if service.is_tunable:
-                service.concurrency = concurrency
-                self._workers[service.name].resize(concurrency)
-
-    def lacks_default_workers(self) -> bool:
-        """Return whether a service with the default `concurrency` has a queue while nearly all its workers are busy."""
-        return any(it.is_tunable and self._workers[it.name].is_exhausted for it in self._services.values())
 
     # -- called by the data plane
 
@@ -325,6 +134,13 @@ class Dispatcher(QueuedJobs):
             self.client_forwarder.forward(origin, envelope, ticket)
             return
         method = self._methods.get(envelope.to)
+        if envelope.to in self.client_targets or (envelope.meta is not None and PINNED in envelope.meta):
+            method, own = self._choose(envelope), method
+            if method is None and (own is not None or envelope.to in self.client_targets):
+                self._reply_error(origin, envelope.id, _no_instance(envelope.to))
+                return
+            if method is own and is_misrouted(envelope.meta, "", is_sole=False):
+                origin = NamingOrigin(origin, "")
         if method is None:
             self._n_calls += 1
         else:
@@ -348,6 +164,8 @@ class Dispatcher(QueuedJobs):
         method = self._methods.get(envelope.to)
         if method is None or method.has_streams or method.relay is not None or not self._accepting:
             return False
+        if envelope.to in self.client_targets or (envelope.meta is not None and PINNED in envelope.meta):
+            return False
         method.counts.calls += 1
         if method.inline:
             self._call_inline(method, origin, envelope)
@@ -362,6 +180,10 @@ class Dispatcher(QueuedJobs):
             self.on_numbered(origin, envelope, ticket)
             return
         method = self._methods.get(envelope.to)
+        is_chosen = envelope.to in self.client_targets or (envelope.meta is not None and PINNED in envelope.meta)
+        if is_chosen and not origin.is_client and (method := self._choose(envelope)) is None:
+            self._return_cast(origin, envelope, _no_instance(envelope.to))
+            return
         if method is None or origin.is_client:
             self._n_casts += 1
         else:
@@ -434,10 +256,10 @@ class Dispatcher(QueuedJobs):
             and (passed := self.client_forwarder.forward_run(origin, envelope))
         ):
             self._n_casts += passed
-            if (workers := self._workers.get(envelope.to)) is not None:
+            if (workers := self.sole_mailbox(envelope.to)) is not None:
                 workers.on_run_forwarded(ticket)
             return
-        method = self._methods.get(envelope.to)
+        method = None if envelope.to in self.client_targets else self._methods.get(envelope.to)
         if method is not None and method.decode_run is not None and self._accepting:
             try:
                 arguments = method.decode_run(envelope.body)
@@ -448,10 +270,10 @@ class Dispatcher(QueuedJobs):
             if arguments and not origin.is_client and self._accept_run(method, arguments, origin, ticket):
                 return
         forwarded = 0
-        if method is not None and method.is_switched and method.workers is not None and not origin.is_client:
-            forwarded = method.workers.forward_run(origin.peer, bodies_of(envelope), None)
+        if not origin.is_client and (workers := self.sole_mailbox(envelope.to)) is not None:
+            forwarded = workers.forward_run(envelope.to, origin.peer, bodies_of(envelope), None)
             if forwarded == run_length(envelope):
-                method.workers.on_run_forwarded(ticket)
+                workers.on_run_forwarded(ticket)
                 return
         for cast in split_run(envelope, meta=envelope.meta)[forwarded:]:
             self.on_cast(origin, cast, ticket)
@@ -509,20 +331,22 @@ class Dispatcher(QueuedJobs):
         self, origin: Origin, envelope: Envelope, ticket: Ticket, receipt: Receipt | None
     ) -> DispatchOutcome:
         """Run or queue a cast that requires an ACK, and return whether it was accepted."""
-        method = self._methods.get(envelope.to)
+        method = self._choose(envelope)
         if method is None or not self._accepting:
             self._n_not_found += 1
             return DispatchOutcome.REFUSED
         service, workers = method.service, method.workers
         assert workers is not None
+        if workers.has_refused(envelope):
+            return DispatchOutcome.REFUSED
         # An inline cast needs space in the mailbox too, for its retries.
         if (not method.inline or workers.busy) and workers.full and not self._takes_excess(method, origin, ticket):
             return DispatchOutcome.FULL
         service.is_retrying = service.is_retrying and workers.busy
         deadline_at = self._now() + envelope.deadline_ms / 1000 if envelope.deadline_ms else 0.0
         method.counts.casts += 1
-        if method.relay is not None:
-            detail = "a cast with delivery= counts as handled when it leaves for the client or the other cluster"
+        if method.relay is not None and not method.is_switched:
+            detail = "a cast with delivery= counts as handled when it leaves for the other cluster"
             self.recorder.warnings.warn(DELIVERY_ENDS_EARLY, f"service {method.target}", detail)
         if method.inline and not service.is_retrying:
             submissions = UNAWAITED if receipt is None else Submissions()
@@ -582,45 +406,36 @@ class Dispatcher(QueuedJobs):
         if job is not None and job.sender is not None and window is not None:
             job.sender.grant(window)
 
-    # -- shutdown and statistics
+    # -- several instances
 
-    async def close(self) -> None:
-        """Refuse new and queued work, and cancel the running handlers."""
-        self._accepting = False
-        await asyncio.gather(*(self._close_workers(workers, "is stopping") for workers in self._workers.values()))
-        for service in self._services.values():
-            service.close()
+    def _choose(self, envelope: Envelope) -> Method | None:
+        """Return the method of the instance that gets a message, or None if no instance here may take it."""
+        meta = envelope.meta
+        if (switch := self.client_targets.get(envelope.to)) is not None:
+            return switch.choose(meta)
+        return None if meta and PINNED in meta and meta.get(INSTANCE) else self._methods.get(envelope.to)
 
-    def stats(self) -> "DispatchStats":
-        from fdn.handlers.stats import DispatchStats
-
-        running = collections.Counter(job.method.service for job in self._calls.values())
-        services = self._services.values()
-        # `jobless` counts the running calls that have no entry in `_calls`.
-        running.update({it: self._workers[it.name].jobless for it in services})
-        return DispatchStats(
-            services={
-                it.name: dataclasses.replace(it.counts, queued=self._workers[it.name].queued, running=running[it])
-                for it in services
-                if not it.system
-            },
-            calls=self._n_calls + sum(service.counts.calls for service in services),
-            casts=self._n_casts + sum(service.counts.casts for service in services),
-            failed=self.results.failed,
-            expired=self._n_expired,
-            cancelled=self._n_cancelled,
-            overloaded=self._n_overloaded,
-            not_found=self._n_not_found,
-            queued=sum(workers.queued for workers in self._workers.values()),
-            running=running.total(),
-            overruns=self._n_overruns,
-            dropped=self.recorder.drops.count,
-            superseded=self.recorder.superseded + sum(service.counts.superseded for service in services),
-        )
-
-    async def _close_service(self, service: Service, workers: WorkerTasks) -> None:
-        await self._close_workers(workers, f"does not serve {service.name!r} any more")
-        service.close()
+    def pass_on(self, job: Job, own: Method | None) -> None:
+        """Give a job that has waited for a client to the node's own handler, or else back to its sender."""
+        origin, envelope = job.origin, job.envelope
+        self._finish(job)
+        if job.series is not None:
+            del job.method.service.latest_jobs[job.series]
+        if job.deadline_at:
+            envelope.deadline_ms = max(1, int((job.deadline_at - self._now()) * 1000))
+        if job.receipt is not None:
+            job.receipt.give_back()
+        elif job.cancelled:
+            pass
+        elif own is not None and not (type(job) is CallJob and job.incoming is not None):
+            origin = NamingOrigin(origin, "") if is_misrouted(envelope.meta, "", is_sole=False) else origin
+            envelope.meta = {**(envelope.meta or {}), INSTANCE: "", PINNED: True}
+            (self.on_call if job.is_call else self.on_cast)(origin, envelope, job.ticket)
+        elif job.is_call:
+            self._reply_error(origin, envelope.id, _no_instance(envelope.to))
+        else:
+            self._return_cast(origin, envelope, _no_instance(envelope.to))
+        job.ticket.release()
 
     # -- inline handlers
 
@@ -731,32 +546,5 @@ class Dispatcher(QueuedJobs):
     def _return_cast(self, origin: Origin, cast: Envelope, refusal: BaseException) -> None:
         """Send a refused cast back to its sender: see `fdn.calls.returned_casts`."""
         meta = returned_meta(cast.meta, refusal)
-        meta[REFUSED_BY] = (*refusers_of(meta), self._node)
+        meta[REFUSED_BY] = (*refusers_of(meta), (PINNED in meta and meta.get(INSTANCE)) or self.node)
         origin.reply(Envelope(_REPLY, cast.to, 0, cast.deadline_ms, meta, cast.body))
-
-    # -- unknown targets
-
-    def _drop_unserved(self, target: str, casts: int) -> None:
-        self._n_not_found += casts
-        reason = "the node does not serve it" if self._accepting else "the node has stopped"
-        self.recorder.drops.report("cast", target, reason, casts)
-
-    def _not_served_error(self, target: str) -> Error:
-        """Count a call to a target that this node does not serve, and return its error."""
-        self._n_not_found += 1
-        if not self._accepting:
-            return Unreachable(f"node {self._node_name!r} is stopping", hint="call another node", not_begun=True)
-        if target in self._withdrawn_at and self._now() < self._withdrawn_at[target] + _WITHDRAWN_S:
-            return no_longer_served(f"node {self._node_name!r} does not serve {target!r} any more")
-        for name, denied in self.suspended.items():
-            if target in self._services[name].methods:
-                return no_longer_served(denied.message)
-        if self.is_restarting:
-            message = f"node {self._node_name!r} restarts, and does not serve {target[:200]!r} yet"
-            return Unreachable(message, hint="try again", not_begun=True)
-        closest = self._hints.closest(target)
-        return NotFound(
-            f"node {self._node_name!r} does not serve {target[:200]!r}",
-            hint=f"did you mean {closest!r}?" if closest else "`fdn service ls` shows what is offered",
-            unserved=True,
-        )

@@ -71,7 +71,7 @@ class JobRunner:
         Raises:
             BadRequest: The body does not match the handler's parameters.
         """
-        if job.is_call or not (job.method.service.retries or job.receipt):
+        if job.is_call or not (job.receipt or (job.method.service.retries and not job.method.is_switched)):
             return self._run_once(job, job.envelope, scope)
         method, service = job.method, job.method.service
         retries = retries_of(service.retries, job.receipt is not None)
@@ -97,6 +97,7 @@ class JobRunner:
     def _run_once(self, job: Job, envelope: Envelope, scope: Scope) -> Coroutine[Any, Any, Any]:
         method = job.method
         if method.relay is not None:
+            job.envelope = envelope  # that of a retry has a higher attempt number
             return self._run_relay(job, method.relay, scope)
         arguments = method.signature.arguments(envelope.body) if job.arguments is None else job.arguments
         # `plain` means an `async def` without a context or a request stream, not a plain `def`.

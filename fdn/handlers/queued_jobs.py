@@ -14,7 +14,7 @@ Invariants:
   it begins.
 
 A *relayed* job is forwarded to a client or another cluster. A *switched* job is a relayed job that needs no worker
-task: see `fdn.calls.switch`. `begin_switched` repeats the checks of `begin_job` for it: cancelled, revoked or expired.
+task: see `fdn.calls.switch`. `begin_switched` repeats the checks of `begin_job` for it: cancelled, revoked or too late.
 """
 
 import asyncio
@@ -42,7 +42,7 @@ from fdn.handlers.worker_tasks import WorkerTasks
 from fdn.messages.conflation import series_of
 from fdn.messages.drop_log import EXPIRED
 from fdn.messages.message_metrics import Recorder
-from fdn.messages.observers import Observer, observed_items
+from fdn.messages.observers import Observer, end, observed_items, report_fault
 from fdn.runner.call_admission import WAITED_SHARE, admission_refusal
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.send_options import key_of, reply_ms_of
@@ -76,7 +76,7 @@ class QueuedJobs:
 
     # The hot attributes: CPython reaches all attributes more slowly once an instance's dict has 30.
     __slots__ = ("__dict__", "_call_meters", "_cast_meters", "_now", "_runner", "observer")
-    _node: str
+    node: str
 
     def __init__(
         self,
@@ -207,7 +207,7 @@ class QueuedJobs:
         is_lowered = service.mailbox_max < _DEFAULT_MAILBOX_MAX and service.clients_make_progress is None
         if is_lowered or method.workers is None or method.workers.is_closing:
             return False
-        return not isinstance(ticket, NoTicket) or (self.hold_local is not None and origin.peer == self._node)
+        return not isinstance(ticket, NoTicket) or (self.hold_local is not None and origin.peer == self.node)
 
     def _queue_overflow(self, job: Job, workers: WorkerTasks) -> bool:
         """Queue a cast although the mailbox is full, and return whether it was queued."""
@@ -270,50 +270,66 @@ class QueuedJobs:
             )
             return mark_unfit(misuse, method.target)
         try:
-            if method.is_stream or method.relay is not None:
-                window = read_window((envelope.meta or {}).get(MetaKey.WINDOW))
-                outlet = observed_items(self._all_observers, origin.outlet(), envelope.to, origin.peer)
-                job.sender = StreamSender(REPLY_STREAM, envelope.id, outlet, window, self._loop)
+            if method.is_stream or (method.relay is not None and not method.is_switched):
+                self.attach_sender(job)
         except Unreachable as gone:
             return gone
         if sends:
             job.incoming = receive_items(origin, envelope.id, self._stream_window, self._loop)
         return None
 
+    def attach_sender(self, job: CallJob) -> None:
+        """Create the sender of a call's streamed reply. Raise `Unreachable` if the caller is gone."""
+        origin, envelope = job.origin, job.envelope
+        window = read_window((envelope.meta or {}).get(MetaKey.WINDOW))
+        outlet = observed_items(self._all_observers, origin.outlet(), envelope.to, origin.peer)
+        job.sender = StreamSender(REPLY_STREAM, envelope.id, outlet, window, self._loop)
+
     def begin_switched(self, job: Job) -> bool:
-        """Begin a job that runs no code on this node.
+        """Begin a job that a client runs. A large job keeps its credit until `release_kept`.
 
         Returns:
             False if the job was dropped, because it is cancelled or too late. Otherwise `end_job` must follow.
         """
-        job.ticket.release()
-        job.began = self._now()
+        job.began = now = self._now()
         if job.series is not None:
             del job.method.service.latest_jobs[job.series]
-        if job.cancelled or (job.receipt is not None and not job.receipt.begin()):
+        left_s = job.deadline_at - now
+        is_dropped = job.cancelled or (job.receipt is not None and not job.receipt.begin())
+        if is_dropped:
             self._finish(job)
-            return False
-        if (
-            job.deadline_at
-            and (left_s := job.deadline_at - job.began) < _TIME_LEFT_S_MIN
-            and self._drop_if_late(job, left_s)
+        elif job.deadline_at and (
+            left_s < _TIME_LEFT_S_MIN or job.method.admission.should_check(left_s, job.envelope.deadline_ms / 1000, now)
         ):
-            return False
-        job.scope = scope_of(job.envelope, job.deadline_at)
-        return True
+            is_dropped = self._drop_if_late(job, left_s)
+        if not is_dropped:
+            job.scope = scope_of(job.envelope, job.deadline_at)
+            if len(job.envelope.body) > SMALL_JOB_BYTES_MAX:
+                job.keep_ticket()
+        job.ticket.release()
+        return not is_dropped
 
-    def begin_relayed(self, job: Job) -> Coroutine[Any, Any, Any] | None:
-        """Like `begin_job`, for a job that may wait for a client. A large job keeps its credit until it is sent."""
-        if len(job.envelope.body) > SMALL_JOB_BYTES_MAX:
-            job.keep_ticket()
-        if (coroutine := self.begin_job(job)) is None:
-            job.release_kept()
-        return coroutine
-
-    def end_relayed(self, job: Job, result: Any, error: BaseException | None, expired: bool) -> None:
-        """Like `end_job`, for a job of `begin_relayed`."""
-        job.release_kept()
-        self.end_job(job, result, error, expired)
+    async def run_relayed(self, job: Job) -> object:
+        """Run a job of `begin_switched` in the current task: through the observer, the retries and the interceptors."""
+        assert job.scope is not None
+        set_scope(job.scope)
+        if type(job) is CallJob:
+            set_submissions(submissions := Submissions())
+            job.submissions = submissions
+        if (observer := self.observer) is None:
+            return await self._runner.run(job, job.scope)
+        token, failure = None, None
+        try:
+            token = observer.begin(job.activity, job.envelope.to, job.envelope)
+        except Exception:
+            report_fault(observer)
+        try:
+            return await self._runner.run(job, job.scope)
+        except BaseException as error:
+            failure = error
+            raise
+        finally:
+            end(observer, token, job.origin.peer, failure)
 
     def adopt(self, job: CallJob) -> None:
         """Register a call that has begun without a job, and has got its job now. `end_job` must follow."""
@@ -409,7 +425,7 @@ class QueuedJobs:
 
     def end_job(self, job: Job, result: Any, error: BaseException | None, expired: bool) -> None:
         """Record the outcome of a job that has begun, and reply to its caller."""
-        if job.receipt is not None:
+        if job.receipt is not None and job.receipt.open > 0:
             job.receipt.end(error)
         is_call = type(job) is CallJob
         if type(job) is CallJob and (submissions := job.submissions) is not None:
@@ -431,7 +447,7 @@ class QueuedJobs:
             return
         self._finish(job)
         # Admission control learns the method's run times from the calls that it has admitted.
-        if type(job) is CallJob and job.admitted_at:
+        if type(job) is CallJob and job.admitted_at and result is not STREAMED:
             job.method.admission.on_ended(
                 job.admitted_at, job.deadline_at, job.envelope.deadline_ms / 1000, self._now()
             )

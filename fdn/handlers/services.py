@@ -30,7 +30,7 @@ from fdn.handlers.targets import IDEMPOTENT_ATTRIBUTE, handlers_of, is_idempoten
 from fdn.handlers.worker_tasks import WorkerTasks
 from fdn.messages.binding import Signature, signature_of
 from fdn.messages.conflation import Series
-from fdn.messages.offers import Offer, Variant
+from fdn.messages.offers import ClientOffer, Offer
 from fdn.messages.payloads import is_async_handler
 from fdn.messages.retries_argument import valid_retries
 from fdn.runner.call_admission import CallAdmission
@@ -268,10 +268,8 @@ class Service:
         self.is_retrying = False  # whether its workers may have such a cast of an inline method
         self.version = str(version or "")  # no member could decode an offer with another type
         self.clients_make_progress: Callable[[], bool] | None = None  # None unless the service is relayed
-        self.is_draining = False  # whether callers must choose other instances, while this one finishes its backlog
-        self.unhealthy_reason = ""  # if not empty, the reason why callers should prefer another instance
+        self.client_offer: ClientOffer | None = None  # the entry in its node's offer, if a client serves it
         self.capabilities = tuple(sorted(map(str, filter(None, capabilities))))
-        self.variants: tuple[Variant, ...] = ()  # of the clients that serve the name, if they differ
         self.concurrency = concurrency
         self.mailbox_max = mailbox_max
         for field, value, minimum in (
@@ -315,25 +313,28 @@ class Service:
         for signature_error in signature_errors:  # such a method may be a local helper, and the other methods work
             _log.warning("%s, or begin the method's name with _", signature_error)
 
+    @classmethod
+    def of_client(cls, name: str, methods: Collection[str], relay: Relay) -> "Service":
+        """Return the service of one client's registration. Without `methods`, its name is its only target."""
+        service = cls(name, _placeholder, concurrency=1, mailbox_max=1, relay=relay, sheds=True)
+        if targets := [f"{name}.{method}" for method in methods]:
+            service.methods = {target: Method(target, _placeholder, service, relay) for target in targets}
+        return service
+
     @property
     def offer(self) -> Offer:
         """The description of the service that the node announces to the cluster."""
         marked = tuple(short_name(self.name, full) for full, method in self.methods.items() if method.idempotent)
-        return Offer(
-            self.name,
-            self._names,
-            self.version,
-            self.capabilities,
-            note=self.unhealthy_reason,
-            idempotent=marked,
-            ready=not self.is_draining,
-            variants=self.variants,
-        )
+        return Offer(self.name, self._names, self.version, self.capabilities, idempotent=marked)
 
     def close(self) -> None:
         """End the service's threads, without waiting for their running calls."""
         if self.executor is not None:
             self.executor.end_threads()
+
+
+async def _placeholder(body: object) -> None:
+    """Fill the place of a client's handler. The service's `relay` does the work."""
 
 
 def _thread_executor(runner: Runner, name: str, count: int) -> "FunctionExecutor":

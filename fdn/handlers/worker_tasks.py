@@ -151,7 +151,7 @@ class WorkerTasks:
         observer: Sees each message. With an observer, a job must have `activity`, `envelope` and `peer` after `begin`.
     """
 
-    jobless = 0  # running calls that a subclass holds without a job of the dispatcher
+    jobless = 0  # accepted calls that a subclass holds without a job of the dispatcher
 
     def __init__(
         self,
@@ -260,9 +260,13 @@ class WorkerTasks:
             self._wake_one()
         return True
 
-    def forward_run(self, peer: str, bodies: Sequence[Any], headers: Mapping[str, str] | None) -> int:
+    def forward_run(self, target: str, peer: str, bodies: Sequence[Any], headers: Mapping[str, str] | None) -> int:
         """Forward the first casts of a run past the queue, and return their number. It is a hook for subclasses."""
         return 0
+
+    def has_refused(self, cast: Any) -> bool:
+        """Return whether an earlier delivery of an accepted cast has turned out unfit. It is a hook for subclasses."""
+        return False
 
     def on_run_forwarded(self, ticket: "Ticket") -> None:
         """Called with the credit of a run that has passed the queue. It is a hook for subclasses."""

@@ -7,7 +7,6 @@ import msgspec
 import pytest
 
 import fdn
-from fdn.settings import EventSettings
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from tests.unit.fdn.calls.streaming import no_streams_left
@@ -251,24 +250,6 @@ async def test_a_waiting_call_that_is_given_up_costs_the_next_nothing():
 
 
 @virtual
-async def test_a_slot_granted_to_a_just_cancelled_call_goes_to_the_next_call():
-    async with World() as world:
-        first, _ = await cluster(world)
-        await serving(world, first, wanted={"concurrency": 1})
-        services = first._clients.get().services
-        served = services._served["job"]
-        (provider,) = served.providers
-        provider.running = 1
-        picks = [asyncio.create_task(served._wait_capacity()) for _ in range(2)]
-        await asyncio.sleep(0.1)
-        served.release(provider)
-        picks[0].cancel()
-        await picks[1]
-        assert served.acquire() is provider
-        assert picks[0].cancelled()
-
-
-@virtual
 async def test_one_of_two_that_goes_fails_only_its_own_calls():
     async with World() as world:
         first, second = await cluster(world)
@@ -370,29 +351,6 @@ async def test_a_node_that_stops_with_clients_that_serve():
 
 
 @virtual
-async def test_a_service_being_withdrawn_when_the_node_stops_leaves_no_workers():
-    async with World() as world:
-        node = await world.start("n1")
-        client = await serving(world, node)
-        call = asyncio.create_task(node.call("job"))
-        (asked,) = await begun(client)
-        client.say(Kind.REPLY, asked.id, 1)
-        assert await call == 1
-        services = node._clients.get().services
-
-        async def hangs(timeout_s: float) -> None:
-            await asyncio.Event().wait()
-
-        workers = node._dispatcher._workers["job"]
-        services._announce = hangs
-        client.say(Kind.UNSUBSCRIBE, 1)
-        await asyncio.sleep(0.1)
-        await services.close()
-        assert workers.full
-        assert not [task for task in asyncio.all_tasks() if task.get_name().startswith("fdn-job")]
-
-
-@virtual
 async def test_an_invalid_service_is_refused_and_harms_nothing():
     made = fdn.App()
     made.service("taken")(lambda: "mine")
@@ -401,7 +359,10 @@ async def test_an_invalid_service_is_refused_and_harms_nothing():
         client = await StreamClient(world).connect(first)
         for number, (name, wanted, code) in enumerate(
             (
-                ("taken", None, "config"),
+                ("a", {"weight": 0}, "config"),
+                ("a", {"labels": {"no name": "x"}}, "config"),
+                ("a", {"methods": ["b.c"]}, "bad_request"),
+                ("a", {"health": "fine"}, "bad_request"),
                 ("fdn.node.leave", None, "config"),
                 ("no name", None, "config"),
                 ("", None, "config"),
@@ -442,11 +403,13 @@ async def test_names_that_arrive_together_share_one_announcement():
 @virtual
 async def test_one_client_cannot_take_all_names():
     async with World() as world:
-        node = await world.start("n1", events=EventSettings(client_subscriptions_max=2))
+        node = await world.start("n1", calls={"client_services_max": 4})
         client = await StreamClient(world, "greedy").connect(node)
         kinds = [(await client.serve(f"job{number}", number)).kind for number in (1, 2, 3)]
         assert kinds == [Kind.REPLY, Kind.REPLY, Kind.ERROR]
         assert (await (await StreamClient(world, "modest").connect(node)).serve("job3", 1)).kind == Kind.REPLY
+        kinds = [(await client.serve(f"job{number}", number, {"moved": True})).kind for number in (4, 5, 6)]
+        assert kinds == [Kind.REPLY, Kind.REPLY, Kind.ERROR]
 
 
 @virtual
