@@ -7,7 +7,8 @@ queued. Otherwise it waits in up to two FIFO stages:
 2. Behind the earlier messages for its *receivers*, if a receiver is full. It leaves the path's queue first, so that it
    does not block messages to other receivers.
 
-Invariant: a message never overtakes an earlier message of its session that shares a receiver with it.
+Invariant: a message never overtakes an earlier cast or event of its session that shares a receiver with it, nor an
+earlier call with its key.
 
 Only the first message of a queue has a task. Each message holds its ticket, which is its sender's flow-control credit.
 So `fdn.runtime.data.flow_credit` bounds the queues in bytes, and slows their sender.
@@ -57,6 +58,7 @@ class FlowKeys(NamedTuple):
         receivers: The keys of the second stage.
         is_blocked: Returns whether a receiver is full now.
         node: The node to which an event is routed. Empty for a call or cast, and until an event has its route.
+        order: The service and the ordering key of a call or cast, or None.
     """
 
     path: tuple[Hashable, ...]
@@ -64,6 +66,7 @@ class FlowKeys(NamedTuple):
     # `bool()` is False, so by default no receiver is full.
     is_blocked: Callable[[], bool] = bool
     node: str = ""
+    order: Hashable | None = None
 
 
 INTAKE: Final = FlowKeys((("intake",),))  # the queue of a client's events that have no route yet
@@ -378,9 +381,12 @@ class FlowQueues:
     async def _send_from(self, session: Session, backlog: _SessionBacklog, message: WaitingMessage) -> None:
         """Send the message at the head of its queues, and then each message that it has blocked."""
         sends_left = _SENDS_PER_PASS_MAX
+        # The released calls begin in the loop's next pass. Only a cast with the key of one waits for that.
+        released: set[Hashable] = set()
         while True:
-            if sends_left <= 0:
+            if sends_left <= 0 or (message.turn is None and message.flow.order in released):
                 sends_left = _SENDS_PER_PASS_MAX
+                released.clear()
                 await yield_to_loop()
             while self.fence.is_shut():
                 await self.fence.opened()
@@ -400,6 +406,8 @@ class FlowQueues:
                 if self.backlogs.get(session) is not backlog:
                     return  # dropped meanwhile
                 sends_left -= 1
+                if message.turn is not None and flow.order is not None:
+                    released.add(flow.order)
                 following = backlog.leave(message)
                 self._forget(backlog, message)
             if not following:

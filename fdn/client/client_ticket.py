@@ -136,6 +136,7 @@ class ClientTicket(ClaimTicket):
         with self.ending():
             self.is_released = True
             self._done = done if self._done is None else self._done
+            was_valid = bool(self.token) and self.state is not LeaseState.EXPIRED
             self.lease.change(Lease.ended)
             try:
                 was_held = await with_retries(
@@ -148,6 +149,10 @@ class ClientTicket(ClaimTicket):
             except BaseException:
                 self._clean_up_later()
                 raise
+            if was_held is None:
+                # A session that expires during a slow release takes the first reply with it. The hold has then lasted
+                # until its release. Only a queue's item may have missed its `done`.
+                was_held = was_valid and self.lease.has_run_out and self.spec.kind != "queue"
             self._was_held = was_held or self._left_as_holder
             await self._close_session(timeout or self._client.timeout)
         return self._was_held
@@ -209,12 +214,13 @@ class ClientTicket(ClaimTicket):
         self.lease.change(Lease.ended)
         return None
 
-    async def _leave_queue(self, done: bool, timeout: float | None) -> bool:
-        """Leave the wait queue, and return whether the claim was still held."""
+    async def _leave_queue(self, done: bool, timeout: float | None) -> bool | None:
+        """Leave the wait queue. Return whether the claim was still held, or None if its session has ended."""
         was_held = await self._send_deduplicated("leave", _LEAVE, timeout, claim=self.number, done=done)
         # The session has ended, but its lock delay may still block the lock.
         if was_held is None:
             await self._client._await_steps(self._end_lock_delay(timeout or self._client.timeout))
+            return None
         return bool(was_held)
 
     async def _close_session(self, timeout_s: float) -> None:

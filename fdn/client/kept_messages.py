@@ -167,6 +167,11 @@ class KeptMessages:
             return
         if self._messages and not connection.ensure_channel(self._channel, now).ready:
             return
+        link = connection.links[self._channel]
+        if self._messages and (pause := next((it for it in link.fences if it.is_pause), None)):
+            # The node has just restarted, and the receivers are still returning.
+            pause.changed.add(lambda: self.repeat(self._core.notices.ticked_at) if link.ready else None)
+            return
         if self._lost != {process_of(connection.node)}:
             self._term += 1
             self._floor = self._forgotten

@@ -47,7 +47,8 @@ class CastFlows:
             prefix = name.rpartition(".")[0] or f"{name}."
             return FlowKeys((("to", name, _ANY_INSTANCE), ("to", prefix, _ANY_INSTANCE)))
         service = self._caller.service_of(name)
-        key = None if route.only else key_of(envelope.meta)
+        given_key = key_of(envelope.meta)
+        key = None if route.only else given_key
         node = (chosen or route.only) if key is None else route.node_of_key(key)
         nodes = (node,) if node else route.nodes
         is_pinned = instance or chosen or key is not None
@@ -56,7 +57,12 @@ class CastFlows:
         path = tuple(("to", *receiver) for receiver in receivers)
         blocker = self._caller.allowances.blocker
         # The flow is blocked only while every node that could take the message is full.
-        return FlowKeys((*path, node) if node else path, receivers, lambda: all(blocker(it, route.to) for it in nodes))
+        return FlowKeys(
+            path=(*path, node) if node else path,
+            receivers=receivers,
+            is_blocked=lambda: all(blocker(it, route.to) for it in nodes),
+            order=given_key and (service, given_key),
+        )
 
     def choose(self, session: Session, envelope: Envelope) -> str:
         """Return the node for a message that arrives behind pinned ones. Return "" if the choice can wait."""

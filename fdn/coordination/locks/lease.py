@@ -108,6 +108,11 @@ class HeldLease:
         """The current state of the lease."""
         return self.lease.state(self._clock())
 
+    @property
+    def has_run_out(self) -> bool:
+        """Whether a whole TTL has passed since the last confirmed renewal, so that the session may have expired."""
+        return self._clock() >= self.lease.sent_at + self.lease.ttl_s
+
     def next_change_s(self) -> float | None:
         """Return the seconds until the state changes, unless a renewal is confirmed; None once it has expired."""
         now = self._clock()

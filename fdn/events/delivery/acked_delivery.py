@@ -334,13 +334,9 @@ class AckedDelivery:
         # As in `publish`: the node with the key's unhandled messages, or else the key's hash, or else the route's next
         # node.
         pinned = self._redelivery.pinned_destination(target, guarantees.key) if guarantees.key else None
-        node = (
-            pinned[0]
-            if pinned is not None
-            else node_of_key(guarantees.key, route.nodes)
-            if guarantees.key
-            else route.next()
-        )
+        node = pinned[0] if pinned else route.node_of_key(guarantees.key) if guarantees.key else route.next()
+        if route.is_exact:
+            message.meta = route.mark(message.meta, route.instances[0])
         if self._allowances.by_node:
             if not guarantees.key:
                 node = self._allowances.choose(route, node, ())

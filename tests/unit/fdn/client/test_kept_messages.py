@@ -188,3 +188,34 @@ async def test_a_publisher_leaves_a_node_that_is_cut_off(delivery):
         await send(1)
         await until(lambda: handled == [0, 1])
         assert client.node_name != "n1"
+
+
+@virtual
+async def test_an_acknowledged_cast_reaches_the_named_client():
+    async with Cluster(2) as cluster, cluster.client(0) as client:
+        handled = []
+        async with cluster.client(1, name="a") as a, cluster.client(1, name="b") as b:
+            await a.serve("orders", lambda number: handled.append("a"))
+            await b.serve("orders", lambda number: handled.append("b"))
+            await asyncio.sleep(2)
+            for number in range(4):
+                await client.cast(f"orders@{b.id}", number, confirm=True)
+            await until(lambda: len(handled) == 4)
+        assert handled == ["b"] * 4
+
+
+@pytest.mark.parametrize("receiver", ["service", "group"])
+@virtual
+async def test_a_message_outlives_the_restart_of_the_clients_node_and_is_stored_once(receiver):
+    async with Cluster(3) as cluster, cluster.client(0, timeout=60) as client:
+        await cluster[1].streams.create("orders", subjects=["orders"])
+        await receive(cluster[2], receiver, handled := [])
+        await asyncio.sleep(2)
+        cluster.cut(0, 2)
+        await sender(client, receiver)(1)
+        cluster.kill(0)
+        cluster.heal()
+        await cluster.start(0)
+        await until(lambda: handled == [1], timeout_s=60)
+        stored = [event.payload async for event in cluster[1].replay("orders")]
+        assert stored == ([] if receiver == "service" else [1])

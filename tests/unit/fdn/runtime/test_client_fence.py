@@ -90,3 +90,13 @@ async def test_watches_use_no_capacity_of_writes_and_locks(monkeypatch):
         async with asyncio.timeout(1), client.lock("till"):
             await client.kv.put("a", b"1")
         await asyncio.gather(*polls)
+
+
+@virtual
+async def test_a_release_whose_reply_is_lost_for_longer_than_the_lease_returns_true():
+    async with Cluster(3) as cluster, cluster.client(0, timeout=30) as client:
+        lock = client.lock("till", ttl=2)
+        await lock.acquire()
+        cluster.cut(0, client, one_way=True)
+        assert await lock.release()
+        assert client.node_name != "n1"
