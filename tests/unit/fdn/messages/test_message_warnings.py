@@ -43,9 +43,6 @@ async def test_options_without_an_effect(strict, caplog):
         await cluster[0].subscribe("a", typed, payload=int)
         with reported(caplog, "message_option_ignored", strict):
             await cluster[0].subscribe("a", lambda number: None, payload=int)
-        await client.publish("a", 1, delivery="at_least_once")
-        with reported(caplog, "message_option_ignored", strict), fdn.deadline(1):
-            await client.publish("a", 1, delivery="at_least_once")
 
 
 @virtual
@@ -91,15 +88,3 @@ async def test_a_block_whose_steps_run_in_copies_of_the_context(caplog):
         with reported(caplog, "block_loses_context"):
             interleave(lambda generator: contextvars.copy_context().run(next, generator, None))
             assert "dependency" in caplog.text
-
-
-@pytest.mark.parametrize("delivery", [None, "at_least_once"])
-@virtual
-async def test_a_client_publishes_through_a_node_that_is_cut_off(delivery, caplog):
-    async with Cluster(3) as cluster, cluster.client(cluster[0]) as alone, cluster.client(cluster[1]) as other:
-        await alone.publish("a", delivery=delivery)
-        cluster.partition([cluster[0]], [cluster[1], cluster[2]])
-        await asyncio.sleep(30)
-        await other.publish("a", delivery=delivery)
-        with reported(caplog, "published_while_cut_off"):
-            await alone.publish("a", "secret", delivery=delivery)

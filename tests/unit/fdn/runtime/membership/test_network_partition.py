@@ -11,7 +11,7 @@ from fdn.testing import Cluster, virtual
 @pytest.mark.parametrize("stateless", [True, False], ids=["stateless", "visitor"])
 @pytest.mark.parametrize(("fault", "has_consensus"), [("kill", True), ("kill", False), ("pause", True)])
 @virtual
-async def test_a_hub_is_not_cut_off_by_lost_notebooks(stateless, fault, has_consensus, caplog):
+async def test_a_hub_is_not_cut_off_by_lost_notebooks(stateless, fault, has_consensus):
     async with Cluster(1) as cluster, cluster.client(0) as client:
         if has_consensus:
             await client.kv.put("ready", "yes")
@@ -23,7 +23,7 @@ async def test_a_hub_is_not_cut_off_by_lost_notebooks(stateless, fault, has_cons
                 await client.publish("loss", 1)
                 await asyncio.sleep(0.5)
                 assert not describe_side(cluster[0]._view)["cut_off"]
-        assert "published_while_cut_off" not in caplog.text
+        assert not client._core.failover.moves
 
 
 @virtual
