@@ -540,7 +540,9 @@ class Core(CoreJobs, ConnectionListener):
             held.put(link, received, now)
             self.receivers.release(held)
         # The fast path for a plain call. A subclass, such as `ReplyStream`, goes through `_on_reply`.
-        elif received.kind == Kind.REPLY and type(call := self._calls.get(received.id)) is Pending:
+        elif (
+            received.kind == Kind.REPLY and not received.meta and type(call := self._calls.get(received.id)) is Pending
+        ):
             if call.channel == link.name:
                 self._calls.pop(call.number).finish(received.body)
         else:

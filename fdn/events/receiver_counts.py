@@ -34,7 +34,7 @@ def receiver_count_handlers(events: Events, directory: Directory, loop: asyncio.
                 counts = collections.Counter(events.groups_of(pattern))
             case {"call": str(target), **others} if not others:
                 try:
-                    counts = {_UNGROUPED: len(directory.route(target).nodes)}
+                    counts = {_UNGROUPED: len(directory.route(target).instances)}
                 except Error:
                     counts = {}
             case _:

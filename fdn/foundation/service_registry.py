@@ -194,9 +194,11 @@ def route_to_best_instance(service: str, context: str | Mapping[str, Any] | None
 
 @served()
 def get_service_health(service: str) -> Result[dict[str, str]]:
-    """Return `healthy` or `unhealthy` for each node that offers the service."""
+    """Return `healthy` or `unhealthy` for each instance, by its node's name or its client's id."""
     instances = current().node.registry.instances(service)
-    return Ok({each.node_name: _health(each) for each in instances}) if instances else _not_found(service)
+    return (
+        Ok({each.client or each.node_name: _health(each) for each in instances}) if instances else _not_found(service)
+    )
 
 
 def _health(instance: Instance) -> str:

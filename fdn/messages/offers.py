@@ -10,6 +10,7 @@ import msgspec
 
 __all__ = (
     "FULL_GROUP_SUFFIX",
+    "INSTANCE_FIELDS",
     "OWN_HANDLER",
     "Beyond",
     "ClientOffer",
@@ -63,7 +64,7 @@ class Variant(msgspec.Struct, frozen=True, omit_defaults=True, order=True):
     capabilities: tuple[str, ...] = ()
 
 
-class ClientOffer(msgspec.Struct, frozen=True, omit_defaults=True, array_like=True):
+class ClientOffer(msgspec.Struct, frozen=True, array_like=True):
     """One serving client in its node's offer. It is an array on the wire, because a record may hold thousands.
 
     Attributes:
@@ -136,6 +137,14 @@ class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
     idempotent: tuple[str, ...] = ()
     variants: tuple[Variant, ...] = ()
     clients: tuple[ClientOffer, ...] = ()
+
+    def of(self, client: ClientOffer) -> "Offer":
+        """Return the offer of one of the instances alone."""
+        return Offer(self.name, **{field: getattr(client, field) for field in INSTANCE_FIELDS})
+
+
+# The fields that each instance of an offer has for itself.
+INSTANCE_FIELDS: Final = tuple(it for it in ClientOffer.__struct_fields__[2:] if it in Offer.__struct_fields__)
 
 
 class Subscriber(msgspec.Struct, frozen=True, array_like=True):

@@ -172,9 +172,9 @@ class Route:
             marked[_PINNED] = True
         return marked
 
-    def node_of_key(self, key: Key) -> str:
-        """Return the node of the instance that owns a key. That node finds the same owner among its instances."""
-        return self.only or self.node_of(self.owner_of(key))
+    def node_of_key(self, key: Key, among: Sequence[str] = ()) -> str:
+        """Return the node of a key's owner, among some or all nodes. That node finds the same owner."""
+        return self.node_of(node_of_key(key, self._on(among) or among) if among else self.only or self.owner_of(key))
 
     def next_but(self, avoid: Collection[str]) -> str:
         """Return the node for the next message, preferring one that is not in `avoid`."""

@@ -9,7 +9,16 @@ import msgspec
 from fdn.messages.offers import OWN_HANDLER, Beyond, ClientOffer, Offer, Variant
 from fdn.runtime.membership.view import Member, NodeState
 
-__all__ = ("HEALTH_RANK", "Health", "Instance", "instances_of", "targets_of", "unavailable_reason", "with_variant")
+__all__ = (
+    "HEALTH_RANK",
+    "Health",
+    "Instance",
+    "health_of",
+    "instances_of",
+    "targets_of",
+    "unavailable_reason",
+    "with_variant",
+)
 
 
 class Health(enum.StrEnum):
@@ -137,7 +146,7 @@ def _instance_of(member: Member, offer: Offer, own: Offer | ClientOffer) -> Inst
         capabilities=frozenset(own.capabilities),
         labels=own.labels,
         weight=min(max(own.weight, 1), 1000),
-        health=Health.CRITICAL if trouble else _health(own.health),
+        health=Health.CRITICAL if trouble else health_of(own.health),
         load=min(max(own.load, 0), 10) / 10,
         endpoint=own.endpoint,
         # A stalled node's instance stays ready, but is critical, so it gets calls only as a fallback.
@@ -169,7 +178,8 @@ def targets_of(instance: Instance) -> tuple[str, ...]:
     return tuple([f"{instance.service}.{method}" for method in instance.methods]) or (instance.service,)
 
 
-def _health(value: str) -> Health:
+def health_of(value: str) -> Health:
+    """Return the health that an offer names."""
     try:
         return Health(value)
     except ValueError:

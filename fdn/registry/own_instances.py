@@ -4,20 +4,18 @@ An *offer* is the entry of one service in the record that this node gossips to a
 """
 
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
 from fdn.errors import NotFound
-from fdn.messages.offers import ClientOffer, Offer, Offers, Variant
+from fdn.messages.offers import INSTANCE_FIELDS, ClientOffer, Offer, Offers, Variant
 from fdn.registry.check_status import ServiceCheckStatus
 from fdn.registry.description import ServiceDescription
-from fdn.registry.instance import HEALTH_RANK
+from fdn.registry.instance import HEALTH_RANK, health_of
 from fdn.registry.load import QuantisedLoad
 
 __all__ = ("InstanceCondition", "OwnInstances")
-
-_INSTANCE_FIELDS: Final = tuple(it for it in ClientOffer.__struct_fields__[2:] if it in Offer.__struct_fields__)
 
 
 class InstanceCondition(msgspec.Struct):
@@ -177,7 +175,7 @@ class OwnInstances:
             overrides |= {"health": "critical", "note": trouble, "keeps_keys": False}
         if condition.is_held or condition.is_ejected:
             overrides |= {"ready": False, "note": own.note}
-        own_fields = {field: getattr(own, field) for field in _INSTANCE_FIELDS}
+        own_fields = {field: getattr(own, field) for field in INSTANCE_FIELDS}
         clients = [msgspec.structs.replace(it, **(overrides if it.id else own_fields)) for it in offer.clients]
         return _summary(offer.name, clients)
 
@@ -185,11 +183,11 @@ class OwnInstances:
 def _summary(service: str, clients: list[ClientOffer]) -> Offer:
     """Return the offer of several instances. A member that routes by node reads it as one instance."""
     ready = [it for it in clients if it.ready] or clients
-    best = min(ready, key=lambda it: HEALTH_RANK.get(it.health, 1))  # type: ignore[call-overload]
+    best = min(ready, key=lambda it: HEALTH_RANK[health_of(it.health)])
     variants = sorted({Variant(it.version, it.capabilities) for it in ready})
     methods = dict.fromkeys(method for it in ready for method in it.methods)
     return msgspec.structs.replace(
-        Offer(service, **{field: getattr(best, field) for field in _INSTANCE_FIELDS}),
+        Offer(service).of(best),
         methods=tuple(methods),
         idempotent=tuple(name for name in best.idempotent if all(name in it.idempotent for it in ready)),
         weight=min(sum(it.weight for it in ready), 1000),

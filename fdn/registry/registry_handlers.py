@@ -22,7 +22,8 @@ from fdn.runtime.loops.loop_call import run_on
 __all__ = ("describe", "instance_from", "registry_handlers")
 
 _USER_LOOP_TIMEOUT_S: Final = 1.0  # longest wait for the user's loop
-_CALLERS_FIELDS: Final = ("endpoint", "external", "health", "ready", "status")  # the permission `call` reveals these
+# The permission `call` reveals these fields.
+_CALLERS_FIELDS: Final = ("client", "endpoint", "external", "health", "ready", "status")
 _VERBATIM_FIELDS: Final = (
     "service",
     "methods",
@@ -108,7 +109,7 @@ def registry_handlers(
         if not isinstance(payload, dict) or not isinstance(name := payload.get("service"), str):
             raise BadRequest("expected the name of a service", hint="send a map with the key service")
         directory.on_view(control.view())
-        found = {it.node: it for it in (*directory.index.serving(name), *directory.index.instances(name))}
+        found = {it.id: it for it in (*directory.index.serving(name), *directory.index.instances(name))}
         return [
             {"node": it.node_name, "id": it.node, **{field: getattr(it, field) for field in _CALLERS_FIELDS}}
             for it in found.values()

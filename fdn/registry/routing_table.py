@@ -342,7 +342,7 @@ class RegistryDirectory:
         route = self.routes[pinned] = self._make(target, found)
         self._pinned.setdefault(target, set()).add(pinned)
         if exact is not None and (exact.client or len(self.index.serving_on(exact.node, target)) > 1):
-            route.marks_calls = True
+            route.hosts, route.marks_calls = {exact.id: exact.node}, True
             route.marks_casts = route.is_exact = not is_chosen
         route.is_pinned = not (is_chosen or route.is_exact)
         return route

@@ -65,7 +65,6 @@ from fdn.messages.route_directory import Directory
 from fdn.messages.send_deadline import extended, send_deadline, timeout_at
 from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.data.data_plane import Origin, Ticket
-from fdn.runtime.data.send_options import node_of_key
 from fdn.runtime.data.unsent import Unsent
 from fdn.runtime.diagnostics.facts import Fact
 from fdn.runtime.links.sessions import Session
@@ -180,6 +179,7 @@ class AckedDelivery:
             bounds,
             loop,
             routing=events.routing,
+            route_of=directory.route,
             for_clients=self._for_clients,
             members=self._members,
             absent_members=self._absent_members,
@@ -331,12 +331,13 @@ class AckedDelivery:
         message, ends_at = await self._build_message(Kind.CAST, target, payload, guarantees, client)
         route = self._directory.route(target)
         message.to = route.to
+        if route.is_exact:  # a later holder of the name is another instance
+            target = f"{route.to}@{route.instances[0]}"
+            message.meta = route.mark(message.meta, route.instances[0])
         # As in `publish`: the node with the key's unhandled messages, or else the key's hash, or else the route's next
         # node.
         pinned = self._redelivery.pinned_destination(target, guarantees.key) if guarantees.key else None
         node = pinned[0] if pinned else route.node_of_key(guarantees.key) if guarantees.key else route.next()
-        if route.is_exact:
-            message.meta = route.mark(message.meta, route.instances[0])
         if self._allowances.by_node:
             if not guarantees.key:
                 node = self._allowances.choose(route, node, ())
@@ -350,13 +351,14 @@ class AckedDelivery:
             if await self._cast_locally(message, target, guarantees, ends_at):
                 return
             # The local service has not taken the cast, so it goes to another node.
-            others = tuple(each for each in self._directory.route(target).nodes if each != self._node)
+            route = self._directory.route(target)
+            others = tuple(each for each in route.nodes if each != self._node)
             if not others:
                 raise NotFound(
                     f"this node does not serve {target!r} any more, or its handler refuses the arguments",
                     hint="`fdn service ls` lists the nodes that serve it, and the log names a refusal",
                 )
-            node = node_of_key(guarantees.key, others) if guarantees.key else others[0]
+            node = route.node_of_key(guarantees.key, others) if guarantees.key else others[0]
         # The group of a cast is its target, and a cast has no causal label.
         self._submit(message, [((node, _DATA), target)], "")
         self._sends += 1

@@ -39,6 +39,7 @@ from fdn.events.delivery.wire_format import DeliveryAck, pack_query, read_messag
 from fdn.events.interests import Interests
 from fdn.messages.delivery_receipt import Receipt, attempt_of
 from fdn.messages.dispatch_outcome import DispatchOutcome
+from fdn.messages.route_directory import Route
 from fdn.runtime.data.send_options import NO_OPTIONS, node_of_key, options_from_wire
 from fdn.runtime.diagnostics.facts import DeliveryGivenUp, Fact
 from fdn.scopes.background import cancel
@@ -73,6 +74,7 @@ class Redelivery:
     Args:
         node: This node's id.
         routing: The routing table of events.
+        route_of: Returns the route of a target.
         for_clients: Keeps the events of clients without a queue group, which need no copy at their former node.
         members: Returns the nodes that can take a message, by envelope kind, subject and group.
         absent_members: Returns the silent and wedged nodes of a copy's group.
@@ -95,6 +97,7 @@ class Redelivery:
         loop: asyncio.AbstractEventLoop,
         *,
         routing: Interests,
+        route_of: Callable[[str], Route],
         for_clients: ClientCopies,
         members: Callable[[int, str, str], Sequence[str]],
         absent_members: Callable[[MessageCopy], Sequence[str]],
@@ -111,6 +114,7 @@ class Redelivery:
         self._settings = settings
         self._loop = loop
         self._routing = routing
+        self._route_of = route_of
         self._for_clients = for_clients
         self._members = members
         self._absent_members = absent_members
@@ -407,7 +411,9 @@ class Redelivery:
 
     def _node_of_key(self, copy: MessageCopy, nodes: Sequence[str]) -> str:
         message = copy.message
-        group = self._routing.group_of(message.to, copy.group) if message.kind == Kind.EVENT else None
+        if message.kind == Kind.CAST:
+            return self._route_of(copy.group).node_of_key(message.key, nodes)
+        group = self._routing.group_of(message.to, copy.group)
         return (group and group.node_among(message.key, nodes)) or node_of_key(message.key, nodes)
 
     # -- limits, timers and the log

@@ -19,7 +19,7 @@ from fdn.settings import Settings
 if TYPE_CHECKING:
     from fdn.declarations import AppContents
 
-__all__ = ("ChangeRecorder", "CodeDeployment", "own_deployment")
+__all__ = ("WITHDRAWN", "ChangeRecorder", "CodeDeployment", "own_deployment")
 
 # system request -> the kind of journal entry that names the request's caller as its actor
 _REQUESTS: Final = {"fdn.topology.set": "topology", "fdn.keys.put": "keys", "fdn.raft.transfer": "leader"}
@@ -27,6 +27,7 @@ _REQUESTS: Final = {"fdn.topology.set": "topology", "fdn.keys.put": "keys", "fdn
 _REQUEST_EFFECT_S: Final = 10.0
 # settings that differ between nodes, and are left out of the settings' checksum
 _PER_NODE: Final = ("name", "bind", "advertise", "join", "data_dir", "key_file", "audit_file", "http", "dns")
+WITHDRAWN: Final = "withdrawn"  # the cause of an instance's end on a node that lives
 _GONE: Final = {"dead": "its node is dead", "left": "its node has left"}
 _RUNS_MAX: Final = 10_000
 
@@ -154,7 +155,7 @@ class ChangeRecorder:
             event = "up"
             if after is None:
                 member = view.members.get(instance.node)
-                cause = _GONE.get(member.status if member else "", "withdrawn")
+                cause = _GONE.get(member.status if member else "", WITHDRAWN)
                 event = "lost" if member and member.status == "dead" else "gone"
             elif before is not None:
                 cause = f"replaces version {before.version or 'none'}"

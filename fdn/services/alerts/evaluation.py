@@ -68,7 +68,7 @@ class AlertEvaluator:
         # an on-demand evaluator has not seen earlier services
         if not ledger.services and not self._settings.may_notify:
             ledger.services = self.collector.services_from_journal()
-        outages.remember_services(ledger.services, self.collector.instances(), _gone_services(ledger))
+        self.collector.remember_services(ledger.services, _gone_services(ledger))
         vitals = self.collector.read_vitals(list(ledger.services))
         await asyncio.gather(vitals, *map(self._read_rule, self._rules), *map(self._read_pattern, self.patterns))
 

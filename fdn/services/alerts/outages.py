@@ -31,12 +31,14 @@ __all__ = (
     "impaired_services",
     "instances_in",
     "members_by_name",
+    "note_withdrawals",
     "remember_services",
     "unwell_nodes",
 )
 
 _STATUSES: Final = ("dead", "left", "suspect", "alive")  # among members with one name, the later status wins
 _HOSTS_MAX: Final = 3
+_WITHDRAWN: Final = " (withdrawn)"  # behind the name of a last host; no member has such a name
 _SERVICES_MAX: Final = 1000
 _DETECTION_DELAY_S: Final = 15.0  # errors may seem this much older than the halt that causes them
 _Instances = Mapping[str, list[Instance]]
@@ -69,12 +71,36 @@ def remember_services(
     """
     evictable = [name for name in services if name not in instances and name not in alerting]
     for name, found in instances.items():
-        if hosts := sorted(each.node_name for each in found if each.is_well):
+        if hosts := sorted({each.node_name for each in found if each.is_well}):
             if name not in services and len(services) >= _SERVICES_MAX:
                 if not evictable:
                     continue
                 del services[evictable.pop(0)]
             services[name] = tuple(hosts[:_HOSTS_MAX])
+
+
+def note_withdrawals(
+    services: MutableMapping[str, tuple[str, ...]],
+    instances: _Instances,
+    members: Mapping[str, Member],
+    withdrawn: Collection[tuple[str, str]],
+) -> None:
+    """Mark in `services` each last host that has withdrawn its service, so that its later death does not lose it.
+
+    Args:
+        withdrawn: Each service and host whose last entry in the journal is a withdrawal.
+    """
+    for name, hosts in services.items():
+        if name not in instances:
+            services[name] = tuple(
+                host + _WITHDRAWN if (name, host) in withdrawn or _has_record(members.get(host)) else host
+                for host in hosts
+            )
+
+
+def _has_record(member: Member | None) -> bool:
+    """Return whether a member lives, and its offers are known."""
+    return member is not None and member.status == "alive" and bool(member.version)
 
 
 def harmless_deaths(
@@ -255,7 +281,8 @@ def gone_services(
         found = instances.get(name, ())
         if any(_works(each, members) or (each.status == "suspect" and name not in alerting) for each in found):
             continue
-        causes = [*callee_problem_ids(name, vitals), *(f"crash_loop:{host}" for host in hosts)]
+        former = [host.removesuffix(_WITHDRAWN) for host in hosts]
+        causes = [*callee_problem_ids(name, vitals), *(f"crash_loop:{host}" for host in former)]
         if broken := [each for each in found if each.health == "critical"]:
             reason = f"on {broken[0].place}: {unavailable_reason(broken[0])}"
         elif dead := [host for host in hosts if host in members and members[host].status == "dead"]:
@@ -263,9 +290,9 @@ def gone_services(
             first = first_on.setdefault(hosts, name)
             causes += [] if name in needed else [f"service_gone:{first}"]
         elif name in needed:
-            reason = f"it stopped on {', '.join(hosts)}, and still has callers"
+            reason = f"it stopped on {', '.join(former)}, and still has callers"
         elif name in alerting:
-            reason = alerting[name] or f"it stopped on {', '.join(hosts)}"
+            reason = alerting[name] or f"it stopped on {', '.join(former)}"
         else:
             continue
         yield Problem(

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from fdn.errors import Error
 from fdn.messages.offers import cut_marker
+from fdn.registry.system.change_recorder import WITHDRAWN
 from fdn.runtime.diagnostics.journal import AFTER_CRASH
 from fdn.runtime.membership.view import View
 from fdn.runtime.parts.part import Part
@@ -138,6 +139,14 @@ class ProblemCollector:
         # the marker of a cut link has never worked, and its end is no outage
         return {it.subject: (it.actor,) for it in changes if not it.subject.startswith(cut_marker(""))}
 
+    def remember_services(self, services: dict[str, tuple[str, ...]], alerting: Mapping[str, str]) -> None:
+        """Update the last hosts of each service."""
+        outages.remember_services(services, self.instances(), alerting)
+        last = {(it.subject, it.actor): it.cause for it in self._kernel.journal.recent(("service",), 0.0)}
+        withdrawn = {place for place, cause in last.items() if cause == WITHDRAWN}
+        members = outages.members_by_name(self._kernel.control.last_view)
+        outages.note_withdrawals(services, self.instances(), members, withdrawn)
+
     async def read_vitals(self, services: Sequence[str]) -> None:
         """Request the vitals of all alive members, and derive problems from the replies."""
         kernel, members = self._kernel, outages.members_by_name(self._kernel.control.last_view)
@@ -253,7 +262,7 @@ class ProblemCollector:
         alerts, now = self._alerts, self._kernel.wall()
         if (services := alerts.services) is None:
             services = self._services = self._services or self.services_from_journal()
-            outages.remember_services(services, self.instances(), alerts.gone_services)
+            self.remember_services(services, alerts.gone_services)
         found = self.find_problems(services, alerts.gone_services, self._settings.gone_s)
         has_dead = any(each.kind == "node_gone" and each.level == "critical" for each in found)
         # how long each of these problems must have lasted before it is shown

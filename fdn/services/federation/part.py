@@ -257,8 +257,9 @@ def _parse_set_request(payload: Any) -> tuple[str, bool, dict[str, Any]]:
 
 
 def _offers(view: View) -> Iterator[Offer]:
-    """Yield the offers of all members that are serving."""
+    """Yield an offer for each instance on the members that are serving."""
     for node, encoded in view.offers.items():
         member = view.members.get(node)
         if member is not None and member.status in ("alive", "suspect") and member.state is NodeState.SERVING:
-            yield from decode_offers(encoded).services
+            for offer in decode_offers(encoded).services:
+                yield from [offer.of(it) for it in offer.clients if it.ready] or [offer]

@@ -24,6 +24,7 @@ import abc
 import asyncio
 import functools
 import math
+from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
@@ -143,9 +144,10 @@ class EjectRemedy(ExperimentRemedy):
                 continue
             lasts_s = self.settings.eject_s * 2 ** min(len(earlier), _DOUBLINGS_MAX)
             # At least half of the instances must stay in service.
-            is_needed = 2 * (len(ready) - 1) < total
-            obstacle = f"only {len(ready) - 1} of {total} instances would remain" if is_needed else ""
-            if not obstacle and _do_siblings_refuse(problem, ready, findings, first.get(problem.id, {})):
+            left = ready.total() - ready[problem.node]
+            is_needed = 2 * left < total
+            obstacle = f"only {left} of {total} instances would remain" if is_needed else ""
+            if not obstacle and _do_siblings_refuse(problem, set(ready), findings, first.get(problem.id, {})):
                 obstacle = "its siblings refuse or fail more calls"
             step = self.step(
                 [problem],
@@ -216,7 +218,7 @@ class EjectRemedy(ExperimentRemedy):
     def on_view(self) -> None:
         """Put back each instance that is the last one. The loss of its siblings may have stopped the healer too."""
         for service in list(self._restore_timers):
-            if not self._instances(service)[0] - {self.kernel.identity.name}:
+            if not self._instances(service)[0].keys() - {self.kernel.identity.name}:
                 self._restore(service)
 
     def _masked_outliers(self, situation: Situation) -> Iterator[Problem]:
@@ -249,15 +251,16 @@ class EjectRemedy(ExperimentRemedy):
     def _set_ejected(self, service: str, is_ejected: bool) -> None:
         self.kernel.loop.call_soon_threadsafe(self.kernel.own_services.set_ejected, service, is_ejected)
 
-    def _instances(self, service: str) -> tuple[set[str], int]:
-        """Return the names of the nodes whose instance takes calls, and the number of all instances."""
-        view, ready, total = self.kernel.control.last_view, set(), 0
+    def _instances(self, service: str) -> tuple[Counter[str], int]:
+        """Return the number of instances that take calls, by the name of their node, and the number of all."""
+        view, ready, total = self.kernel.control.last_view, Counter[str](), 0
         for node, encoded in view.offers.items():
             offers = decode_offers(encoded)
             # `aside` lists the services that the node has, but that take no calls now.
-            total += any(it.name == service for it in (*offers.services, *offers.aside))
-            if view.members[node].reachable and any(it.name == service for it in offers.services):
-                ready.add(view.members[node].name)
+            total += sum(len(it.clients) or 1 for it in (*offers.services, *offers.aside) if it.name == service)
+            for offer in offers.services if view.members[node].reachable else ():
+                if offer.name == service:
+                    ready[view.members[node].name] = sum(it.ready for it in offer.clients) or 1
         return ready, total
 
 

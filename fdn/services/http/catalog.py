@@ -43,7 +43,7 @@ class CatalogEntry(msgspec.Struct, frozen=True):
     @property
     def id(self) -> str:
         """The entry's id, which is unique in the cluster."""
-        return f"{self.instance.service}@{self.instance.node}"
+        return f"{self.instance.service}@{self.instance.id}"
 
     @property
     def health(self) -> Health:
@@ -89,7 +89,7 @@ class Catalog:
         self._seen: dict[str, tuple[Instance, ...]] = {}
         self._entry_cache: dict[
             str, dict[str, tuple[Instance, CatalogEntry | None]]
-        ] = {}  # service -> node -> (instance, its entry)
+        ] = {}  # service -> id -> (instance, its entry)
         self._entries: dict[str, tuple[CatalogEntry, ...]] = {}
         self._spellings: dict[str, set[str]] = {}  # the service names, by their lower-case form
         self._indexes: dict[str, int] = {}  # each service's index, by its lower-case name
@@ -110,10 +110,10 @@ class Catalog:
                 self._seen[service] = instances
                 former, made = self._entry_cache.get(service, {}), {}
                 for instance in instances:
-                    kept = former.get(instance.node)
+                    kept = former.get(instance.id)
                     if kept is None or kept[0] is not instance:
                         kept = instance, entry_of(instance)
-                    made[instance.node] = kept
+                    made[instance.id] = kept
                 self._entry_cache[service] = made
                 self._put(service, tuple(entry for _, entry in made.values() if entry is not None))
 

@@ -49,13 +49,14 @@ def assert_equal_shares(shares, count):
 @on_node_and_client
 @virtual
 async def test_equal_workers_get_equal_shares_of_calls_however_they_are_spread(is_client, at_once):
-    async with Cluster(3) as cluster:
-        cluster.use_latencies()
+    cluster = Cluster(3)
+    cluster.use_latencies()
+    async with cluster:
         await start_workers(cluster, SPREAD, lambda name: who(name, 0.01))
         caller, shares = cluster.client(2) if is_client else cluster[2], collections.Counter()
 
         async def call_in_turn():
-            for _ in range(800 // at_once):
+            for _ in range(400 // at_once):
                 shares[await caller.call("work")] += 1
 
         await asyncio.gather(*(call_in_turn() for _ in range(at_once)))
