@@ -275,6 +275,7 @@ def test_a_client_leads_to_its_subscriptions_and_its_text_stays_text(page, shop)
         meter.publish("usage.<b", 1)
         page.visit("clients?text=usage")
         page.shows(MARKUP, meter.id, "python", "n2", "count", "usage.<b")
+        assert not re.search(r"\[object |undefined|NaN", page.text("main"))
         page.click("main a", "meter")
         page.shows("Queue group", "meters", "Running")
         assert page.evaluate("document.querySelectorAll('main :is(b, img)').length") == 0

@@ -30,10 +30,10 @@ const CLIENTS = [
     ui.clientLink(name, row.id),
     row.state in STATES && ui.quiet(` ${STATES[row.state]}`),
   ]),
-  ui.column("Id", "id", ui.quiet, "wide"),
+  ui.column("Id", "id", (id) => ui.quiet(id), "wide"),
   ui.column("Language", "language", ui.tag, "wide"),
   ui.column("Node", "node", ui.nodeLink),
-  ui.prose("Services", "service_count", names("services", ui.tag)),
+  ui.column("Services", "service_count", names("services", ui.tag)),
   ui.prose("Subscriptions", "subscription_count", names("subscriptions", ui.tag)),
   ...FIGURES,
 ];
@@ -43,13 +43,15 @@ const SUBSCRIPTIONS = [ui.prose("Pattern", "title", ui.code), ui.column("Queue g
 const none = (missing, text) => (Object.keys(missing ?? {}).length ? `${text} at the nodes that answer.` : `${text}.`);
 
 const clientsPage = ({ text }) => [
-  ui.heading("Clients", ui.filter("Name, node, service or subject", "text")),
+  ui.heading("Clients", ui.filter("Name, service, subject", "text")),
   ui.live("clients", { text }, ({ clients, total, missing }) => {
     const rows = rowsOf(clients);
+    const absent = Object.keys(missing ?? {});
     return ui.card(
       "Connected clients",
       [
-        ui.table("clients", rows, CLIENTS, { none: none(missing, text ? "No client matches" : "No client is connected") }),
+        ui.cut(absent.length > 0, ["The clients of ", ui.several(absent), " are unknown."]),
+        ui.table("clients", rows, CLIENTS, { none: none(missing, text ? "No client matches" : "No client") }),
         ui.cut(total > rows.length, `${number(total - rows.length)} further clients are left out. Use the filter.`),
       ],
       ui.quiet(number(total)),

@@ -19,7 +19,10 @@ const CALLERS = [
   ui.column("Caller", "name", (name, row) => [ui.nodeLink(name), " ", ui.several(row.services, ui.tag)]),
   ...ui.CALL_COLUMNS,
 ];
-const CALLING_CLIENTS = [ui.column("Client", "name", (name) => (name.startsWith("(") ? name : ui.clientLink(name))), ...ui.CALL_COLUMNS];
+const CALLING_CLIENTS = [
+  ui.column("Client", "name", (name) => (name.startsWith("(") ? name : ui.clientLink(name))),
+  ...ui.CALL_COLUMNS,
+];
 
 export function servicePage({ name }, overview) {
   const service = overview.services?.[name];
