@@ -236,7 +236,6 @@ class Assembly:
             self._warnings,
         )
         self._recorder.otel = self._otel
-        self._recorder.clients.exports_spans = getattr(self._otel, "has_provider", bool)
         warning_logs.add(self._warnings)  # the set is shared by all nodes of the process
         created: list[ControlPlane] = []  # lets a start that is cancelled during the construction still close the plane
 

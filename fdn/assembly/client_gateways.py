@@ -20,6 +20,7 @@ from fdn.forwarding.event_gateway import EventGateway
 from fdn.forwarding.late_subscribers import LateSubscribers
 from fdn.handlers.holdup_watch import HoldupWatch
 from fdn.handlers.stream_flow_control import StreamSender
+from fdn.messages.client_meters import ClientMeters
 from fdn.messages.holdups import HOLDUP, MARK, REFUSED, REPORT
 from fdn.runtime.links.sessions import Session
 from fdn.runtime.links.stall_fence import StallFence
@@ -45,6 +46,7 @@ class ClientGateways:
         services: Passes calls to the clients that serve them.
         events: Publishes the events of clients, and serves their subscriptions.
         census: Lists the services and subscriptions of clients.
+        meters: Records the spans and metrics of clients.
     """
 
     def __init__(
@@ -103,7 +105,7 @@ class ClientGateways:
         kernel.data.protocols |= dict.fromkeys((MARK, HOLDUP), on_notice)
         self.census = ClientCensus((self.services.receivers, self.events.subscriptions.receivers))
         kernel.data.protocols |= {REPORT: self.census.on_report, REFUSED: self.census.on_refused}
-        kernel.recorder.clients.receivers_of = kernel.events.publisher.describe_receivers
+        self.meters = ClientMeters(kernel.recorder, kernel.events.publisher.describe_receivers)
 
     @property
     def unfinished(self) -> int:
@@ -126,12 +128,12 @@ class ClientGateways:
 
     def session_opened(self, session: Session) -> None:
         """Prepare a client's new session."""
-        session.client = self._kernel.recorder.clients.open(session.hello.identity)
+        session.client = self.meters.open(session.hello.identity)
         self.fence.session_opened(session)
 
     def session_closed(self, session: Session) -> None:
         """Notify every component that a client's session has ended."""
-        self._kernel.recorder.clients.close(session.client)
+        self.meters.close(session.client)
         self.census.session_closed(session)
         self.queues.session_closed(session)
         self.late_subscribers.session_closed(session)

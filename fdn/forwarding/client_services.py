@@ -198,7 +198,7 @@ class ClientServices:
         is_backlogged = self._kernel.data.flows.is_backlogged
         for client in list(self._all()):
             if (holdup := client.window.holdup(client.queued)) is not None:
-                yield WatchedReceiver(client, client.service.name, is_service=True, client=client.id), holdup
+                yield WatchedReceiver(client, client.service.name, True, client.id, client.session.client.name), holdup
             if client.queued and not _makes_progress(client) and any(map(is_backlogged, client.switches)):
                 client.window.waive_count()
             if client in self._loads and self._loads[client].update(client.load):

@@ -401,7 +401,7 @@ class ClientSubscriptions:
             self._queues[key].check_progress()
             window.on_stuck()
             if (holdup := window.holdup(subscription.pending)) is not None:
-                yield WatchedReceiver(window, subscription.pattern, is_service=False, client=key[0].peer), holdup
+                yield WatchedReceiver(window, subscription.pattern, False, key[0].peer, key[0].client.name), holdup
 
     def bottlenecks(self) -> Iterator[Bottleneck]:
         """Yield the full subscriptions that pace at-least-once events which other subscribers get too."""
@@ -413,7 +413,9 @@ class ClientSubscriptions:
                 it.envelope.to for it in reversed(queue.items) if type(it) is QueuedEvent and it.is_acknowledged
             )
             if (subject := next(subjects, "")) and self._events.has_other_subscribers(subscription, subject):
-                receiver = WatchedReceiver(self._windows[key], subscription.pattern, False, key[0].peer)
+                receiver = WatchedReceiver(
+                    self._windows[key], subscription.pattern, False, key[0].peer, key[0].client.name
+                )
                 yield Bottleneck(receiver, subject, queue.count)
 
     def session_closed(self, session: Session) -> None:

@@ -26,12 +26,18 @@ class WatchedReceiver(NamedTuple):
         owner: The object that identifies the receiver across polls.
         name: The name of the service, or the pattern of the subscription.
         client: The id of its client, or empty for this node.
+        client_name: The name of its client.
     """
 
     owner: object
     name: str
     is_service: bool
     client: str = ""
+    client_name: str = ""
+
+    def place(self, node: str) -> str:
+        """Name the receiver's client with the node named `node`, or else that node."""
+        return f"client {self.client} ({self.client_name}) of {node}" if self.client else node
 
 
 class Bottleneck(NamedTuple):
@@ -108,7 +114,7 @@ def _bottleneck_problem(found: Bottleneck, held_s: float, node: str) -> Problem:
     return Problem(
         kind="subscriber_slow",
         subject=f"{name}@{client}",
-        sentence=f"the subscription to {name} on client {client} of {node} makes the publishers of {found.subject} "
+        sentence=f"the subscription to {name} on {found.receiver.place(node)} makes the publishers of {found.subject} "
         f"wait, and so slows the other subscribers, with {found.waiting:,} events queued at the node",
         reason="at-least-once events wait for their slowest subscriber; close it, narrow its pattern, or raise "
         "concurrency=",
@@ -121,11 +127,10 @@ def _bottleneck_problem(found: Bottleneck, held_s: float, node: str) -> Problem:
 def holdup_problem(receiver: WatchedReceiver, holdup: Holdup, held_s: float, node: str) -> Problem:
     """Return the problem for a lasting holdup on the node named `node`, or in one of its clients."""
     what = f"service {receiver.name}" if receiver.is_service else f"the subscription to {receiver.name}"
-    where = f"client {receiver.client} of {node}" if receiver.client else node
     return Problem(
         kind="handler_stuck",
         subject=f"{receiver.name}@{receiver.client or node}",
-        sentence=describe(f"{what} on {where}", holdup.waiting, held_s, holdup.locate()),
+        sentence=describe(f"{what} on {receiver.place(node)}", holdup.waiting, held_s, holdup.locate()),
         reason="fdn does not cancel a long run; limit it with handler_timeout=, or raise concurrency=",
         look=f"fdn logs {node}" if receiver.client else f"fdn debug stacks {node}",
         numbers={"waiting_messages": holdup.waiting, "held_s": round(held_s, 1)},

@@ -8,18 +8,15 @@ directly. Metrics are kept by given name, because ids and default names change w
 import collections
 import re
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
-from fdn.messages.spans import SpanRing
+from fdn.messages.message_metrics import OTHER, Meter, Recorder
 from fdn.metrics.histogram import HistogramMetric
 from fdn.scopes.context import Scope, unpack_trace
 from fdn.transports.wire.envelope import Envelope, MetaKey
-
-if TYPE_CHECKING:
-    from fdn.messages.message_metrics import Meter
-    from fdn.transports.wire.handshake import Identity
+from fdn.transports.wire.handshake import Identity
 
 __all__ = ("ClientMeter", "ClientMeters", "NameFigures")
 
@@ -28,7 +25,6 @@ _TARGETS_MAX: Final = 256  # call targets with series of their own, of all names
 _NAME_CHARACTERS_MAX: Final = 100
 _GIVEN_NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")  # a default name has a space, and cannot be addressed
 _UNNAMED: Final = "(unnamed)"
-_OTHER: Final = "(other)"
 _ORIGIN: Final = int(MetaKey.ORIGIN)
 _PARENT_SPAN: Final = int(MetaKey.PARENT_SPAN)
 _TRACE: Final = int(MetaKey.TRACE)
@@ -58,25 +54,27 @@ class NameFigures:
 class ClientMeters:
     """The metrics of a node's clients, by name. A full table forgets the name that has had no client for longest.
 
-    Attributes:
+    Args:
         receivers_of: Describes the receivers of a subject's events.
+
+    Attributes:
         exports_spans: Returns whether this node gives its spans to OpenTelemetry.
     """
 
-    def __init__(self, spans: SpanRing, now: Callable[[], float]) -> None:
-        self.spans = spans
-        self.now = now
+    def __init__(self, recorder: Recorder, receivers_of: Callable[[str], str]) -> None:
+        self.spans = recorder.spans
+        self.now = recorder.now
         self.names: dict[str, NameFigures] = {}
         self.targets = 0
-        self.receivers_of: Callable[[str], str] = str
-        self.exports_spans: Callable[[], bool] = bool
+        self.receivers_of = receivers_of
+        self.exports_spans: Callable[[], bool] = getattr(recorder.otel, "has_provider", bool)
 
-    def open(self, identity: "Identity") -> "ClientMeter":
+    def open(self, identity: Identity) -> "ClientMeter":
         """Return the meter of a new session. `close` must follow."""
         name = identity.name if _GIVEN_NAME.fullmatch(identity.name) else _UNNAMED
         if name not in self.names and len(self.names) >= _NAMES_MAX:
             if (unused := next((it for it in self.names.values() if not it.sessions), None)) is None:
-                name = _OTHER
+                name = OTHER
             else:
                 self.targets -= len(self.names.pop(unused.name).durations)
         figures = self.names.get(name) or self.names.setdefault(name, NameFigures(name))
@@ -107,21 +105,21 @@ class ClientMeter:
         self.durations: dict[Meter, HistogramMetric] = {}
         self._all = meters
 
-    def durations_of(self, meter: "Meter") -> HistogramMetric:
+    def durations_of(self, meter: Meter) -> HistogramMetric:
         """Return the histogram of this client's share of a node's meter. It adds a series while there is space."""
         key, series = (meter.activity, meter.target), self.figures.durations
         if key not in series and self._all.targets >= _TARGETS_MAX:
-            key = meter.activity, _OTHER
+            key = meter.activity, OTHER
         if key not in series:
             self._all.targets += 1
             series[key] = HistogramMetric(meter.target)
         self.durations[meter] = series[key]
         return series[key]
 
-    def count_error(self, meter: "Meter") -> None:
+    def count_error(self, meter: Meter) -> None:
         """Count a failure that `durations_of` has got."""
         key = meter.activity, meter.target
-        self.figures.errors[key if key in self.figures.durations else (meter.activity, _OTHER)] += 1
+        self.figures.errors[key if key in self.figures.durations else (meter.activity, OTHER)] += 1
 
     def on_cast(self, envelope: Envelope, count: int = 1) -> None:
         """Record a CAST of this client, or a RUN of `count` casts."""

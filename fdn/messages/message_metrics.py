@@ -27,7 +27,6 @@ from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Final, TypeVar, cast, get_args
 
 from fdn.errors import Cancelled, Error
-from fdn.messages.client_meters import ClientMeters
 from fdn.messages.drop_log import DropLog
 from fdn.messages.observers import Activity, Observer, combined
 from fdn.messages.spans import CANCEL_SLACK_S, SpanRing, group_key
@@ -397,7 +396,6 @@ class Recorder(Observer):
         superseded: The number of waiting casts and events that a newer one with `latest=` has replaced.
         otel: The observer that gives spans to OpenTelemetry, for work that is no message. None without the SDK.
         work: The meters of work that is no message.
-        clients: The meters of this node's clients.
     """
 
     def __init__(
@@ -420,7 +418,6 @@ class Recorder(Observer):
         self.tables = {
             activity: MeterTable(activity, targets_max, self.now, self.spans) for activity in get_args(Activity)
         }
-        self.clients = ClientMeters(self.spans, self.now)
         self.spans.is_stream = lambda target: any(target in self.tables[it].meters for it in ("item.in", "item.out"))
 
     def begin(self, activity: Activity, target: str, envelope: Envelope | None) -> Any:

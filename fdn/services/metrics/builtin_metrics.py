@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from fdn.assembly.kernel import Kernel
     from fdn.consensus.claims import ClaimQueue
     from fdn.coordination.locks.claim_ages import ClaimAges
-    from fdn.messages.client_meters import ClientMeters
+    from fdn.messages.client_meters import NameFigures
 
 __all__ = (
     "LAZY_METRICS",
@@ -223,14 +223,14 @@ def recorded_readings(kernel: "Kernel") -> Readings:
     }
 
 
-def client_readings(clients: "ClientMeters", backlogs: Mapping[str, int]) -> Readings:
+def client_readings(names: Mapping[str, "NameFigures"], backlogs: Mapping[str, int]) -> Readings:
     """Return the metrics of a node's clients, by their names. Safe on any thread."""
     counts = MetricValues("counter", {}, "Calls, casts and events that clients have sent (out) or received (in).")
     errors = MetricValues("counter", {}, "Failed calls that clients have made (out) or served (in).")
     durations = MetricValues("histogram", {}, "Time that a client's call took (out), or that its handler took (in).")
     backlog = MetricValues("gauge", {}, "Messages that wait for the handlers of clients.")
     dropped = MetricValues("counter", {}, "Casts and events that were dropped because a client read too slowly.")
-    for name, figures in clients.names.copy().items():
+    for name, figures in names.items():
 
         def labels(activity: str, target: str, name: str = name) -> Labels:
             kind, direction = activity.split(".")

@@ -301,9 +301,9 @@ class MetricsPart(Part):
 
         def rest() -> Readings:
             own = own_readings(kernel.node.metrics, restart=ends_interval, removed=removed)
-            found = (
-                readings | recorded_readings(kernel) | client_readings(kernel.recorder.clients, self._backlogs) | own
-            )
+            found = readings | recorded_readings(kernel) | own
+            gateways = kernel.client_gateways.built
+            found |= client_readings({} if gateways is None else gateways.meters.names.copy(), self._backlogs)
             found |= self._channels.read({**control.listeners, **data.listeners}, {**control.links, **data.links})
             if any(map(query.wants, PROCESS_METRICS)):
                 found |= process_readings(kernel.settings.data_dir)

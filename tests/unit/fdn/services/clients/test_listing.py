@@ -9,6 +9,7 @@ from fdn.keys.rules import Rule
 from fdn.services.streams.consumers.story import story
 from fdn.testing import Cluster, virtual
 from tests.integration.node.keyed import Keys
+from tests.unit.fdn.services.dashboard.details.asking import feed
 
 
 async def listed(node, **query):
@@ -139,5 +140,22 @@ async def test_the_series_stay_bounded_while_clients_come_and_go():
         for number in range(120):
             async with cluster.client(name=f"job-{number}") as client:
                 await client.publish("done")
-        names = cluster[0]._recorder.clients.names
+        names = cluster[0]._kernel.client_gateways.get().meters.names
         assert (len(names), "job-119" in names) == (100, True)
+
+
+@virtual
+async def test_the_service_page_shows_each_serving_client_as_an_instance():
+    async with Cluster(1) as cluster:
+        workers = [cluster.client(name=f"w{number}") for number in range(3)]
+        for worker in workers:
+            await worker.serve("double", double)
+        front = cluster.client(name="front")
+        await asyncio.gather(*(front.call("double", number) for number in range(30)))
+        await cluster.advance(1)
+        page = await feed(cluster[0], "service", name="double")
+        assert {id: (it["client"], it["rate"] > 0) for id, it in page["instances"].items()} == {
+            it.id: (it.name, True) for it in workers
+        }
+        assert list(page["calling_clients"]) == ["front"]
+        assert page["instance_count"] == 3
