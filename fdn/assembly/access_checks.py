@@ -33,6 +33,7 @@ def install_access_checks(
         guard.wrap("subscribe", clients.events.on_subscribe),
     )
     guard.check_forwarding = functools.partial(_check_forwarding, access, kernel)
+    clients.moves.check_access = access.permissions.denial
     acked.intake.check_permission = guard.check_acked_message
     kernel.events.check_permission = access.permissions.denial
     kernel.dispatcher.check_access = functools.partial(access.permissions.denial, kernel.identity.node, "serve")
@@ -48,6 +49,7 @@ def install_access_checks(
             if kernel.dispatcher.recheck_access():
                 kernel.own_services.announce_soon()
         clients.calls.recheck_access(access.permissions.denial)
+        clients.moves.recheck_access()
         clients.services.recheck_access(access.permissions.denial)
         clients.events.recheck_permissions(access.permissions.denial)
         kernel.events.restrict(access.permissions.checker_for_member)

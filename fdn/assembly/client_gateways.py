@@ -10,7 +10,9 @@ from fdn.calls.flow_queues import FlowQueues
 from fdn.calls.frame_router import by_channel
 from fdn.calls.send_barrier import SendBarrier
 from fdn.forwarding.acked_messages import AckedMessages
+from fdn.forwarding.call_ends import CallEnds
 from fdn.forwarding.call_gateway import Gateway
+from fdn.forwarding.call_moves import CallMoves
 from fdn.forwarding.client_census import ClientCensus
 from fdn.forwarding.client_goodbyes import SILENCE_S, ClientGoodbyes
 from fdn.forwarding.client_handover import ClientHandover
@@ -43,6 +45,7 @@ class ClientGateways:
 
     Attributes:
         calls: Forwards the calls, casts and streams of clients.
+        moves: Moves the running calls of a client to its next node.
         services: Passes calls to the clients that serve them.
         events: Publishes the events of clients, and serves their subscriptions.
         census: Lists the services and subscriptions of clients.
@@ -86,6 +89,19 @@ class ClientGateways:
         self.calls.call_all = self._call_all
         barrier.sources.append(self.calls.unsent)
         self.services = ClientServices(kernel, self.probe, announce, arrivals.of_service, self._make_workers)
+        ends = CallEnds(
+            node, kernel.caller, kernel.streams, kernel.dispatcher, kernel.data.links, self.calls.calls_of, loop
+        )
+        self.moves = CallMoves(
+            node,
+            ends,
+            kernel.streams,
+            self.fence.sessions,
+            self.probe,
+            self.services.occupy,
+            settings.calls.in_flight_max,
+            loop,
+        )
         self.events = EventGateway(kernel.events, acked, self.queues, self.probe, node, settings, loop)
         self.events.subscriptions.on_resubscribed = self.handover.on_resubscribed
         self.handover.end_subscription = self.events.subscriptions.end_lost
@@ -110,12 +126,13 @@ class ClientGateways:
     @property
     def unfinished(self) -> int:
         """The number of the clients' requests and events that this node has yet to pass on or finish."""
-        return self.calls.count + self.events.publishing + self.queues.count
+        return self.calls.count + self.moves.count + self.events.publishing + self.queues.count
 
     async def drain(self) -> None:
         """Wait until nothing is unfinished."""
         while self.unfinished:  # an event may still enter a flow after its stream has stored it
             await self.calls.drain()
+            await self.moves.drain()
             await self.events.drain()
             await self.queues.drain()
 
@@ -137,6 +154,7 @@ class ClientGateways:
         self.census.session_closed(session)
         self.queues.session_closed(session)
         self.late_subscribers.session_closed(session)
+        self.moves.session_closed(session)
         self.calls.session_closed(session)
         self.events.session_closed(session)
         self.services.session_closed(session)
@@ -144,6 +162,7 @@ class ClientGateways:
     async def close_flows(self) -> None:
         """Close the clients' queues, and wait until the members have read the forwarded messages."""
         has_clients = bool(self.fence.sessions)
+        await self.moves.close()
         await self.queues.close()
         await self.handover.close()
         if has_clients:  # the goodbye that follows makes the clients move to other nodes

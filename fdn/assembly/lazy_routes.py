@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 from fdn.assembly.lazy import Lazy
 from fdn.calls.frame_router import by_channel
-from fdn.forwarding.client_notices import BEGUN, CLIENT_MOVED, OVERTAKES, RESUBSCRIBED
+from fdn.forwarding.client_notices import BEGUN, CALL_MOVE, CLIENT_MOVED, OVERTAKES, RESUBSCRIBED
 from fdn.handlers.dispatch import Dispatcher
 from fdn.runtime.data.data_plane import DataPlane, Origin, Ticket
 from fdn.runtime.links.sessions import Session
@@ -51,6 +51,7 @@ class LazyRoutes:
         data.handlers[Kind.SUBSCRIBE] = lambda *frame: clients().late_subscribers.on_subscribe(*frame)
         data.handlers[Kind.UNSUBSCRIBE] = lambda *frame: clients().late_subscribers.on_unsubscribe(*frame)
         data.protocols[CLIENT_MOVED] = lambda *frame: clients().handover.on_notice(*frame)
+        data.protocols[CALL_MOVE] = lambda *frame: clients().moves.on_notice(*frame)
         data.protocols[RESUBSCRIBED] = lambda *frame: clients().handover.on_resubscribed_notice(*frame)
         data.protocols[OVERTAKES] = lambda *frame: clients().handover.overtaken.on_notice(*frame)
         data.flows.receiver_of = self._receiver_of

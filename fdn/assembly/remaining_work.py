@@ -146,6 +146,8 @@ class RemainingWork:
         async def drain_calls() -> None:
             await self._arrivals.of_all()
             self._events.keep_for_clients()
+            if clients.built is not None:
+                clients.built.moves.begin_drain()
             await self._dispatcher.drain()
 
         async def drain_clients() -> None:

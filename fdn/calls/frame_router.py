@@ -38,7 +38,7 @@ class FrameRouter:
         data.handlers[Kind.CALL] = self._dispatcher.on_call
         data.handlers[Kind.CAST] = self._dispatcher.on_cast
         data.handlers[Kind.RUN] = self._dispatcher.on_run
-        data.handlers[Kind.CANCEL] = self._dispatcher.on_cancel
+        data.handlers[Kind.CANCEL] = self._on_cancel
         data.handlers[Kind.REPLY] = self._caller.on_reply
         data.handlers[Kind.ERROR] = self._caller.on_error
         data.handlers[Kind.ITEM] = self._on_item
@@ -64,6 +64,8 @@ class FrameRouter:
         data.links.on_refused = self._caller.on_refused
 
     def _on_item(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+        if (moves := self._streams.moves) is not None and moves.on_frame(origin, envelope):
+            return
         if envelope.to == REQUEST_STREAM:
             self._dispatcher.on_item(origin, envelope, ticket)
         elif envelope.kind == Kind.ITEM:
@@ -71,7 +73,13 @@ class FrameRouter:
         else:
             self._streams.on_end(origin, envelope, ticket)
 
+    def _on_cancel(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+        if (moves := self._streams.moves) is None or not moves.on_frame(origin, envelope):
+            self._dispatcher.on_cancel(origin, envelope, ticket)
+
     def _on_stream_credit(self, origin: Origin, envelope: Envelope) -> None:
+        if (moves := self._streams.moves) is not None and moves.on_frame(origin, envelope):
+            return
         if envelope.to == REQUEST_STREAM:
             self._streams.on_credit(origin, envelope)
         else:

@@ -9,7 +9,15 @@ from fdn.errors import Error
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.transports.wire.envelope import Envelope
 
-__all__ = ("OpenCalls",)
+__all__ = ("MovedCalls", "OpenCalls")
+
+
+class MovedCalls(Protocol):
+    """The calls that move with their clients. `CallMoves` implements this protocol, and documents its methods."""
+
+    def on_frame(self, origin: Origin, frame: Envelope) -> bool: ...
+
+    def on_peer_lost(self, node: str, error: Error) -> None: ...
 
 
 class OpenCalls(Protocol):

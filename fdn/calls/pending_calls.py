@@ -95,6 +95,17 @@ class PendingCalls:
             if callee == node and to.rpartition(".")[0] in services:
                 self._fail(call_id, lost_call(node, reason))
 
+    def awaits(self, node: str, call_id: int) -> bool:
+        """Return whether a plain call waits for a node's reply."""
+        return call_id in self._pending and self._pending[call_id][0] == node
+
+    def redirect(self, call_id: int, member: Origin) -> None:
+        """Await the reply of a plain call from another node, to which its serving client has moved."""
+        _, future, to, bucket = self._pending[call_id]
+        self._pending[call_id] = member.peer, future, to, bucket
+        # `_send_cancel` knows only the links that this node's own calls have used. An ended call ignores the CANCEL.
+        future.add_done_callback(lambda _: member.reply(Envelope(Kind.CANCEL, "", call_id)))
+
     def on_reply(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Handle a received REPLY: complete its call, take its returned cast, or count it as stray."""
         call_id = envelope.id

@@ -17,6 +17,7 @@ from collections.abc import AsyncIterable, Callable, Container, Generator, Itera
 from typing import Any, Final
 
 from fdn.calls.caller import Caller
+from fdn.calls.open_calls import MovedCalls
 from fdn.calls.pending_calls import decode_error, lost_call
 from fdn.calls.switch import CallSwitch, SwitchedCall
 from fdn.errors import BadRequest, Cancelled, DeadlineExceeded, Error, Overloaded, Unreachable, may_have_run
@@ -69,6 +70,7 @@ class OpenCall:
         stream_end: Resolves when a watched reply stream has ended. None before its first item.
         on_end: Reports the end of the call, with its error, to the observer. None without an observer.
         on_progress: Receives the progress that a worker reports, or None.
+        has_moved: Whether a `CallRelay` has taken the call over.
         is_withdrawn: Returns whether the client of a relayed request stream has lost its session or permission.
     """
 
@@ -78,6 +80,7 @@ class OpenCall:
         "callee",
         "ends_at",
         "first_reply",
+        "has_moved",
         "instance",
         "is_withdrawn",
         "node",
@@ -115,6 +118,7 @@ class OpenCall:
         self.on_end: Callable[[BaseException | None], None] | None = None
         self.on_progress: Callable[[Body], None] | None = None
         self.is_withdrawn: Callable[[], bool] = bool
+        self.has_moved = False
         self._cancel = cancel
 
     def send_cancel(self) -> None:
@@ -207,6 +211,7 @@ class StreamCaller:
     Attributes:
         overruns: The number of items that exceeded the granted credit.
         switch: The calls that this node forwards without a task. Their replies may still turn out to be streams.
+        moves: Gets the frames of the calls that move with their clients. None before the first such move.
         next_id: Returns an id that no open call has.
     """
 
@@ -222,6 +227,7 @@ class StreamCaller:
         self._closed = False
         self.overruns = 0
         self.switch = CallSwitch(loop)
+        self.moves: MovedCalls | None = None
         self.next_id = caller.next_id
         caller.streams = self
         caller.loopback.switched = self.switch.calls
@@ -341,11 +347,41 @@ class StreamCaller:
         del self.switch.calls[switched.call_id]
         return self._add(switched.call_id, to, node, switched.callee, send_exempt)
 
+    def call_to(self, node: str, call_id: int) -> OpenCall | None:
+        """Return an open call to a member, or None. A switched call is promoted first."""
+        if (switched := self.switch.calls.get(call_id)) is not None and switched.callee == node:
+            switched.promote()
+        call = self._open.get(call_id)
+        return call if call is not None and call.callee == node else None
+
+    def redirect(self, call: OpenCall, member: Origin) -> None:
+        """Go on with a call whose serving client has moved to another node.
+
+        Raises:
+            Unreachable: There is no route to that node.
+        """
+        if call.sender is not None:
+            call.sender.redirect(observed_items(self._observer, member.outlet(), call.to, member.peer))
+        call.callee = call.node = member.peer
+        call.send_exempt = member.reply
+        call.received.redirect(functools.partial(_grant_reply, member.reply, call.call_id))
+
+    def detach(self, call: OpenCall) -> None:
+        """Forget a relayed call that goes on elsewhere. No frame is sent."""
+        call.has_moved = True
+        if call.first_reply is not None:
+            call.first_reply.cancel()
+        call.report_end(None)
+        self._drop(call)
+        call.received.end(discard=True)
+
     def fail_peer(self, callee: object, error: Exception) -> None:
         """Fail all calls to a lost callee, which is a node id or a client's session."""
         self.switch.promote(lambda call: call.callee == callee)
         for call in [call for call in self._open.values() if call.callee == callee]:
             self.fail(call, error)
+        if self.moves is not None and isinstance(callee, str) and isinstance(error, Error):
+            self.moves.on_peer_lost(callee, error)
 
     def fail_services(self, node: str, services: Container[str], reason: str) -> None:
         """End the calls to some services of a node."""
@@ -405,7 +441,7 @@ class StreamCaller:
             return True
         call = self._call_of(origin, envelope)
         if call is None:
-            return False
+            return self.moves is not None and self.moves.on_frame(origin, envelope)
         if call.received.items_received:
             self._end(call, BadRequest(f"{call.to} sent a REPLY after ITEMs", hint="see the wire specification, 4.6"))
             return True
@@ -421,7 +457,7 @@ class StreamCaller:
             return True
         call = self._call_of(origin, envelope)
         if call is None:
-            return False
+            return self.moves is not None and self.moves.on_frame(origin, envelope)
         self._end(call, decode_error(envelope.body), discard=True)
         return True
 
@@ -478,10 +514,7 @@ class StreamCaller:
     def _add(
         self, call_id: int, to: str, node: str, callee: object, send_exempt: Callable[[Envelope], object]
     ) -> OpenCall:
-        def grant(window: Window) -> None:
-            send_exempt(Envelope(Kind.CREDIT, REPLY_STREAM, call_id, 0, None, encode(window)))
-
-        received = StreamReceiver(self.window, grant, self._loop)
+        received = StreamReceiver(self.window, functools.partial(_grant_reply, send_exempt, call_id), self._loop)
         call = self._open[call_id] = OpenCall(to, node, callee, call_id, received, send_exempt, self._cancel)
         return call
 
@@ -586,6 +619,10 @@ class StreamCaller:
     @staticmethod
     def _stopped() -> Unreachable:
         return Unreachable("this node has stopped", hint="create a new Node")
+
+
+def _grant_reply(send_exempt: Callable[[Envelope], object], call_id: int, window: Window) -> None:
+    send_exempt(Envelope(Kind.CREDIT, REPLY_STREAM, call_id, 0, None, encode(window)))
 
 
 async def _close_producer(items: Items) -> None:

@@ -116,6 +116,7 @@ class Meta:
     STAMP: Final = 31
     INSTANCE: Final = 36
     TERM: Final = 42
+    NEXT: Final = 44
     POLICY: Final = 48
 
 

@@ -27,7 +27,7 @@ from fdn.client.client_link import MOVED, ClientLink
 from fdn.client.client_send_queue import QueuedEnvelope
 from fdn.client.codec import INHERITED, TO_CALLEE, Kind, Meta, ReceivedEnvelope, encode
 from fdn.client.connection import ClientConnection, ConnectionEffect, ConnectionListener
-from fdn.client.core_jobs import TO_CALLER, CoreJobs
+from fdn.client.core_jobs import TO_CALLER, CoreJobs, refuse
 from fdn.client.core_notices import CLOSED, TOO_SLOW, UNSUBSCRIBED, CoreNotices
 from fdn.client.inbox import Inbox, event_of
 from fdn.client.moves import ClientMoves
@@ -202,6 +202,10 @@ class Core(CoreJobs, ConnectionListener):
         """Return the requests that await a reply."""
         return self._calls.values()
 
+    def open_call(self, number: int) -> Pending | None:
+        """Return the request with an id, if it awaits a reply."""
+        return self._calls.get(number)
+
     def link_of(self, pending: Pending) -> ClientLink:
         """Return the link that carries a request."""
         return pending.link or self.connection.links[pending.channel]
@@ -374,6 +378,15 @@ class Core(CoreJobs, ConnectionListener):
         elif (link := self.link_of(pending)).ready:
             link.send_queue.put(QueuedEnvelope(Kind.CANCEL, "", pending.number))
         pending.fail(Error("this call was given up"))  # stops the code that still produces the call's request stream
+
+    def abort_call(self, link: ClientLink, number: int, error: Error, *, is_job: bool) -> None:
+        """Fail an open call or a job, at both ends."""
+        if is_job:
+            refuse(link, number, error)
+            self._cancel_job(link.jobs.pop(number))
+        else:
+            link.send_queue.put(QueuedEnvelope(Kind.CANCEL, "", number))
+            self._calls.pop(number).fail(error)
 
     def send_item(self, pending: Pending, body: bytes) -> None:
         """Queue one item of a call's request stream."""
@@ -561,6 +574,9 @@ class Core(CoreJobs, ConnectionListener):
             case Kind.ERROR if received.id == 0:
                 self._on_denied(error := from_wire(received.body))
                 self.failover.on_failed(error, str(error.facts.get("unoffered")), now)
+            case Kind.END if Meta.NEXT in received.meta:
+                for former in self.formers:
+                    former.move_call(link, received)
             case Kind.REPLY | Kind.ERROR | Kind.ITEM | Kind.END if received.to != TO_CALLEE:
                 self._on_reply(link, received, now)
             case Kind.EVENT | Kind.RUN if received.id in self._inboxes:

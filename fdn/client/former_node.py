@@ -4,14 +4,14 @@ The client's main connection dials the next node at once. The former one stays o
 
 1. The client's earlier messages have reached their receivers. A `Fence` holds the newer ones back until then.
 2. The next node has confirmed each subscription and service. The former node then drains it, and sends its END.
-3. The open calls have their replies, the jobs have replied, and the handled events are reported.
+3. Each open call and job has ended, or has moved to the next node. The handled events are reported.
 4. The former node has confirmed the last of those messages.
 
 Steps 2 and 3 are seamless only if the node drains. Otherwise the subscriptions end at once, and report a gap.
 
 A stopping node cannot wait for a long backlog. After its notice `fdn.hurry`, the client takes all that waits there.
 It leaves a group's unread at-least-once events to the node, which redelivers them.
-Wire format: `docs/spec/0001-wire.md`, section 6.4.
+Wire format: `docs/spec/0001-wire.md`, sections 6.4 and 6.5.
 """
 
 from collections.abc import Iterator
@@ -20,14 +20,14 @@ from typing import TYPE_CHECKING, Final
 from fdn.client.bodies import plain_or_none
 from fdn.client.client_link import ClientLink
 from fdn.client.client_send_queue import QueuedEnvelope
-from fdn.client.codec import Kind, Meta, ReceivedEnvelope, encode
+from fdn.client.codec import TO_CALLEE, Kind, Meta, ReceivedEnvelope, encode
 from fdn.client.connection import ConnectionListener, Phase
 from fdn.client.fence import Fence
 from fdn.client.held_messages import HeldMessages
 from fdn.client.inbox import Inbox
 from fdn.client.pending import Confirmation, Pending
 from fdn.client.serving import ServedName
-from fdn.errors import Error
+from fdn.errors import Error, Unreachable
 from fdn.messages.holdups import HURRY, MARK, OPEN_MARK
 
 if TYPE_CHECKING:
@@ -38,6 +38,7 @@ __all__ = ("FormerNode",)
 # The prefixes of the system requests whose replies the client awaits before it leaves.
 _SHORT_REQUESTS: Final = ("fdn.kv.", "fdn.line.", "fdn.session.", "fdn.quorum.", "fdn.eventual.", "fdn.config.")
 _LONG_POLLS: Final = (".wait", ".watch", ".pull", ".config.get")  # their callers repeat them at the next node
+_NEXT: Final = "fdn.next"  # the `to` of the CORE that names the next connection
 _OTHER_REQUESTS_S: Final = 1.0  # how long any other system request may delay the BYE
 _REPEAT_S: Final = 3.0  # a ping is repeated after this time, because a node drops a reply for a full connection
 
@@ -71,6 +72,7 @@ class FormerNode(ConnectionListener):
         self._ignored: set[int] = set()
         self._is_finished = False  # whether `_pings` are the final confirmations
         self._hurries = False
+        self._next_links: dict[int, ClientLink] = {}  # the `data` connections that were named to the node, by epoch
         self._given_back: set[int] = set()  # the group members whose at-least-once events stay with this node
         for receiver in core.receivers.all():
             self._begin_move(receiver, drains, now)
@@ -97,6 +99,7 @@ class FormerNode(ConnectionListener):
             if number not in self._draining and (receiver.confirmed or has_no_successor):
                 self._draining.add(number)
                 self._unsubscribe(receiver, "drain")
+        self._name_next_link(now)
         if self._hurries:
             self._give_back()
         if now >= self._awaits_others_until:
@@ -133,6 +136,29 @@ class FormerNode(ConnectionListener):
         """End a subscription or service that the program has closed."""
         if self._receivers.pop(receiver.number, None) is not None:
             self._unsubscribe(receiver, "")
+
+    def move_call(self, link: ClientLink, marker: ReceivedEnvelope) -> None:
+        """Echo the marker of a call or job, and go on with it on the connection that the marker names."""
+        epoch, is_job = marker.meta[Meta.NEXT], marker.to == TO_CALLEE
+        job, pending = link.jobs.get(marker.id), self._core.open_call(marker.id)
+        if link not in self.links or (job is None if is_job else pending is None or pending.link is not link):
+            return  # the call has ended, and its last frame replaces the echo
+        following = self._next_links.get(epoch) if isinstance(epoch, int) else None
+        if following is None or not following.ready or following.epoch != epoch:
+            error = Unreachable("the client has lost the node to which the call moves", maybe_carried_out=True)
+            self._core.abort_call(link, marker.id, error, is_job=is_job)
+            return
+        link.send_queue.put(QueuedEnvelope(Kind.END, "" if is_job else TO_CALLEE, marker.id, meta={Meta.NEXT: ""}))
+        if is_job and job is not None:
+            following.jobs[marker.id] = link.jobs.pop(marker.id)
+            following.has_receivers = True
+            job.link = following
+        elif pending is not None:
+            pending.link = None if following is self._core.connection.links["data"] else following
+
+    def may_move_to(self, links: list[ClientLink]) -> bool:
+        """Return whether a call may still move from this node to one of some connections."""
+        return any(it in links for it in self._next_links.values()) and self._has_calls()
 
     # -- connection events
 
@@ -205,6 +231,22 @@ class FormerNode(ConnectionListener):
         # A withdrawal would fail the running calls of a service.
         self._unsubscribe(receiver, "moved" if isinstance(receiver, Inbox) else "drain")
 
+    def _name_next_link(self, now: float) -> None:
+        """Tell the node where the open calls can go on, as soon as the next node's `data` channel is ready."""
+        main = self._core.connection
+        if main.phase is not Phase.READY or main.links["data"].epoch in self._next_links or not self._has_calls():
+            return
+        if (link := main.ensure_channel("data", now)).ready:
+            self._next_links[link.epoch] = link
+            notice = QueuedEnvelope(Kind.CORE, _NEXT, 0, encode((main.node["node"], link.epoch)))
+            self.connection.links["data"].send_queue.put(notice)
+
+    def _has_calls(self) -> bool:
+        link = self.connection.links["data"]
+        return link.ready and (
+            bool(link.jobs) or self.awaits_replies() or any(it.channel == "data" for it in self._receivers.values())
+        )
+
     def _on_hurry(self, link: ClientLink, *, drains_all: bool) -> None:
         """Open the windows of the draining receivers, whose backlogs are bounded. `HeldMessages` keeps the excess."""
         self._hurries = True
@@ -263,6 +305,8 @@ class FormerNode(ConnectionListener):
         if self._receivers or any(map(self._is_awaited, self._open_calls())):
             return True
         core = self._core
+        if any(former.may_move_to(self.links) for former in core.formers):
+            return True
         return any(
             link.jobs
             or any(held.holds(link) for held in core.receivers.held.values())

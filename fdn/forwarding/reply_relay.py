@@ -29,12 +29,13 @@ async def relay(
         address_of: If it is given, `sender.meta` gets the address of the instance that serves the call.
 
     Returns:
-        The body of a single reply, or `STREAMED`.
+        The body of a single reply, or `STREAMED`, also if the call has moved to another node.
 
     Raises:
         Error: The handler raised it before the first item.
         DeadlineExceeded: Neither a reply nor a first item arrived in time.
     """
+    sender.sources.append(call)  # a move takes the call over, until its last frame is about to leave
     try:
         try:
             body = await call.next_body(timeout_s)
@@ -50,7 +51,11 @@ async def relay(
             if isinstance(late, Error):
                 raise
             raise call.time_out(timeout_s) from None
+        finally:
+            sender.sources.remove(call)
     except Error as error:
+        if call.has_moved:
+            return STREAMED
         if not sender.items:
             raise
         await sender.end(error_body(error))

@@ -42,6 +42,7 @@ class NamingOrigin:
     """The origin of a call, for an instance that its caller has not chosen. The reply's first envelope names it."""
 
     def __init__(self, origin: Origin, instance: str) -> None:
+        self.instance = instance
         self.peer = origin.peer
         self.is_client = origin.is_client
         self.withdraw = origin.withdraw

@@ -18,8 +18,9 @@ task: see `fdn.calls.switch`. `begin_switched` repeats the checks of `begin_job`
 """
 
 import asyncio
+import functools
 import itertools
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from typing import Any
 
 from fdn.errors import (
@@ -34,7 +35,7 @@ from fdn.errors import (
 from fdn.handlers.handler_retries import raise_again
 from fdn.handlers.job_runner import JobRunner
 from fdn.handlers.jobs import SMALL_JOB_BYTES_MAX, STREAMED, CallJob, Job, scope_of
-from fdn.handlers.request_stream import has_request_stream, receive_items
+from fdn.handlers.request_stream import grant_items, has_request_stream, receive_items
 from fdn.handlers.result_encoder import ResultEncoder
 from fdn.handlers.services import Method
 from fdn.handlers.stream_flow_control import REPLY_STREAM, StreamSender, Window, read_window
@@ -111,6 +112,25 @@ class QueuedJobs:
         self._refusals: dict[tuple[str, str], Any] = {}  # the encoded error of each target and kind, during one burst
         self._refusals_end_at = 0.0
         self._n_expired = self._n_cancelled = self._n_overloaded = 0
+
+    @property
+    def calls(self) -> Mapping[tuple[str, int], CallJob]:
+        """The queued and running calls, by their caller and their id."""
+        return self._calls
+
+    def redirect(self, job: CallJob, origin: Origin) -> None:
+        """Go on with a call whose calling client has moved to another node.
+
+        Raises:
+            Unreachable: There is no route to that node.
+        """
+        call_id = job.envelope.id
+        if job.sender is not None:
+            job.sender.redirect(observed_items(self._all_observers, origin.outlet(), job.envelope.to, origin.peer))
+        if job.incoming is not None:
+            job.incoming.redirect(functools.partial(grant_items, origin, call_id))
+        self._calls[origin.peer, call_id] = self._calls.pop((job.origin.peer, call_id))
+        job.origin = origin
 
     def on_caller_gone(self, caller: str) -> None:
         """Cancel the calls of a node that is dead or has left."""

@@ -1,6 +1,7 @@
 """The receiving end of a call's request stream: the intake of its frames, and the handler's iterator."""
 
 import asyncio
+import functools
 from typing import Any, Final
 
 import msgspec
@@ -13,7 +14,7 @@ from fdn.metrics.error_share import blame_caller
 from fdn.runtime.data.data_plane import Origin
 from fdn.transports.wire.envelope import NIL, Envelope, Kind, MetaKey
 
-__all__ = ("WITHDRAWN", "RequestItems", "deliver_item", "has_request_stream", "receive_items")
+__all__ = ("WITHDRAWN", "RequestItems", "deliver_item", "grant_items", "has_request_stream", "receive_items")
 
 WITHDRAWN: Final = encode("withdrawn")  # the body of a CANCEL whose calling client has lost its session or permission
 _REQUEST_STREAM: Final = int(MetaKey.REQUEST_STREAM)
@@ -69,11 +70,12 @@ def has_request_stream(envelope: Envelope) -> bool:
 
 def receive_items(origin: Origin, call_id: int, window: Window, loop: asyncio.AbstractEventLoop) -> StreamReceiver:
     """Return the receiver of a call's request items. Call its `open` when a handler is ready to read."""
+    return StreamReceiver(window, functools.partial(grant_items, origin, call_id), loop, opened=False)
 
-    def grant(totals: Window) -> None:
-        origin.reply(Envelope(Kind.CREDIT, REQUEST_STREAM, call_id, 0, None, encode(totals)))
 
-    return StreamReceiver(window, grant, loop, opened=False)
+def grant_items(origin: Origin, call_id: int, totals: Window) -> None:
+    """Send a caller credit for its request stream."""
+    origin.reply(Envelope(Kind.CREDIT, REQUEST_STREAM, call_id, 0, None, encode(totals)))
 
 
 def deliver_item(incoming: StreamReceiver, envelope: Envelope) -> bool:

@@ -6,12 +6,12 @@ credit as cumulative totals, each time that half a window has been read. Wire fo
 
 import asyncio
 import collections
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import msgspec
 
-from fdn.errors import BadRequest
+from fdn.errors import BadRequest, Unreachable
 from fdn.handlers.worker_tasks import yield_to_loop
 from fdn.messages.payloads import wire_size
 from fdn.runtime.data.outlets import Outlet
@@ -70,6 +70,9 @@ class StreamSender:
         items: The number of items sent.
         meta: The meta of the next ITEM or END, or None.
         failure: The error that ends all sending, or None.
+        unsent: The item for which `send` waits, or None.
+        has_ended: Whether the END has been sent.
+        sources: The open calls whose reply this sender relays. Only a hedged call has several.
     """
 
     __slots__ = (
@@ -84,8 +87,11 @@ class StreamSender:
         "_waiter",
         "_yield_at",
         "failure",
+        "has_ended",
         "items",
         "meta",
+        "sources",
+        "unsent",
     )
 
     def __init__(
@@ -105,6 +111,28 @@ class StreamSender:
         self.meta: dict[int, Any] | None = None
         self._waiter: asyncio.Future[None] | None = None
         self.failure: Exception | None = None
+        self.unsent: Any = None
+        self.has_ended = False
+        self.sources: list[object] = []
+
+    @property
+    def outlet(self) -> Outlet:
+        """The transport of the items."""
+        return self._outlet
+
+    @property
+    def sent(self) -> Window:
+        """The totals of the sent items."""
+        return self.items, self._bytes
+
+    @property
+    def credit(self) -> Window:
+        """The totals that the receiver has granted."""
+        return self._items_max, self._bytes_max
+
+    def redirect(self, outlet: Outlet) -> None:
+        """Send the further items through another outlet, because the receiver has moved."""
+        self._outlet = outlet
 
     def try_send(self, body: Any) -> bool:
         """Send one item if the window and the outlet allow it. Otherwise return False, and the caller uses `send`."""
@@ -123,6 +151,7 @@ class StreamSender:
         Raises:
             Unreachable: The receiver is gone.
         """
+        self.unsent = body
         while not self.try_send(body):
             if self.failure is not None:
                 raise self.failure
@@ -131,9 +160,10 @@ class StreamSender:
             elif self.items >= self._yield_at:
                 await yield_to_loop()
             else:
-                await self._outlet.wait_capacity()
+                await self._wait_outlet()
             self._yield_at = self.items + _ITEMS_PER_PASS_MAX
             self._stops_at = min(self._items_max, self._yield_at)
+        self.unsent = None
 
     async def end(self, error: Any = None) -> None:
         """Send the END of the stream.
@@ -147,7 +177,8 @@ class StreamSender:
         while not self._outlet.try_send(Envelope(Kind.END, self._to, self._call_id, 0, self.meta, error)):
             if self.failure is not None:
                 raise self.failure
-            await self._outlet.wait_capacity()
+            await self._wait_outlet()
+        self.has_ended = True
 
     def grant(self, window: Window) -> None:
         """Apply the cumulative totals of a received CREDIT. A total below the current one is ignored."""
@@ -160,6 +191,14 @@ class StreamSender:
         """Record that the receiver is gone. Current and later sends fail."""
         self.failure = self.failure or error
         self._wake()
+
+    async def _wait_outlet(self) -> None:
+        outlet = self._outlet
+        try:
+            await outlet.wait_capacity()
+        except Unreachable:
+            if outlet is self._outlet:
+                raise
 
     async def _wait_window(self) -> None:
         waiter = self._waiter = self._loop.create_future()
@@ -224,6 +263,20 @@ class StreamReceiver:
         self.failure: Exception | None = None
         # The future on which the one reader waits, or None.
         self.waiter: asyncio.Future[None] | None = None
+
+    @property
+    def granted(self) -> Window:
+        """The totals that the sender has been granted."""
+        return self._items_granted, self._bytes_granted
+
+    @property
+    def unread(self) -> Sequence[Body]:
+        """The buffered items."""
+        return self._items
+
+    def redirect(self, grant: Callable[[Window], None]) -> None:
+        """Send the further credit through another function, because the sender has moved."""
+        self._grant = grant
 
     def open(self) -> None:
         """Grant the first window, if the sender has not got it yet."""

@@ -84,6 +84,7 @@ class MetaKey(enum.IntEnum):
     EXPORTED = 47
     PINNED = 37
     TERM = 42
+    NEXT = 44
     POLICY = 48
     CALLER = 49
 

@@ -1,0 +1,268 @@
+"""A call or stream between two running ends outlives the orderly stop of every node between them."""
+
+import asyncio
+import collections
+import contextlib
+import random
+from collections.abc import AsyncIterator
+
+import pytest
+
+import fdn
+from fdn.testing import Cluster, virtual
+
+PROMPT_S = 3.0  # a stop that waited for a call would take `drain_timeout_s`
+HOUR_S = 3600
+
+
+class Engine:
+    """The handlers of each kind of call, and the record of their runs."""
+
+    def __init__(self) -> None:
+        self.runs: collections.Counter[str] = collections.Counter()
+        self.cancelled: list[str] = []
+
+    @contextlib.contextmanager
+    def run(self, tag: str):
+        self.runs[tag] += 1
+        try:
+            yield
+        except asyncio.CancelledError, GeneratorExit, fdn.Cancelled:
+            self.cancelled.append(tag)
+            raise
+
+    async def serve(self, server) -> None:
+        async def wait(tag: str, seconds: float, size: int = 0, fails: bool = False) -> bytes:
+            with self.run(tag):
+                await asyncio.sleep(seconds)
+            if fails:
+                raise fdn.Conflict(tag)
+            return bytes(size)
+
+        async def count(tag: str, total: int, step_s: float, size: int = 0, fails: bool = False) -> AsyncIterator:
+            with self.run(tag):
+                for number in range(total):
+                    yield [number, bytes(size)]
+                    await asyncio.sleep(step_s)
+            if fails:
+                raise fdn.Conflict(tag)
+
+        async def collect(tag: str, step_s: float, items: AsyncIterator[list]) -> list[int]:
+            got = []
+            with self.run(tag):
+                async for number, _ in items:
+                    got.append(number)
+                    await asyncio.sleep(step_s)
+            return got
+
+        async def echo(tag: str, step_s: float, items: AsyncIterator[list]) -> AsyncIterator:
+            with self.run(tag):
+                async for item in items:
+                    yield item
+                    await asyncio.sleep(step_s)
+
+        for handler in (wait, count, collect, echo):
+            if isinstance(server, fdn.Node):
+                server.serve(handler.__name__, handler)
+            else:
+                await server.serve(handler.__name__, handler)
+
+
+async def numbers(total: int, step_s: float, size: int = 0):
+    for number in range(total):
+        yield [number, bytes(size)]
+        await asyncio.sleep(step_s)
+
+
+async def read(stream, step_s: float, size: int = 0) -> list[int]:
+    got = []
+    async with stream:
+        async for number, filling in stream:
+            assert len(filling) == size
+            got.append(number)
+            await asyncio.sleep(step_s)
+    return got
+
+
+async def use(caller, kind: str, tag: str, seconds: float, total: int, size: int, slow: str) -> None:
+    """Make one call that lasts `seconds`, and check its result. `slow` names the end that sets the pace."""
+    produce_s, read_s = (seconds / total, 0) if slow == "producer" else (0, seconds / total)
+    if kind == "wait":
+        assert await caller.call(kind, {"tag": tag, "seconds": seconds, "size": size}, timeout=HOUR_S) == bytes(size)
+        return
+    if kind == "count":
+        stream = caller.stream(kind, {"tag": tag, "total": total, "step_s": produce_s, "size": size}, timeout=HOUR_S)
+        got = await read(stream, read_s, size)
+    elif kind == "collect":
+        items = numbers(total, produce_s, size)
+        got = await caller.call(kind, {"tag": tag, "step_s": read_s}, items=items, timeout=HOUR_S)
+    else:
+        stream = caller.stream(kind, {"tag": tag, "step_s": 0}, items=numbers(total, produce_s, size), timeout=HOUR_S)
+        got = await read(stream, read_s, size)
+    assert got == list(range(total)), tag
+
+
+@contextlib.asynccontextmanager
+async def ends(caller_at: str, server_at: str, seed: int = 0, **settings):
+    """Yield a cluster, a caller and an engine. An end is the node `n4` itself, or a client of the named node."""
+    cluster = Cluster(4, seed=seed, drain_timeout_s=10, **settings)
+    cluster.use_latencies()
+    async with cluster, contextlib.AsyncExitStack() as stack:
+        caller, server = [
+            cluster["n4"] if at == "node" else await stack.enter_async_context(cluster.client(at))
+            for at in (caller_at, server_at)
+        ]
+        engine = Engine()
+        await engine.serve(server)
+        await asyncio.sleep(1)
+        await caller.call("wait", {"tag": "first", "seconds": 0})
+        engine.runs.clear()
+        await asyncio.sleep(2)  # the clients learn the members
+        yield cluster, caller, engine
+
+
+async def stop_promptly(cluster: Cluster, *names: str) -> None:
+    began = asyncio.get_running_loop().time()
+    await asyncio.gather(*map(cluster.stop, names))
+    assert asyncio.get_running_loop().time() - began < PROMPT_S * len(names)
+
+
+def relays(cluster: Cluster) -> int:
+    built = (cluster[name]._clients.built for name in ("n1", "n2", "n3", "n4") if cluster.is_up(name))
+    return sum(it.unfinished for it in built if it is not None)
+
+
+KINDS = ("wait", "count", "collect", "echo")
+PATHS = [("n1", "node"), ("node", "n1"), ("n1", "n1"), ("n1", "n2"), ("n2", "n1")]
+paths = pytest.mark.parametrize(("caller_at", "server_at"), PATHS)
+
+
+@paths
+@pytest.mark.parametrize("slow", ["producer", "reader"])
+@virtual
+async def test_each_kind_of_call_outlives_the_stops_of_the_nodes_between_its_ends(caller_at, server_at, slow):
+    async with ends(caller_at, server_at) as (cluster, caller, engine):
+        calls = [asyncio.create_task(use(caller, kind, kind, 40, 1200, 0, slow)) for kind in KINDS]
+        await asyncio.sleep(2)
+        await stop_promptly(cluster, "n1", "n2")
+        await stop_promptly(cluster, "n3")
+        await asyncio.gather(*calls)
+        assert engine.runs == dict.fromkeys(KINDS, 1)
+        await asyncio.sleep(1)
+        assert not relays(cluster)
+
+
+@pytest.mark.parametrize("seed", range(12))
+@virtual
+async def test_calls_outlive_stops_at_random_moments(seed):
+    rng = random.Random(seed)
+    async with ends(*rng.choice(PATHS), seed=seed) as (cluster, caller, engine):
+
+        async def use_later(tag: str) -> None:
+            size = rng.choice((0, 0, 0, 5000, 200_000))
+            total = rng.choice((3, 30) if size > 5000 else (3, 100, 700))
+            shape = rng.choice(KINDS), tag, rng.choice((0.05, 0.3, 5, 25)), total, size, rng.choice(("producer", "reader"))
+            await asyncio.sleep(rng.uniform(0, 8))
+            await use(caller, *shape)
+
+        async def restart(name: str) -> None:
+            await asyncio.sleep(rng.choice((0, rng.uniform(0, 0.01), rng.uniform(0, 0.3))))
+            await stop_promptly(cluster, name)
+            await cluster.start(name)
+
+        tags = [str(number) for number in range(16)]
+        calls = [asyncio.create_task(use_later(tag)) for tag in tags]
+        for _ in range(6):
+            await asyncio.sleep(rng.uniform(0, 2))
+            await asyncio.gather(*map(restart, rng.sample(("n1", "n2", "n3"), rng.choice((1, 2, 3)))))
+        await asyncio.gather(*calls)
+        assert engine.runs == dict.fromkeys(tags, 1)
+        await asyncio.sleep(1)
+        assert not relays(cluster)
+
+
+@paths
+@virtual
+async def test_a_finished_reply_reaches_its_slow_reader(caller_at, server_at):
+    async with ends(caller_at, server_at) as (cluster, caller, _):
+        calls = [asyncio.create_task(use(caller, "count", "a", 60, total, 0, "reader")) for total in (300, 500, 700)]
+        await asyncio.sleep(2)
+        for name in ("n1", "n2", "n3"):
+            await stop_promptly(cluster, name)
+        await asyncio.gather(*calls)
+
+
+@paths
+@pytest.mark.parametrize("after_s", [0.0, 0.06, 0.11, 0.115, 0.12, 0.17, 5])
+@virtual
+async def test_a_cancellation_during_or_after_the_move_reaches_the_handler(caller_at, server_at, after_s):
+    async with ends(caller_at, server_at) as (cluster, caller, engine):
+        calls = [asyncio.create_task(use(caller, kind, kind, 100, 1000, 0, "producer")) for kind in KINDS]
+        await asyncio.sleep(1)
+        stop = asyncio.create_task(stop_promptly(cluster, "n1", "n2"))
+        await asyncio.sleep(after_s)
+        for call in calls:
+            call.cancel()
+        await stop
+        await asyncio.sleep(1)
+        assert sorted(engine.cancelled) == sorted(KINDS)
+        assert not relays(cluster)
+
+
+@paths
+@virtual
+async def test_errors_deadlines_and_the_instance_arrive_after_the_move(caller_at, server_at):
+    async with ends(caller_at, server_at) as (cluster, caller, engine):
+        got = []
+
+        async def read_until_error() -> None:
+            async for number, _ in caller.stream("count", {"tag": "b", "total": 8, "step_s": 1, "fails": True}):
+                got.append(number)  # noqa: PERF401
+
+        async def instance_of_late_stream() -> str:
+            async with caller.stream("wait", {"tag": "d", "seconds": 8}, timeout=60) as stream:
+                await anext(stream)
+                return stream.instance
+
+        calls = asyncio.gather(
+            caller.call("wait", {"tag": "a", "seconds": 8, "fails": True}, timeout=60),
+            read_until_error(),
+            caller.call("wait", {"tag": "c", "seconds": 60}, timeout=8),
+            instance_of_late_stream(),
+            return_exceptions=True,
+        )
+        await asyncio.sleep(1)
+        await stop_promptly(cluster, "n1", "n2")
+        *errors, instance = await calls
+        assert list(map(type, errors)) == [fdn.Conflict, fdn.Conflict, fdn.DeadlineExceeded]
+        assert got == list(range(8))
+        assert await caller.call(f"wait@{instance}", {"tag": "e", "seconds": 0}) == b""
+        await asyncio.sleep(1)
+        assert engine.cancelled == ["c"]
+        assert not relays(cluster)
+
+
+@paths
+@virtual
+async def test_large_items_and_replies_move(caller_at, server_at):
+    async with ends(caller_at, server_at) as (cluster, caller, _):
+        calls = [asyncio.create_task(use(caller, kind, kind, 6, 6, 3_000_000, "reader")) for kind in KINDS]
+        await asyncio.sleep(1)
+        await stop_promptly(cluster, "n1", "n2")
+        await asyncio.gather(*calls)
+
+
+@pytest.mark.parametrize(("caller_at", "server_at"), [("n1", "node"), ("node", "n1")])
+@virtual
+async def test_a_moved_call_fails_at_both_ends_when_its_next_node_is_killed(caller_at, server_at):
+    async with ends(caller_at, server_at) as (cluster, caller, engine):
+        calls = asyncio.gather(*(use(caller, kind, kind, 100, 100, 0, "producer") for kind in KINDS), return_exceptions=True)
+        await asyncio.sleep(1)
+        await stop_promptly(cluster, "n1")
+        while not (hosts := [it for it in ("n2", "n3") if (built := cluster[it]._clients.built) and built.moves.count]):
+            pytest.skip("the client has moved to the other end")
+        cluster.kill(hosts[0])
+        async with asyncio.timeout(30):
+            assert {type(it) for it in await calls} == {fdn.Unreachable}
+        await asyncio.sleep(30)
+        assert sorted(engine.cancelled) == sorted(KINDS)
