@@ -221,7 +221,8 @@ class ClientServices:
         """After a change of the access rules, end the registrations that they no longer allow."""
         for client in list(self._all()):
             name = client.service.name
-            if denied := check_access(client.id, "serve", name) or self._dispatcher.suspended.get(name):
+            denied = check_access(client.id, "serve", name) or self._denial_of_methods(client.id, name, client.options)
+            if denied := denied or self._dispatcher.suspended.get(name):
                 self._refuse([client], denied)
         if self._workers is not None:
             self._workers.recheck_access(check_access)
@@ -257,6 +258,8 @@ class ClientServices:
     def _add(self, session: Session, number: int, name: str, options: ClientServiceOptions) -> ClientJobs:
         """Register a client's service, or raise if it is denied or exceeds a limit."""
         kernel = self._kernel
+        if denied := self._denial_of_methods(session.peer, name, options):
+            raise denied
         is_moving = options.moved or any(it.client == session.peer for it in kernel.directory.index.instances(name))
         limit = self._settings.calls.client_services_max * (_MOVED_FACTOR if is_moving else 1)
         if self._count >= limit:
@@ -289,6 +292,13 @@ class ClientServices:
         self._loads[client] = QuantisedLoad()
         self._probe.watch(session)
         return client
+
+    def _denial_of_methods(self, client: str, name: str, options: ClientServiceOptions) -> Error | None:
+        """Return the error of a rule that denies one method, which the client could not serve as a function either."""
+        if (access := self._kernel.access) is None:
+            return None
+        denials = (access.permissions.explicit_denial(client, "serve", f"{name}.{it}") for it in options.methods)
+        return next(filter(None, denials), None)
 
     def _remove(self, clients: Collection[ClientJobs]) -> None:
         """Remove some registrations, fail their calls, and give their waiting jobs to other instances."""

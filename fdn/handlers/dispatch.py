@@ -50,7 +50,6 @@ from fdn.scopes.submissions import UNAWAITED, Submissions, set_submissions
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.runs import bodies_of, run_length, split_run
 from fdn.values.unfit_arguments import REFUSED_BY, is_own_refusal, mark_unfit, refusers_of, returned_meta
-from fdn.warnings.messages import DELIVERY_ENDS_EARLY
 
 if TYPE_CHECKING:
     pass
@@ -345,9 +344,6 @@ class Dispatcher(ServiceTable):
         service.is_retrying = service.is_retrying and workers.busy
         deadline_at = self._now() + envelope.deadline_ms / 1000 if envelope.deadline_ms else 0.0
         method.counts.casts += 1
-        if method.relay is not None and not method.is_switched:
-            detail = "a cast with delivery= counts as handled when it leaves for the other cluster"
-            self.recorder.warnings.warn(DELIVERY_ENDS_EARLY, f"service {method.target}", detail)
         if method.inline and not service.is_retrying:
             submissions = UNAWAITED if receipt is None else Submissions()
             failure = self._cast_inline(method, origin, envelope, submissions, is_retried=service.retries is None)

@@ -50,6 +50,11 @@ class Permissions:
         denied = self._unrecorded_denial(peer, act, what)
         return None if denied is None else self._record(peer, denied)
 
+    def explicit_denial(self, peer: str, act: str, what: str) -> Denied | None:
+        """Do `denial` only if a deny rule matches, and not if an allow rule is merely missing."""
+        rule = self._keyring.authorized.deciding_rule(name_of(peer), act, what)
+        return None if rule is None or rule in DEFAULTS.values() else self.denial(peer, act, what)
+
     def _unrecorded_denial(self, peer: str, act: str, what: str) -> Denied | None:
         name = name_of(peer)
         rule = self._keyring.authorized.deciding_rule(name, act, what)

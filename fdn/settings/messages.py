@@ -161,10 +161,11 @@ class CallSettings(Section):
     # Bytes of one stream that may wait at its reader; one item may exceed the limit.
     stream_window_bytes: int = within(1 * _MIB, 1 * _KIB, 1 * _GIB)
 
-    # Names that clients of this node may serve in all. All travel in one record to every member.
-    client_services_max: int = within(1024, 1, 100_000)
+    # Services that clients may register at this node, half of them under one key or id. A client that comes from
+    # another node may exceed both limits by as much again. All travel in one record to every member.
+    client_services_max: int = within(20_000, 1, 100_000)
 
-    # Calls in flight to one name that this node's clients serve. An equal number may wait.
+    # Calls in flight to one service of one client. An equal number may wait.
     client_service_calls_max: int = within(1024, 1, 1_000_000)
 
     # Retries of calls that certainly did not run, on other nodes if possible. Retries add load during failures, so they

@@ -68,12 +68,14 @@ class ClientWorkersPart(Part):
         # the permission that the worker needs: an action and its subject
         worker.rule = "serve", worker.name
         offer = read_offer(name, options, kernel.wall())
-        if kernel.settings.section("tasks").runs and any(name in app.tasks for app in kernel.node._apps):
-            hint = "connect the worker to a node without that app, or to one with tasks.runs = false"
-            raise Conflict(f"node {kernel.identity.name} runs task {name} itself", hint=hint)
+        own = [app.tasks[name] for app in kernel.node._apps if name in app.tasks]
+        if any(it.is_workflow for it in own):
+            raise Conflict(f"{name} is a workflow of node {kernel.identity.name}", hint="give the task another name=")
         tasks = await kernel.load(TasksPart)
         if offer.origin:
             await tasks.check_origins({name: offer.origin})
+        if are_in_conflict(offer.origin, origin := tasks.own_origin(name)):
+            raise name_conflict_error(f"the task {name!r}", offer.origin, origin, kernel.identity.name)
         for other, its in self._runners[name].offers.items() if name in self._runners else ():
             if not other.is_leaving and are_in_conflict(offer.origin, its.origin):
                 raise name_conflict_error(f"the task {name!r}", offer.origin, its.origin, other.peer)

@@ -59,6 +59,7 @@ _CLOSE_S: Final = 2.0
 _GATE_DRAIN_S: Final = 2.0
 _REDIAL_TIMEOUT_S_MIN: Final = 5.0  # for the handshakes of a cut link, because a proxy hides the round trip
 _DRAIN_S: Final = 30.0  # the grace period for calls in flight at a remote gateway that drains
+_HANDLING_S_MAX: Final = 3600.0  # after this time, an at-least-once cast without an expiry is repeated
 _FORWARDED_META: Final = (MetaKey.PARTITION_KEY, MetaKey.PRIORITY)  # forwarded in addition to trace and headers
 
 
@@ -294,6 +295,10 @@ class FederationLink:
 
     # -- calls and casts
 
+    def is_up(self) -> bool:
+        """Return whether the link can forward a message."""
+        return self._current_connection() is not None and self.state.state == "up"
+
     async def relay(self, job: Any) -> object:
         """Forward one call or cast from the dispatcher to the remote cluster, and return its reply.
 
@@ -316,6 +321,10 @@ class FederationLink:
         payload = inlined(envelope.body)
         self.calls += 1
         try:
+            if job.receipt is not None:  # an at-least-once cast goes as a call, whose reply says that it is handled
+                left_s = job.deadline_at - self._loop.time() if job.deadline_at else _HANDLING_S_MAX
+                await connection.ask(target, payload, max(left_s, 0.001), meta)
+                return None
             if not isinstance(job, CallJob):
                 await connection.forward_cast(target, payload, meta)
                 return None

@@ -127,7 +127,7 @@ class Federation(Part):
                 if bytes_left < 0:
                     raise ConfigError("the record of this node is full", hint="import less")
                 self._dispatcher.add(
-                    ImportedService(offer, link.relay, self.kernel.settings.calls.client_service_calls_max)
+                    ImportedService(offer, link.relay, self.kernel.settings.calls.client_service_calls_max, link.is_up)
                 )
             except ConfigError as error:
                 refused.append(f"{name} ({error.message})")

@@ -117,6 +117,7 @@ class TasksPart(Part):
         self._steps_end_at = math.inf
         self._definitions: dict[str, TaskDefinition] = {}
         self._runners: dict[str, TaskRunner] = {}
+        self._attached: dict[str, TaskRunner] = {}  # the runners of client workers
         self._pacer = MaintenancePacer()
         self._plain_replies = PlainReplies(self)
         self._is_ready = False
@@ -149,6 +150,7 @@ class TasksPart(Part):
                 is_shared = definition.app == shared_tasks.name
                 origin = origin_of(definition.function, next(apps, definition.app), is_shared=is_shared)
                 self._runners[definition.name].name_origin = origin
+            self._join_pulls(definition.name)
             if self._is_ready:
                 self._runners[definition.name].start()
         # Start the service `fdn.map`, through which other nodes' `node.map` runs this node's tasks.
@@ -174,12 +176,24 @@ class TasksPart(Part):
 
     def attach(self, name: str, make: Callable[[RunnerHost], _Runner]) -> _Runner:
         """Create another part's runner with `make`, and count and drain it with this node's. That part starts it."""
-        self._runners[name] = runner = make(self._host)
+        self._attached[name] = runner = make(self._host)
+        self._join_pulls(name)
         return runner
 
     def detach(self, name: str) -> None:
         """Forget a runner that `attach` has made."""
-        del self._runners[name]
+        del self._attached[name]
+
+    def own_origin(self, name: str) -> str:
+        """Return the origin of the function with which this node runs a task under its default name, or empty."""
+        return self._runners[name].name_origin if name in self._runners else ""
+
+    def _join_pulls(self, name: str) -> None:
+        if name in self._runners and name in self._attached:
+            self._runners[name].pull_for(self._attached[name])
+
+    def _all_runners(self) -> list[tuple[str, TaskRunner]]:
+        return [*self._runners.items(), *self._attached.items()]
 
     def stop_pulling(self, name: str) -> None:
         """Take no further task of a name, whose function a notebook has redefined."""
@@ -226,7 +240,10 @@ class TasksPart(Part):
 
     def run_counts(self) -> "dict[str, Counter[str]]":
         """Return each task's runs on this node, by outcome."""
-        return {name: runner.outcomes for name, runner in self._runners.items()}
+        counts: dict[str, Counter[str]] = {}
+        for name, runner in self._all_runners():
+            counts.setdefault(name, Counter()).update(runner.outcomes)
+        return counts
 
     # -- lifecycle
 
@@ -250,27 +267,30 @@ class TasksPart(Part):
             leader.on_clock()
 
     def unfinished(self) -> int:
-        return sum(runner.held for runner in self._runners.values())
+        return sum(runner.held for _, runner in self._all_runners())
 
     async def drain(self) -> None:
         # A short workflow still finishes here, because the other members may lack its code.
         ends_at = self.kernel.loop.time() + self.kernel.settings.drain_timeout_s / 2
         self._steps_end_at = min(self._steps_end_at, ends_at)
-        await asyncio.gather(*(runner.drain() for runner in self._runners.values()))
+        await asyncio.gather(*(runner.drain() for _, runner in self._all_runners()))
 
     async def leave(self) -> None:
-        await asyncio.gather(*(runner.leave(_LEAVE_S) for runner in self._runners.values()))
+        for runners in (self._attached, self._runners):  # the last pull of a name follows all of its reports
+            await asyncio.gather(*(runner.leave(_LEAVE_S) for runner in runners.values()))
 
     async def close(self) -> None:
-        await asyncio.gather(*(runner.close() for runner in self._runners.values()))
+        await asyncio.gather(*(runner.close() for _, runner in self._all_runners()))
 
     def stats(self) -> TasksStats:
-        now, runners = self.kernel.wall(), self._runners.items()
+        now, run_s = self.kernel.wall(), dict[str, float]()
+        for name, runner in self._all_runners():
+            run_s[name] = run_s.get(name, 0.0) + runner.run_s
         counts = [counts_of(queue, now) for leader in self._leaders() for queue in leader.queues.values()]
         return TasksStats(
             self.unfinished(),
-            {name: dict(runner.outcomes) for name, runner in runners},
-            {name: runner.run_s for name, runner in runners},
+            {name: dict(outcomes) for name, outcomes in self.run_counts().items()},
+            run_s,
             {it.name: {key: getattr(it, key) for key in (*STATES, "oldest_waiting_s")} for it in counts},
         )
 
@@ -279,7 +299,7 @@ class TasksPart(Part):
         for leader in self._leaders():
             for queue in leader.queues.values():
                 yield from queue_problems(queue, self._settings, now, now - leader.began_at)
-        for name, runner in self._runners.items():
+        for name, runner in self._all_runners():
             if runner.refusal is not None:
                 yield refusal_problem(name, self.kernel.identity.name, runner.refusal)
             if runner.deadlocks.deadlocked is not None:
@@ -535,7 +555,7 @@ class TasksPart(Part):
         return self._partitions.is_created or self._creates_partitions() or await self._partitions.exists()
 
     def _creates_partitions(self) -> bool:
-        return bool(self._runners) and sees_disk(self.kernel.view().members)
+        return bool(self._runners or self._attached) and sees_disk(self.kernel.view().members)
 
     async def _send(self, message: messages.ToTaskLeader, timeout_s: float | None = None) -> bytes:
         # `stands` marks an idle node's pull, which stays open far longer.

@@ -65,6 +65,7 @@ from fdn.services.tasks.worker.context_registry import register_context
 from fdn.services.tasks.worker.deadlocks import DeadlockDetector
 from fdn.services.tasks.worker.execution import function_of, limits_of, reporter, slots_of
 from fdn.services.tasks.worker.former_workflows import check_history
+from fdn.services.tasks.worker.joined_pulls import join_pulls
 from fdn.services.tasks.worker.run_state import HeldRun, RunInterrupted, RunnerHost
 from fdn.system_requests.retry import with_retries
 from fdn.transports.offload import offload
@@ -159,6 +160,9 @@ class TaskRunner:
         self._meter = host.meters.get("task.in", self._name, self._loop.time)
         self.run_s = 0.0
         self.refusal: Error | None = None
+        # A leader knows one pull for each node and name. `_puller` makes it, for all of its `_runners`.
+        self._puller = self
+        self._runners = [self]
 
     @property
     def held(self) -> int:
@@ -178,16 +182,23 @@ class TaskRunner:
             if self._is_idle_pull:
                 self._renew_pull()
 
+    def pull_for(self, other: "TaskRunner") -> None:
+        """Also pull the tasks of another runner of this name, in place of any earlier one."""
+        cancel(other._pulling)
+        other._puller, other._pulling = self, None
+        self._runners = [self, other]
+        self._pull_number = max(self._pull_number, other._pull_number)
+
     def start(self) -> None:
         """Start pulling tasks. If a pull is open, replace it, so that the leader learns the current slots."""
-        if self._pulling is not None:
-            self._pulling.cancel()
-        self._pulling = self._background.spawn(self._pull_all())
+        puller = self._puller
+        cancel(puller._pulling)
+        puller._pulling = puller._background.spawn(puller._pull_all())
 
     def stop_pulling(self) -> None:
         """Take no further task."""
         took_more, self._takes_more = self._takes_more, False
-        if took_more and self._pulling is not None:
+        if took_more and self._puller._pulling is not None:
             self.start()
 
     async def drain(self) -> None:
@@ -197,11 +208,11 @@ class TaskRunner:
 
     async def leave(self, timeout_s: float) -> None:
         """Stop the runs, and return their tasks to the leader, which counts no crash for them."""
-        if self._pulling is None:
+        if self._puller._pulling is None:
             return
         self._takes_more = False
         self._is_leaving = True
-        self._pulling.cancel()
+        cancel(self._pulling)
         for run in self._held.values():
             if not run.is_ending:
                 run.stop()
@@ -211,7 +222,8 @@ class TaskRunner:
             async with asyncio.timeout(timeout_s / 2):
                 # first, because the pull below would requeue each task whose result has not arrived
                 await self._flush_reports()
-                await self._host.send_request(self._next_pull(), timeout_s / 2)
+                if self._puller is self:
+                    await self._host.send_request(self._next_pull(), timeout_s / 2)
 
     async def close(self) -> None:
         """Stop everything without a report."""
@@ -228,6 +240,9 @@ class TaskRunner:
     # -- requests to the leader
 
     def _next_pull(self) -> messages.PullTasks:
+        return join_pulls([it._own_pull() for it in self._runners])
+
+    def _own_pull(self) -> messages.PullTasks:
         self._pull_number += 1
         host, held = self._host, self._held.items()
         running = [token for token, run in held if not run.is_ending]
@@ -302,7 +317,7 @@ class TaskRunner:
     async def _pull_all(self) -> None:
         failures = 0
         # A draining runner keeps pulling while runs are in progress, because replies also carry revocations.
-        while self._takes_more or not all(run.is_ending for run in self._held.values()):
+        while any(it._takes_more or not all(run.is_ending for run in it._held.values()) for it in self._runners):
             if (pool := self._place.pool) is not None and pool.start_failure:
                 self._recovering = self._recovering or self._background.spawn(self._await_workers(pool))
             self._start_workers()
@@ -314,15 +329,20 @@ class TaskRunner:
                 failures += 1
                 continue
             failures, self.refusal = 0, None
-            for token in reply.revoked:
-                self._revoke(token)
+            for token, runner in itertools.product(reply.revoked, self._runners):
+                runner._revoke(token)
             for grant in reply.grants:
-                if grant.token not in self._held and grant.token not in reply.revoked:
+                if grant.token not in reply.revoked and all(grant.token not in it._held for it in self._runners):
                     # The leader held the pull for `waited_s`, so the grant was still valid at this time on the local
                     # clock.
-                    self._begin(grant, min(sent_at + reply.waited_s, self._host.clock()))
+                    self._next_runner()._begin(grant, min(sent_at + reply.waited_s, self._host.clock()))
         with contextlib.suppress(Error):  # notify the leader that this node takes no more tasks
             await self._host.send_request(self._next_pull(), _REQUEST_TIMEOUT_S)
+
+    def _next_runner(self) -> "TaskRunner":
+        """Return the runner with the lowest share of its slots in use. Equal ones take turns."""
+        free = [it for it in self._runners if it._takes_more and it._free_capacity() != 0] or [self]
+        return min(free, key=lambda it: (it.held / max(1, it._offered), it.outcomes.total()))
 
     def _backoff_after(self, error: Error, failures: int) -> float:
         """Record a failed request, and return the backoff after it. `failures` counts the earlier failures."""

@@ -56,17 +56,6 @@ async def test_a_channel_beside_items_is_reported_and_never_refused(caplog):
             assert await client.call("count", items=[1], channel="coordination") == 1
 
 
-@pytest.mark.parametrize("sender", [0, 1])
-@virtual
-async def test_an_acknowledged_cast_to_a_clients_service(sender, caplog):
-    async with Cluster(2) as cluster, cluster.client(0) as client:
-        await client.serve("mail", lambda: None)
-        await cluster[sender].cast("mail")
-        await asyncio.sleep(0.1)
-        with reported(caplog, "delivery_ends_early"):
-            await cluster[sender].cast("mail", confirm=True)
-
-
 @virtual
 async def test_a_block_whose_steps_run_in_copies_of_the_context(caplog):
     def dependency():

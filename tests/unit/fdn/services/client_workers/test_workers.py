@@ -226,7 +226,10 @@ async def test_the_node_cuts_and_joins_large_values(size):
 @virtual
 async def test_a_wrong_offer_is_refused():
     app = fdn.App("shop")
-    app.task(name="mine")(lambda: None)
+
+    @app.workflow(name="mine")
+    async def mine(flow: fdn.Flow) -> None: ...
+
     async with Cluster(1, app=app, streams=ORDERS) as cluster:
         client = cluster.client()
         for to, options, kind, text in (
@@ -237,7 +240,7 @@ async def test_a_wrong_offer_is_refused():
             ("fdn.task.a", {"rate": "often"}, fdn.ConfigError, "rate"),
             ("fdn.task.a", [1], fdn.BadRequest, "does not fit"),
             ("fdn.task.a b", None, fdn.BadRequest, "not a task's name"),
-            ("fdn.task.mine", None, fdn.Conflict, "runs task mine itself"),
+            ("fdn.task.mine", None, fdn.Conflict, "is a workflow of node"),
             ("fdn.durable.g", None, fdn.BadRequest, "no pattern"),
             ("fdn.durable.g", {"pattern": "orders.>", "order_by": "id"}, fdn.BadRequest, "did you mean ordered_by"),
             ("fdn.durable.g", {"pattern": "nothing.>"}, fdn.NotFound, "stream"),

@@ -219,3 +219,19 @@ async def test_a_stuck_remote_subscriber_does_not_stop_the_publishers():
         for _ in range(200):
             await east.publish("orders.new", bytes(2**19))
         assert forwarder(east).lost
+
+
+@virtual
+async def test_at_least_once_casts_are_handled_beyond_a_cut(monkeypatch: pytest.MonkeyPatch):
+    wire, handled = Wire(monkeypatch), set()
+    async with World() as world:
+        west = await world.start("west", "w1", east={"exports": ["mail"]})
+        west.serve("mail", lambda number: handled.add(number))
+        east = await world.start("east", "e1", west={"gateways": ["w1"]})
+        await until(lambda: east._dispatcher.service("west.mail"), "the service is imported")
+        for number in range(30):
+            wire.is_cut = 10 <= number < 20
+            await east.cast("west.mail", number, delivery="at_least_once")
+            await asyncio.sleep(1)
+        await asyncio.sleep(30)
+        assert handled == set(range(30))
