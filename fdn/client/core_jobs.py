@@ -33,7 +33,7 @@ from fdn.metrics.error_share import blame_handler, is_handler_fault
 from fdn.values.transit_time import CLOCK
 from fdn.values.unfit_arguments import is_own_refusal, returned_meta
 
-__all__ = ("TO_CALLER", "CoreJobs", "refuse")
+__all__ = ("TO_CALLER", "CoreJobs", "as_unhandled", "refuse")
 
 TO_CALLER: Final = "reply"
 # A node delivers faster than most handlers run. While a queue is half full, the client pauses its reading, so that the
@@ -96,7 +96,8 @@ class CoreJobs:
         """End a job whose handler cannot run or finish."""
         if not job.number and not job.done:
             self.drops.report("cast", job.service.name, reason)
-        self._finish_job(job, Kind.END if job.streamed else Kind.ERROR, encode(to_wire(Error(reason))), now)
+        error = as_unhandled(job, Error(reason))
+        self._finish_job(job, Kind.END if job.streamed else Kind.ERROR, encode(to_wire(error)), now)
 
     def expire(self, job: ClientJob, now: float) -> None:
         """End a job whose deadline has passed before its handler began. Its caller needs no reply."""
@@ -285,6 +286,13 @@ class CoreJobs:
         if self._backlogged_count >= _READ_PAUSE_MESSAGES:
             self.reads_paused_until = max(self.reads_paused_until, now) + self._backlogged_count * _READ_PAUSE_S
             self._backlogged_count = 0
+
+
+def as_unhandled(job: ClientJob, error: Error) -> Error:
+    """Mark the error of an at-least-once cast whose handler could not finish, so that its sender repeats it."""
+    if Meta.DELIVERY in job.meta:
+        error.facts["unhandled"] = True
+    return error
 
 
 def refuse(link: ClientLink, number: int, error: Error) -> None:

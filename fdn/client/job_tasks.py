@@ -16,6 +16,7 @@ import collections
 import contextvars
 from typing import TYPE_CHECKING, Final
 
+from fdn.client.core_jobs import as_unhandled
 from fdn.client.handler_coroutines import serve_job
 from fdn.client.scopes import needs_scope
 from fdn.client.serving import ClientJob, own_service_var
@@ -144,7 +145,7 @@ class JobTasks:
             client = self._client
             # `fail` would log any other error of a job that is over.
             error = Cancelled("the handler was cancelled") if job.over else Error("the handler was cancelled")
-            client._run_now(client._core.fail, job, error, client._clock())
+            client._run_now(client._core.fail, job, as_unhandled(job, error), client._clock())
 
 
 def _differ(one: contextvars.Context, other: contextvars.Context) -> bool:

@@ -455,10 +455,11 @@ class ReceiverTable:
             self._send_offer(service)
 
     def _send_offer(self, service: ServedName) -> None:
-        self._connection.links["data"].has_receivers = True
-        self._connection.links["data"].send_queue.put(
-            QueuedEnvelope(Kind.SUBSCRIBE, service.name, service.number, encode(service.offer_body))
-        )
+        link, body = self._connection.links["data"], service.offer_body
+        link.has_receivers = True
+        if service._was_confirmed and not service.replies_if_cancelled:  # a worker's options are checked strictly
+            body = body | {"moved": True}
+        link.send_queue.put(QueuedEnvelope(Kind.SUBSCRIBE, service.name, service.number, encode(body)))
 
     def _end_at_nodes(self, receiver: Inbox | ServedName) -> None:
         self._end_at_formers(receiver)

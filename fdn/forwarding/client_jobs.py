@@ -506,7 +506,10 @@ class ClientJobs(WorkerTasks):
             if forwarded.call is None:
                 await self._send_in_turn(forwarded, job)
             return None if forwarded.call is None else await self._await_reply(job, forwarded.call)
-        except BadRequest as error:
+        except Error as error:
+            if job.receipt is not None and error.facts.get("unhandled") is True:
+                job.receipt.give_back()
+                return None
             if not is_unfit(error, job.envelope.to) or (type(job) is CallJob and job.incoming is not None):
                 raise
             # The calls of a batch may share their meta.
@@ -638,8 +641,10 @@ class ClientJobs(WorkerTasks):
         forwarded.is_sent = True
         is_plain_cast = outgoing.kind == _CAST
         self.window.on_sent(len(outgoing.body), is_counted=is_plain_cast)
-        if forwarded.job is not None:
-            forwarded.job.release_kept()
+        if (job := forwarded.job) is not None:
+            job.release_kept()
+            if job.receipt is not None:
+                self.session.client.figures.counts["cast.in"] += 1
         if is_plain_cast and not self.window.has_marks:
             self._round_casts += 1
             self._round_timer = self._round_timer or self._loop.call_later(_ROUND_S, self._begin_round)
@@ -664,7 +669,7 @@ class ClientJobs(WorkerTasks):
     def _pass_on(self, forwarded: ForwardedJob, job: Job) -> bool:
         """Let a job that the client has declined wait for another instance here. Return False if it must end."""
         switch = self.switches[job.envelope.to]
-        if job.cancelled or forwarded.is_expired or self._closing:
+        if job.cancelled or forwarded.is_expired or self._closing or (job.receipt and job.receipt.open <= 0):
             return False
         others = switch.candidates(job.envelope.meta)
         if self.id in others or (forwarded.is_sent and not others):

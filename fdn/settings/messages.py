@@ -211,8 +211,7 @@ class EventSettings(Section):
     # fill the node, and their key's share, to twice the limit.
     subscriptions_max: int = within(20_000, 1, 100_000)
 
-    # Subscriptions per client, and also served names per client. Higher lets one client take a larger share of the
-    # node's limits.
+    # Subscriptions per client. Higher lets one client take a larger share of the node's limits.
     client_subscriptions_max: int = within(10_000, 1, 100_000)
 
     # Seconds that `subscribe` waits for members to confirm a subscription. A member that has not confirmed by then is

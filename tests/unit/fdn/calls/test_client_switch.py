@@ -1,4 +1,4 @@
-"""A serving client is an instance at its node: beside the node's own handler, under overload, and for acknowledged casts."""
+"""A serving client is an instance at its node: beside the node's handler, under overload, and for acked casts."""
 
 import asyncio
 import collections
@@ -132,13 +132,13 @@ async def test_a_stop_chooses_again_once_for_each_name(monkeypatch):
         assert len(changes) <= 6 * 100
 
 
-@pytest.mark.parametrize("how", ["client dies", "client closes", "node dies", "node stops"])
+@pytest.mark.parametrize("how", ["client dies", "client closes", "tasks are cancelled", "node dies", "node stops"])
 @virtual
 async def test_an_at_least_once_cast_waits_until_a_client_has_handled_it(app, how):  # noqa: F811
     begun, handled = [], []
 
     async def hang(number: int) -> None:
-        begun.append(number)
+        begun.append(asyncio.current_task())
         await asyncio.Event().wait()
 
     async with Cluster(3, app=app, drain_timeout_s=2.0) as nodes:
@@ -153,6 +153,11 @@ async def test_an_at_least_once_cast_waits_until_a_client_has_handled_it(app, ho
                 await vanish(lost)
             case "client closes":
                 await lost.close()
+            case "tasks are cancelled":  # as at the end of `asyncio.run`
+                for task in begun:
+                    task.cancel()
+                await nodes.advance(0.05)
+                await vanish(lost)
             case "node dies":
                 nodes.kill("n2")
             case _:
@@ -217,11 +222,11 @@ async def test_an_unfit_at_least_once_cast_goes_to_an_instance_that_fits_and_nev
 async def test_a_client_works_beside_its_nodes_own_task(last):
     own, worker = fdn.App("own"), fdn.App("worker")
 
-    def declare(app: fdn.App):
-        @app.task(name="resize", slots=2)
+    def declare(owner: fdn.App):
+        @owner.task(name="resize", slots=2)
         async def resize() -> str:
             await asyncio.sleep(1)
-            return app.name
+            return owner.name
 
         return resize
 

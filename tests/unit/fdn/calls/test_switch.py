@@ -147,7 +147,11 @@ async def test_a_serving_client_that_leaves_fails_its_sent_and_its_waiting_calls
         calls = asyncio.gather(*(client.call("job", 50, timeout=100) for _ in range(70)), return_exceptions=True)
         await asyncio.sleep(1)
         await side.close()
-        assert [*map(type, await asyncio.wait_for(calls, 1))] == [fdn.Unreachable] * 64 + [fdn.NotFound] * 6
+        errors = await asyncio.wait_for(calls, 1)
+        assert [*map(type, errors[:64])] == [fdn.Unreachable] * 64
+        # The retry of a waiting call finds the client gone, or still listed as draining.
+        assert {*map(type, errors[64:])} <= {fdn.NotFound, fdn.Unreachable}
+        assert [bool(it.facts.get("maybe_carried_out")) for it in errors] == [True] * 64 + [False] * 6
 
 
 @everywhere

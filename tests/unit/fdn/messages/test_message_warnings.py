@@ -1,6 +1,5 @@
 """The warnings about calls and events: each fires for its mistake, and for no correct look-alike."""
 
-import asyncio
 import contextlib
 import contextvars
 import threading

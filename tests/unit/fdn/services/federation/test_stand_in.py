@@ -1,4 +1,5 @@
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
@@ -30,13 +31,14 @@ def test_another_cluster_cannot_take_names_of_the_system():
 async def test_casts_behind_a_stalled_one_fail_with_it_and_later_ones_are_tried():
     tried = []
 
-    async def stall(job: object) -> None:
-        tried.append(job)
+    async def stall(job: SimpleNamespace) -> None:
+        tried.append(job.name)
         await asyncio.sleep(1)
         raise DeadlineExceeded("the link takes nothing")
 
     forward = ImportedService(Offer("west.who"), stall, 8).methods["west.who"].relay
-    errors = await asyncio.gather(*map(forward, "abc"), return_exceptions=True)
-    errors += await asyncio.gather(forward("d"), return_exceptions=True)
+    *first, last = (SimpleNamespace(name=name, receipt=None) for name in "abcd")
+    errors = await asyncio.gather(*map(forward, first), return_exceptions=True)
+    errors += await asyncio.gather(forward(last), return_exceptions=True)
     assert [type(it) for it in errors] == [DeadlineExceeded] * 4
     assert tried == ["a", "d"]
