@@ -568,7 +568,7 @@ class Core(CoreJobs, ConnectionListener):
                 self._on_call(link, received, now)
             case Kind.RUN if channel == "data" and not received.id:
                 self._on_cast_run(link, received, now)
-            case Kind.ACK if channel != "coordination" and received.id in self._calls:
+            case Kind.ACK if received.id in self._calls and self._calls[received.id].channel == channel:
                 self._calls.pop(received.id).finish(received.body)
             # The id 0 means that the node has refused a cast or an event.
             case Kind.ERROR if received.id == 0:

@@ -35,8 +35,7 @@ if TYPE_CHECKING:
 __all__ = ("AckedMessages", "acknowledgement", "is_repeated")
 
 _DELIVERED: Final = "fdn.delivered"
-_CONFIRM: Final = 1  # the flags in a client's `MetaKey.DELIVERY`
-_REFUSE: Final = 2
+_CONFIRM: Final = [1]  # in a client's `MetaKey.DELIVERY`
 _SCAN_S: Final = 0.01
 _SCAN_S_PER_COPY: Final = 20e-6  # so the scans of a long backlog take a small share of the processor
 _IDLE_SCAN_S_MAX: Final = 0.25  # the interval doubles up to this while no message is delivered
@@ -89,12 +88,10 @@ class AckedMessages:
         if term is not None and self._has_taken(session, term):
             session.reply(Envelope(Kind.ACK, "", envelope.id))
             return
-        flags = _flags_of(meta)
         message = ClientMessage(identity, is_stored=is_repeated(meta))
         guarantees = DeliveryGuarantees(
             key=options.key or "",
-            confirm=bool(flags & _CONFIRM),
-            refuse=bool(flags & _REFUSE),
+            confirm=meta.get(MetaKey.DELIVERY) == _CONFIRM,
             priority=options.priority,
             id=options.id,
         )
@@ -254,13 +251,6 @@ def is_repeated(meta: dict[int, Any] | None) -> bool:
         case [_, _, _, None]:
             return True
     return False
-
-
-def _flags_of(meta: dict[int, Any]) -> int:
-    match meta.get(MetaKey.DELIVERY):
-        case [int(flags), *_]:
-            return flags
-    return 0
 
 
 def _identity_of(session: Session, meta: dict[int, Any]) -> MessageId | None:
