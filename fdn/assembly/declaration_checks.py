@@ -17,7 +17,7 @@ from fdn.handlers.injection import inject, injectable_parameters
 from fdn.handlers.services import Service
 from fdn.messages.binding import signature_of
 from fdn.parts import PARTS, resolve
-from fdn.runner.run_hooks import node_classes
+from fdn.runner.run_hooks import host_classes, node_classes
 from fdn.scopes.context import Context
 from fdn.values import annotations
 
@@ -69,7 +69,7 @@ def check_timer(timer: DeclaredTimer) -> None:
     _check_callable(f"timer {timer.name}", timer.handler)
     with annotations.unless_undefined():
         # a dummy class, so that the error's hint names `Node` even before its import
-        kinds = _injectable_types(timer.handler) or {type("Node", (), {}): None}
+        kinds = _injectable_types(timer.handler, has_clients=False) or {type("Node", (), {}): None}
         injectable_parameters(f"timer {timer.name}", timer.handler, {*kinds, Context})
 
 
@@ -92,12 +92,12 @@ def _stub_class(kind: Any) -> type:
     return type(kind.__name__, (), members)
 
 
-def _injectable_types(function: Callable[..., Any]) -> dict[type, object]:
-    """Return the types that a node injects into handlers, as the keys of a dict.
+def _injectable_types(function: Callable[..., Any], *, has_clients: bool = True) -> dict[type, object]:
+    """Return the types that a node or a client injects into handlers, as the keys of a dict.
 
     The annotations of `function` are evaluated first. One that names `fdn.Node` imports that class, which a declaration
     alone does not.
     """
     with contextlib.suppress(TypeError, NameError):
         annotations.hints_of(function, include_extras=False)
-    return dict.fromkeys(node_classes())
+    return dict.fromkeys(host_classes() if has_clients else node_classes())

@@ -16,6 +16,7 @@ import contextlib
 import functools
 import os
 import threading
+import weakref
 from collections.abc import (
     AsyncIterable,
     Callable,
@@ -51,6 +52,7 @@ if TYPE_CHECKING:
 
     from typing_extensions import TypeForm
 
+    from fdn.app import App
     from fdn.calls.retry import Retry
     from fdn.client.bodies import Body
     from fdn.client.client_lock import Acquisition, ClientClaim
@@ -96,6 +98,8 @@ class Client(ClientServingMethods):
             default is `FDN_JOIN`.
         name: The name by which operators see this client, and callers address it: `service@NAME`. It has 1 to 64
             letters, digits, dots, hyphens and underscores, and need not be unique. The default shows the process id.
+        app: An app whose services, subscriptions, tasks, lifespans and interceptors the client runs, from `connect` to
+            `close`. A declaration that needs a member raises `ConfigError`.
         cluster: The cluster's name. `FDN_CLUSTER` replaces the default.
         timeout: The time limit of the handshake, and the default time limit of every method.
         reconnect: Reconnect after losing the node. If false, pending work fails at once, and the next call dials the
@@ -146,6 +150,9 @@ class Client(ClientServingMethods):
         # Set while `_flush_batch` is scheduled. New messages then join the batch.
         self._flush_handle: asyncio.Handle | None = None
         self._without_loop = threading.Lock()  # held by the thread that closes the client without its loop
+        self._executors = weakref.WeakSet()
+        if self._app is not None:
+            self._adopt_app(self._app)
         call = self._reference.call
         self._sockets = ClientSockets(
             self._core,
@@ -156,6 +163,23 @@ class Client(ClientServingMethods):
             cancel_job=functools.partial(call, Client._cancel_job),
             keys=self._keys,
         )
+
+    def _adopt_app(self, app: App) -> None:
+        from fdn.client.app_run import check_app
+        from fdn.client.intercepted import InterceptedSends, dispatch_through
+        from fdn.messages.interceptors import sees_messages
+
+        check_app(self, app)
+        self._interceptors = tuple(app.interceptors)
+        if chain := [*filter(sees_messages, self._interceptors)]:
+            self._dispatch = dispatch_through(chain)
+            InterceptedSends(self, chain)
+
+    @functools.cached_property
+    def _blocking_form(self) -> Any:
+        from fdn.sync.loop_client import LoopClient
+
+        return LoopClient._wrap(self)
 
     def _on_fork(self) -> None:
         self._checked_on = 0
@@ -179,7 +203,7 @@ class Client(ClientServingMethods):
         await self.close()
 
     async def connect(self, *, wait: Duration = 0.0) -> None:
-        """Connect to the first seed that answers. Every other method also connects on demand.
+        """Connect to the first seed that answers, and start the app. Without an app, every method connects on demand.
 
         Args:
             wait: How long to dial again while no seed answers, for a node that has not started yet. `math.inf` sets no
@@ -190,13 +214,27 @@ class Client(ClientServingMethods):
             ConfigError: A seed belongs to another cluster, or an address is invalid.
             VersionMismatch: The node is too old for this client, or shares no protocol version with it.
         """
-        await self._run_steps(self._operations.connect(wait))
+        if self._app is None or self._is_app_running:
+            await self._run_steps(self._operations.connect(wait))
+            return
+        from fdn.client.app_run import AppRun
+
+        self._check_process()
+        self._app_run = run = AppRun(self, self._app)
+        self._is_app_running = True
+        try:
+            await run.start(lambda: self._run_steps(self._operations.connect(wait)))
+        except BaseException:
+            await self.close()
+            self._is_app_running = False
+            raise
 
     async def close(self) -> None:
         """Drain the handlers, wait until the node has all messages, and disconnect. Repeated calls are harmless.
 
-        The handlers get 10 s. The wait for the node lasts while it makes progress, and for at most the client's timeout
-        without any. The client logs the number of messages that remain. A later request reconnects.
+        The handlers get 10 s, and then the app's lifespans get 5 s. The wait for the node lasts while it makes
+        progress, and for at most the client's timeout without any. The client logs the number of messages that remain.
+        A later request reconnects.
 
         A handler's call only waits for the node, and the close goes on in the background.
         """
@@ -207,7 +245,7 @@ class Client(ClientServingMethods):
             return
         self._loop_end._stopping = load_asyncio().current_task()
         try:
-            has_replied = await self._drain_handlers()
+            has_replied = await self._drain_app()
             while self._durable_subscriptions:
                 await self._durable_subscriptions.pop()._abort()
             await self._run_steps(self._stops.confirm_goodbye(is_node_silent=not has_replied))
@@ -221,6 +259,16 @@ class Client(ClientServingMethods):
     async def aclose(self) -> None:
         """Alias of `close`, for `contextlib.aclosing`."""
         await self.close()
+
+    async def _drain_app(self) -> bool:
+        """Drain the handlers, and then exit the lifespans. Return False if the node is silent."""
+        if (run := self._app_run) is None:
+            return await self._drain_handlers()
+        try:
+            await run.abort_start()
+            return await self._drain_handlers()
+        finally:
+            await run.leave()
 
     async def _shut_down(self) -> None:
         """Fail all pending work, send BYE, cancel the handlers, and release the sockets."""
@@ -242,6 +290,9 @@ class Client(ClientServingMethods):
         self._closing = False
         while (context := self._sockets.release()) is not None:  # a call in flight may have dialled again
             await _terminate(self._loop or asyncio.get_running_loop(), context)
+        for executor in self._executors:
+            executor.end_threads()
+        self._is_app_running = False
         open_clients.discard(self)
         self._reference.pinned = None
         self._timeouts.stop()
@@ -543,6 +594,8 @@ class Client(ClientServingMethods):
         if loop is not self._loop:
             if self._loop is not None:
                 raise Error("this client belongs to another event loop", hint="make one for each loop")
+            if self._app is not None and self._app_run is None:
+                raise Error("this client has an app, and has not started", hint="connect it first, or use `async with`")
             with self._without_loop:
                 self._loop, self._timeouts = loop, WaitTimeouts(loop, self._clock)
                 for descriptor in self._sockets.descriptors:  # only a dropped client has left its loop with sockets

@@ -8,17 +8,16 @@ from __future__ import annotations  # evaluating annotations would slow the star
 import contextvars
 import functools
 from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, Never, TypeVar, Unpack, cast, overload
 
 from fdn.client.awaitables import resolved
 from fdn.client.child_runs import end_with_child
 from fdn.client.client_operations import node_timeout_s
 from fdn.client.decoded import UNTYPED, Decoded
 from fdn.client.driver import Driver, decode_as
-from fdn.client.inbox import ClientEvent
 from fdn.client.scopes import meta_of, remaining_s, within_deadline
 from fdn.client.shared_methods import SharedCoordinationMethods
-from fdn.errors import ConfigError, Error
+from fdn.errors import ConfigError, Error, NotFound
 from fdn.events.handler_options import (
     OrderedBy,
     SubscribeOptions,
@@ -55,10 +54,17 @@ else:
     # For type checkers, `ClientHandles` declares the members that `add_handles` adds at the end of this module.
     ClientHandles = object
 
-__all__ = ("ClientMethods", "CoordinationDriver")
+__all__ = ("ClientMethods", "CoordinationDriver", "DeclaredHandler")
 
 _Claim = TypeVar("_Claim")
 _T = TypeVar("_T")
+
+
+class DeclaredHandler:
+    """Marks an app's handler for `subscribe`. It takes the payload by default, and waits for its durable stream."""
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self.function = function
 
 
 class CoordinationDriver(Driver, Generic[_Claim]):
@@ -85,7 +91,7 @@ class CoordinationDriver(Driver, Generic[_Claim]):
         self,
         name: str,
         *,
-        ttl: Duration = 15.0,
+        ttl: Duration | None = None,
         timeout: Duration | None = None,
         shared: bool = False,
         delay: Duration = 0.0,
@@ -94,7 +100,7 @@ class CoordinationDriver(Driver, Generic[_Claim]):
 
         Args:
             name: The cluster-wide name.
-            ttl: The length of the lease. The client loses the lock after this much silence.
+            ttl: The length of the lease. The client loses the lock after this much silence. None is 15 s.
             timeout: The longest wait for the lock. None uses the client's timeout.
             shared: Take a read lock, which other readers may hold too.
             delay: The lock delay: the time for which the lock stays unavailable after its lease expires.
@@ -339,6 +345,8 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         handler_timeout: Duration | None = None,
         on_gap: Callable[[], object] | None = None,
         latest: bool = False,
+        threads: int = 0,
+        **refused: Never,
     ) -> ClientSubscription | DurableSubscription[Any]:
         """Subscribe to a subject or pattern. Iterate over the result, or pass `handler`.
 
@@ -372,6 +380,9 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
                 a cache. After a lost connection, it runs at once, and again when the subscription is restored.
             latest: Keep only the newest waiting event of each subject, and never slow a publisher of at-most-once
                 events. Acknowledged events are not replaced. A durable subscription refuses the option.
+            threads: The number of threads that run a plain `def` handler. It limits `concurrency`, or replaces its
+                default.
+            **refused: The options of worker processes, which only a member has.
 
         Raises:
             ConfigError: The pattern, the handler or an option is invalid.
@@ -379,21 +390,30 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         """
         check_latest(latest, is_durable=bool(durable))
         check_client_queue(policy, queue_max, is_durable=bool(durable))
-        # The last argument is the number of handler threads; 0 on an event loop.
-        handler = limited_handler(pattern, handler, handler_timeout, max(1, concurrency) if self._BLOCKS else 0)
+        self._refuse_options("subscribe", f"the subscription to {pattern}", refused)
         is_durable = bool(durable) or since is not None or backoff is not None
+        if is_declared := type(handler) is DeclaredHandler:
+            handler = cast("DeclaredHandler", handler).function
+        if threads:
+            concurrency = threads if concurrency == 1 else min(threads, concurrency)
         bound = None
-        if handler is not None and has_annotations(handler):
-            from fdn.events.event_handlers import annotated_handler  # imports msgspec
+        if is_declared or threads or (handler is not None and (self._interceptors or has_annotations(handler))):
+            from fdn.client.subscription_handlers import bind_handler  # imports msgspec
 
-            own = None if is_durable else ClientEvent
-            bound = annotated_handler(pattern, handler, payload, self._receiver(), is_durable, own, self._core.may_note)
+            handler, bound = bind_handler(
+                self, pattern, handler, payload, concurrency, threads, handler_timeout, is_durable, is_declared
+            )
+        else:
+            # The last argument is the number of handler threads; 0 on an event loop.
+            handler = limited_handler(pattern, handler, handler_timeout, max(1, concurrency) if self._BLOCKS else 0)
         concurrency_options: dict[str, Any] = {"concurrency": concurrency, "ordered_by": ordered_by}
         if is_durable:
             if on_gap is not None:
                 raise ConfigError("on_gap= with a durable subscription", hint="omit it: the stream keeps the events")
             options = {"queue": queue, "retries": retries, "durable": durable, "since": since, "backoff": backoff}
             concurrency_options["queue_max"] = queue_max
+            if is_declared:
+                options["waits_for_stream"] = True
             function, payload = (handler, payload) if bound is None else bound.for_stored_events()
             opening = self._subscribe_durably(
                 pattern, function, payload=payload, timeout=timeout, **options, **concurrency_options
@@ -452,6 +472,26 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             contextvars.Context().run(self._in_background, drain_all)
         else:
             await drain_all()
+
+    async def withdraw(self, name: str) -> None:
+        """Stop serving `name`, as `withdraw` of its service does.
+
+        Raises:
+            NotFound: This client does not serve `name`.
+        """
+        if (service := self._core.receivers.services.get(name)) is None:
+            raise NotFound(f"this client does not serve {name!r}", hint="pass the name that `serve` has got")
+        self._run_soon(self._core.receivers.withdraw, service)
+
+    async def wait_stopped(self) -> None:
+        """Wait until the client is closed, as a worker's main function does.
+
+        Raises:
+            Error: An app's lifespan ended by itself, or the client has lost its node and has `reconnect=False`.
+        """
+        await self._await_steps(self._operations.wait_closed())
+        if self._app_run is not None and self._app_run.failure is not None:
+            raise self._app_run.failure
 
     async def ping(self, channel: str = "data", timeout: Duration | None = None) -> float:
         """Return the round-trip time to the connected node on one channel, in seconds."""

@@ -490,10 +490,6 @@ class ClientOperations:
 
     # -- services
 
-    def serve(self, name: str, **options: Any) -> Steps[ServedName]:
-        """Offer a name with the options of `ServedName`. Return when the node has accepted it."""
-        return (yield from self.offer(ServedName(name, self.core.new_number(), **options)))
-
     def offer(self, service: ServedName) -> Steps[ServedName]:
         """Offer a service or a task worker, and return it when the node has accepted it."""
         name = service.name
@@ -511,6 +507,14 @@ class ClientOperations:
             self.core.receivers.withdraw(service)
             raise
         return service
+
+    def wait_closed(self) -> Steps[None]:
+        """Wait for the program's `close`. Raise if the client has lost its node for good."""
+        connection = self._connection
+        while not self.closed:
+            if connection.connected and connection.phase is Phase.IDLE and not self.core.reconnects:
+                raise connection.failure()
+            yield Wait(connection.changed, FOREVER)
 
     def wait_withdrawn(self, service: ServedName) -> Steps[None]:
         """Wait until a service is withdrawn.

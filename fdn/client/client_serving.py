@@ -3,8 +3,8 @@
 from __future__ import annotations  # evaluating annotations would slow the start of a script
 
 import sys
-from collections.abc import AsyncIterator, Callable, Collection
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Never
 
 from fdn.client.child_runs import end_with_child
 from fdn.client.client_methods import ClientMethods
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
     from fdn.client.handlers import Handler
     from fdn.client.job_tasks import JobTasks
+    from fdn.registry.check import CheckSpec
 
 __all__ = ("ClientServingMethods",)
 
@@ -35,37 +36,53 @@ class ClientServingMethods(ClientMethods):
     _loop: asyncio.AbstractEventLoop | None
     _jobs: JobTasks | None
 
-    async def serve(
+    def serve(
         self,
         name: str,
-        handler: Callable[..., Any],
+        handler: Any,
         *,
         version: str = "",
         capabilities: Collection[str] = (),
-        concurrency: int = 64,
+        concurrency: int | None = None,
+        mailbox_max: int | None = None,
+        threads: int = 0,
+        labels: Mapping[str, str] | None = None,
+        weight: int = 1,
+        endpoint: str = "",
+        checks: Sequence[CheckSpec] = (),
+        retries: int | None = None,
         handler_timeout: Duration | None = None,
+        **refused: Never,
     ) -> ClientService:
-        """Serve one function to the whole cluster through the connected node.
+        """Serve a class, an instance or a function under `name`. `fdn.App.service` describes the options.
+
+        Await the result to know that the node has accepted the service. Otherwise the client logs a refusal.
 
         Args:
-            name: `service.method`, or a plain name.
-            handler: A `def`, an `async def` or an async generator. A single parameter receives the payload; several
-                parameters receive a dict or list. Annotate a parameter as `fdn.ClientContext` for the context, or as
-                `AsyncIterator` for a request stream.
-            version: The version of the service.
-            capabilities: Capabilities that callers can select with `match`.
-            concurrency: The maximum number of concurrent calls. Further calls wait.
-            handler_timeout: The time limit of one run, for calls and casts. A run beyond it fails with `WorkerTimeout`.
-                The handler must be an `async def`.
+            name: The service's name, or `service.method` for a function.
+            handler: A class or an instance, whose public methods are served, or a function or another callable.
+            concurrency: The maximum number of concurrent calls. None is 64.
+            **refused: The options of worker processes, which only a member has.
 
         Raises:
-            ConfigError: The handler or an option is invalid.
+            ConfigError: The handler or an option is invalid, or needs a member.
             Conflict: This client already serves `name`.
+            VersionMismatch: The connected node is too old for a class, or for an option.
         """
-        offering = self._offer_handler(name, handler, version, capabilities, concurrency, handler_timeout)
-        service = await self._run_steps(offering)
-        service.chains_casts = service.handler.is_async and not service.handler.is_generator  # see `JobTasks`
-        return self._service_handle(service)
+        from fdn.client.services import make_service
+
+        self._refuse_options("serve", f"the service {name}", refused)
+        options: dict[str, Any] = {"version": version, "capabilities": capabilities, "concurrency": concurrency}
+        options |= {"mailbox_max": mailbox_max, "threads": threads, "labels": labels, "weight": weight}
+        options |= {"endpoint": endpoint, "checks": checks, "retries": retries, "handler_timeout": handler_timeout}
+        offer = make_service(self, name, handler, **options)
+        self._core.receivers.check_unserved(offer.service)
+        handle = self._service_handle(offer.service)
+        if self._is_app_running and self._app_run is not None and self._app_run.held is not None:
+            self._app_run.held.append(offer)
+        else:
+            handle._offer(offer.steps())
+        return handle
 
     async def work(self, task: Callable[..., Any]) -> ClientService:
         """Run a function with `@app.task` for the cluster, until `withdraw`. The connected node fetches the tasks.
@@ -90,7 +107,8 @@ class ClientServingMethods(ClientMethods):
             self._core.abandon(job, EXITS, self._clock())
             return
         handler: Handler = job.handler
-        if handler.is_async or handler.is_generator or handler.wraps_async or handler.wraps_generator:
+        needs_task = handler.dispatch is not None or (job.service.retries and not job.number)
+        if needs_task or handler.is_async or handler.is_generator or handler.wraps_async or handler.wraps_generator:
             if self._jobs is None:
                 from fdn.client.job_tasks import JobTasks
 

@@ -45,9 +45,12 @@ from fdn.values.monotonic_clock import monotonic
 from fdn.values.replies import Reply, value_type_of
 
 if TYPE_CHECKING:
+    from fdn.app import App
+    from fdn.client.app_run import AppRun
     from fdn.client.client_keys import ClientKeys
     from fdn.client.client_sockets import ClientSockets
     from fdn.client.direct import ClientAccess, DirectCalls
+    from fdn.messages.interceptors import Dispatch, Interceptor
     from fdn.warnings.log import WarningLog
 
 __all__ = ("DROPPED_POLL_S", "Driver", "decode_as")
@@ -69,10 +72,18 @@ class Driver:
     _BLOCKS = False
     _forked_pid = 0  # the child that may use the client. Its first use sets `_pid`.
     _closes_begun = -1  # `ClientOperations.closes` at a handler's last `close`
+    _app_run: "AppRun | None" = None  # the current or last run of `_app`
+    _is_app_running = False
+    _interceptors: "tuple[Interceptor, ...]" = ()
+    _dispatch: "Dispatch | None" = None  # the chain of their `on_dispatch`
     _is_dropped = False  # whether the finalizer has run, which Python calls only once
 
     if TYPE_CHECKING:  # each subclass implements these methods
         _sockets: ClientSockets
+        _executors: weakref.WeakSet[Any]  # those of the handlers with `threads`
+
+        @property
+        def _blocking_form(self) -> Any: ...
 
         def close(self) -> Any: ...
 
@@ -94,6 +105,7 @@ class Driver:
         self,
         *seeds: str,
         name: str = "",
+        app: "App | None" = None,
         cluster: str | None = DEFAULT_CLUSTER,
         timeout: Duration = _DEFAULT_TIMEOUT_S,
         reconnect: bool = True,
@@ -146,6 +158,7 @@ class Driver:
         self._is_direct = direct
         self._group_readers: weakref.WeakSet[Any] = weakref.WeakSet()  # the subscriptions with a `queue`
         self._reference: ClientReference[Any] = ClientReference(self)
+        self._app = app
         self._set_up()
         _clients.add(self)
 
@@ -161,7 +174,8 @@ class Driver:
 
         A client of an in-memory cluster stays too, because the collector's timing must not change a simulation.
         """
-        self._reference.pinned = self if self._core.has_receivers or self._is_dropped or self._in_memory else None
+        is_needed = self._core.has_receivers or self._is_app_running
+        self._reference.pinned = self if is_needed or self._is_dropped or self._in_memory else None
 
     def _new_id(self) -> str:
         return f"{self._keys.name if self._keys else 'client'}-{random_bytes(8).hex()}"
@@ -342,40 +356,20 @@ class Driver:
             send_options=send_options,
         )
 
-    def _offer_handler(
-        self,
-        name: str,
-        function: Callable[..., Any],
-        version: str,
-        capabilities: Collection[str],
-        concurrency: int,
-        handler_timeout: Duration | None,
-    ) -> Steps[ServedName]:
-        """Validate a handler, and return the steps that offer it as a service."""
-        from fdn.client.handlers import Handler
-
-        if handler_timeout is not None:
-            from fdn.runner.time_limit import handler_timeout_s, with_thread_time_limit, with_time_limit
-
-            seconds = handler_timeout_s(what := f"service {name}", function, handler_timeout)
-            limit = (
-                functools.partial(with_thread_time_limit, concurrency=concurrency) if self._BLOCKS else with_time_limit
+    def _refuse_member_work(self, obstacles: Collection[str]) -> None:
+        """Raise `ConfigError` if there are any descriptions of work that needs a member."""
+        if obstacles:
+            raise ConfigError(
+                f"only a member can run {'; '.join(obstacles)}",
+                hint="move that to an app of its own, and run that app on a node: fdn.Node(app), or `fdn run`",
             )
-            function = limit(what, function, seconds)
-        handler = Handler(name, function, self._receiver(), self._core.may_note)
-        if self._BLOCKS and handler.is_async:
-            raise ConfigError(f"handler {name} is an `async def`", hint="serve it with fdn.Client, or make it a `def`")
-        if not self._BLOCKS and handler.takes_items and not handler.may_suspend:
-            raise ConfigError(f"handler {name} takes a stream", hint="make it an `async def` with an AsyncIterator")
-        offering = self._operations.serve(
-            name,
-            version=version,
-            capabilities=capabilities,
-            concurrency=concurrency,
-            takes_items=handler.takes_items,
-            handler=handler,
-        )
-        return self._noting(offering, f"service {name}", function)
+
+    def _refuse_options(self, method: str, place: str, options: dict[str, Any]) -> None:
+        """Refuse the options of a node's worker processes by name, and any other as Python does."""
+        known = ("processes", "memory", "recycle_after", "timeout")
+        if unknown := [name for name in options if name not in known]:
+            raise TypeError(f"Client.{method}() got an unexpected keyword argument {unknown[0]!r}")
+        self._refuse_member_work([f"{name}= of {place}" for name, value in options.items() if value])
 
     def _receiver(self) -> Callable[[], tuple[str, str]]:
         """Return the source of the name and the id in a handler's `Context`. A fork changes them."""

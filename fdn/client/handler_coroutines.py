@@ -7,25 +7,30 @@ client's lock.
 
 import contextlib
 import functools
+import itertools
 import sys
 from collections.abc import AsyncGenerator, AsyncIterable, Callable, Generator, Iterable
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from fdn.client.awaitables import resolved
 from fdn.client.client_operations import Steps
-from fdn.client.codec import Encoded, encode
+from fdn.client.codec import Encoded, Meta, encode
 from fdn.client.driver import Driver
 from fdn.client.pending import Pending
 from fdn.client.scopes import replied
 from fdn.client.serving import ClientJob
 from fdn.errors import BadRequest, Error, may_have_run
 from fdn.messages.handler_spans import SDK, end_span
+from fdn.messages.retries_argument import DRAINED_PAUSE_S_MAX, overdue_thread, retry_pause_s
 from fdn.metrics.error_share import blame_handler
 from fdn.scopes.submissions import UNAWAITED, Submissions, get_submissions
+from fdn.values.unfit_arguments import is_own_refusal
 
 __all__ = ("Items", "feed", "send_items", "serve_job", "snapshot")
 
 Items: TypeAlias = Iterable[Any] | AsyncIterable[Any]
+_SENT: Final = object()
+_THREAD_POLL_S: Final = 0.01
 
 
 async def serve_job(client: Driver, job: ClientJob) -> None:
@@ -37,12 +42,17 @@ async def serve_job(client: Driver, job: ClientJob) -> None:
     submissions = UNAWAITED if client._BLOCKS else get_submissions(UNAWAITED)
     span = job.begin_span() if SDK in sys.modules else None
     try:
-        result = handler.call(job, client._request_items(job) if handler.takes_items else None)
-        if handler.is_generator or (handler.wraps_generator and _is_iterable_generator(client, result)):
-            try:
-                await _put_all(client, result, functools.partial(client._operations.put_reply, job), submissions)
-            finally:
-                await resolved(result.aclose() if hasattr(result, "aclose") else result.close())
+        items = client._request_items(job) if handler.takes_items else None
+        if job.service.retries and not job.number:
+            result, is_stream = await _run_with_retries(client, job), False
+        elif handler.dispatch is not None and (handler.is_generator or handler.wraps_generator):
+            result = await handler.call(job, items, functools.partial(_send_reply, client, job, submissions))
+            is_stream = result is _SENT or handler.is_generator
+        else:
+            result = handler.call(job, items)
+            if is_stream := handler.is_generator or (handler.wraps_generator and _is_generator(client, result)):
+                await _send_reply(client, job, submissions, result)
+        if is_stream:
             submissions.has_ended = True
             await submissions.confirm()
             client._run_now(core.end_reply, job, client._clock())
@@ -72,6 +82,35 @@ async def serve_job(client: Driver, job: ClientJob) -> None:
             end_span(span, client.name, job.caller, None)
 
 
+async def _send_reply(client: Driver, job: ClientJob, submissions: Submissions, result: Any) -> Any:
+    """Send the items of a generator, and return `_SENT`. Return any other result."""
+    if not _is_generator(client, result):
+        return await resolved(result)
+    try:
+        await _put_all(client, result, functools.partial(client._operations.put_reply, job), submissions)
+    finally:
+        await resolved(result.aclose() if hasattr(result, "aclose") else result.close())
+    return _SENT
+
+
+async def _run_with_retries(client: Driver, job: ClientJob) -> None:
+    """Run the handler of an at-most-once cast until it succeeds. The node repeats an at-least-once cast."""
+    for failures in itertools.count(1):
+        try:
+            await resolved(job.handler.call(job, None))
+            return
+        except Exception as error:
+            if failures > job.service.retries or is_own_refusal(error, job.target):
+                raise
+            thread, pause_s = overdue_thread(error), retry_pause_s(error, failures)
+            if job.service.is_draining and pause_s > DRAINED_PAUSE_S_MAX:
+                raise
+        while thread is not None and not thread.done():
+            await client._await_steps(client._operations.sleep(_THREAD_POLL_S))
+        await client._await_steps(client._operations.sleep(pause_s))
+        job.meta = {**job.meta, Meta.ATTEMPT: failures + 1}
+
+
 def snapshot(client: Driver, result: Any) -> Encoded:
     """Encode a result whose reply must wait, because the next handler may change the object."""
     try:
@@ -81,7 +120,7 @@ def snapshot(client: Driver, result: Any) -> Encoded:
         raise
 
 
-def _is_iterable_generator(client: Driver, result: object) -> bool:
+def _is_generator(client: Driver, result: object) -> bool:
     """Return whether a decorator has returned a generator that this client can run, and not its collected items."""
     return isinstance(result, Generator) or (isinstance(result, AsyncGenerator) and not client._BLOCKS)
 

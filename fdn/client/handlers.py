@@ -3,6 +3,7 @@
 The client imports this module on first use, because the binder needs msgspec.
 """
 
+import functools
 import inspect
 import typing
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
@@ -11,10 +12,11 @@ from typing import Any, NamedTuple
 from fdn.client.codec import Meta
 from fdn.client.serving import ClientJob
 from fdn.client.typed import decode_with, node_body
-from fdn.errors import BadRequest, ConfigError
+from fdn.errors import BadRequest
 from fdn.events.event_handlers import Receiver
 from fdn.messages.binding import handler_hints, signature_of
 from fdn.messages.delivery_receipt import attempt_of
+from fdn.messages.interceptors import Dispatch, Incoming
 from fdn.metrics.error_share import blame_caller
 from fdn.scopes.context import Context, context_of, get_scope
 from fdn.values.imported_modules import after_autoreload
@@ -69,7 +71,12 @@ class Handler:
 
     It takes its arguments as on a node. It may also take its request stream as an `Iterator[T]`.
 
+    Args:
+        wrap: Returns the function that runs in place of `function`, with the same signature.
+
     Attributes:
+        dispatch: The chain of interceptors, or None.
+        config_error: The error of an annotation that cannot be decoded, or None.
         takes_items: Whether the function takes a request stream.
         is_async: Whether the function is an `async def`, with or without `yield`.
         wraps_async: Whether the function is a decorator's wrapper around an `async def`, and so may return a coroutine.
@@ -78,7 +85,7 @@ class Handler:
         may_suspend: Whether the function's result may be a coroutine or an async generator.
 
     Raises:
-        ConfigError: The function takes `*args`, `**kwargs` or two streams, or an annotation cannot be decoded.
+        ConfigError: The function takes `*args`, `**kwargs` or two streams.
     """
 
     def __init__(
@@ -87,29 +94,34 @@ class Handler:
         function: Callable[..., Any],
         receiver: Receiver = lambda: ("", ""),
         may_note: Callable[[], bool] = always_note,
+        wrap: Callable[[Any], Any] = lambda function: function,
+        dispatch: Dispatch | None = None,
     ) -> None:
-        if not callable(function):
-            raise ConfigError(f"handler {name} cannot be served: {function!r} is no function", hint="serve a function")
-        hints = handler_hints(name, function)
-        self._signature = signature = signature_of(
-            name, function, hints={k: _node_hint(it) for k, it in hints.items()}, may_note=may_note
-        )
-        self._function = signature.adapt(function)
+        hints = {key: _node_hint(it) for key, it in handler_hints(name, function).items()}
+        self._signature = signature = signature_of(name, function, strict=False, hints=hints, may_note=may_note)
+        self.config_error = signature.config_error
+        self._function = signature.adapt(wrapped := wrap(function))
         self._receiver = receiver
+        self.dispatch = dispatch
         self.takes_items = signature.stream_name is not None
-        called = _annotated(function)
+        called = _annotated(wrapped)
         self.is_generator = inspect.isgeneratorfunction(called) or inspect.isasyncgenfunction(called)
         self.is_async = inspect.iscoroutinefunction(called) or inspect.isasyncgenfunction(called)
-        inner = inspect.unwrap(called)
+        inner = inspect.unwrap(called.func if isinstance(called, functools.partial) else called)
         self.wraps_async = inspect.iscoroutinefunction(inner)
         self.wraps_generator = inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner)
         self.may_suspend = self.is_async or self.wraps_async or inspect.isasyncgenfunction(inner)
-        after_autoreload(self, lambda it, _: vars(it).update(vars(Handler(name, function, receiver, may_note))))
+        after_autoreload(
+            self, lambda it, _: vars(it).update(vars(Handler(name, function, receiver, may_note, wrap, dispatch)))
+        )
 
-    def call(self, job: ClientJob, items: Any) -> Any:
+    def call(self, job: ClientJob, items: Any, send: Callable[[Any], Awaitable[Any]] | None = None) -> Any:
         """Call the function for a job, and return its result: a value, a coroutine or a generator.
 
-        The function's own exceptions propagate.
+        The function's own exceptions propagate. With interceptors, the result is the coroutine of their chain.
+
+        Args:
+            send: Gets the function's result inside the chain, so that the interceptors enclose a whole stream.
 
         Raises:
             BadRequest: The payload does not match the parameters.
@@ -123,11 +135,21 @@ class Handler:
         injected: dict[str, Any] = {}
         if signature.stream_name is not None:
             injected[signature.stream_name] = _decoded(items, signature.stream_decoder)
+        if signature.context_name is None and self.dispatch is None:
+            return self._function(*arguments, **injected)
+        key, attempt = job.meta.get(Meta.PARTITION_KEY), attempt_of(job.meta)
+        context = context_of(self._receiver(), get_scope(), job.caller, job.target, attempt, key)
         if signature.context_name is not None:
-            key, attempt = job.meta.get(Meta.PARTITION_KEY), attempt_of(job.meta)
-            context = context_of(self._receiver(), get_scope(), job.caller, job.target, attempt, key)
             injected[signature.context_name] = context
-        return self._function(*arguments, **injected)
+        if self.dispatch is None:
+            return self._function(*arguments, **injected)
+
+        def run(*values: Any) -> Any:
+            result = self._function(*values, **injected)
+            return result if send is None else send(result)
+
+        is_call = bool(job.number) and Meta.DELIVERY not in job.meta  # an at-least-once cast arrives as a CALL
+        return self.dispatch(Incoming(job.target, arguments, is_call, context, run))
 
 
 def _node_hint(hint: Any) -> Any:
@@ -155,5 +177,5 @@ def _decoded(items: Any, decoder: Any) -> Any:
 
 def _annotated(function: Callable[..., Any]) -> Callable[..., Any]:
     """Return the callable that carries the annotations: the function itself, or an object's `__call__`."""
-    is_direct = inspect.isroutine(function) or inspect.isclass(function)
+    is_direct = inspect.isroutine(function) or isinstance(function, type | functools.partial)
     return function if is_direct else getattr(function, "__call__", function)  # noqa: B004

@@ -6,7 +6,7 @@ section 4.7.
 
 import collections
 import contextvars
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from fdn.client.backlog_reports import BacklogReports
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from fdn.client.client_link import ClientLink
     from fdn.client.connection import ClientConnection
 
-__all__ = ("WAITING_MAX", "CancelJob", "ClientJob", "ServedName", "StartJob", "own_service_var")
+__all__ = ("WAITING_MAX", "CancelJob", "ClientJob", "ServedName", "StartJob", "own_service_var", "too_old_error")
 
 WAITING_MAX: Final = 131_072  # queued jobs; the node's window admits a quarter, which leaves space for reconnections
 _NAME_CHARACTERS_MAX: Final = 256
@@ -117,7 +117,7 @@ class ClientJob:
     def begin_span(self) -> Any:
         """See `fdn.messages.handler_spans.begin_span`."""
         activity = "task.in" if self.service.replies_if_cancelled else "call.in" if self.number else "cast.in"
-        return begin_span(activity, self.service.name, self.meta)
+        return begin_span(activity, self.target, self.meta)
 
     @property
     def reply(self) -> StreamSendWindow:
@@ -165,6 +165,7 @@ class ServedName:
         offer_body: The body of the SUBSCRIBE that offers the name to the node.
         needs_instances: The options of the offer that only a node with the feature `instances` obeys.
         retries: The number of reruns of an at-most-once cast whose handler has raised.
+        on_end: Called when the service ends.
         finished: The number of jobs that have ended.
         context: The context of the code that offers the name, without its trace and deadline.
         confirmed: Whether the node has accepted the offer on this connection.
@@ -188,6 +189,7 @@ class ServedName:
     chains_casts = False
     needs_instances: Collection[str] = ()
     retries = 0
+    on_end: Callable[[], object] = bool
 
     def __init__(
         self,
@@ -246,10 +248,7 @@ class ServedName:
         """Return an error if the connected node would ignore a part of the offer, or else None."""
         if not self.needs_instances or connection.known_cluster.has_instances:
             return None
-        return VersionMismatch(
-            f"the node at {connection.endpoint} is too old for {', '.join(self.needs_instances)} of {self.title}",
-            hint="upgrade the nodes first, or serve plain functions without these options",
-        )
+        return too_old_error(connection.endpoint, self.name, self.needs_instances)
 
     @property
     def queued(self) -> int:
@@ -318,6 +317,7 @@ class ServedName:
         """End the service with an error: it was withdrawn, refused or lost."""
         self.confirmed = False
         self.error = self.error or error
+        self.on_end()
         self.signal.fire()
 
     def validate(self, job: ClientJob) -> Error | None:
@@ -403,6 +403,14 @@ class ServedName:
         self.running -= 1
         self.finished += 1
         return bool(self._waiting)
+
+
+def too_old_error(endpoint: str, name: str, options: Collection[str]) -> Error:
+    """Return the error for a node that would ignore `options` of a service."""
+    return VersionMismatch(
+        f"the node at {endpoint} is too old for the {', '.join(options)} of the service {name}",
+        hint="upgrade the nodes first, or serve plain functions without these options",
+    )
 
 
 class StartJob(NamedTuple):

@@ -9,7 +9,7 @@ generator that yields where it must wait.
 
 import contextvars
 import functools
-from collections.abc import AsyncIterable, Callable, Coroutine, Iterable
+from collections.abc import AsyncIterable, Callable, Coroutine, Generator, Iterable
 from typing import TYPE_CHECKING, Any, Final, Generic
 
 from fdn.client.bodies import Body, Decode, plain
@@ -87,14 +87,67 @@ class BaseService:
 
 
 class ClientService(BaseService):
-    """A service of a client. It serves until `drain` or `withdraw`.
+    """A service of a client. It serves until `drain` or `withdraw`. Awaiting it waits until the node has accepted it.
 
     Attributes:
         name: The name that callers use.
     """
 
-    async def __aenter__(self) -> "ClientService":
+    _steps: Steps[Any] | None = None  # the offer, while no event loop has begun it
+    _offering: "asyncio.Task[Any] | None" = None
+    _is_awaited = False
+
+    def _offer(self, steps: Steps[Any]) -> None:
+        """Begin the offer at once, so that the client's later messages follow it."""
+        client, self._steps = self._client, steps
+        if load_asyncio()._get_running_loop() is None:
+            return
+        self._steps = None
+        client._bind()  # type: ignore[attr-defined]
+        client._run_now(next, steps, None)  # skipping a wait is safe, because each step tests its condition again
+        self._offering = start_task(client._await_steps(steps), name="fdn-client-offer")
+        client._background.add(self._offering)  # type: ignore[attr-defined]
+        self._offering.add_done_callback(functools.partial(self._on_offered, steps))
+
+    def _on_offered(self, steps: Steps[Any], task: "asyncio.Task[Any]") -> None:
+        self._client._background.discard(task)  # type: ignore[attr-defined]
+        self._client._run_now(steps.close)  # withdraws the service if the task was cancelled before its first step
+        if not task.cancelled() and (error := task.exception()) and not (self._is_awaited or self._service.withdrawn):
+            self._client._run_now(self._client._core.notices.warn, f"{self.name} is not served: {error}")
+
+    async def _offered(self) -> "ClientService":
+        self._is_awaited = True
+        if self._steps is not None:
+            self._offer(self._steps)
+        if self._offering is not None:
+            await self._offering
         return self
+
+    def __await__(self) -> "Generator[Any, None, ClientService]":
+        return self._offered().__await__()
+
+    # With the next three methods, asyncio takes this object for a coroutine, as in `create_task(client.serve(...))`.
+
+    @functools.cached_property
+    def send(self) -> Callable[[Any], Any]:
+        """The method of a coroutine. Only asyncio calls it."""
+        return self._coroutine.send
+
+    @functools.cached_property
+    def throw(self) -> Callable[..., Any]:
+        """The method of a coroutine. Only asyncio calls it."""
+        return self._coroutine.throw
+
+    def close(self) -> None:
+        """Act as `withdraw`."""
+        self._client._run_soon(self._client._core.receivers.withdraw, self._service)
+
+    @functools.cached_property
+    def _coroutine(self) -> Coroutine[Any, Any, Any]:
+        return self._offered()
+
+    async def __aenter__(self) -> "ClientService":
+        return await self._offered()
 
     async def __aexit__(self, *exception: object) -> None:
         await self.withdraw()
@@ -135,6 +188,8 @@ class ClientStream(Generic[Decoded]):
     Attributes:
         target: The called name.
     """
+
+    _open: Callable[[], Coroutine[Any, Any, Any]] | None = None  # sends the call through the interceptors instead
 
     def __init__(
         self,
@@ -220,7 +275,7 @@ class ClientStream(Generic[Decoded]):
         """Send the call, unless it was sent or the stream is closed. Return the reply stream, or None."""
         if self._opening is not None and not self._closed:
             opening, self._opening = self._opening, None
-            stream = await self._client._await_steps(opening)
+            stream = await (self._client._await_steps(opening) if self._open is None else self._open())
             assert isinstance(stream, ReplyStream)
             self._stream = stream
             if self._items is not None:
@@ -454,7 +509,7 @@ def load_asyncio() -> Any:
     return asyncio
 
 
-def start_task(work: Coroutine[Any, Any, None], loop: Any = None, *, name: str) -> "asyncio.Task[None]":
+def start_task(work: Coroutine[Any, Any, Any], loop: Any = None, *, name: str) -> "asyncio.Task[None]":
     """Call `fdn.scopes.background.start_task`, whose module imports asyncio."""
     return _load_starter()(work, loop, name=name)
 

@@ -60,7 +60,7 @@ class LoopEndDrain:
     async def _stop_at_exit(self, *, is_interrupted: bool) -> None:
         try:
             if not is_interrupted and (client := self._client.get()) is not None:
-                await client._drain_handlers()
+                await client._drain_app()
         finally:
             self.unregister()
 

@@ -26,6 +26,7 @@ __all__ = (
     "call_off_loop",
     "call_with_hooks",
     "enter_hooks",
+    "host_classes",
     "node_classes",
     "report_to_hooks",
     "wraps_async",
@@ -34,6 +35,7 @@ __all__ = (
 _log = logging.getLogger(__name__)
 Hooks: TypeAlias = Sequence[Callable[[FunctionRun], Any]]
 _NODE_MODULES: Final = ("fdn.node", "fdn.sync.node")
+_CLIENT_MODULES: Final = ("fdn.client.client", "fdn.sync.client")
 # The name of the last coroutine of fdn that the running code has dropped. Each drop sets a new tuple, so that a
 # comparison by identity detects it.
 _dropped_var: Final = contextvars.ContextVar[tuple[str] | None]("fdn_dropped", default=None)
@@ -58,6 +60,12 @@ class _HookStack(contextlib.ExitStack):
 def node_classes() -> list[type]:
     """Return those of `fdn.Node` and `fdn.sync.Node` that are imported. No annotation can name the others."""
     return [kind for name in _NODE_MODULES if (kind := getattr(sys.modules.get(name), "Node", None)) is not None]
+
+
+def host_classes() -> list[type]:
+    """Return the imported classes of nodes and clients. A parameter with such an annotation gets the client."""
+    clients = (getattr(sys.modules.get(name), "Client", None) for name in _CLIENT_MODULES)
+    return [*node_classes(), *filter(None, clients)]
 
 
 def wraps_async(function: Callable[..., Any]) -> bool:

@@ -9,8 +9,8 @@ from __future__ import annotations  # evaluating annotations would slow the star
 import contextvars
 import functools
 import threading
-from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, Never
 
 from fdn.client.client_methods import ClientMethods
 from fdn.client.client_operations import END, Steps
@@ -22,6 +22,7 @@ from fdn.client.handler_coroutines import Items, feed, send_items, serve_job
 from fdn.client.pending import Pending
 from fdn.client.scopes import enter, meta_of, within_deadline
 from fdn.client.serving import ClientJob, own_service_var
+from fdn.errors import ConfigError
 from fdn.receiving.on_threads import run_at_once
 from fdn.runner.thread_pool import WorkerThreads
 from fdn.scopes.interruptions import cannot_wait
@@ -42,6 +43,7 @@ if TYPE_CHECKING:
     from fdn.client.client_lock import Acquisition
     from fdn.face_types import BlockingClientVerbs
     from fdn.messages.published import Published
+    from fdn.registry.check import CheckSpec
     from fdn.settings.policy import Policy
     from fdn.sync.blocking_lock import ClientClaim
 else:
@@ -75,6 +77,9 @@ class Client(BlockingDriver, BlockingClientVerbs):
             default is `FDN_JOIN`.
         name: The name by which operators see this client, and callers address it: `service@NAME`. It has 1 to 64
             letters, digits, dots, hyphens and underscores, and need not be unique. The default shows the process id.
+        app: An app whose services, subscriptions, tasks, lifespans and interceptors the client runs, from `connect` to
+            `close`. A declaration that needs a member raises `ConfigError`. Its handlers run on an event loop on a
+            background thread, as on `fdn.sync.Node`.
         cluster: The cluster's name. `FDN_CLUSTER` replaces the default.
         timeout: The time limit of the handshake, and the default time limit of every method.
         reconnect: Reconnect after losing the node. If false, pending work fails at once, and the next call dials the
@@ -98,8 +103,24 @@ class Client(BlockingDriver, BlockingClientVerbs):
     _STREAM = ClientStream
     _SUBSCRIPTION = ClientSubscription
 
+    if not TYPE_CHECKING:
+
+        @functools.wraps(BlockingDriver.__init__, assigned=())  # for the class's signature
+        def __new__(cls, *seeds, app=None, **options):
+            if app is None or cls is not Client:
+                return super().__new__(cls)
+            from fdn.sync.loop_client import LoopClient
+
+            return super().__new__(LoopClient)
+
+    @property
+    def _blocking_form(self) -> Client:
+        return self
+
     def _set_up(self) -> None:
         """Create the blocking client's own state. `fdn.client.driver.Driver.__init__` calls this method last."""
+        if self._app is not None:
+            raise ConfigError("a subclass of fdn.sync.Client cannot run an app", hint="pass app= to fdn.sync.Client")
         super()._set_up()
         self._direct = self._direct_calls(Client)
         self._burst_length = 0  # the number of consecutive casts and events in the current burst
@@ -114,7 +135,7 @@ class Client(BlockingDriver, BlockingClientVerbs):
         self.close()
 
     def connect(self, *, wait: Duration = 0.0) -> None:
-        """Blocking form of `fdn.Client.connect`. Every other method also connects on demand."""
+        """Blocking form of `fdn.Client.connect`. Without an app, every other method also connects on demand."""
         self._run_steps(self._operations.connect(wait))
 
     def close(self) -> None:
@@ -236,20 +257,34 @@ class Client(BlockingDriver, BlockingClientVerbs):
     def serve(
         self,
         name: str,
-        handler: Callable[..., Any],
+        handler: Any,
         *,
         version: str = "",
         capabilities: Collection[str] = (),
-        concurrency: int = 8,
+        concurrency: int | None = None,
+        mailbox_max: int | None = None,
+        threads: int = 0,
+        labels: Mapping[str, str] | None = None,
+        weight: int = 1,
+        endpoint: str = "",
+        checks: Sequence[CheckSpec] = (),
+        retries: int | None = None,
         handler_timeout: Duration | None = None,
+        **refused: Never,
     ) -> ClientService:
-        """Blocking form of `fdn.Client.serve`. The handler is a function or generator, and runs on a thread.
+        """Blocking form of `fdn.Client.serve`. Each handler is a function or generator, and runs on a thread.
 
-        Annotate a parameter as `Iterator` for a request stream. A run beyond `handler_timeout` fails, and its thread
-        goes on beside the next run.
+        `concurrency` and `threads` both limit the threads; the default is 8. Annotate a parameter as `Iterator` for a
+        request stream. A run beyond `handler_timeout` fails, and its thread goes on beside the next run.
         """
-        offering = self._offer_handler(name, handler, version, capabilities, concurrency, handler_timeout)
-        return ClientService(self, self._run_steps(offering))
+        from fdn.client.services import make_service
+
+        self._refuse_options("serve", f"the service {name}", refused)
+        options: dict[str, Any] = {"version": version, "capabilities": capabilities, "concurrency": concurrency}
+        options |= {"mailbox_max": mailbox_max, "threads": threads, "labels": labels, "weight": weight}
+        options |= {"endpoint": endpoint, "checks": checks, "retries": retries, "handler_timeout": handler_timeout}
+        offer = make_service(self, name, handler, **options)
+        return ClientService(self, self._run_steps(offer.steps()))
 
     def work(self, task: Callable[..., Any]) -> ClientService:
         """Blocking form of `fdn.Client.work`. The function runs on a thread, and stops only by `is_cancelled`."""

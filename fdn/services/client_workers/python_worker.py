@@ -38,7 +38,7 @@ from fdn.scopes.posted_calls import PostedCalls
 from fdn.services.client_workers.client_task_runner import LOCAL_OPTIONS
 from fdn.services.tasks.context import RetryAfter, TaskContext
 from fdn.services.tasks.face.decorator import options_of
-from fdn.services.tasks.face.definition import definition_of
+from fdn.services.tasks.face.definition import TaskDefinition, definition_of
 from fdn.services.tasks.face.retries import next_arguments
 from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.submitting_run import running_task_var
@@ -65,18 +65,14 @@ class TaskWorker(ServedName):
     is_async = True
     is_generator = False
     wraps_generator = False
+    dispatch = None  # as on a node, only `on_run` wraps a task
 
     def __init__(self, client: Any, function: Callable[..., Any]) -> None:
         name, definition = definition_of(function)
         if definition is None:
             raise ConfigError(f"work({function!r}) has no function", hint="pass a function with @app.task")
-        obstacles = {
-            "is a workflow": definition.is_workflow,
-            "has processes=": definition.pool.processes,
-            "takes a node": not {*definition.signature.supplied.values()} <= {TaskContext, Context},
-            "is an `async def`, and this client blocks": client._BLOCKS and is_async_handler(function),
-        }
-        if obstacle := next(filter(obstacles.get, obstacles), None):
+        blocks = client._BLOCKS and is_async_handler(function)
+        if obstacle := self.obstacle_of(definition) or (blocks and "is an `async def`, and this client blocks"):
             raise ConfigError(f"task {name} {obstacle}", hint="run it on a node, with `fdn run`")
         # No local limit: the node enforces the slots, and a job that queued here could expire without a reply.
         super().__init__("task", client._core.new_number(), concurrency=2**31, handler=self)
@@ -98,7 +94,17 @@ class TaskWorker(ServedName):
         self._definition = definition
         self._function = function_of(definition)
         # runs the function for the asyncio client; the blocking client calls it directly
-        self._place = FunctionExecutor(Runner(), name, function=self._function)
+        self._place = FunctionExecutor(Runner(client._interceptors), name, function=self._function)
+
+    @staticmethod
+    def obstacle_of(definition: TaskDefinition) -> str:
+        """Return the reason why only a node can run a task, or an empty string."""
+        obstacles = {
+            "is a workflow": definition.is_workflow,
+            "has processes=": definition.pool.processes,
+            "takes a node": not {*definition.signature.supplied.values()} <= {TaskContext, Context},
+        }
+        return next(filter(obstacles.get, obstacles), "")
 
     @property
     def offer_body(self) -> dict[str, Any]:

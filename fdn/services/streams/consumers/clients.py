@@ -1,11 +1,12 @@
 """Durable subscriptions for clients. A client's node forwards each request to the stream's leader."""
 
+import contextlib
 import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from fdn.client.client_operations import Steps
-from fdn.errors import ConfigError
+from fdn.errors import ConfigError, NotFound
 from fdn.services.streams.consumers.handler_adapters import event_handler
 from fdn.services.streams.consumers.options import durable_options
 from fdn.services.streams.consumers.subscription import DurableSubscription
@@ -44,6 +45,7 @@ async def client_subscription(
     *,
     payload: Any,
     timeout: Duration | None,
+    waits_for_stream: bool = False,
     **options: Any,
 ) -> DurableSubscription[Any]:
     """Open a durable subscription. `options` are those of `durable_options`."""
@@ -54,5 +56,10 @@ async def client_subscription(
     subscription = DurableSubscription[Any](
         port, checked, consumer, adapted, payload, on_closed, may_list_groups=has_no_key
     )
-    await subscription._open(to_seconds("timeout", timeout, error=ConfigError))
+    if waits_for_stream:
+        with contextlib.suppress(NotFound):
+            await subscription._join(None)
+        subscription._start()
+    else:
+        await subscription._open(to_seconds("timeout", timeout, error=ConfigError))
     return subscription

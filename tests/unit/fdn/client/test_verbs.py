@@ -11,6 +11,7 @@ from fdn.client.codec import Kind, Meta, ReceivedEnvelope, encode
 from fdn.client.connection import LogNotice
 from fdn.client.core import StartJob
 from fdn.client.pending import ReplyStream
+from fdn.client.serving import ServedName
 from tests.unit.fdn.client.virtual import Running, World, welcome
 
 
@@ -448,7 +449,7 @@ def test_flushing_reports_possible_losses(world: World):
 
 def serve(world: World, **settings: Any) -> Running:
     defaults: dict[str, Any] = {"version": "", "capabilities": (), "concurrency": 4, "takes_items": False}
-    return world.run(world.verbs.serve("x", handler="h", **defaults | settings))
+    return world.run(world.verbs.offer(ServedName("x", world.core.new_number(), handler="h", **defaults | settings)))
 
 
 def test_serving_until_withdrawn(world: World):

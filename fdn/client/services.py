@@ -1,0 +1,174 @@
+"""Builds a client's service from a function, a class or an instance, with the options of `fdn.App.service`.
+
+A client imports this module at its first `serve`.
+"""
+
+import functools
+import inspect
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from fdn.client.client_operations import FOREVER, Steps
+from fdn.client.handler_places import HandlerPlace, is_plain
+from fdn.client.handlers import Handler
+from fdn.client.serving import ServedName
+from fdn.client.signals import Wait
+from fdn.errors import ConfigError, Error
+from fdn.handlers.injection import Construction, inject
+from fdn.handlers.pool_options import service_timeout_s
+from fdn.handlers.targets import handlers_of, is_idempotent, short_name, unlimited_error
+from fdn.messages.retries_argument import valid_retries
+from fdn.registry.check import Check, CheckSpec, checks_of
+from fdn.registry.description import ServiceDescription
+
+if TYPE_CHECKING:
+    from fdn.client.driver import Driver
+
+__all__ = ("BLOCKING_CONCURRENCY", "ServiceOffer", "check_obstacles", "make_service")
+
+_CONCURRENCY: Final = 64  # a node's default `calls.concurrency`
+BLOCKING_CONCURRENCY: Final = 8  # each run has a thread
+# The options that an older node would ignore, with their defaults.
+_INSTANCE_OPTIONS: Final[dict[str, Any]] = {
+    "methods": [],
+    "labels": {},
+    "weight": 1,
+    "endpoint": "",
+    "retries": None,
+    "mailbox_max": None,
+}
+
+
+class ServiceOffer:
+    """A service that is built, and not yet offered."""
+
+    def __init__(self, client: "Driver", service: ServedName, target: Any, checks: Sequence[Check]) -> None:
+        self.service = service
+        self._client = client
+        self._target = target
+        self._checks = checks
+
+    def steps(self) -> Steps[ServedName]:
+        """Run the first health checks, offer the service, and return it when the node has accepted it."""
+        client, service = self._client, self.service
+        try:
+            if self._checks:
+                from fdn.client.service_checks import ServiceChecks
+
+                checks = ServiceChecks(client, service, self._checks)
+                while not checks.have_begun and service.error is None:
+                    yield Wait(service.signal, FOREVER)
+            if service.error is None:
+                yield from client._noting(client._operations.offer(service), service.title, self._target)
+        except BaseException as error:
+            client._core.receivers.withdraw(service, error if isinstance(error, Error) else None)
+            raise
+        return service
+
+
+def make_service(
+    client: "Driver",
+    name: str,
+    target: Any,
+    *,
+    version: str,
+    capabilities: Collection[str],
+    concurrency: int | None,
+    mailbox_max: int | None,
+    threads: int,
+    labels: Mapping[str, str] | None,
+    weight: int,
+    endpoint: str,
+    checks: Sequence[CheckSpec],
+    retries: int | None,
+    handler_timeout: Any,
+    is_declared: bool = False,
+) -> ServiceOffer:
+    """Validate a service, and instantiate its class.
+
+    Args:
+        is_declared: Whether an app has declared it. A callable object then serves its public methods, as on a node.
+
+    Raises:
+        ConfigError: The target or an option is invalid.
+    """
+    description, parsed_checks = ServiceDescription(name, labels or {}, weight, endpoint), checks_of(name, checks)
+    client._refuse_member_work(check_obstacles(name, parsed_checks))
+    timeout_s = service_timeout_s(name, handler_timeout)
+    valid_retries(retries)
+    for field, value, least in (
+        ("concurrency", concurrency, 1),
+        ("mailbox_max", mailbox_max, 1),
+        ("threads", threads, 0),
+    ):
+        if value is not None and value < least:
+            raise ConfigError(f"service {name!r}: {field}={value}; expected at least {least}")
+    slots = concurrency or (threads or BLOCKING_CONCURRENCY if client._BLOCKS else _CONCURRENCY)
+    place = HandlerPlace(client, "service", name, min(threads, slots), timeout_s, slots)
+    bound = inject(target, place.injectables, builds=False)
+    built, arguments = bound if isinstance(bound, Construction) else (bound, {})
+    is_function = callable(built) and not (inspect.isclass(built) or is_declared)
+    functions = {name: built} if is_function else handlers_of(name, built, arguments, place.only_thread)
+    plain = [full for full, function in functions.items() if is_plain(function)]
+    if len(plain) == len(functions):
+        if timeout_s is not None and not (threads or client._BLOCKS or is_function):
+            raise unlimited_error(name)
+        slots = min(threads or slots, slots)  # so that callers see the true capacity
+    handlers = _handlers(client, name, functions, functools.partial(place.wrap, has_client=bound is not target))
+    only = handlers.pop(name, None)
+    service = ServedName(
+        name,
+        client._run_now(client._core.new_number) if client._BLOCKS else client._core.new_number(),
+        version=str(version or ""),
+        capabilities=tuple(map(str, filter(None, capabilities))),
+        concurrency=slots,
+        takes_items=only is not None and only.takes_items,
+        handler=only,
+        methods=handlers,
+    )
+    service.retries = retries or 0
+    service.chains_casts = not (retries or client._BLOCKS) and all(
+        it.is_async and not it.is_generator for it in handlers.values() or [only]
+    )
+    options = {
+        "methods": [short_name(name, full) for full in handlers],
+        "labels": dict(description.labels),
+        "weight": description.weight,
+        "endpoint": description.endpoint,
+        "retries": retries,
+        "mailbox_max": mailbox_max,
+    }
+    stated = {key: value for key, value in options.items() if value != _INSTANCE_OPTIONS[key]}
+    service.needs_instances = [*stated, *(["checks"] if parsed_checks else [])]
+    service.offer_body |= stated
+    if idempotent := [short_name(name, full) for full, function in functions.items() if is_idempotent(function)]:
+        service.offer_body["idempotent"] = idempotent
+    if plain and (slots == 1 if client._BLOCKS else threads <= 1):
+        service.offer_body["serial"] = [short_name(name, full) for full in plain]
+    return ServiceOffer(client, service, target, parsed_checks)
+
+
+def check_obstacles(name: str, checks: Sequence[Check]) -> list[str]:
+    """Describe the checks that only a member can run. A heartbeat needs `node.registry`."""
+    return [f"the heartbeat check of the service {name}" for it in checks if it.scheme == "heartbeat"]
+
+
+def _handlers(
+    client: "Driver", name: str, functions: Mapping[str, Callable[..., Any]], wrap: Callable[..., Any]
+) -> dict[str, Handler]:
+    handlers = {}
+    for full, function in functions.items():
+        handler = handlers[full] = Handler(
+            full, function, client._receiver(), client._core.may_note, functools.partial(wrap, full), client._dispatch
+        )
+        if client._BLOCKS and handler.is_async:
+            hint = "serve it with fdn.Client, pass an app to this client, or make it a `def`"
+            raise ConfigError(f"handler {full} is an `async def`", hint=hint)
+        if not client._BLOCKS and handler.takes_items and not handler.may_suspend:
+            raise ConfigError(f"handler {full} takes a stream", hint="make it an `async def` with an AsyncIterator")
+    errors = [it.config_error for it in handlers.values() if it.config_error is not None]
+    if len(errors) == len(handlers):
+        raise errors[0]
+    for error in errors:  # such a method may be a local helper, and the other methods work
+        client._run_now(client._core.notices.warn, f"{error}, or begin the method's name with _")
+    return handlers
