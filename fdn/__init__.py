@@ -116,6 +116,7 @@ if TYPE_CHECKING:
     from fdn.settings.policy import Policy
     from fdn.settings.streams import StreamSettings
     from fdn.values.replies import Reply
+    from fdn.verbs.node_service import NodeService
     from fdn.verbs.stats import NodeStats
     from fdn.warnings.problems import Problem, ProblemList
 
@@ -202,6 +203,7 @@ __all__ = (
     "Models",
     "NoQuorum",
     "Node",
+    "NodeService",
     "NodeStats",
     "NotFound",
     "NotLeader",
@@ -354,6 +356,7 @@ _DEFINING_MODULES: Final = {
     "Problem": "fdn.warnings.problems",
     "ProblemList": "fdn.warnings.problems",
     "Node": "fdn.node",
+    "NodeService": "fdn.verbs.node_service",
     "NodeStats": "fdn.verbs.stats",
     "Observer": "fdn.messages.observers",
     "Operator": "fdn.consensus.machine.commands",

@@ -142,7 +142,6 @@ class AppRun:
                 "labels": described.labels,
                 "weight": described.weight != 1,
                 "endpoint": described.endpoint,
-                "retries": it.retries is not None,
                 "mailbox_max": it.mailbox_max,
                 "checks": it.checks,
             }

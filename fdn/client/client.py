@@ -60,6 +60,7 @@ if TYPE_CHECKING:
     from fdn.client.job_tasks import JobTasks
     from fdn.messages.published import Published
     from fdn.settings.policy import Policy
+    from fdn.verbs.options import WhenFull
 
 __all__ = ("Client", "ClientService")
 
@@ -314,6 +315,7 @@ class Client(ClientServingMethods):
         channel: str = "data",
         key: str | bytes | None = None,
         priority: int | None = None,
+        when_full: WhenFull | None = None,
         match: str | None = None,
         policy: Policy | None = None,
         returns: TypeForm[Decoded] = UNTYPED,
@@ -332,6 +334,7 @@ class Client(ClientServingMethods):
             key: A partition key. Messages with one key reach one instance in order, while the set of instances is
                 stable.
             priority: -4 to 4. Higher priorities leave the connected node first. The client itself sends in order.
+            when_full: `wait` or `refuse` when the send queue or the receiver is full. None waits.
             match: Selects instances, such as `gpu & version>=1.2 & zone=eu`. `fdn.Registry.find` describes the syntax.
             policy: Overrides the fields that it states of the service's policy at the connected node, which applies it.
             returns: The type of the result. None returns plain values. `fdn.Reply[T]` also tells the instance.
@@ -343,6 +346,8 @@ class Client(ClientServingMethods):
         """
         wants_instance = returns is not None and getattr(returns, "__origin__", returns) is Reply
         decode: Callable[[Body], Decoded] = decode_reply_as(returns) if wants_instance else decode_as(returns)
+        if when_full is not None:
+            self._check_room(channel, target, when_full)
         if payload is None or payload is ...:
             payload = payload_of(target, payload)
         send_options = meta_of(self, key, priority, match, None, policy)
@@ -404,6 +409,7 @@ class Client(ClientServingMethods):
         headers: Mapping[str, str] | None = None,
         key: str | bytes | None = None,
         priority: int | None = None,
+        when_full: WhenFull | None = None,
         match: str | None = None,
         delivery: str | None = None,
         confirm: bool = False,
@@ -416,6 +422,8 @@ class Client(ClientServingMethods):
         offers `target`, a cast with `delivery` raises `NotFound`. Otherwise the next `flush` raises it.
         `copy` has no effect here or in `publish`, because a client always copies its payload.
         """
+        if when_full is not None:
+            self._check_room("data", target, when_full)
         if payload is None or payload is ...:
             payload = payload_of(target, payload)
         send_options = meta_of(self, key, priority, match, latest)
@@ -439,6 +447,7 @@ class Client(ClientServingMethods):
         headers: Mapping[str, str] | None = None,
         key: str | bytes | None = None,
         priority: int | None = None,
+        when_full: WhenFull | None = None,
         delivery: str | None = None,
         confirm: bool = False,
         id: str | None = None,
@@ -465,6 +474,8 @@ class Client(ClientServingMethods):
             NotFound: No stream stores the subject, although the call demands one or the client has known one.
             Overloaded: With `delivery`, the node's resend buffer is full.
         """
+        if when_full is not None:
+            self._check_room("events", subject, when_full)
         if payload is None or payload is ...:
             payload = payload_of(subject, payload)
         send_options = meta_of(self, key, priority, None, latest)

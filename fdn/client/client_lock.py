@@ -1,6 +1,6 @@
 """`client.lock` and `client.claim`: the API in which one object is both a lock and its hold.
 
-A node's `fdn.Lock` returns a separate `Hold`. The clients' released API does not, so this module adapts the shared
+A node's `fdn.Lock` is not its `Hold`. In the clients' released API it also is, so this module adapts the shared
 implementation. It adds no rule of its own: `ClaimService` waits for the claim and holds it, and `Queue` counts the
 delivery attempts of an item.
 
@@ -248,22 +248,26 @@ class BaseClaim:
         self._latest, self._is_preacquired = acquisition, False
         return self, acquisition
 
-    async def _acquire(self, timeout: Duration | None) -> bool:
+    async def _acquire(self, timeout: Duration | None) -> Any:
         limit = self._timeout if timeout is None else to_seconds("timeout", timeout)
         former = self._acquisition
         _, acquisition = self._reserve()
-        if got := await acquisition.acquire(limit):
-            if former is _seen_lost_var.get():
-                former.replacement = acquisition
-            self._adopt(acquisition, has_own_object=False)
-        return got
+        if not await acquisition.acquire(limit):
+            return False
+        if former is _seen_lost_var.get():
+            former.replacement = acquisition
+        self._adopt(acquisition, has_own_object=False)
+        return self._hold_of(acquisition)
 
     async def _try_acquire(self) -> Self | None:
-        # The result is a separate object, so that only its next `with` block skips the acquisition.
         _, acquisition = self._reserve()
         if not await acquisition.acquire(None, waits=False):
             return None
         self._adopt(acquisition, has_own_object=True)
+        return self._hold_of(acquisition)
+
+    def _hold_of(self, acquisition: Acquisition) -> Self:
+        """Return a separate object for a hold, so that only its next `with` block skips the acquisition."""
         claim = type(self)(acquisition, self._timeout)
         claim._is_preacquired = True
         return claim
@@ -285,7 +289,9 @@ class BaseClaim:
         Raise if the lock was lost or the release fails. If the block has raised `error`, add a note to that error
         instead.
         """
-        acquisition = self._blocks.pop(place) or self._acquisition
+        await self._end(self._blocks.pop(place) or self._acquisition, error)
+
+    async def _end(self, acquisition: Acquisition, error: BaseException | None) -> None:
         # known locally, so also without a quorum
         was_lost = acquisition.ticket is not None and acquisition.ticket.state is LeaseState.EXPIRED
         problem: Error = Conflict(
@@ -321,19 +327,24 @@ class ClientClaim(BaseClaim):
     ) -> None:
         await self._exit(block_place(_task()), error)
 
-    async def acquire(self, timeout: Duration | None = None) -> bool:
-        """Wait for the lock, and return True. A claim with `waits=False` returns False instead of waiting.
+    async def acquire(self, timeout: Duration | None = None) -> "ClientClaim":
+        """Wait for the lock, and return the hold. A claim with `waits=False` returns False instead of waiting.
 
         Raises:
             DeadlineExceeded: The lock did not become free within `timeout`. The request is withdrawn.
             Conflict: Other users give this name different parameters.
             NoQuorum: No majority of the voters is reachable.
         """
-        return await self._acquire(timeout)
+        hold: ClientClaim = await self._acquire(timeout)
+        return hold
 
     async def try_acquire(self) -> "ClientClaim | None":
         """Take the lock without waiting, or return None. Use the result in `async with`, or release it."""
         return await self._try_acquire()
+
+    async def end(self, hold: "ClientClaim", error: BaseException | None = None) -> None:
+        """Release `hold` as the end of an `async with` block does. Pass the block's exception as `error`."""
+        await self._end(hold._acquisition, error)
 
     async def look(self) -> "LineShown | None":
         """Return the holders and waiters, or None if the lock is unused."""

@@ -50,6 +50,7 @@ if TYPE_CHECKING:
     from fdn.services.streams.consumers.moments import Moment
     from fdn.services.streams.consumers.subscription import DurableSubscription
     from fdn.settings.policy import Policy
+    from fdn.verbs.options import WhenFull
 else:
     # For type checkers, `ClientHandles` declares the members that `add_handles` adds at the end of this module.
     ClientHandles = object
@@ -235,6 +236,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         headers: Mapping[str, str] | None = None,
         key: str | bytes | None = None,
         priority: int | None = None,
+        when_full: WhenFull | None = None,
         match: str | None = None,
         policy: Policy | None = None,
         returns: TypeForm[Decoded] | None = None,
@@ -250,10 +252,13 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             key: A partition key. Messages with one key reach one instance in order, while the set of instances is
                 stable.
             priority: -4 to 4. Higher priorities leave the connected node first. The client itself sends in order.
+            when_full: `wait` or `refuse` when the send queue or the receiver is full. None waits.
             match: Selects instances, such as `gpu & version>=1.2 & zone=eu`. `fdn.Registry.find` describes the syntax.
             policy: As for `call`. The stream counts as one call while it is open, and is never retried or hedged.
             returns: The type of each item. None yields plain values.
         """
+        if when_full is not None:
+            self._check_room("data", target, when_full)
         payload = payload_of(target, payload)
         opening = self._operations.open(
             target,

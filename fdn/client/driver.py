@@ -34,7 +34,7 @@ from fdn.client.inbox import Inbox
 from fdn.client.pending import Pending
 from fdn.client.publish_operations import PublishOperations
 from fdn.client.serving import ClientJob, ServedName, own_service_var
-from fdn.errors import ConfigError, Error, raised_by_handler
+from fdn.errors import BadRequest, ConfigError, Error, Overloaded, raised_by_handler
 from fdn.parts import TASK_WORKER, resolve
 from fdn.receiving.cursor import finish_readers
 from fdn.receiving.source import own_subscription_var
@@ -405,6 +405,16 @@ class Driver:
             from fdn.client.streams import start_task  # imported late: the blocking client needs no asyncio
 
             start_task(closing, name="fdn-replaced")
+
+    def _check_room(self, channel: str, target: str, when_full: str) -> None:
+        """Raise `Overloaded` if a message would wait for a full queue, and must not."""
+        if when_full not in ("wait", "refuse"):
+            raise BadRequest(f"when_full={when_full!r}", hint="expected 'wait' or 'refuse'")
+        link = self._core.connection.links.get(channel)
+        if when_full == "refuse" and link is not None and link.ready and type(target) is str:
+            is_limited = link.allowances.left and self._run_now(link.allowances.blocker, target, self._clock())
+            if is_limited or link.send_queue.full:
+                raise Overloaded(f"the queue for {target} is full", hint="send less, or omit when_full=")
 
     def _report_ignored(self, place: str, detail: str) -> None:
         from fdn.warnings.messages import MESSAGE_OPTION_IGNORED

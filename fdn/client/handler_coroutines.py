@@ -43,7 +43,7 @@ async def serve_job(client: Driver, job: ClientJob) -> None:
     span = job.begin_span() if SDK in sys.modules else None
     try:
         items = client._request_items(job) if handler.takes_items else None
-        if job.service.retries and not job.number:
+        if job.retries and not handler.is_generator:
             result, is_stream = await _run_with_retries(client, job), False
         elif handler.dispatch is not None and (handler.is_generator or handler.wraps_generator):
             result = await handler.call(job, items, functools.partial(_send_reply, client, job, submissions))
@@ -94,13 +94,19 @@ async def _send_reply(client: Driver, job: ClientJob, submissions: Submissions, 
 
 
 async def _run_with_retries(client: Driver, job: ClientJob) -> None:
-    """Run the handler of an at-most-once cast until it succeeds. The node repeats an at-least-once cast."""
+    """Run the handler of a cast until it succeeds. A later at-least-once cast of a serial handler waits for that."""
+    is_serial = job.number and job.target in job.service.serial_targets
+    async with job.service.cast_turn if is_serial else contextlib.nullcontext():
+        await _rerun(client, job)
+
+
+async def _rerun(client: Driver, job: ClientJob) -> None:
     for failures in itertools.count(1):
         try:
             await resolved(job.handler.call(job, None))
             return
         except Exception as error:
-            if failures > job.service.retries or is_own_refusal(error, job.target):
+            if failures > job.retries or job.over or is_own_refusal(error, job.target):
                 raise
             thread, pause_s = overdue_thread(error), retry_pause_s(error, failures)
             if job.service.is_draining and pause_s > DRAINED_PAUSE_S_MAX:
@@ -108,7 +114,7 @@ async def _run_with_retries(client: Driver, job: ClientJob) -> None:
         while thread is not None and not thread.done():
             await client._await_steps(client._operations.sleep(_THREAD_POLL_S))
         await client._await_steps(client._operations.sleep(pause_s))
-        job.meta = {**job.meta, Meta.ATTEMPT: failures + 1}
+        job.meta = {**job.meta, Meta.ATTEMPT: job.meta.get(Meta.ATTEMPT, 1) + 1}
 
 
 def snapshot(client: Driver, result: Any) -> Encoded:

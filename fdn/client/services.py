@@ -3,6 +3,7 @@
 A client imports this module at its first `serve`.
 """
 
+import asyncio
 import functools
 import inspect
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -34,7 +35,6 @@ _INSTANCE_OPTIONS: Final[dict[str, Any]] = {
     "labels": {},
     "weight": 1,
     "endpoint": "",
-    "retries": None,
     "mailbox_max": None,
 }
 
@@ -126,7 +126,7 @@ def make_service(
         handler=only,
         methods=handlers,
     )
-    service.retries = retries or 0
+    service.retries = retries
     service.chains_casts = not (retries or client._BLOCKS) and all(
         it.is_async and not it.is_generator for it in handlers.values() or [only]
     )
@@ -135,16 +135,16 @@ def make_service(
         "labels": dict(description.labels),
         "weight": description.weight,
         "endpoint": description.endpoint,
-        "retries": retries,
         "mailbox_max": mailbox_max,
     }
     stated = {key: value for key, value in options.items() if value != _INSTANCE_OPTIONS[key]}
     service.needs_instances = [*stated, *(["checks"] if parsed_checks else [])]
-    service.offer_body |= stated
+    service.offer_body |= {**stated, "retries": 0}  # the client reruns a failed cast itself
     if idempotent := [short_name(name, full) for full, function in functions.items() if is_idempotent(function)]:
         service.offer_body["idempotent"] = idempotent
-    if plain and (slots == 1 if client._BLOCKS else threads <= 1):
-        service.offer_body["serial"] = [short_name(name, full) for full in plain]
+    if not client._BLOCKS and threads <= 1:
+        service.serial_targets = plain
+        service.cast_turn = asyncio.Lock()
     return ServiceOffer(client, service, target, parsed_checks)
 
 

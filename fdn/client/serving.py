@@ -29,6 +29,7 @@ from fdn.errors import (
 )
 from fdn.messages.conflation import LATEST, Series, series_of
 from fdn.messages.handler_spans import begin_span
+from fdn.messages.retries_argument import retries_of
 from fdn.receiving.source import own_subscription_var
 from fdn.scopes.submissions import UNAWAITED, set_submissions
 from fdn.values.unfit_arguments import mark_unfit
@@ -114,6 +115,13 @@ class ClientJob:
         """The id of the calling node or client."""
         return str(self.meta.get(Meta.ORIGIN, ""))
 
+    @property
+    def retries(self) -> int:
+        """The number of reruns after the handler has raised. An at-least-once cast arrives as a CALL."""
+        if Meta.DELIVERY in self.meta:
+            return retries_of(self.service.retries, True)
+        return 0 if self.number else self.service.retries or 0
+
     def begin_span(self) -> Any:
         """See `fdn.messages.handler_spans.begin_span`."""
         activity = "task.in" if self.service.replies_if_cancelled else "call.in" if self.number else "cast.in"
@@ -164,7 +172,9 @@ class ServedName:
     Attributes:
         offer_body: The body of the SUBSCRIBE that offers the name to the node.
         needs_instances: The options of the offer that only a node with the feature `instances` obeys.
-        retries: The number of reruns of an at-most-once cast whose handler has raised.
+        retries: The number of reruns of a cast whose handler has raised. None depends on the cast's delivery class.
+        serial_targets: The plain handlers that run one at a time. Their at-least-once casts wait for `cast_turn`.
+        cast_turn: The asyncio lock that keeps the order of those casts across reruns.
         on_end: Called when the service ends.
         finished: The number of jobs that have ended.
         context: The context of the code that offers the name, without its trace and deadline.
@@ -188,7 +198,9 @@ class ServedName:
     replies_if_cancelled = False
     chains_casts = False
     needs_instances: Collection[str] = ()
-    retries = 0
+    retries: int | None = 0
+    serial_targets: Collection[str] = ()
+    cast_turn: Any = None
     on_end: Callable[[], object] = bool
 
     def __init__(

@@ -38,6 +38,7 @@ class SubscribeOptions(TypedDict, total=False):
     retries: int | None
     timeout: Duration | None
     handler_timeout: Duration | None
+    threads: int
 
 
 def check_concurrency(handler: object, concurrency: int, ordered_by: OrderedBy | None) -> None:

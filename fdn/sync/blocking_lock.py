@@ -37,19 +37,23 @@ class ClientClaim(BaseClaim):
     ) -> None:
         at_once(self._exit(block_place(threading.get_ident()), error))
 
-    def acquire(self, timeout: Duration | None = None) -> bool:
-        """Wait for the lock, and return True. A claim with `waits=False` returns False instead of waiting.
+    def acquire(self, timeout: Duration | None = None) -> "ClientClaim":
+        """Wait for the lock, and return the hold. A claim with `waits=False` returns False instead of waiting.
 
         Raises:
             DeadlineExceeded: The lock did not become free within `timeout`. The request is withdrawn.
             Conflict: Other users give this name different parameters.
             NoQuorum: No majority of the voters is reachable.
         """
-        return bool(at_once(self._acquire(timeout)))
+        return cast("ClientClaim", at_once(self._acquire(timeout)))
 
     def try_acquire(self) -> "ClientClaim | None":
         """Take the lock without waiting, or return None. Use the result in `with`, or release it."""
         return cast("ClientClaim | None", at_once(self._try_acquire()))
+
+    def end(self, hold: "ClientClaim", error: BaseException | None = None) -> None:
+        """Release `hold` as the end of a `with` block does. Pass the block's exception as `error`."""
+        at_once(self._end(hold._acquisition, error))
 
     def look(self) -> "LineShown | None":
         """Return the holders and waiters, or None if the lock is unused."""

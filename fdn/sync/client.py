@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from fdn.registry.check import CheckSpec
     from fdn.settings.policy import Policy
     from fdn.sync.blocking_lock import ClientClaim
+    from fdn.verbs.options import WhenFull
 else:
     BlockingClientVerbs = object
 
@@ -156,6 +157,7 @@ class Client(BlockingDriver, BlockingClientVerbs):
         channel: str = "data",
         key: str | bytes | None = None,
         priority: int | None = None,
+        when_full: WhenFull | None = None,
         match: str | None = None,
         policy: Policy | None = None,
         returns: TypeForm[Decoded] = UNTYPED,
@@ -163,6 +165,8 @@ class Client(BlockingDriver, BlockingClientVerbs):
         """Blocking form of `fdn.Client.call`: call a service anywhere in the cluster, and return the result."""
         wants_instance = returns is not None and getattr(returns, "__origin__", returns) is Reply
         decode: Callable[[Body], Decoded] = decode_reply_as(returns) if wants_instance else decode_as(returns)
+        if when_full is not None:
+            self._check_room(channel, target, when_full)
         if payload is None or payload is ...:
             payload = payload_of(target, payload)
         send_options = meta_of(self, key, priority, match, None, policy)
@@ -208,6 +212,7 @@ class Client(BlockingDriver, BlockingClientVerbs):
         headers: Mapping[str, str] | None = None,
         key: str | bytes | None = None,
         priority: int | None = None,
+        when_full: WhenFull | None = None,
         match: str | None = None,
         delivery: str | None = None,
         confirm: bool = False,
@@ -215,6 +220,8 @@ class Client(BlockingDriver, BlockingClientVerbs):
         copy: bool = True,
     ) -> None:
         """Blocking form of `fdn.Client.cast`: send a one-way message, in order."""
+        if when_full is not None:
+            self._check_room("data", target, when_full)
         if payload is None or payload is ...:
             payload = payload_of(target, payload)
         send_options = meta_of(self, key, priority, match, latest)
@@ -233,6 +240,7 @@ class Client(BlockingDriver, BlockingClientVerbs):
         headers: Mapping[str, str] | None = None,
         key: str | bytes | None = None,
         priority: int | None = None,
+        when_full: WhenFull | None = None,
         delivery: str | None = None,
         confirm: bool = False,
         id: str | None = None,
@@ -241,6 +249,8 @@ class Client(BlockingDriver, BlockingClientVerbs):
         copy: bool = True,
     ) -> Published | None:
         """Blocking form of `fdn.Client.publish`: publish an event to all subscribers of `subject`."""
+        if when_full is not None:
+            self._check_room("events", subject, when_full)
         if payload is None or payload is ...:
             payload = payload_of(subject, payload)
         send_options = meta_of(self, key, priority, None, latest)

@@ -32,8 +32,9 @@ from fdn.events.handler_options import (
     has_annotations,
     limited_handler,
 )
+from fdn.handlers.injection import inject
+from fdn.handlers.pool_options import subscription_pool_limits
 from fdn.handlers.thread_construction import blocks_loop
-from fdn.messages.blob import Blob, Progress
 from fdn.messages.payloads import encode_value, wire_size
 from fdn.messages.retries_argument import valid_retries
 from fdn.parts import resolve
@@ -72,7 +73,7 @@ if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
     from fdn import Config
-    from fdn.face_types import BlockingLiveConfig, BlockingNodeVerbs, NodeOptions
+    from fdn.face_types import BlockingLiveConfig, BlockingNodeService, BlockingNodeVerbs, NodeOptions
     from fdn.services.streams.consumers.blocking import BlockingDurableSubscription
     from fdn.services.streams.consumers.moments import Moment
     from fdn.sync.port import BlockingPort
@@ -96,6 +97,12 @@ _started: "weakref.WeakSet[Node]" = weakref.WeakSet()
 class _OnceOptions(TypedDict, total=False):
     ttl: Duration | None
     timeout: Duration
+
+
+class _SubscribeOptions(SubscribeOptions, total=False):
+    processes: int | str
+    memory: int | str | None
+    recycle_after: int | None
 
 
 class _ProxyOptions(TypedDict, total=False):
@@ -238,16 +245,6 @@ class Node(BlockingNodeVerbs):
 
     # -- messaging
 
-    def read_blob(self, blob: Blob, progress: Progress | None = None) -> memoryview:
-        """Fetch a blob into memory. `progress` runs on the node's thread. See `fdn.Blob.read`."""
-        return self._do(lambda: blob.read(progress))
-
-    def save_blob(
-        self, blob: Blob, path: str | os.PathLike[str], progress: Progress | None = None, hold: bool = False
-    ) -> None:
-        """Fetch a blob into a file. `progress` runs on the node's thread. See `fdn.Blob.save`."""
-        self._do(lambda: blob.save(path, progress, hold))
-
     @blocking_proxy
     def proxy(self, protocol: Any, name: str, **options: Unpack[_ProxyOptions]) -> Any:
         """Blocking form of `fdn.Node.proxy`.
@@ -266,7 +263,7 @@ class Node(BlockingNodeVerbs):
         payload: "TypeForm[T] | None" = None,
         policy: Literal["wait"] = "wait",
         queue_max: int | None = None,
-        **options: Unpack[SubscribeOptions],
+        **options: Unpack[_SubscribeOptions],
     ) -> "NodeSubscription[T, Never]": ...
 
     @overload
@@ -278,7 +275,7 @@ class Node(BlockingNodeVerbs):
         payload: "TypeForm[T] | None" = None,
         policy: str,
         queue_max: int | None = None,
-        **options: Unpack[SubscribeOptions],
+        **options: Unpack[_SubscribeOptions],
     ) -> "NodeSubscription[T]": ...
 
     @overload
@@ -293,7 +290,7 @@ class Node(BlockingNodeVerbs):
         durable: str,
         since: "Moment | None" = None,
         backoff: Duration | None = None,
-        **options: Unpack[SubscribeOptions],
+        **options: Unpack[_SubscribeOptions],
     ) -> "BlockingDurableSubscription[T]": ...
 
     def subscribe(
@@ -314,6 +311,10 @@ class Node(BlockingNodeVerbs):
         backoff: Duration | None = None,
         handler_timeout: Duration | None = None,
         latest: bool = False,
+        processes: int | str = 0,
+        threads: int = 0,
+        memory: int | str | None = None,
+        recycle_after: int | None = None,
     ) -> "NodeSubscription[T] | BlockingDurableSubscription[T]":
         """Blocking form of `fdn.Node.subscribe`. Iterate over the result, or pass `handler`.
 
@@ -322,7 +323,14 @@ class Node(BlockingNodeVerbs):
         function in `ordered_by` receives the handler's arguments. The handler's exceptions are logged.
         """
         check_latest(latest, is_durable=bool(durable))
-        handler = limited_handler(pattern, handler, handler_timeout, max(1, concurrency))
+        if pool := subscription_pool_limits(pattern, handler, processes, threads, None, memory, recycle_after):
+            concurrency = pool.size if concurrency == 1 else min(concurrency, pool.threads or concurrency)
+        pooled = None
+        if processes:
+            limits = subscription_pool_limits(pattern, handler, processes, 0, handler_timeout, memory, recycle_after)
+            pooled, handler = self._do(lambda: self._in_processes(pattern, handler, limits, concurrency))
+        else:
+            handler = limited_handler(pattern, handler, handler_timeout, max(1, concurrency))
         is_durable, node = bool(durable) or since is not None or backoff is not None, self._node
         may_note = lambda: node._kernel.identity.may_note()  # noqa: E731  # the node may not have started
         bound = None
@@ -344,18 +352,33 @@ class Node(BlockingNodeVerbs):
                 "backoff": backoff,
                 **concurrency_options,
             }
-            return self._do(lambda: subscribe_node(self._node, pattern, handler, timeout=timeout, **options))
+            stored = self._do(lambda: subscribe_node(self._node, pattern, handler, timeout=timeout, **options))
+            if pooled is not None:
+                node._pools.close_with(stored._subscription, pooled)
+            return stored
         check_concurrency(handler, concurrency, ordered_by)
         valid_retries(retries)
         if bound is not None:
             options["payload"] = None
             ordered_by = bound.key_of(ordered_by, pattern)
         inner = self._do(lambda: node.subscribe(pattern, timeout=timeout, latest=latest, **options))
+        if pooled is not None:
+            node._pools.close_with(inner, pooled)
         live = NodeSubscription[T](self, inner)
         live._retries = retries
         if handler is not None:
             live._consume(bound or handler, retries, concurrency, event_key(ordered_by), handler_timeout is not None)
         return live
+
+    async def _in_processes(self, pattern: str, handler: Any, limits: Any, concurrency: int) -> tuple[Any, Any]:
+        """Return a handler's pool, and the blocking function that runs the handler there."""
+        pooled = self._node._pooled_handler(pattern, handler, limits, concurrency)
+        stub = inject(pooled.make_stub(), self._node._injected)
+
+        def run(*arguments: Any, **keywords: Any) -> Any:
+            return self._do(lambda: stub(*arguments, **keywords))
+
+        return pooled, functools.update_wrapper(run, stub)
 
     def serve(
         self,
@@ -377,7 +400,7 @@ class Node(BlockingNodeVerbs):
         recycle_after: int | None = None,
         timeout: Duration | None = None,
         handler_timeout: Duration | None = None,
-    ) -> None:
+    ) -> "BlockingNodeService":
         """Serve a class, an instance or a function under `name`. `fdn.App.service` describes the options.
 
         Plain functions run on `threads` threads, so they may block. Pass `threads=0` to run them on the node's loop.
@@ -389,9 +412,10 @@ class Node(BlockingNodeVerbs):
         # With `processes`, the default number of threads counts as not given.
         if processes and threads == _HANDLER_THREADS:
             options["threads"] = 0
-        call_blocking(
+        service: BlockingNodeService = call_blocking(
             self._do, self._node.serve, name, target, weight=weight, endpoint=endpoint, checks=checks, **options
         )
+        return service
 
     @overload
     def map(

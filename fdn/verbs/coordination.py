@@ -35,7 +35,13 @@ class NodeCoordinationMethods(SharedCoordinationMethods, Assembly):
         return Kv(self._port, self._bridge, self._check_running)
 
     def lock(
-        self, name: str, *, ttl: Duration | None = None, delay: Duration = 0.0, timeout: Duration | None = None
+        self,
+        name: str,
+        *,
+        ttl: Duration | None = None,
+        delay: Duration = 0.0,
+        timeout: Duration | None = None,
+        shared: bool = False,
     ) -> "Lock":
         """Return a cluster-wide lock for `async with`. `fdn.Lock` describes the guarantees.
 
@@ -45,10 +51,11 @@ class NodeCoordinationMethods(SharedCoordinationMethods, Assembly):
                 `consensus.session_ttl_s`, or 15 s on a client.
             delay: The lock delay: the time for which the lock stays unavailable after its lease expires.
             timeout: The longest wait. None uses `calls.timeout_s`.
+            shared: Take a read lock, which other readers may hold too.
         """
         from fdn.coordination.locks.lock import Lock
 
-        return Lock(self._claim_service, name, ttl=ttl, delay=delay, timeout=timeout)
+        return Lock(self._claim_service, name, ttl=ttl, delay=delay, timeout=timeout, shared=shared)
 
     async def once(
         self,

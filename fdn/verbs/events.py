@@ -47,7 +47,6 @@ _SOCKET_POLL_S = 0.001
 
 class _NodeSubscribeOptions(SubscribeOptions, total=False):
     processes: int | str
-    threads: int
     memory: int | str | None
     recycle_after: int | None
 

@@ -1,12 +1,13 @@
 """The methods of a node for large objects: blobs that other nodes fetch, and shared memory within one host."""
 
 import math
+import os
 from typing import TYPE_CHECKING, Any
 
 from fdn.assembly.builder import Assembly
 from fdn.blobs.blob_store import BlobSource
 from fdn.errors import BadRequest
-from fdn.messages.blob import Blob
+from fdn.messages.blob import Blob, Progress
 from fdn.values.arrays import plain_integer
 
 if TYPE_CHECKING:
@@ -38,6 +39,16 @@ class NodeLargeObjectMethods(Assembly):
         """
         self._check_running()
         return await self._blobs.make(source)
+
+    async def read_blob(self, blob: Blob, progress: Progress | None = None) -> memoryview:
+        """Fetch a blob into memory. `progress` runs on the node's loop. See `fdn.Blob.read`."""
+        return await blob.read(progress)
+
+    async def save_blob(
+        self, blob: Blob, path: str | os.PathLike[str], progress: Progress | None = None, hold: bool = False
+    ) -> None:
+        """Fetch a blob into a file. `progress` runs on the node's loop. See `fdn.Blob.save`."""
+        await blob.save(path, progress, hold)
 
     def shared_buffer(self, size: int) -> memoryview:
         """Allocate shared memory. Nodes on this host receive the buffer and its slices without a copy.

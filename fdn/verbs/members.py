@@ -131,15 +131,15 @@ class NodeMembershipMethods(Assembly):
         """Iterate over changes of members and links until the node stops. A slow reader gets `FactsMissed`."""
         return self._facts.read()
 
-    async def ping(self, node: str, channel: str = "data", timeout: Duration = 1.0) -> float:
-        """Return the round-trip time to a member on one channel, in seconds.
+    async def ping(self, node: str, channel: str = "data", timeout: Duration | None = None) -> float:
+        """Return the round-trip time to a member on one channel, in seconds. A `timeout` of None is `calls.timeout_s`.
 
         Raises:
             NotFound: The member is unknown, or has not yet been probed on `gossip`.
             Unreachable: The channel has no route to the member.
             DeadlineExceeded: No answer came in time.
         """
-        timeout = to_seconds("timeout", timeout, required=True)
+        timeout = to_seconds("timeout", self.settings.calls.timeout_s if timeout is None else timeout, required=True)
         self._check_running()
         if channel not in tuple(Channel):
             raise BadRequest(f"channel={channel!r}", hint=f"expected one of {', '.join(Channel)}")

@@ -13,6 +13,7 @@ from fdn.runner.ownership import OwnedReceiver, current_owner
 from fdn.scopes.background import TaskSet, start_task
 from fdn.values.durations import Duration
 from fdn.verbs.config import NodeConfigMethods
+from fdn.verbs.node_service import NodeService
 from fdn.verbs.notebook_handlers import note_service
 from fdn.verbs.worker_pools import NodeWorkerPoolMethods
 
@@ -53,7 +54,7 @@ class NodeServiceMethods(NodeWorkerPoolMethods, NodeConfigMethods):
         recycle_after: int | None = None,
         timeout: Duration | None = None,
         handler_timeout: Duration | None = None,
-    ) -> None:
+    ) -> NodeService:
         """Serve a class, an instance or a function under `name`. `fdn.App.service` describes the options.
 
         Raises:
@@ -89,8 +90,10 @@ class NodeServiceMethods(NodeWorkerPoolMethods, NodeConfigMethods):
             raise
         self._compare_version(name, str(version or ""))
         note_service(self, name, target)
+        receiver = self._as_receiver(name)
         if (owner := current_owner()) is not None:
-            owner.add(self._as_receiver(name))
+            owner.add(receiver)
+        return NodeService(name, receiver, self.withdraw)
 
     async def withdraw(self, name: str) -> None:
         """Stop serving `name`, and cancel its running handlers.

@@ -179,7 +179,7 @@ class Queue(Claimable):
         queue = await self.look()
         return 0 if queue is None else queue.items
 
-    async def acquire(self, *, timeout: Duration | None = None) -> Hold:
+    async def acquire(self, timeout: Duration | None = None) -> Hold:
         """Wait for the next item that has tries left; `timeout` starts again after an item is set aside.
 
         Raises:

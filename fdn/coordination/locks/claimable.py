@@ -49,7 +49,7 @@ class Claimable(Handle):
     def __repr__(self) -> str:
         return f"<{self._spec}>"
 
-    async def acquire(self, *, timeout: Duration | None = None) -> Hold:
+    async def acquire(self, timeout: Duration | None = None) -> Hold:
         """Wait in first-come order, and return the hold. Use the result in `async with`, or release it.
 
         Args:
