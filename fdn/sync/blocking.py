@@ -246,7 +246,8 @@ def _signature(function: Callable[..., Any]) -> Any:
 
     parameters = [*inspect.signature(function).parameters.values()]
     overloads = typing.get_overloads(function)
-    if overloads and parameters[-1].kind is inspect.Parameter.VAR_KEYWORD:
+    has_keywords = any(it.kind is it.KEYWORD_ONLY for it in parameters)
+    if overloads and parameters[-1].kind is inspect.Parameter.VAR_KEYWORD and not has_keywords:
         return inspect.signature(overloads[-1])  # the last overload lists the options by name
     is_variadic = any(it.kind is it.VAR_POSITIONAL for it in parameters)
     if (is_variadic or not overloads) and parameters[-1].kind is inspect.Parameter.KEYWORD_ONLY:

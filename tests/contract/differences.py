@@ -53,6 +53,10 @@ def signature_differences():
 def _compare(prefix, *classes):
     rows = {}
     names = [public_names(cls) for cls in classes]
+    for asyncio_form, blocking_form in (names[:2], names[2:]):  # the blocking form of `aclose` is `close`
+        if "aclose" in asyncio_form and "close" in blocking_form:
+            blocking_form.add("aclose")
+            blocking_form -= {"close"} - asyncio_form
     for name in set().union(*names):
         rows[prefix + name] = tuple("yes" if name in each else "no" for each in names)
         verbs = [getattr(cls, name, None) for cls in classes]

@@ -204,14 +204,12 @@ async def test_services_answer(kind, hub, worker, host):
 async def test_the_registry_shows_the_declaration_and_the_health(kind, hub, worker, host):
     (it,) = hub.registry.instances("shop", match="zone=eu")
     assert (it.version, it.weight, it.endpoint, it.health) == ("2.0", 7, "127.0.0.1:80", "passing")
-    assert ("price" in it.methods, tuple(it.idempotent)) == (True, ("price",))
+    assert ("price" in it.methods, tuple(it.idempotent)) == (True, ("shop.price",))
     worker.is_healthy = False
     await until(lambda: [it.health for it in hub.registry.instances("shop")] == ["critical"])
     assert hub.registry.instances("shop")[0].note == "disk: the service reports that it is unhealthy"
     worker.is_healthy, worker.is_ready = True, False
-    await until(
-        lambda: [(it.health, it.ready) for it in hub.registry.instances("shop")] == [("passing", False)]
-    )
+    await until(lambda: [(it.health, it.ready) for it in hub.registry.instances("shop")] == [("passing", False)])
     worker.is_ready = True
     await until(lambda: hub.registry.instances("shop")[0].ready)
 

@@ -12,10 +12,11 @@ import pytest
 
 import fdn
 import fdn.sync
-from tests.contract.differences import BEHAVIOUR, CLASSES, SIGNATURES, public_names, signature_differences
+from tests.contract.differences import BEHAVIOUR, CLASSES, PAGE, SIGNATURES, public_names, signature_differences
 from tests.contract.stage import CASE_FILES, CASES, opened, play, running_cluster
 
 SOURCE = "\n".join(path.read_text() for path in (*CASE_FILES, Path(__file__).with_name("test_closing.py")))
+APP_SOURCE = Path(__file__).with_name("test_one_app.py").read_text()
 
 
 @pytest.fixture(scope="module")
@@ -46,6 +47,10 @@ def test_signatures_and_defaults_differ_exactly_as_listed():
     assert _defaults(fdn.Client) == _defaults(fdn.sync.Client)
 
 
+def test_the_table_has_at_most_15_rows():
+    assert len(re.findall(r"^\| ", PAGE.read_text().partition("## Differences")[2], re.MULTILINE)[1:]) <= 15
+
+
 def test_each_listed_behaviour_differs_and_has_a_case():
     calls = [node for node in ast.walk(ast.parse(SOURCE)) if isinstance(node, ast.Call)]
     assert {it.args[0].value for it in calls if getattr(it.func, "attr", "") == "differs"} == set(BEHAVIOUR)
@@ -54,6 +59,7 @@ def test_each_listed_behaviour_differs_and_has_a_case():
 
 def test_each_shared_method_has_a_case():
     shared = set.intersection(*map(public_names, CLASSES.values()))
+    shared -= set(re.findall(r"\bhost\.(\w+)", APP_SOURCE))
     assert shared - set(re.findall(r"\bapi\.(\w+)", SOURCE)) == set()
     assert public_names(fdn.Kv) - set(re.findall(r"\bapi\.kv\.(\w+)", SOURCE)) == set()
 

@@ -12,15 +12,19 @@ from tests.contract.app import Point
 from tests.contract.forms import together, warnings
 
 
+def form_of(result, rows):
+    return f"{'dicts' if isinstance(result, dict) else 'structs'} in {'lists' if isinstance(rows, list) else 'tuples'}"
+
+
 async def case_reads_return_rows(api, scene):
     key = scene.name
     assert await api.kv.get(key) is None
     created = await api.kv.put(key, "0")
     modified = await api.kv.put(key, b"1")
     rows = await api.kv.list(key)
-    scene.differs("`kv.list` returns", next(it.__name__ for it in (tuple, list) if isinstance(rows, it)))
+    scene.differs("The results of `kv` are", form_of(rows[0], rows))
     for row in (await api.kv.get(key), rows[0], await api.kv.wait(key, bool)):
-        scene.differs("A row of `kv` is", type(row).__name__)
+        scene.differs("The results of `kv` are", form_of(row, rows))
         assert (row.key, row.created, row.modified, row.version, row.session) == (key, created, modified, 2, 0)
         assert row.value == row["value"] == b"1"
     assert await api.kv.get(f"{key}/absent", consistency="local") is None
@@ -58,7 +62,7 @@ async def case_a_watch_yields_each_change(api, scene):
     revision = await api.kv.put(scene.name, "1")
     async with aclosing(api.kv.watch(scene.name, since=revision)) as changes:
         change = await anext(changes)
-        scene.differs("A change of `kv.watch` is", type(change).__name__)
+        assert isinstance(change, dict) == isinstance(change.now, dict) == scene.is_client
         assert (change.now.value, change["now"]["modified"], change.before) == (b"1", revision, None)
         await api.kv.delete(scene.name)
         change = await anext(changes)
@@ -79,7 +83,7 @@ async def case_conditions_and_guards_decide_a_write(api, scene):
     exists = fdn.Compare(key, fdn.Property.CREATED, fdn.Operator.GREATER)
     operations = [fdn.Put(key, "4"), {"op": "get", "key": key}, fdn.Get(key, limit=1), fdn.Delete(key)]
     result = await api.kv.txn([exists, {"key": key, "value": "2"}], operations)
-    scene.differs("`kv.txn` returns", type(result).__name__)
+    scene.differs("The results of `kv` are", form_of(result, result.rows))
     assert (result.succeeded, result["count"], result.rows[2][0].value) == (True, 4, b"4")
     assert not (await api.kv.txn([exists], operations)).succeeded
 

@@ -15,12 +15,13 @@ from tests.contract.forms import PATIENCE_S, Inbox, resolved
 async def case_members_are_listed(api, scene):
     for verb in (api.members, api.reachable, api.neighbours):
         listing = verb()
-        scene.differs("`members`, `reachable`, `neighbours` and `serve` need `await`", inspect.isawaitable(listing))
+        scene.differs("`members`, `reachable` and `neighbours` need `await`", inspect.isawaitable(listing))
         assert {"n1", "n2"} - {api.node_name} <= {member.node_name for member in await resolved(listing)}
     members = await resolved(api.members())
     assert (api.node_name, api.node_id) in [(member.name, member.node_id) for member in members]
     assert "<td>n2</td>" in members._repr_html_()
     assert "://" in api.endpoint
+    assert api.name
     scene.differs("`id` is the `node_id`", api.id == api.node_id)
     member = () if scene.is_client else ("n1",)
     assert await api.ping(*member, timeout=PATIENCE_S) >= 0
@@ -81,7 +82,9 @@ async def case_a_cast_to_no_service(api, scene):
         await api.cast(scene.name)
     except fdn.NotFound:
         raised = True
-    scene.differs("`cast` to no service raises `NotFound`", raised)
+    scene.differs(
+        "A plain send knows its receivers, so `publish` counts them, and a `cast` to none raises before `flush`", raised
+    )
 
 
 async def case_a_subscription_yields_events_of_its_type(api, scene):
@@ -89,9 +92,11 @@ async def case_a_subscription_yields_events_of_its_type(api, scene):
         assert (events.pattern, events.queue) == (f"{scene.name}.*", "")
         await api.publish(f"{scene.name}.a", 7)  # dropped: not a str
         receivers = await api.publish(f"{scene.name}.b", "text", headers={"c": "d"})
-        scene.differs("`publish` returns", {1: "the number of receiving nodes"}.get(receivers, receivers))
-        abandoned = await api.flush()
-        scene.differs("`flush` returns", {0: "the number of abandoned messages"}.get(abandoned, abandoned))
+        scene.differs(
+            "A plain send knows its receivers, so `publish` counts them, and a `cast` to none raises before `flush`",
+            {1: True, None: False}[receivers],
+        )
+        assert await api.flush() == 0
         event = await anext(events)
         assert (event.subject, event.payload, event.headers) == (f"{scene.name}.b", "text", {"c": "d"})
         assert await events.next(0.001) is None
@@ -117,10 +122,9 @@ async def case_a_served_function_answers(api, scene):
     async def twice(cents: int):
         return [2 * cents, (await api.call("shapes.about"))[1]]
 
-    service = await resolved(api.serve(scene.name, twice))
-    scene.differs("`serve` returns", service and type(service).__name__)
-    cents, _ = await api.call(scene.name, 50)
-    assert cents == 100
+    async with await api.serve(scene.name, twice) as service:
+        cents, _ = await api.call(service.name, 50)
+        assert cents == 100
 
 
 async def case_many_casts_arrive(api, scene):

@@ -1,6 +1,9 @@
 """The cases that do not run against the last release: it lacks their option, or they need the cluster in memory."""
 
 import gc
+import queue
+import threading
+from asyncio import sleep
 from contextlib import aclosing, suppress
 
 import pytest
@@ -217,3 +220,32 @@ async def case_a_served_function_forwards_headers_and_refuses_a_wrong_type(api, 
     assert await api.call(scene.name, 50, headers={"tenant": "a"}) == [100, {"tenant": "a"}]
     with pytest.raises(fdn.BadRequest):
         await api.call(scene.name, "fifty")
+
+
+async def case_a_class_is_served_without_await_until_it_ends(api, scene):
+    class Doubler:
+        def twice(self, cents: int) -> int:
+            return 2 * cents
+
+    for ending in ("drain", "withdraw"):
+        service = api.serve(scene.name, Doubler, labels={"zone": "eu"}, weight=3, mailbox_max=5)
+        assert await api.call(f"{scene.name}.twice", 4, match="zone=eu", when_full="refuse") == 8
+        await (service.drain() if ending == "drain" else api.withdraw(scene.name))
+        with pytest.raises(fdn.NotFound):
+            await api.withdraw(scene.name)
+    with pytest.raises(fdn.BadRequest):
+        await api.cast("shapes.point", 1, when_full="drop")
+
+
+async def case_a_subscription_runs_on_threads(api, scene):
+    values = queue.SimpleQueue()
+
+    def handler(value: int) -> None:
+        values.put((value, threading.current_thread().name))
+
+    async with await api.subscribe(scene.name, handler, threads=2):
+        await api.publish(scene.name, 7)
+        while values.empty():  # noqa: ASYNC110
+            await sleep(0.01)
+    value, thread = values.get()
+    assert (value, thread.startswith("fdn-")) == (7, True)
