@@ -116,7 +116,7 @@ if TYPE_CHECKING:
     from fdn.settings.policy import Policy
     from fdn.settings.streams import StreamSettings
     from fdn.values.replies import Reply
-    from fdn.verbs.node_service import NodeService
+    from fdn.verbs.services import NodeService
     from fdn.verbs.stats import NodeStats
     from fdn.warnings.problems import Problem, ProblemList
 
@@ -356,7 +356,7 @@ _DEFINING_MODULES: Final = {
     "Problem": "fdn.warnings.problems",
     "ProblemList": "fdn.warnings.problems",
     "Node": "fdn.node",
-    "NodeService": "fdn.verbs.node_service",
+    "NodeService": "fdn.verbs.services",
     "NodeStats": "fdn.verbs.stats",
     "Observer": "fdn.messages.observers",
     "Operator": "fdn.consensus.machine.commands",

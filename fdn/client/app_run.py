@@ -8,7 +8,7 @@ import asyncio
 import contextvars
 import logging
 from collections.abc import Awaitable, Callable, Iterator
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 from fdn.assembly.lifespans import Lifespans
 from fdn.client.client_methods import DeclaredHandler
@@ -21,16 +21,13 @@ from fdn.runner.function_runner import Runner
 from fdn.scopes.background import done_within, run_all, start_task, stop_task
 from fdn.scopes.context import scope_var
 
-if TYPE_CHECKING:
-    from fdn.client.client import Client
-
 __all__ = ("AppRun", "check_app")
 
 _log = logging.getLogger(__name__)
 _LEAVE_S: Final = 5.0  # a node's default `stop_timeout_s`
 
 
-def check_app(client: "Client", app: object) -> None:
+def check_app(client: Any, app: object) -> None:
     """Raise `ConfigError` unless a client can run all of `app`."""
     if not isinstance(app, AppContents):
         raise ConfigError(f"Client(app={app!r}): expected an fdn.App")
@@ -71,7 +68,7 @@ class AppRun:
         held: The services that wait for the end of the lifespans' set-up; None afterwards.
     """
 
-    def __init__(self, client: "Client", app: AppContents) -> None:
+    def __init__(self, client: Any, app: AppContents) -> None:
         self.held: list[ServiceOffer] | None = []
         self._client = client
         self._app = app
@@ -170,10 +167,7 @@ class AppRun:
     async def _subscribe(self, it: DeclaredSubscription) -> None:
         options: dict[str, Any] = {"queue": it.queue, "concurrency": it.concurrency, "ordered_by": it.ordered_by}
         options |= {"retries": it.retries, "latest": it.latest, **(it.durability or {})}
-        if it.policy != "wait":
-            options["policy"] = it.policy
-        if it.queue_max is not None:
-            options["queue_max"] = it.queue_max
+        options |= {"policy": it.policy, "queue_max": it.queue_max}
         if it.pool is not None:
             options |= {"threads": it.pool.threads, "handler_timeout": it.pool.timeout}
         await self._client.subscribe(it.pattern, cast("Any", DeclaredHandler(it.handler)), **options)

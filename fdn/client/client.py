@@ -33,7 +33,7 @@ from fdn.client.client_sockets import ClientSockets
 from fdn.client.codec import Meta
 from fdn.client.connection import Phase
 from fdn.client.decoded import UNTYPED, Decoded
-from fdn.client.driver import decode_as, decode_reply_as
+from fdn.client.driver import LOOP_CLIENT, decode_as, decode_reply_as
 from fdn.client.handler_coroutines import feed
 from fdn.client.pending import Pending
 from fdn.client.scopes import meta_of, within_deadline
@@ -41,6 +41,7 @@ from fdn.client.streams import ClientService, ClientStream, ClientSubscription, 
 from fdn.client.unclosed_clients import LoopEndDrain, close_at_exit, close_dropped, open_clients
 from fdn.client.wait_timeouts import WaitTimeouts, delay_s
 from fdn.errors import Error
+from fdn.parts import resolve
 from fdn.scopes.child_exit import run_at_child_exit
 from fdn.scopes.interruptions import start_daemon
 from fdn.values.argument_notes import payload_of
@@ -52,12 +53,12 @@ if TYPE_CHECKING:
 
     from typing_extensions import TypeForm
 
-    from fdn.app import App
     from fdn.calls.retry import Retry
     from fdn.client.bodies import Body
     from fdn.client.client_lock import Acquisition, ClientClaim
     from fdn.client.direct import ClientAccess
     from fdn.client.job_tasks import JobTasks
+    from fdn.declarations import AppContents
     from fdn.messages.published import Published
     from fdn.settings.policy import Policy
     from fdn.verbs.options import WhenFull
@@ -165,7 +166,7 @@ class Client(ClientServingMethods):
             keys=self._keys,
         )
 
-    def _adopt_app(self, app: App) -> None:
+    def _adopt_app(self, app: AppContents) -> None:
         from fdn.client.app_run import check_app
         from fdn.client.intercepted import InterceptedSends, dispatch_through
         from fdn.messages.interceptors import sees_messages
@@ -178,9 +179,7 @@ class Client(ClientServingMethods):
 
     @functools.cached_property
     def _blocking_form(self) -> Any:
-        from fdn.sync.loop_client import LoopClient
-
-        return LoopClient._wrap(self)
+        return resolve(LOOP_CLIENT)._wrap(self)
 
     def _on_fork(self) -> None:
         self._checked_on = 0

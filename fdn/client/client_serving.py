@@ -39,7 +39,7 @@ class ClientServingMethods(ClientMethods):
     def serve(
         self,
         name: str,
-        handler: Any,
+        target: Any,
         *,
         version: str = "",
         capabilities: Collection[str] = (),
@@ -60,7 +60,7 @@ class ClientServingMethods(ClientMethods):
 
         Args:
             name: The service's name, or `service.method` for a function.
-            handler: A class or an instance, whose public methods are served, or a function or another callable.
+            target: A class or an instance, whose public methods are served, or a function or another callable.
             concurrency: The maximum number of concurrent calls. None is 64.
             **refused: The options of worker processes, which only a member has.
 
@@ -75,7 +75,7 @@ class ClientServingMethods(ClientMethods):
         options: dict[str, Any] = {"version": version, "capabilities": capabilities, "concurrency": concurrency}
         options |= {"mailbox_max": mailbox_max, "threads": threads, "labels": labels, "weight": weight}
         options |= {"endpoint": endpoint, "checks": checks, "retries": retries, "handler_timeout": handler_timeout}
-        offer = make_service(self, name, handler, **options)
+        offer = make_service(self, name, target, **options)
         self._core.receivers.check_unserved(offer.service)
         handle = self._service_handle(offer.service)
         if self._is_app_running and self._app_run is not None and self._app_run.held is not None:

@@ -45,19 +45,19 @@ from fdn.values.monotonic_clock import monotonic
 from fdn.values.replies import Reply, value_type_of
 
 if TYPE_CHECKING:
-    from fdn.app import App
-    from fdn.client.app_run import AppRun
     from fdn.client.client_keys import ClientKeys
     from fdn.client.client_sockets import ClientSockets
     from fdn.client.direct import ClientAccess, DirectCalls
+    from fdn.declarations import AppContents
     from fdn.messages.interceptors import Dispatch, Interceptor
     from fdn.warnings.log import WarningLog
 
-__all__ = ("DROPPED_POLL_S", "Driver", "decode_as")
+__all__ = ("DROPPED_POLL_S", "LOOP_CLIENT", "Driver", "decode_as")
 
 _T = TypeVar("_T")
 # Precedes each check whether a dropped client is idle. Other finalizers of the same collection may still use it.
 DROPPED_POLL_S: Final = 0.05
+LOOP_CLIENT: Final = "fdn.sync.loop_client:LoopClient"  # resolved by name, because it imports both clients
 _clients: "weakref.WeakSet[Driver]" = weakref.WeakSet()
 
 _DEFAULT_TIMEOUT_S = 5.0
@@ -72,7 +72,7 @@ class Driver:
     _BLOCKS = False
     _forked_pid = 0  # the child that may use the client. Its first use sets `_pid`.
     _closes_begun = -1  # `ClientOperations.closes` at a handler's last `close`
-    _app_run: "AppRun | None" = None  # the current or last run of `_app`
+    _app_run: Any = None  # the current or last `AppRun` of `_app`
     _is_app_running = False
     _interceptors: "tuple[Interceptor, ...]" = ()
     _dispatch: "Dispatch | None" = None  # the chain of their `on_dispatch`
@@ -105,7 +105,7 @@ class Driver:
         self,
         *seeds: str,
         name: str = "",
-        app: "App | None" = None,
+        app: "AppContents | None" = None,
         cluster: str | None = DEFAULT_CLUSTER,
         timeout: Duration = _DEFAULT_TIMEOUT_S,
         reconnect: bool = True,

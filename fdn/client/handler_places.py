@@ -19,7 +19,6 @@ from fdn.runner.run_hooks import host_classes, wraps_async
 from fdn.runner.time_limit import can_be_cancelled, with_thread_time_limit, with_time_limit
 
 if TYPE_CHECKING:
-    from fdn.client.driver import Driver
     from fdn.runner.function_executor import FunctionExecutor
 
 __all__ = ("HandlerPlace", "is_plain")
@@ -35,7 +34,7 @@ def is_plain(function: Callable[..., Any]) -> bool:
 class _Injectables(Mapping[type, object]):
     """A client in the form that each annotation asks for: for asyncio, or blocking."""
 
-    def __init__(self, client: "Driver") -> None:
+    def __init__(self, client: Any) -> None:
         self._client = client
 
     def __getitem__(self, kind: Any) -> object:
@@ -70,7 +69,7 @@ class HandlerPlace:
     """
 
     def __init__(
-        self, client: "Driver", kind: RunKind, name: str, threads: int, timeout_s: float | None, concurrency: int
+        self, client: Any, kind: RunKind, name: str, threads: int, timeout_s: float | None, concurrency: int
     ) -> None:
         self.injectables = _Injectables(client)
         self._blocks = client._BLOCKS

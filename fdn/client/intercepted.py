@@ -8,7 +8,7 @@ import contextlib
 import functools
 import inspect
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from fdn.events.event_handlers import AnnotatedHandler, Receiver
 from fdn.events.queue import Gap
@@ -18,9 +18,6 @@ from fdn.runtime.data.send_options import SendOptions
 from fdn.scopes.context import context_of, get_scope, headers
 from fdn.values.argument_notes import payload_of
 from fdn.values.durations import to_seconds
-
-if TYPE_CHECKING:
-    from fdn.client.client import Client
 
 __all__ = ("InterceptedHandler", "InterceptedSends", "dispatch_through")
 
@@ -41,7 +38,7 @@ def dispatch_through(interceptors: Sequence[Interceptor]) -> Dispatch:
 class InterceptedSends:
     """The sending methods that replace those of one client."""
 
-    def __init__(self, client: "Client", interceptors: Sequence[Interceptor]) -> None:
+    def __init__(self, client: Any, interceptors: Sequence[Interceptor]) -> None:
         self._client = client
         self._interceptors = interceptors
         for name in ("call", "call_all", "stream", "cast", "cast_many", "publish"):

@@ -6,7 +6,7 @@ import contextvars
 import inspect
 import random
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from fdn.client.codec import Kind, ReceivedEnvelope, encode
 from fdn.client.serving import ClientJob, ServedName
@@ -18,9 +18,6 @@ from fdn.runner.on_thread import on_thread
 from fdn.runner.thread_pool import WorkerThreads
 from fdn.scopes.background import settle
 from fdn.scopes.interruptions import start_daemon
-
-if TYPE_CHECKING:
-    from fdn.client.driver import Driver
 
 __all__ = ("ServiceChecks",)
 
@@ -36,7 +33,7 @@ class ServiceChecks:
         have_begun: Whether the first results are in the service's offer, or are late.
     """
 
-    def __init__(self, client: "Driver", service: ServedName, checks: Sequence[Check]) -> None:
+    def __init__(self, client: Any, service: ServedName, checks: Sequence[Check]) -> None:
         self.have_begun = False
         self._client = client
         self._service = service

@@ -7,7 +7,7 @@ import asyncio
 import functools
 import inspect
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from fdn.client.client_operations import FOREVER, Steps
 from fdn.client.handler_places import HandlerPlace, is_plain
@@ -21,9 +21,6 @@ from fdn.handlers.targets import handlers_of, is_idempotent, short_name, unlimit
 from fdn.messages.retries_argument import valid_retries
 from fdn.registry.check import Check, CheckSpec, checks_of
 from fdn.registry.description import ServiceDescription
-
-if TYPE_CHECKING:
-    from fdn.client.driver import Driver
 
 __all__ = ("BLOCKING_CONCURRENCY", "ServiceOffer", "check_obstacles", "make_service")
 
@@ -42,7 +39,7 @@ _INSTANCE_OPTIONS: Final[dict[str, Any]] = {
 class ServiceOffer:
     """A service that is built, and not yet offered."""
 
-    def __init__(self, client: "Driver", service: ServedName, target: Any, checks: Sequence[Check]) -> None:
+    def __init__(self, client: Any, service: ServedName, target: Any, checks: Sequence[Check]) -> None:
         self.service = service
         self._client = client
         self._target = target
@@ -67,7 +64,7 @@ class ServiceOffer:
 
 
 def make_service(
-    client: "Driver",
+    client: Any,
     name: str,
     target: Any,
     *,
@@ -154,7 +151,7 @@ def check_obstacles(name: str, checks: Sequence[Check]) -> list[str]:
 
 
 def _handlers(
-    client: "Driver", name: str, functions: Mapping[str, Callable[..., Any]], wrap: Callable[..., Any]
+    client: Any, name: str, functions: Mapping[str, Callable[..., Any]], wrap: Callable[..., Any]
 ) -> dict[str, Handler]:
     handlers = {}
     for full, function in functions.items():

@@ -1,6 +1,6 @@
 """Gives the handler of a client's subscription what a node gives it: injection, threads, hooks and interceptors."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from fdn.client.handler_places import HandlerPlace
 from fdn.client.inbox import ClientEvent
@@ -13,14 +13,11 @@ from fdn.runner.time_limit import handler_timeout_s
 from fdn.values.durations import Duration
 from fdn.values.type_notes import never_note
 
-if TYPE_CHECKING:
-    from fdn.client.driver import Driver
-
 __all__ = ("bind_handler",)
 
 
 def bind_handler(
-    client: "Driver",
+    client: Any,
     pattern: str,
     handler: Any,
     payload: Any,
@@ -57,6 +54,6 @@ def bind_handler(
         return function, bound
     from fdn.client.intercepted import InterceptedHandler
 
-    run = client._do if client._BLOCKS else None  # type: ignore[attr-defined]  # only a `LoopClient` has interceptors
+    run = client._do if client._BLOCKS else None  # only a `LoopClient` has interceptors
     intercepted = InterceptedHandler(function, bound, receiver, client._dispatch, run)
     return (function, intercepted) if bound else (intercepted, None)

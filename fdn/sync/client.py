@@ -17,12 +17,13 @@ from fdn.client.client_operations import END, Steps
 from fdn.client.codec import Meta, headers_of
 from fdn.client.core import StartJob
 from fdn.client.decoded import UNTYPED, Decoded
-from fdn.client.driver import decode_as, decode_reply_as
+from fdn.client.driver import LOOP_CLIENT, decode_as, decode_reply_as
 from fdn.client.handler_coroutines import Items, feed, send_items, serve_job
 from fdn.client.pending import Pending
 from fdn.client.scopes import enter, meta_of, within_deadline
 from fdn.client.serving import ClientJob, own_service_var
 from fdn.errors import ConfigError
+from fdn.parts import resolve
 from fdn.receiving.on_threads import run_at_once
 from fdn.runner.thread_pool import WorkerThreads
 from fdn.scopes.interruptions import cannot_wait
@@ -108,11 +109,7 @@ class Client(BlockingDriver, BlockingClientVerbs):
 
         @functools.wraps(BlockingDriver.__init__, assigned=())  # for the class's signature
         def __new__(cls, *seeds, app=None, **options):
-            if app is None or cls is not Client:
-                return super().__new__(cls)
-            from fdn.sync.loop_client import LoopClient
-
-            return super().__new__(LoopClient)
+            return super().__new__(cls if app is None or cls is not Client else resolve(LOOP_CLIENT))
 
     @property
     def _blocking_form(self) -> Client:
@@ -267,7 +264,7 @@ class Client(BlockingDriver, BlockingClientVerbs):
     def serve(
         self,
         name: str,
-        handler: Any,
+        target: Any,
         *,
         version: str = "",
         capabilities: Collection[str] = (),
@@ -293,7 +290,7 @@ class Client(BlockingDriver, BlockingClientVerbs):
         options: dict[str, Any] = {"version": version, "capabilities": capabilities, "concurrency": concurrency}
         options |= {"mailbox_max": mailbox_max, "threads": threads, "labels": labels, "weight": weight}
         options |= {"endpoint": endpoint, "checks": checks, "retries": retries, "handler_timeout": handler_timeout}
-        offer = make_service(self, name, handler, **options)
+        offer = make_service(self, name, target, **options)
         return ClientService(self, self._run_steps(offer.steps()))
 
     def work(self, task: Callable[..., Any]) -> ClientService:

@@ -160,9 +160,9 @@ class LoopClient(Client):
         needs_result = bool(options.get("id") is not None or options.get("durable") or options.get("confirm"))
         return self._deferred.send(self, kind, target, payload, send, needs_result=needs_result)
 
-    def serve(self, name: str, handler: Any, **options: Any) -> ClientService:
+    def serve(self, name: str, target: Any, **options: Any) -> ClientService:
         options["threads"] = options.get("threads") or options.get("concurrency") or BLOCKING_CONCURRENCY
-        return ClientService(self, self._do(lambda: resolved(self._inner.serve(name, handler, **options)))._service)
+        return ClientService(self, self._do(lambda: resolved(self._inner.serve(name, target, **options)))._service)
 
     def work(self, task: Callable[..., Any]) -> ClientService:
         return ClientService(self, self._do(lambda: self._inner.work(task))._service)

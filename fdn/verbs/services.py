@@ -1,7 +1,7 @@
 """The methods with which a node begins and ends a service: `serve` and `withdraw`."""
 
-from collections.abc import Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Awaitable, Callable, Collection, Generator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from fdn.errors import Overloaded
 from fdn.handlers.injection import inject
@@ -11,18 +11,57 @@ from fdn.registry.check import Check, CheckSpec, checks_of
 from fdn.registry.description import ServiceDescription
 from fdn.runner.ownership import OwnedReceiver, current_owner
 from fdn.scopes.background import TaskSet, start_task
+from fdn.system_requests.handle import Handle
 from fdn.values.durations import Duration
 from fdn.verbs.config import NodeConfigMethods
-from fdn.verbs.node_service import NodeService
 from fdn.verbs.notebook_handlers import note_service
 from fdn.verbs.worker_pools import NodeWorkerPoolMethods
 
 if TYPE_CHECKING:
     from fdn.workers.pool_limits import PoolLimits
 
-__all__ = ("NodeServiceMethods",)
+__all__ = ("NodeService", "NodeServiceMethods")
 
 _IDLE_POLL_S: Final = 0.01
+
+
+class NodeService(Handle):
+    """A service of a node. It serves until `drain` or `withdraw`. Awaiting it returns it at once.
+
+    Attributes:
+        name: The name that callers use.
+    """
+
+    def __init__(self, name: str, receiver: OwnedReceiver, withdraw: Callable[[str], Awaitable[None]]) -> None:
+        self.name = name
+        self._receiver = receiver
+        self._withdraw = withdraw
+
+    def __repr__(self) -> str:
+        return f"<service {self.name!r}>"
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        return self.__aenter__().__await__()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self.withdraw()
+
+    async def withdraw(self) -> None:
+        """Stop serving, and cancel the running handlers. Repeated calls are harmless."""
+        if self._receiver.is_open():
+            await self._withdraw(self.name)
+
+    async def drain(self) -> None:
+        """Stop accepting calls, and return when the handlers have finished. Do not call it in one of them."""
+        if self._receiver.is_open():
+            await self._receiver.drain()
+
+    async def aclose(self) -> None:
+        """Alias of `withdraw`, for `contextlib.aclosing`."""
+        await self.withdraw()
 
 
 class NodeServiceMethods(NodeWorkerPoolMethods, NodeConfigMethods):

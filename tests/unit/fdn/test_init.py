@@ -92,7 +92,7 @@ PUBLIC_API = {
     "MissingAnswer": "fdn.runtime.control.ask_all",
     "NoQuorum": "fdn.errors",
     "Node": "fdn.node",
-    "NodeService": "fdn.verbs.node_service",
+    "NodeService": "fdn.verbs.services",
     "NodeStats": "fdn.verbs.stats",
     "NotFound": "fdn.errors",
     "NotLeader": "fdn.errors",
