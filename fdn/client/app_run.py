@@ -115,7 +115,9 @@ class AppRun:
         check_app(client, app)
         await connect()
         client._loop_end.register(client._bind())
-        self._check_node()
+        if app.services:
+            await client._run_steps(client._operations.wait_sendable("data", client._operations.deadline_at(None)))
+            self._check_node()
         if self._lifespans:
             await self._lifespans.enter()
             check_app(client, app)  # a lifespan may have declared more
@@ -132,7 +134,7 @@ class AppRun:
     def _check_node(self) -> None:
         """Raise before the lifespans if the node would ignore a part of a service."""
         connection = self._client._core.connection
-        for it in () if connection.known_cluster.has_instances else self._app.services:
+        for it in () if "instances" in connection.links["data"].features else self._app.services:
             described = it.description
             options = {
                 "methods": isinstance(it.target, type) or not callable(it.target),

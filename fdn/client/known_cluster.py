@@ -34,14 +34,12 @@ class KnownCluster:
         store: The first store id that a node has announced; empty if none.
         is_store_confirmed: Whether the present node is known to serve that store.
         takes_notes: Whether the present node accepts type notes, because its cluster's confirmed version reads them.
-        has_instances: Whether the present node obeys all options of a service's offer.
     """
 
     def __init__(self, warn: Callable[[str], object]) -> None:
         self.store = ""
         self.is_store_confirmed = False
         self.takes_notes = False
-        self.has_instances = False
         self._warn = warn
         self._id = ""
         self._node = ""  # the id of the present node
@@ -71,7 +69,6 @@ class KnownCluster:
         self.on_store(welcome.get("store"))
         self._node = welcome["identity"].get("node", "")
         self.takes_notes = NOTES in features_of(welcome)
-        self.has_instances = "instances" in features_of(welcome)
         self.is_store_confirmed = self.store == welcome.get("cluster_id")
         if cluster_id := welcome.get("cluster_id"):
             self._id = str(cluster_id)

@@ -258,7 +258,7 @@ class ServedName:
 
     def ignored_by(self, connection: "ClientConnection") -> Error | None:
         """Return an error if the connected node would ignore a part of the offer, or else None."""
-        if not self.needs_instances or connection.known_cluster.has_instances:
+        if not self.needs_instances or "instances" in connection.links["data"].features:
             return None
         return too_old_error(connection.endpoint, self.name, self.needs_instances)
 
