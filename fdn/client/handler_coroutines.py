@@ -114,7 +114,7 @@ async def _rerun(client: Driver, job: ClientJob) -> None:
         while thread is not None and not thread.done():
             await client._await_steps(client._operations.sleep(_THREAD_POLL_S))
         await client._await_steps(client._operations.sleep(pause_s))
-        job.meta = {**job.meta, Meta.ATTEMPT: job.meta.get(Meta.ATTEMPT, 1) + 1}
+        job.meta = {**job.meta, Meta.ATTEMPT: job.meta.get(Meta.ATTEMPT, 0) + 1}  # the earlier runs
 
 
 def snapshot(client: Driver, result: Any) -> Encoded:
