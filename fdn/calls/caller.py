@@ -641,12 +641,12 @@ class Caller(PendingCalls):
             self._backlogs.on_error(error, node, node, route.to, None, timeout_s, self._now())
 
     def may_forward_as_call(self, target: str) -> bool:
-        """Return whether `call` may forward a client's call.
+        """Return whether `call` forwards a client's call, to refuse it early under overload. It then cannot move.
 
         The target must be an actor's method, which never streams its reply. Most of `calls.in_flight_max` must also
         stay free for this node's own calls.
         """
-        route = self._routes.get(target)
+        route = self._routes.get(target) if self._backlogs else None
         return route is not None and route.is_actor and len(self._pending) < self._in_flight_max // _FORWARDED_DIVISOR
 
     def deduplicating_services(self, node: str) -> set[str]:

@@ -232,7 +232,8 @@ def _only_servers(services: list[Any], members: list[Any]) -> dict[str, tuple[st
     for row in services:
         # In a service's row, `id` is the node's id and `node` is its name. In a member's row, `node` is the id.
         name, node = row["service"], row["id"]
-        if node not in addresses:
+        # A call to a client goes through the caller's node, which takes it along if the member between them stops.
+        if node not in addresses or row.get("client"):
             continue
         for target in [f"{name}.{method}" for method in row["methods"]] or [name]:
             servers[f"{target}@{node}"] = servers[f"{target}@{row['node']}"] = node, addresses[node]

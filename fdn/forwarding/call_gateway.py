@@ -36,7 +36,6 @@ from fdn.calls.loopback import UNCOUNTED_BYTES_MAX
 from fdn.calls.pending_calls import decode_error
 from fdn.calls.retry import Retry, RetryDecider
 from fdn.calls.stream_calls import OpenCall, StreamCaller
-from fdn.calls.switch import SwitchedCall
 from fdn.errors import BadRequest, DeadlineExceeded, Denied, Error, Overloaded, Unreachable, to_wire
 from fdn.forwarding.call_ends import RelayedCall
 from fdn.forwarding.cast_flows import CastFlows
@@ -45,11 +44,12 @@ from fdn.forwarding.client_handover import ClientHandover
 from fdn.forwarding.client_policies import ClientPolicies
 from fdn.forwarding.client_probe import ClientProbe
 from fdn.forwarding.client_switch import TargetSwitch
+from fdn.forwarding.forwarded_call import ForwardedCall
 from fdn.forwarding.reply_relay import relay
 from fdn.handlers.dispatch import PING
 from fdn.handlers.jobs import STREAMED
 from fdn.handlers.request_stream import RequestItems, deliver_item, has_request_stream, receive_items
-from fdn.handlers.stream_flow_control import REPLY_STREAM, StreamReceiver, StreamSender, Window, read_window
+from fdn.handlers.stream_flow_control import REPLY_STREAM, StreamSender, Window, read_window
 from fdn.messages.conflation import name_client
 from fdn.messages.drop_log import EXPIRED
 from fdn.messages.observers import observed
@@ -60,7 +60,6 @@ from fdn.parts import DATA_REQUESTS, MEMBERS_ONLY
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.outlets import send_to_client
 from fdn.runtime.data.send_options import NO_OPTIONS, SendOptions, options_from_wire
-from fdn.runtime.links.link import Link
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import start_task
 from fdn.scopes.context import Scope, forwarded_scope, inherited_meta, one_way_scope, scope_var
@@ -90,61 +89,6 @@ _PLAIN_META: Final = frozenset({MetaKey.TRACE, MetaKey.TRACESTATE, MetaKey.HEADE
 _CALL: Final = int(Kind.CALL)
 _REPLY: Final = int(Kind.REPLY)
 _WINDOW: Final = int(MetaKey.WINDOW)
-
-
-class _ForwardedCall(SwitchedCall, eq=False):
-    """One CALL of a client that the gateway forwards.
-
-    Attributes:
-        began: The loop time of its arrival.
-        scope: Its trace and headers. None for a switched call that has neither.
-        node: The node that load balancing has chosen, or empty.
-        instance: The instance that it has chosen there, or empty.
-        link: The link to that node; None for this node.
-        first: See `OpenCall.first_reply`.
-        task: None while the call is switched.
-        ticket: The credit of its batch. It is held until the task begins, or for a large call until it is sent.
-        turn: Resolves when the earlier casts of its flow have left. None if no cast was queued.
-        sender: The sender of the streamed reply. None while the call is switched.
-        incoming: The request stream, or None.
-        watched: Whether the client is probed while this call is in flight.
-        need_job: See `ClientJobs.begin_local`.
-        is_withdrawn: Whether the client has lost its session or its permission.
-    """
-
-    gateway: "Gateway"
-    origin: Session
-    envelope: Envelope
-    began: float
-    timeout_s: float
-    scope: Scope | None = None
-    node: str = ""
-    instance: str = ""
-    link: Link | None = None
-    first: "asyncio.Future[None] | None" = None
-    task: "asyncio.Task[None] | None" = None
-    ticket: Ticket | None = None
-    turn: "asyncio.Future[None] | None" = None
-    sender: StreamSender | None = None
-    incoming: StreamReceiver | None = None
-    watched: bool = False
-    need_job: Callable[[], object] | None = None
-    is_withdrawn: bool = False
-
-    def forward_reply(self, body: Body) -> bool:
-        return self.gateway.forward_reply(self, body)
-
-    def forward_refusal(self, body: Body) -> bool:
-        return self.gateway.forward_refusal(self, body)
-
-    def promote(self) -> "asyncio.Task[None]":
-        return self.task or self.gateway.promote(self)
-
-    def release(self) -> None:
-        """Release the batch's credit. Idempotent."""
-        ticket, self.ticket = self.ticket, None
-        if ticket is not None:
-            ticket.release()
 
 
 class Gateway:
@@ -198,7 +142,7 @@ class Gateway:
         # so that one client with many connections leaves capacity for others
         self._owner_max = max(1, self._in_flight_max // 2)
         # The calls in flight, by session and by the client's call id.
-        self._by_client: dict[Origin, dict[int, _ForwardedCall]] = {}
+        self._by_client: dict[Origin, dict[int, ForwardedCall]] = {}
         self._by_owner: dict[object, int] = {}  # one owner may have several connections
         self._in_flight = 0
         # calls whose task has not had its first step; no later message of the session may overtake them
@@ -257,7 +201,7 @@ class Gateway:
             return
         # A `deadline_ms` of 0 means that the client has set no timeout.
         timeout_s = envelope.deadline_ms / 1000 or self._default_timeout_s
-        forwarded = calls[envelope.id] = _ForwardedCall(self, origin, envelope, self._now(), timeout_s)
+        forwarded = calls[envelope.id] = ForwardedCall(self, origin, envelope, self._now(), timeout_s)
         self._by_client[origin] = calls
         self._by_owner[owner] = owned + 1
         self._in_flight += 1
@@ -287,7 +231,7 @@ class Gateway:
         origin.client.on_cast(run, len(bodies))
         return len(bodies)
 
-    def forward_reply(self, forwarded: _ForwardedCall, body: Body) -> bool:
+    def forward_reply(self, forwarded: ForwardedCall, body: Body) -> bool:
         """See `SwitchedCall.forward_reply`."""
         session, envelope, meters = forwarded.origin, forwarded.envelope, self._meters
         reply = Envelope(_REPLY, "", envelope.id, 0, None, body)
@@ -304,7 +248,7 @@ class Gateway:
         self._forget(forwarded)
         return True
 
-    def forward_refusal(self, forwarded: _ForwardedCall, body: Body) -> bool:
+    def forward_refusal(self, forwarded: ForwardedCall, body: Body) -> bool:
         """See `SwitchedCall.forward_refusal`. The first refusal of a burst is promoted, and gets a span."""
         session, envelope = forwarded.origin, forwarded.envelope
         if self._retries_refusals or forwarded.first is not None or len(body) > _REFUSAL_BYTES_MAX:
@@ -330,7 +274,7 @@ class Gateway:
         self._forget(forwarded)
         return True
 
-    def promote(self, forwarded: _ForwardedCall) -> "asyncio.Task[None]":
+    def promote(self, forwarded: ForwardedCall) -> "asyncio.Task[None]":
         """See `SwitchedCall.promote`."""
         if forwarded.need_job is not None:
             forwarded.need_job()
@@ -418,7 +362,7 @@ class Gateway:
         else:
             self._queues.reply_when_routed(origin, ping, ticket)
 
-    def _calls(self) -> list[_ForwardedCall]:
+    def _calls(self) -> list[ForwardedCall]:
         return [forwarded for calls in self._by_client.values() for forwarded in calls.values()]
 
     def _tasks(self) -> list[asyncio.Task[None]]:
@@ -444,7 +388,7 @@ class Gateway:
             return None
         return self._caller.fast_route(envelope.to, envelope.body)
 
-    def _switch_call(self, forwarded: _ForwardedCall, route: Route) -> bool:
+    def _switch_call(self, forwarded: ForwardedCall, route: Route) -> bool:
         """Switch a call. Return False if the chosen node cannot take it at once."""
         envelope = forwarded.envelope
         chosen = forwarded.instance = route.pick() if route.hosts else route.only or route.next()
@@ -582,7 +526,7 @@ class Gateway:
             hint="use another node as well, or make fewer at once",
         )
 
-    def _start(self, forwarded: _ForwardedCall, call: OpenCall | None) -> "asyncio.Task[None]":
+    def _start(self, forwarded: ForwardedCall, call: OpenCall | None) -> "asyncio.Task[None]":
         """Give a call its streams and its task. `call` is its first attempt, if that has been sent."""
         origin, envelope = forwarded.origin, forwarded.envelope
         forwarded.scope = forwarded.scope or Scope(
@@ -608,7 +552,7 @@ class Gateway:
         forwarded.task.add_done_callback(on_done)
         return forwarded.task
 
-    def _forget(self, forwarded: _ForwardedCall) -> None:
+    def _forget(self, forwarded: ForwardedCall) -> None:
         origin = forwarded.origin
         calls, owner = self._by_client[origin], origin.owner
         self._switch.remove(forwarded)
@@ -622,7 +566,7 @@ class Gateway:
         if forwarded.watched:
             self._probe.release(origin)
 
-    async def _forward(self, forwarded: _ForwardedCall, sender: StreamSender, call: OpenCall | None) -> None:
+    async def _forward(self, forwarded: ForwardedCall, sender: StreamSender, call: OpenCall | None) -> None:
         """Run a call on the general path, and send its reply or error to the client."""
         envelope, timeout_s = forwarded.envelope, forwarded.timeout_s
         if len(envelope.body) <= _SMALL_CALL_BYTES:
@@ -677,7 +621,7 @@ class Gateway:
             return not target.startswith("fdn.")
         return False
 
-    def _check_ready(self, forwarded: _ForwardedCall) -> None:
+    def _check_ready(self, forwarded: ForwardedCall) -> None:
         try:
             self._caller.check_ready(forwarded.envelope.to)
         except Error as refusal:
@@ -685,7 +629,7 @@ class Gateway:
                 refusal.facts["stopping"] = True  # the client repeats the call, perhaps after the node's restart
             raise
 
-    async def _wait_turn(self, forwarded: _ForwardedCall, turn: "asyncio.Future[None]") -> float:
+    async def _wait_turn(self, forwarded: ForwardedCall, turn: "asyncio.Future[None]") -> float:
         """Wait behind the earlier casts of a call's flow. Return the seconds that are left of its timeout."""
         deadline_at = forwarded.began + forwarded.timeout_s
         try:
@@ -698,7 +642,7 @@ class Gateway:
             ) from None
         return max(deadline_at - self._now(), 0.001)
 
-    def _may_forward_as_call(self, forwarded: _ForwardedCall) -> bool:
+    def _may_forward_as_call(self, forwarded: ForwardedCall) -> bool:
         """Return whether `Caller.call` can forward a call: it has no streams, and its client will not retry it."""
         meta = forwarded.envelope.meta or {}
         is_special = forwarded.incoming is not None or MetaKey.WINDOW in meta or meta.get(MetaKey.RETRIES)
@@ -714,7 +658,7 @@ class Gateway:
             except BadRequest as too_large:
                 self._fail(origin, reply.id, too_large)
 
-    async def _serve_data_request(self, forwarded: _ForwardedCall, sender: StreamSender, timeout_s: float) -> object:
+    async def _serve_data_request(self, forwarded: ForwardedCall, sender: StreamSender, timeout_s: float) -> object:
         """Let the part `client_workers` serve a system request with large values. The part checks the permission."""
         envelope = forwarded.envelope
         try:
@@ -725,7 +669,7 @@ class Gateway:
             raise DeadlineExceeded(f"{envelope.to} has not ended within {timeout_s:g} s") from None
 
     async def _call_by_policy(
-        self, forwarded: _ForwardedCall, sender: StreamSender, options: SendOptions | None, timeout_s: float
+        self, forwarded: ForwardedCall, sender: StreamSender, options: SendOptions | None, timeout_s: float
     ) -> object:
         """Forward a call under its policy, and relay its reply."""
         envelope = forwarded.envelope
@@ -744,7 +688,7 @@ class Gateway:
         return await self.policies.run(envelope, attempt, timeout_s, options)
 
     async def _call(
-        self, forwarded: _ForwardedCall, sender: StreamSender, options: SendOptions | None, call: OpenCall | None
+        self, forwarded: ForwardedCall, sender: StreamSender, options: SendOptions | None, call: OpenCall | None
     ) -> object:
         """Forward a call as a streaming call, and relay its reply. Retry only if the call has certainly not run.
 

@@ -51,6 +51,7 @@ def test_workers_restart_first_and_the_leader_last():
     assert WELL.restart_order(ROLES) == ["w", "b", "c", "a"]
     assert without("a").restart_order(ROLES)[0] == "a"
     assert [WELL.interruptions(name) for name in "acw"] == [[], ["stream audit"], ["service shop"]]
+    assert WELL.interruptions("w", of_clients=["shop"]) == []
 
 
 def test_a_node_waits_while_a_majority_depends_on_it():

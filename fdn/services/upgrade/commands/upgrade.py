@@ -78,7 +78,8 @@ def plan(invocation: Invocation, /, patterns: Sequence[str], stateless: bool, to
     with ClusterObserver(invocation) as observer:
         health = observer.health()
         names = _select_nodes(observer, health, patterns, stateless, to)
-    invocation.emit(_steps(health, names, RestartCommand(words) if words else None), *_PLAN)
+        steps = _steps(health, observer.client_services(), names, RestartCommand(words) if words else None)
+    invocation.emit(steps, *_PLAN)
 
 
 @examples(
@@ -116,7 +117,7 @@ def run(invocation: Invocation, /, words: Sequence[str], resume: bool, again: bo
         store, health = _store(invocation, observer), observer.health()
         record = _record_to_run(_unfinished_run(store, health), observer, health, resume, again, given)
         remaining = [name for name in record.nodes if name not in record.done and name in health.members]
-        steps = _steps(health, remaining, restart)
+        steps = _steps(health, observer.client_services(), remaining, restart)
         _preflight_check(observer, health, remaining, has_command=restart is not None, force=given["force"])
         for step in steps:
             if step["interrupts"]:
@@ -244,7 +245,9 @@ def _select_nodes(
     return sorted(names, key=lambda name: name != first)
 
 
-def _steps(health: ClusterHealth, names: Sequence[str], restart: RestartCommand | None) -> list[dict[str, Any]]:
+def _steps(
+    health: ClusterHealth, client_services: dict[str, list[str]], names: Sequence[str], restart: RestartCommand | None
+) -> list[dict[str, Any]]:
     return [
         {
             "step": number,
@@ -252,7 +255,7 @@ def _steps(health: ClusterHealth, names: Sequence[str], restart: RestartCommand 
             "role": (member := health.members[name]).role,
             "version": member.version,
             "waits_for": health.obstacles(name),
-            "interrupts": health.interruptions(name),
+            "interrupts": health.interruptions(name, [it for it, nodes in client_services.items() if name in nodes]),
             "command": shlex.join(restart.words_for(member) if restart else ["fdn", "restart", name]),
         }
         for number, name in enumerate(names, 1)

@@ -106,8 +106,13 @@ class ClusterHealth(msgspec.Struct, frozen=True):
                 found.append(f"{log.name} would lose its majority: {', '.join(reasons)}")
         return found
 
-    def interruptions(self, name: str) -> list[str]:
-        """Return the logs and services that are unavailable while a node is down, however long the restart waits."""
+    def interruptions(self, name: str, of_clients: Collection[str] = ()) -> list[str]:
+        """Return the logs and services that are unavailable while a node is down, however long the restart waits.
+
+        Args:
+            of_clients: The services that only clients serve at that node. They move to any other running member.
+        """
+        moving = of_clients if any(it.is_running and it.name != name for it in self.members.values()) else ()
         # A stopping voter hands its vote over, or gives it up, if any other member can hold the log.
         successors = [it for it in self.members.values() if it.is_running and it.role not in ("stateless", "witness")]
         # The comparison of booleans means that a node with a disk needs a successor with a disk.
@@ -115,7 +120,7 @@ class ClusterHealth(msgspec.Struct, frozen=True):
         # A log with fewer than three replicas has no majority while one is down.
         logs = [it.name for it in self.logs if name in it.holders and len(it.holders) < 3]
         logs = [it for it in logs if it != "consensus" or not has_successor]
-        services = [f"service {service}" for service, nodes in self.services.items() if [*nodes] == [name]]
+        services = [f"service {it}" for it, nodes in self.services.items() if [*nodes] == [name] and it not in moving]
         return [*dict.fromkeys("tasks and actors" if it.startswith("partition ") else it for it in logs), *services]
 
     def would_lose_data(self, name: str) -> bool:

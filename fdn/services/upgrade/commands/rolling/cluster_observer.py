@@ -207,18 +207,20 @@ def _services(client: "Client") -> dict[str, set[str]]:
 
 
 def _client_services(client: "Client") -> dict[str, list[str]]:
-    """Return the nodes that offer each function service on behalf of a client.
+    """Return the nodes that offer each service only on behalf of clients.
 
-    An offer does not show who serves it. But each node lists its own handlers, so the others are clients'.
+    An offer of 0.6.0 does not show who serves it. But each node lists its own handlers, so the others are clients'.
     """
     rows = send_request(client, "fdn.node.services")
     functions = [it for it in rows if not (it["methods"] or it.get("external") or it.get("clusters"))]
     nodes = send_request(client, "fdn.code.apps", {})["rows"] if functions else []
     own = {it["node"]: {each["name"] for each in it["contracts"] if each["kind"] == "service"} for it in nodes}
     found: dict[str, list[str]] = {}
-    for row in functions:
-        if row["node"] in own and row["service"] not in own[row["node"]] and _is_working(row):
-            found.setdefault(row["service"], []).append(row["node"])
+    shared = {(it["service"], it["node"]) for it in rows if not it.get("client")}
+    of_clients = [it for it in rows if (it["service"], it["node"]) not in shared]
+    of_clients += [it for it in functions if it["node"] in own and it["service"] not in own[it["node"]]]
+    for service, node in dict.fromkeys((it["service"], it["node"]) for it in of_clients if _is_working(it)):
+        found.setdefault(service, []).append(node)
     return found
 
 

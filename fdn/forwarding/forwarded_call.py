@@ -1,0 +1,74 @@
+"""The call gateway's record of one call of a client."""
+
+import asyncio
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from fdn.calls.switch import SwitchedCall
+from fdn.handlers.stream_flow_control import StreamReceiver, StreamSender
+from fdn.runtime.data.data_plane import Ticket
+from fdn.runtime.links.link import Link
+from fdn.runtime.links.sessions import Session
+from fdn.scopes.context import Scope
+from fdn.transports.parcel import Body
+from fdn.transports.wire.envelope import Envelope
+
+if TYPE_CHECKING:
+    from fdn.forwarding.call_gateway import Gateway
+
+__all__ = ("ForwardedCall",)
+
+
+class ForwardedCall(SwitchedCall, eq=False):
+    """One CALL of a client that the gateway forwards.
+
+    Attributes:
+        began: The loop time of its arrival.
+        scope: Its trace and headers. None for a switched call that has neither.
+        node: The node that load balancing has chosen, or empty.
+        instance: The instance that it has chosen there, or empty.
+        link: The link to that node; None for this node.
+        first: See `OpenCall.first_reply`.
+        task: None while the call is switched.
+        ticket: The credit of its batch. It is held until the task begins, or for a large call until it is sent.
+        turn: Resolves when the earlier casts of its flow have left. None if no cast was queued.
+        sender: The sender of the streamed reply. None while the call is switched.
+        incoming: The request stream, or None.
+        watched: Whether the client is probed while this call is in flight.
+        need_job: See `ClientJobs.begin_local`.
+        is_withdrawn: Whether the client has lost its session or its permission.
+    """
+
+    gateway: "Gateway"
+    origin: Session
+    envelope: Envelope
+    began: float
+    timeout_s: float
+    scope: Scope | None = None
+    node: str = ""
+    instance: str = ""
+    link: Link | None = None
+    first: "asyncio.Future[None] | None" = None
+    task: "asyncio.Task[None] | None" = None
+    ticket: Ticket | None = None
+    turn: "asyncio.Future[None] | None" = None
+    sender: StreamSender | None = None
+    incoming: StreamReceiver | None = None
+    watched: bool = False
+    need_job: Callable[[], object] | None = None
+    is_withdrawn: bool = False
+
+    def forward_reply(self, body: Body) -> bool:
+        return self.gateway.forward_reply(self, body)
+
+    def forward_refusal(self, body: Body) -> bool:
+        return self.gateway.forward_refusal(self, body)
+
+    def promote(self) -> "asyncio.Task[None]":
+        return self.task or self.gateway.promote(self)
+
+    def release(self) -> None:
+        """Release the batch's credit. Idempotent."""
+        ticket, self.ticket = self.ticket, None
+        if ticket is not None:
+            ticket.release()
