@@ -16,8 +16,10 @@ from fdn.calls.loopback import DirectOutlet
 from fdn.calls.stream_calls import OpenCall, StreamCaller
 from fdn.errors import Unreachable
 from fdn.forwarding.call_relay import CallRelay, Leg, LegState, RelayHost, error_body, is_from_caller
+from fdn.forwarding.forwarded_call import ForwardedCall
 from fdn.handlers.client_instances import NamingOrigin
 from fdn.handlers.dispatch import Dispatcher
+from fdn.handlers.jobs import CallJob
 from fdn.handlers.stream_flow_control import REQUEST_STREAM, StreamReceiver, StreamSender
 from fdn.messages.payloads import prepare_local_delivery
 from fdn.runtime.data.data_links import DataLinks
@@ -29,11 +31,10 @@ from fdn.scopes.context import DEADLINE_S_MAX
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import NIL, Envelope, Kind, MetaKey
 
-__all__ = ("CallEnds", "RelayedCall", "marker")
+__all__ = ("CallEnds", "marker")
 
 _NEXT: Final = int(MetaKey.NEXT)
-# A call that a task relays: its caller, its id there, the sender of its reply, its request stream and its deadline.
-RelayedCall = tuple[Origin, int, StreamSender, StreamReceiver | None, float]
+_ASKS_INSTANCE: Final = frozenset({MetaKey.INSTANCE, MetaKey.WINDOW})  # a client's CALL with either key is told it
 
 
 def marker(call_id: int, next_hop: str | int, *, to_callee: bool) -> Envelope:
@@ -69,7 +70,7 @@ class CallEnds:
         streams: StreamCaller,
         dispatcher: Dispatcher,
         links: DataLinks,
-        forwarded_calls: Callable[[Session], Iterable[RelayedCall]],
+        forwarded_calls: Callable[[Session], Iterable[ForwardedCall]],
         loop: asyncio.AbstractEventLoop,
     ) -> None:
         self._node = node
@@ -129,24 +130,27 @@ class CallEnds:
             takes_finished: Whether to detach the replies too that any client has finished, and that wait for credit.
         """
         self._streams.switch.promote(lambda call: call.callee in sessions)
-        found = [it for session in sessions for it in self._forwarded_calls(session)]
+        found: list[ForwardedCall | CallJob] = [it for session in sessions for it in self._forwarded_calls(session)]
         for job in self._dispatcher.calls.values():
-            call = job.sender.sources[0] if job.sender is not None and job.sender.sources else None
-            if job.sender is None or not isinstance(call, OpenCall) or not isinstance(call.callee, Session):
+            call = _source_of(job)
+            if call is None or not isinstance(call.callee, Session):
                 continue
             if call.callee in sessions or (takes_finished and call.received.ended):
-                found.append((job.origin, job.envelope.id, job.sender, job.incoming, job.deadline_at))
+                found.append(job)
         return [relay for it in found if (relay := self._detach(it, tasks)) is not None]
 
-    def _detach(self, relayed: RelayedCall, tasks: TaskSet) -> CallRelay | None:
-        origin, call_id, sender, incoming, deadline_at = relayed
-        call = sender.sources[0] if sender.sources else None
-        if not isinstance(call, OpenCall) or sender.failure is not None:
+    def _detach(self, relayed: ForwardedCall | CallJob, tasks: TaskSet) -> CallRelay | None:
+        origin, sender, incoming = relayed.origin, relayed.sender, relayed.incoming
+        call_id = relayed.envelope.id
+        call = _source_of(relayed)
+        if call is None or sender is None or sender.failure is not None:
             return None
         received = call.received
         if received.ended and (received.is_single_reply or not received.items_received):
             return None  # the task is about to reply, or to try another instance
-        if origin.is_client:
+        if isinstance(relayed, ForwardedCall):
+            ends_at = relayed.began + relayed.timeout_s
+            instance = "" if _ASKS_INSTANCE.isdisjoint(relayed.envelope.meta or ()) else call.instance
             caller = Leg(LegState("", call_id), origin)
             callee = Leg(LegState(call.node, call.call_id), self.member(call.node))
             if call.node == self._node:
@@ -155,6 +159,8 @@ class CallEnds:
                 callee.outlet = call.sender.outlet
         else:
             assert isinstance(call.callee, Session)
+            ends_at = relayed.deadline_at or self._loop.time() + DEADLINE_S_MAX
+            instance = origin.instance if isinstance(origin, NamingOrigin) else ""
             caller = Leg(LegState(origin.peer, call_id), self.member(origin.peer))
             callee = Leg(LegState("", call.call_id), call.callee)
             if origin.peer == self._node:
@@ -162,12 +168,11 @@ class CallEnds:
             else:
                 caller.outlet = sender.outlet
         callee.state.is_over = received.ended
-        caller.state.instance = "" if sender.items else call.instance
+        caller.state.instance = "" if sender.items else instance
         if incoming is not None and call.sender is not None and not received.ended:
             self._take_stream(incoming, caller, call.sender, callee, REQUEST_STREAM)
         self._take_stream(received, callee, sender, caller, "")
         self._streams.detach(call)
-        ends_at = deadline_at or self._loop.time() + DEADLINE_S_MAX
         return self.make_relay(call.to, caller, callee, ends_at, tasks)
 
     def make_relay(self, target: str, caller: Leg, callee: Leg, ends_at: float, tasks: TaskSet) -> CallRelay:
@@ -198,3 +203,9 @@ class CallEnds:
             self._caller.loopback.send(frame)
         else:
             self._caller.loopback.reply(frame)
+
+
+def _source_of(relayed: ForwardedCall | CallJob) -> OpenCall | None:
+    """Return the open call whose reply a task relays, or None."""
+    call = relayed.sender.sources[0] if relayed.sender is not None and relayed.sender.sources else None
+    return call if isinstance(call, OpenCall) else None

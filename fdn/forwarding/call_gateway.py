@@ -37,7 +37,6 @@ from fdn.calls.pending_calls import decode_error
 from fdn.calls.retry import Retry, RetryDecider
 from fdn.calls.stream_calls import OpenCall, StreamCaller
 from fdn.errors import BadRequest, DeadlineExceeded, Denied, Error, Overloaded, Unreachable, to_wire
-from fdn.forwarding.call_ends import RelayedCall
 from fdn.forwarding.cast_flows import CastFlows
 from fdn.forwarding.cast_senders import CastSenders
 from fdn.forwarding.client_handover import ClientHandover
@@ -290,10 +289,9 @@ class Gateway:
             call.on_end = functools.partial(self._caller.recorder.end, recorded, node, call_id=call.call_id)
         return task
 
-    def calls_of(self, session: Session) -> list[RelayedCall]:
-        """Return the calls of a client that have streams and a task. The switched ones are promoted first."""
-        calls = [it for it in self._by_client.get(session, {}).values() if not it.promote().cancelling()]
-        return [(session, it.envelope.id, it.sender, it.incoming, it.began + it.timeout_s) for it in calls if it.sender]
+    def calls_of(self, session: Session) -> list[ForwardedCall]:
+        """Return the calls of a client that it still waits for. The switched ones are promoted first."""
+        return [it for it in self._by_client.get(session, {}).values() if not it.promote().cancelling()]
 
     def cancel(self, origin: Origin, call_id: int) -> None:
         """Cancel a call that its client has abandoned."""

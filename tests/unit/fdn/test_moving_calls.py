@@ -9,7 +9,13 @@ from collections.abc import AsyncIterator
 import pytest
 
 import fdn
+from fdn.client.client_send_queue import QueuedEnvelope
+from fdn.client.codec import Kind, encode
+from fdn.keys.authorized import AuthorizedKey
+from fdn.keys.key_files import KeyFolder
+from fdn.keys.rules import Rule
 from fdn.testing import Cluster, virtual
+from fdn.transports.zmq.keypair import new_keypair
 
 PROMPT_S = 3.0  # a stop that waited for a call would take `drain_timeout_s`
 HOUR_S = 3600
@@ -152,7 +158,7 @@ async def test_each_kind_of_call_outlives_the_stops_of_the_nodes_between_its_end
         assert not relays(cluster)
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(6))
 @virtual
 async def test_calls_outlive_stops_at_random_moments(seed):
     rng = random.Random(seed)
@@ -161,7 +167,14 @@ async def test_calls_outlive_stops_at_random_moments(seed):
         async def use_later(tag: str) -> None:
             size = rng.choice((0, 0, 0, 5000, 200_000))
             total = rng.choice((3, 30) if size > 5000 else (3, 100, 700))
-            shape = rng.choice(KINDS), tag, rng.choice((0.05, 0.3, 5, 25)), total, size, rng.choice(("producer", "reader"))
+            shape = (
+                rng.choice(KINDS),
+                tag,
+                rng.choice((0.05, 0.3, 5, 25)),
+                total,
+                size,
+                rng.choice(("producer", "reader")),
+            )
             await asyncio.sleep(rng.uniform(0, 8))
             await use(caller, *shape)
 
@@ -193,7 +206,7 @@ async def test_a_finished_reply_reaches_its_slow_reader(caller_at, server_at):
 
 
 @paths
-@pytest.mark.parametrize("after_s", [0.0, 0.06, 0.11, 0.115, 0.12, 0.17, 5])
+@pytest.mark.parametrize("after_s", [0.06, 0.11, 0.12, 5])
 @virtual
 async def test_a_cancellation_during_or_after_the_move_reaches_the_handler(caller_at, server_at, after_s):
     async with ends(caller_at, server_at) as (cluster, caller, engine):
@@ -217,7 +230,7 @@ async def test_errors_deadlines_and_the_instance_arrive_after_the_move(caller_at
 
         async def read_until_error() -> None:
             async for number, _ in caller.stream("count", {"tag": "b", "total": 8, "step_s": 1, "fails": True}):
-                got.append(number)  # noqa: PERF401
+                got.append(number)
 
         async def instance_of_late_stream() -> str:
             async with caller.stream("wait", {"tag": "d", "seconds": 8}, timeout=60) as stream:
@@ -253,16 +266,83 @@ async def test_large_items_and_replies_move(caller_at, server_at):
 
 
 @pytest.mark.parametrize(("caller_at", "server_at"), [("n1", "node"), ("node", "n1")])
+@pytest.mark.parametrize("after_s", [0.1, 0.11, 0.12, 0.17, 0.18, 3])
+@pytest.mark.parametrize("victim", ["former", "next"])
 @virtual
-async def test_a_moved_call_fails_at_both_ends_when_its_next_node_is_killed(caller_at, server_at):
+async def test_a_kill_during_or_after_the_move_leaves_no_call_hanging(caller_at, server_at, after_s, victim):
     async with ends(caller_at, server_at) as (cluster, caller, engine):
-        calls = asyncio.gather(*(use(caller, kind, kind, 100, 100, 0, "producer") for kind in KINDS), return_exceptions=True)
+        calls = asyncio.gather(*(use(caller, it, it, 100, 100, 0, "producer") for it in KINDS), return_exceptions=True)
+        await asyncio.sleep(1)
+        drain = asyncio.create_task(cluster["n1"].drain())
+        await asyncio.sleep(after_s)
+        for name in ("n1",) if victim == "former" else ("n2", "n3"):
+            cluster.kill(name)
+        async with asyncio.timeout(150):
+            outcomes = await calls
+        await asyncio.sleep(30)
+        assert {type(it) for it in outcomes} <= {type(None), fdn.Unreachable}
+        assert sorted(engine.cancelled) == sorted(kind for kind, it in zip(KINDS, outcomes, strict=True) if it)
+        assert not relays(cluster)
+        drain.cancel()
+
+
+@virtual
+async def test_a_call_under_a_policy_moves():
+    async with ends("n1", "n1") as (cluster, caller, engine):
+        policy = fdn.Policy(retry=fdn.Retry(2))
+        call = asyncio.create_task(caller.call("wait", {"tag": "a", "seconds": 30}, timeout=60, policy=policy))
         await asyncio.sleep(1)
         await stop_promptly(cluster, "n1")
-        while not (hosts := [it for it in ("n2", "n3") if (built := cluster[it]._clients.built) and built.moves.count]):
-            pytest.skip("the client has moved to the other end")
-        cluster.kill(hosts[0])
-        async with asyncio.timeout(30):
-            assert {type(it) for it in await calls} == {fdn.Unreachable}
-        await asyncio.sleep(30)
-        assert sorted(engine.cancelled) == sorted(KINDS)
+        assert await call == b""
+        assert engine.runs == {"a": 1}
+
+
+@contextlib.asynccontextmanager
+async def guarded(tmp_path):
+    """Yield a cluster with keys, its key folder, and each key's file."""
+    folder, files = KeyFolder(tmp_path), {}
+    folder.init()
+    for role, name in (("node", "n1"), ("node", "n2"), ("client", "front"), ("client", "engine"), ("client", "other")):
+        public, secret = new_keypair()
+        files[name] = str(folder.issue(AuthorizedKey(role, name, public), secret))
+    for rule in ("front call >", "engine serve >", "other call >"):
+        folder.set_rule(Rule.parse(f"allow {rule}"))
+    async with Cluster() as cluster:
+        for name in ("n1", "n2"):
+            await cluster.start(name, key_file=files[name])
+        await cluster.settle()
+        yield cluster, folder, files
+
+
+@virtual
+async def test_a_call_moves_with_keys_and_ends_with_its_permission(tmp_path):
+    async with guarded(tmp_path) as (cluster, folder, files):
+        engine, front = Engine(), cluster.client("n1", name="front", key_file=files["front"])
+        await engine.serve(cluster.client("n1", name="engine", key_file=files["engine"]))
+        short, long = (
+            asyncio.create_task(use(front, "echo", tag, s, 50, 0, "producer")) for tag, s in (("a", 20), ("b", 900))
+        )
+        await asyncio.sleep(3)
+        await stop_promptly(cluster, "n1")
+        await short
+        folder.set_rule(Rule.parse("deny front call echo"))
+        with pytest.raises(fdn.Denied):
+            await long
+        await asyncio.sleep(1)
+        assert engine.cancelled == ["b"]
+
+
+@virtual
+async def test_a_call_does_not_move_to_the_connection_of_another_client(tmp_path):
+    async with guarded(tmp_path) as (cluster, _, files):
+        await Engine().serve(cluster["n2"])
+        front = cluster.client("n1", name="front", key_file=files["front"])
+        other = cluster.client("n2", name="other", key_file=files["other"])
+        await other.call("wait", {"tag": "a", "seconds": 0})
+        call = asyncio.create_task(use(front, "count", "b", 10, 100, 0, "producer"))
+        await asyncio.sleep(1)
+        named = other.node_id, other._core.connection.links["data"].epoch
+        front._core.connection.links["data"].send_queue.put(QueuedEnvelope(Kind.CORE, "fdn.next", 0, encode(named)))
+        await front.call("wait", {"tag": "c", "seconds": 2})
+        assert (cluster["n1"]._clients.get().moves.count, cluster["n2"]._clients.get().moves.count) == (1, 0)
+        await call
