@@ -14,6 +14,7 @@ from fdn.client.codec import Kind, encode
 from fdn.keys.authorized import AuthorizedKey
 from fdn.keys.key_files import KeyFolder
 from fdn.keys.rules import Rule
+from fdn.settings import DataSettings
 from fdn.testing import Cluster, virtual
 from fdn.transports.zmq.keypair import new_keypair
 
@@ -162,7 +163,8 @@ async def test_each_kind_of_call_outlives_the_stops_of_the_nodes_between_its_end
 @virtual
 async def test_calls_outlive_stops_at_random_moments(seed):
     rng = random.Random(seed)
-    async with ends(*rng.choice(PATHS), seed=seed) as (cluster, caller, engine):
+    lanes = DataSettings(parallelism=rng.choice((1, 1, 3)))
+    async with ends(*rng.choice(PATHS), seed=seed, data=lanes) as (cluster, caller, engine):
 
         async def use_later(tag: str) -> None:
             size = rng.choice((0, 0, 0, 5000, 200_000))
@@ -289,7 +291,7 @@ async def test_a_kill_during_or_after_the_move_leaves_no_call_hanging(caller_at,
 @virtual
 async def test_a_call_under_a_policy_moves():
     async with ends("n1", "n1") as (cluster, caller, engine):
-        policy = fdn.Policy(retry=fdn.Retry(2))
+        policy = fdn.Policy(retries=2)
         call = asyncio.create_task(caller.call("wait", {"tag": "a", "seconds": 30}, timeout=60, policy=policy))
         await asyncio.sleep(1)
         await stop_promptly(cluster, "n1")
