@@ -367,7 +367,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
                 `missed` counts the drops. With None, publishers wait for a `queue` and for at-least-once events. Any
                 other slow reader then loses its oldest events.
             queue_max: The number of unread events at which the queue is full. The node queues as many again, at most
-                its `events.queue_max`.
+                its `events.queue_max`. With this option, the default policy is `wait`.
             concurrency: The number of concurrent runs of the handler, in tasks or on threads. Above 1, events start in
                 order and may finish in any order.
             ordered_by: Keeps events with one key sequential under `concurrency`. Pass the name of a payload field, or

@@ -9,6 +9,8 @@ own numbers across connections. A report can be lost with its connection, so the
 effectively-once events that its reader has taken.
 """
 
+import array
+import bisect
 import collections
 import math
 import types
@@ -35,7 +37,8 @@ _DRAINING_MAX: Final = 262_144  # the capacity of a draining iterator. Half of i
 # The value of `missed` after a reconnect, when the number of lost events is unknown.
 _UNKNOWN: Final = -1
 _DROPPING: Final = ("drop_oldest", "drop_newest")
-_STAMPS_MAX: Final = 65_536
+_STAMPS_MAX: Final = 65_536  # for each origin
+_ORIGINS_MAX: Final = 1024
 _TAKEN_IDS_MAX: Final = 16_384  # more than a full queue and the node's window, whose reports one connection can lose
 _BEHIND_MARKS: Final = 4  # the unreturned marks from which the node's window may be closed
 _NO_HEADERS: Final[Mapping[str, str]] = types.MappingProxyType({})
@@ -224,7 +227,7 @@ class Inbox:
         policy: str | None = None,
         queue_max: int | None = None,
     ) -> None:
-        self.policy = policy
+        self.policy = policy or ("wait" if queue_max else None)
         self.queue_max = queue_max
         self.pattern = pattern
         self.queue = queue
@@ -255,12 +258,13 @@ class Inbox:
         self._numberings: list[_Numbering] = []  # oldest first; all but the last still await a report
         self._last_number = self._reported = 0
         self._taken_ids: collections.OrderedDict[bytes, None] | None = None  # None until an event has an id
-        # The last stamp, by origin and stamp. For the events of a series, the key is that series instead.
-        self._stamps: collections.OrderedDict[tuple[str, object], int] = collections.OrderedDict()
+        self._stamps: dict[str, array.array[int]] = {}  # by origin, the newest stamps in ascending order
+        self._series_stamps: collections.OrderedDict[tuple[str, object], int] = collections.OrderedDict()
         self.has_new_stamps = False
-        # Without a dropping policy, the node's window keeps the queue below `queue_max`.
         self._sheds = policy in _DROPPING
-        self.capacity = queue_max if queue_max and (self._sheds or queue_max > _WAITING_MAX) else _WAITING_MAX
+        self.capacity = queue_max or _WAITING_MAX
+        if queue_max and not self._sheds:  # the node's window limits the queue, and closes only with its next mark
+            self.capacity = _WAITING_MAX + 2 * queue_max
         self.decodes_on_arrival = False
 
     def __len__(self) -> int:
@@ -301,7 +305,7 @@ class Inbox:
         """Return whether a new subscription may share this one at the node."""
         if self.pattern != new.pattern or self.queue or new.queue or self.is_latest or new.is_latest:
             return False
-        if self.policy or self.queue_max or new.policy or new.queue_max:
+        if self.policy or new.policy:
             return False
         is_ending = self.is_draining or self.is_barrier
         # With the timeout 0, the node's reply does not prove that the members know the subscription.
@@ -417,20 +421,37 @@ class Inbox:
             return False
         origin = str(received.meta.get(Meta.ORIGIN))
         series = series_of(origin, received.to, received.meta)
-        # each node numbers the series of `latest=True` by itself
-        key = origin, stamp if series is None else received.to if self.is_latest else series
-        if stamp <= self._stamps.get(key, -1):
-            return True
-        self._stamps[key] = stamp
         self.has_new_stamps = True
-        if len(self._stamps) > _STAMPS_MAX:
-            self._stamps.popitem(last=False)
+        if series is None:
+            return 0 <= stamp < 2**63 and not self._add_stamp(origin, stamp)
+        # each node numbers the series of `latest=True` by itself
+        key = origin, received.to if self.is_latest else series
+        if stamp <= self._series_stamps.get(key, -1):
+            return True
+        self._series_stamps[key] = stamp
+        if len(self._series_stamps) > _STAMPS_MAX:
+            self._series_stamps.popitem(last=False)
         return False
+
+    def _add_stamp(self, origin: str, stamp: int) -> bool:
+        """Remember a stamp, and return whether it is new."""
+        if (stamps := self._stamps.get(origin)) is None:
+            if len(self._stamps) >= _ORIGINS_MAX:
+                del self._stamps[next(iter(self._stamps))]
+            stamps = self._stamps[origin] = array.array("q")
+        place = bisect.bisect_left(stamps, stamp)
+        if place < len(stamps) and stamps[place] == stamp:
+            return False
+        stamps.insert(place, stamp)
+        if len(stamps) >= 2 * _STAMPS_MAX:
+            del stamps[:_STAMPS_MAX]
+        return True
 
     def forget_old_stamps(self) -> None:
         """Forget the stamps, unless one has arrived since the previous call."""
         if not self.has_new_stamps:
             self._stamps.clear()
+            self._series_stamps.clear()
         self.has_new_stamps = False
 
     def discard(self) -> int:

@@ -74,6 +74,7 @@ class SharedInbox(Inbox):
         self.barriers_begun = self.barriers_passed = 0
         self.barrier_ended = Signal()
         self._stamps = first._stamps
+        self._series_stamps = first._series_stamps
         self.has_new_stamps = first.has_new_stamps
         self.marked = first.backlog[-1][1] if first.backlog else 0
         self._passed = self._returned = 0  # the highest marks that a reader has passed, and that the node has got back

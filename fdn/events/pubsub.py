@@ -150,6 +150,8 @@ class Events:
         plane.protocols[MISSED_EVENTS] = lambda *notice: self.publisher.get_backlogs().missed.on_notice(*notice)
         self._view = EMPTY_VIEW
         self._drains = False
+        self._publishers: set[str] = set()  # the members that have opened a link for events to this node
+        plane.on_publisher = self._publishers.add
         plane.links.on_events_link_broken = self.publisher.on_link_broken
         # Announcements that have not begun, by timeout. None is for changes that no caller awaits.
         self._announcements: dict[float | None, asyncio.Task[tuple[str, ...]]] = {}
@@ -264,6 +266,7 @@ class Events:
         """
         if self._closed:
             return
+        subscription._is_followed = True
         lost = self._local.add_lost(subscription, self.settings.subscriptions_max)
 
         def forget() -> None:
@@ -334,8 +337,13 @@ class Events:
         self.silent.on_view(view)
         self._report_gaps(view, silent)
         former, self._view = self._view, view
-        if self.gate.sink is not None and _has_lost_member(former, view):
+        lost = _lost_members(former, view)
+        # A publisher's last events may have died with it. A silent one is reported when its silence ends.
+        if any(it in self._publishers and it not in self.silent.by_node for it in lost):
+            self._on_gap()
+        elif lost and self.gate.sink is not None:
             self._report_stored_gaps(self.gate.sink.subjects())
+        self._publishers.difference_update(it for it in view.changed_since(former) if it not in view.members)
         self._drains = self._node in view.members and view.members[self._node].state is NodeState.DRAINING
         self._local.set_draining(self._drains)
         self._interests.on_view(view, self.silent.by_node)
@@ -345,7 +353,7 @@ class Events:
     def _report_gaps(self, view: View, were_silent: list[str]) -> None:
         """Report the events that no publisher can count: those in flight at a cut, whichever side has noticed it."""
         ended = (view.members.get(node) for node in were_silent if node not in self.silent.by_node)
-        if any(it.status in ("alive", "suspect") for it in ended if it is not None):
+        if any(it.status in ("alive", "suspect") or it.node in self._publishers for it in ended if it is not None):
             self._on_gap()
 
     def _on_gap(self) -> None:
@@ -641,15 +649,16 @@ class Events:
         return await self._announce(timeout_s)
 
 
-def _has_lost_member(former: View, view: View) -> bool:
-    """Return whether a member has died or restarted between two views, without leaving."""
+def _lost_members(former: View, view: View) -> list[str]:
+    """Return the members that have died or restarted between two views, without leaving."""
+    lost = []
     for node in view.changed_since(former):
         before, after = former.members.get(node), view.members.get(node)
         if before is None or before.status not in ("alive", "suspect"):
             continue
         if after is None or after.status == "dead" or after.incarnation[0] != before.incarnation[0]:
-            return True
-    return False
+            lost.append(node)
+    return lost
 
 
 def _retrieve_exception(task: "asyncio.Task[Any]") -> None:

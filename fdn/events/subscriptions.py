@@ -213,6 +213,7 @@ class Subscription(OnLoop[I_co]):
         # A program that iterates decides itself when to stop, so its unread events are logged as information.
         self._warns_of_discards = False
         self._is_for_client = False
+        self._is_followed = False  # whether publishers send the unread at-least-once events to a client's next node
         self._subscriber = Subscriber()  # how the node's record lists this subscription
         self._on_gap: Callable[[], object] = bool  # tells a client at once that events may have been missed
         # An iterator's drain is short, because publishers may wait for its queue, and its reader for the drain.
@@ -427,11 +428,17 @@ class Subscription(OnLoop[I_co]):
 
     def _discard(self, unread: Iterable[object], reason: str, in_runs: int = 0) -> None:
         """Count events that no reader will get. An at-least-once event of a group goes to another member instead."""
-        count = in_runs + sum(type(it) is QueuedEvent and (it.receipt is None or not self.queue) for it in unread)
+        count = in_runs + sum(type(it) is QueuedEvent and not self._goes_on(it) for it in unread)
         if self._warns_of_discards:
             self._drops.report("event", self.pattern, reason, count)
         elif count:
             _log.info("%s", describe_drop("event", self.pattern, reason, count))
+
+    def _goes_on(self, event: QueuedEvent) -> bool:
+        """Return whether an unread event reaches another group member, or the next node of its client."""
+        if self.queue:
+            return event.receipt is not None
+        return self._is_followed and MetaKey.NUMBER in (event.envelope.meta or ())
 
     async def drain(self) -> None:
         """End the subscription without losing events. Return when the members have stopped sending.

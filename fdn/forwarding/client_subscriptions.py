@@ -32,7 +32,7 @@ from fdn.errors import BadRequest, Error, Overloaded, Unreachable, to_wire
 from fdn.events.delivery.wire_format import HANDLED, read_message_id
 from fdn.events.event_runs import CLIENT_RUN_BYTES_MAX, SharedRun
 from fdn.events.pubsub import Events
-from fdn.events.queue import Gap, OverflowPolicy, QueuedEvent, UnlimitedTicket, sum_missed
+from fdn.events.queue import UNKNOWN, Gap, OverflowPolicy, QueuedEvent, UnlimitedTicket, sum_missed
 from fdn.events.subscriptions import Subscription, meta_to_forward
 from fdn.forwarding.client_census import ClientReceiver
 from fdn.forwarding.client_probe import ClientProbe
@@ -510,7 +510,7 @@ class ClientSubscriptions:
     async def _resend(self, session: Session, number: int) -> None:
         """Send the events of a lost connection. They precede the REPLY, at which the client marks its gap."""
         window = self._windows[session, number]
-        for envelope, events, _ in tuple(self._unconfirmed.get((session, number), ())):
+        for envelope, events, *_ in tuple(self._unconfirmed.get((session, number), ())):
             outlet = session.outlet()
             while not outlet.try_send(envelope):
                 await window.wait_capacity(outlet)
@@ -524,6 +524,9 @@ class ClientSubscriptions:
         await self._events.flush_members(subscription.pattern, self._drain_timeout_s)
         if not subscription.closed:
             subscription.deliver = deliver
+            if subscription._unreported:  # the line above has replaced the callback that reports them
+                subscription._unreported = 0
+                subscription._note_missed(UNKNOWN)
 
     async def _forward(self, session: Session, number: int, subscription: Subscription[Any]) -> None:
         """Send the subscription's events to the client, in runs where possible, until the subscription ends."""
@@ -639,14 +642,16 @@ class ClientSubscriptions:
                     subscription._leave()
                     if plain_receipts is None:
                         queued.give_back()
-                    self._drops.report("event", subscription.pattern, "the subscription was closed", count)
+                    if not subscription._goes_on(queued):
+                        self._drops.report("event", subscription.pattern, "the subscription was closed", count)
                 raise
             else:
                 missed = 0
                 session.client.on_delivered(envelope, count)
                 window.on_sent(len(envelope.body), count, queue.has_acknowledged)
                 if queue.has_acknowledged and unconfirmed is not None:
-                    unconfirmed.append(SentEvents(envelope, count, window.sent_messages))
+                    follows = plain_receipts is not None and _NUMBER in (given or ())
+                    unconfirmed.append(SentEvents(envelope, count, window.sent_messages, follows))
                 if not queue.count:
                     queue.has_acknowledged = False
             if plain_receipts is not None:

@@ -150,8 +150,8 @@ class ClientWindow:
             self.on_taken()
 
     def limit_count(self, count: int) -> None:
-        """Close the window at no more than `count` counted messages. Call it before the first message."""
-        self._counted_max = min(self._counted_max, count)
+        """Close the window at about `count` counted messages. Call it before the first message."""
+        self._counted_max = count
         self._mark_at_count = self._counted_max // _MARKS_PER_WINDOW
 
     def mark_unless_awaited(self) -> None:

@@ -2,6 +2,7 @@
 
 No other subscriber can take such an event over. So the node keeps it until the client's window shows its arrival.
 A client that has lost its connection says in its next SUBSCRIBE how many events it has got, and gets the others again.
+That serves the events that no publisher sends again: see `fdn.events.delivery.client_copies`.
 """
 
 import asyncio
@@ -23,6 +24,7 @@ class SentEvents(NamedTuple):
     envelope: Envelope
     events: int
     total: int
+    follows: bool = False  # whether the publisher sends the event again, so that it is not lost with this copy
 
 
 class UnconfirmedEvents(collections.deque[SentEvents]):
@@ -67,13 +69,13 @@ class LostSubscriptions:
         _, unconfirmed = self._remove(key)
         unconfirmed.confirm(received)
         total = expiring = 0
-        for envelope, events, _ in unconfirmed:
+        for envelope, events, _, follows in unconfirmed:
             # A deadline travels as the time that is left, so a second send would extend it.
             if envelope.deadline_ms:
-                expiring += events
+                expiring += 0 if follows else events
             else:
                 total += events
-                resumed.append(SentEvents(envelope, events, total))
+                resumed.append(SentEvents(envelope, events, total, follows))
         warn_of_unconfirmed(expiring, "event", pattern, key[0])
         return resumed
 
@@ -91,4 +93,4 @@ class LostSubscriptions:
     def _give_up(self, key: _Key) -> None:
         if key in self._kept:
             pattern, unconfirmed = self._remove(key)
-            warn_of_unconfirmed(sum(it.events for it in unconfirmed), "event", pattern, key[0])
+            warn_of_unconfirmed(sum(it.events for it in unconfirmed if not it.follows), "event", pattern, key[0])

@@ -163,6 +163,7 @@ class DataPlane:
         on_client_session_opened: Called with each new session of a client.
         on_client_session_closed: Called with each ended session of a client. The id would be ambiguous, because clients
             choose their own ids.
+        on_publisher: Called with the id of each member that opens a session on `events`.
         on_stream_credit: Called with each CREDIT for a single stream.
         map_shared: Called with the messages of a batch that holds shared-memory handles. Returns the messages that can
             be dispatched.
@@ -217,6 +218,7 @@ class DataPlane:
         self.on_caller_gone: Callable[[str], None] = lambda caller: None
         self.on_client_session_opened: Callable[[Session], None] = lambda session: None
         self.on_client_session_closed: Callable[[Session], None] = lambda session: None
+        self.on_publisher: Callable[[str], None] = lambda node: None
         self.on_stream_credit: Callable[[Origin, Envelope], None] = lambda origin, envelope: None
         self.map_shared: Callable[[Session, list[Envelope]], list[Envelope]] = lambda session, envelopes: envelopes
         self.handlers[Kind.RELAY] = self._on_relay
@@ -547,6 +549,8 @@ class DataPlane:
 
     def _on_session_open(self, session: Session) -> None:
         self._reply_paths.attach(session)
+        if session.channel is Channel.EVENTS and not session.is_client:
+            self.on_publisher(session.peer)
         if session.is_client:
             self.on_client_session_opened(session)
         if session.replaces and session.channel is Channel.DATA:

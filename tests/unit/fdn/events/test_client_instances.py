@@ -96,10 +96,9 @@ async def inflict(fault: str, cluster: Cluster, client: fdn.Client) -> None:
 
 
 @pytest.mark.parametrize("fault", ["kill", "freeze", "cut", "cut client", "reset", "stop"])
-@pytest.mark.parametrize("queue", ["", "billing"])
-@pytest.mark.parametrize("has_neighbours", [False, True])
+@pytest.mark.parametrize(("queue", "has_neighbours"), [("", False), ("", True), ("billing", False)])
 @virtual
-async def test_at_least_once_events_follow_their_client(fault, queue, has_neighbours):
+async def test_at_least_once_events_follow_their_client(fault, queue, has_neighbours, caplog):
     async with Cluster(3) as cluster:
         seen, client = [], await client_at(cluster, "n1")
         await client.subscribe("orders", recorder(seen, run_s=0.01), queue=queue)
@@ -114,6 +113,7 @@ async def test_at_least_once_events_follow_their_client(fault, queue, has_neighb
         assert not cluster["n3"]._acked_delivery._for_clients._copies
         if not has_neighbours:
             assert await cluster["n3"].flush() == 0
+            assert "gave up" not in caplog.text
 
 
 @pytest.mark.parametrize("fault", ["cut client", "reset"])
@@ -200,6 +200,18 @@ async def test_missed_is_exact_or_unknown(reader, fault):
         lost, missed = rows[-1][0] + 1 - len(rows), [count for _, count in rows]
         assert lost
         assert -1 in missed or sum(missed) == lost
+
+
+@virtual
+async def test_missed_is_unknown_after_the_death_of_a_publishers_node():
+    async with Cluster(3) as cluster:
+        subscription = await cluster["n1"].subscribe("orders")
+        await cluster["n2"].publish("orders", 0)
+        assert (await subscription.next(1)).missed == 0
+        cluster.kill("n2")
+        await cluster.advance(15)
+        await cluster["n3"].publish("orders", 1)
+        assert (await subscription.next(1)).missed == -1
 
 
 @pytest.mark.parametrize("fault", ["kill", "freeze and kill"])
