@@ -218,7 +218,8 @@ class RecordAnnouncer:
 
 def _without_clients(offers: Offers) -> Offers:
     services, aside = (tuple(replace(it, clients=()) for it in each) for each in (offers.services, offers.aside))
-    return replace(offers, services=services, aside=aside)
+    interests = tuple(it if it.queue else replace(it, members=()) for it in offers.interests if not it.lost)
+    return replace(offers, services=services, aside=aside, interests=interests)
 
 
 def _without_marks(offers: Offers) -> Offers:

@@ -23,6 +23,7 @@ from fdn.events.pubsub import Events
 from fdn.events.queue import UnlimitedTicket
 from fdn.messages.delivery_receipt import Receipt
 from fdn.messages.dispatch_outcome import DispatchOutcome
+from fdn.messages.drop_log import EXPIRED
 from fdn.messages.payloads import prepare_local_delivery
 from fdn.settings import DeliverySettings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
@@ -130,6 +131,8 @@ class ClientCopies:
         given_up: collections.Counter[str] = collections.Counter()
         for _, message, fate in sorted(fated, key=lambda it: it[1].meta[MetaKey.NUMBER]):
             if message.deadline_at and self._loop.time() >= message.deadline_at:
+                if fate.away or fate.moved:
+                    self._events.recorder.drops.report("event", message.to, EXPIRED)
                 continue
             if fate.away:
                 earlier = self._pop((AWAY, message.serial))

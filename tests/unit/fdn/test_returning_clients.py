@@ -83,9 +83,10 @@ async def test_a_client_that_returns_to_its_node_gets_each_event_of_the_lost_con
 
 @pytest.mark.parametrize("count", [1, 2], ids=["stays away", "moves"])
 @virtual
-async def test_a_node_names_the_events_that_a_lost_client_has_not_confirmed(count, caplog):
+async def test_the_events_of_a_lost_connection_follow_the_client_or_are_named(count, caplog):
+    events = []
     async with Cluster(count) as cluster, cluster.client(0) as client:
-        await client.subscribe("commands", lambda _: None)
+        await client.subscribe("commands", events.append)
         await publish(cluster[-1], range(5))
         await asyncio.sleep(10)
         notice = break_connection(client)
@@ -94,7 +95,9 @@ async def test_a_node_names_the_events_that_a_lost_client_has_not_confirmed(coun
         notice()
         await asyncio.sleep(0)
         cluster.cut(client, 0)
-        await until(lambda: "15 event(s) for 'commands' may be lost" in caplog.text, timeout_s=120)
+        await asyncio.sleep(120)
+        assert len(events) == (5 if count == 1 else 20)
+        assert ("gave up 15 event(s) for clients" in caplog.text) is (count == 1)
 
 
 @pytest.mark.parametrize("first", ["node", "client"])
@@ -180,7 +183,7 @@ async def test_a_returning_client_gets_no_expired_event(caplog):
         notice()
         await until(lambda: events)
         assert events[0].payload == 2
-        assert "1 event(s) for 'commands' may be lost" in caplog.text
+        await until(lambda: "dropped 1 event(s)" in caplog.text)
 
 
 @virtual

@@ -448,7 +448,8 @@ async def test_an_invalid_subscription_is_refused():
 
 
 @virtual
-async def test_more_than_the_record_holds_is_refused_and_undone():
+async def test_more_than_the_record_holds_is_refused_and_undone(monkeypatch):
+    monkeypatch.setattr("fdn.registry.announcer.LARGE_OFFERS_BYTES_MAX", 64 * 1024)
     async with World() as world:
         first, second = await world.cluster(2, events=EventSettings(subscriptions_max=10_000))
         kept = await first.subscribe("kept")
