@@ -146,7 +146,9 @@ class AckedMessages:
             left_ms = meta[MetaKey.EXPIRES_MS]
         return arrived_at + left_ms / 1000 if left_ms else 0.0
 
-    async def _confirm(self, session: Session, number: int, result: int, wait: Callable[[], Awaitable[None]]) -> None:
+    async def _confirm(
+        self, session: Session, number: int, result: int | None, wait: Callable[[], Awaitable[None]]
+    ) -> None:
         try:
             await wait()
         except Error as error:
@@ -190,7 +192,7 @@ class AckedMessages:
 
     def _on_timer(self) -> None:
         scanned, delivered = self._scan()
-        self._answer_flushes()
+        self._reply_to_flushes()
         self._interval_s = _SCAN_S if delivered else min(2 * self._interval_s, _IDLE_SCAN_S_MAX)
         delay_s = max(self._interval_s, scanned * _SCAN_S_PER_COPY)
         self._timer = self._loop.call_later(delay_s, self._on_timer) if self._series or self._flushes else None
@@ -229,7 +231,7 @@ class AckedMessages:
                 series.delivered.clear()
                 series.abandoned = 0
 
-    def _answer_flushes(self) -> None:
+    def _reply_to_flushes(self) -> None:
         if not self._flushes:
             return
         awaited = _numbers(self._delivery().copies().awaited)
@@ -239,7 +241,7 @@ class AckedMessages:
                 session.reply(Envelope(Kind.REPLY, "", call_id))
 
 
-def acknowledgement(number: int, result: int) -> Envelope:
+def acknowledgement(number: int, result: int | None) -> Envelope:
     """Return the ACK for a client's message. For a `Published` result, the body is (receivers, is duplicate)."""
     body = encode((int(result), result.duplicate)) if isinstance(result, Published) else None
     return Envelope(Kind.ACK, "", number, 0, None, ID_REUSED_ACK if result is ID_REUSED else body)

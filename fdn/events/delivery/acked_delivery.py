@@ -547,7 +547,7 @@ class AckedDelivery:
 
             await self._wait_for_space(guarantees.refuse, after_progress)
             ends_at = after_progress()
-        identity = client and client.identity
+        identity = None if client is None else client.identity
         if guarantees.identified:
             self._sequence += 1
             identity = MessageId(self._node, self._sequence)

@@ -159,7 +159,8 @@ class DedupWindow:
     def add(self, message: MessageId) -> None:
         """Remember the id of an accepted message, and evict the oldest entries beyond the limits."""
         if (term := message.term) is not None:
-            series = self._clients[term[:2]] = self._clients.pop(term[:2], None) or _ClientSeries()
+            series = self._clients.get(term[:2]) or self._clients.setdefault(term[:2], _ClientSeries())
+            self._clients.move_to_end(term[:2])
             series.add(term, message.group)
             if len(self._clients) > _SERIES_MAX:
                 self._clients.popitem(last=False)
