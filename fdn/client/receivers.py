@@ -78,6 +78,7 @@ class ReceiverTable:
         self.inboxes: dict[int, Inbox] = {}
         self._by_pattern: dict[str, dict[int, None]] = {}  # the ids of the `inboxes` that others may share
         self.services: dict[str, ServedName] = {}
+        self._services_by_number: dict[int, ServedName] = {}
         self.targets: dict[str, ServedName] = {}
         self._withdrawn: list[ServedName] = []  # withdrawn services whose handlers may still have work
         self.closed_inboxes: dict[int, Inbox] = {}
@@ -96,7 +97,7 @@ class ReceiverTable:
         """Return the subscription or service with this id, or None."""
         if (inbox := self.inboxes.get(number)) is not None:
             return inbox
-        return next((it for it in self.services.values() if it.number == number), None)
+        return self._services_by_number.get(number)
 
     # -- subscriptions
 
@@ -181,7 +182,7 @@ class ReceiverTable:
             Conflict: The client already serves this name.
         """
         self.check_unserved(service)
-        self.services[service.name] = service
+        self.services[service.name] = self._services_by_number[service.number] = service
         self.targets.update(dict.fromkeys(service.targets, service))
         if self._connection.links["data"].ready:
             self._send_offer(service)
@@ -474,7 +475,7 @@ class ReceiverTable:
                 self._route(link, received, arrived_at)  # the receiver has ended, so this counts or refuses them
 
     def _remove_service(self, service: ServedName) -> None:
-        del self.services[service.name]
+        del self.services[service.name], self._services_by_number[service.number]
         for target in service.targets:
             del self.targets[target]
         self._withdrawn = [it for it in (*self._withdrawn, service) if it.queued or it.running]

@@ -152,8 +152,10 @@ class Method:
         underlying = function.func if isinstance(function, functools.partial) else function
         self.idempotent = is_idempotent(function)
         # fdn's own services ignore unknown arguments, because newer peers may add some.
-        self.signature: Signature = signature_of(
-            target, function, strict=False, may_note=service.may_note, selects=service.system
+        self.signature: Signature = (
+            signature_of(target, function, strict=False, may_note=service.may_note, selects=service.system)
+            if relay is None
+            else _relayed_signature()
         )
         # `is_plain` means a plain `def`. The attribute `plain` below means something else: see the class docstring.
         is_plain = not (is_async_handler(function) or inspect.isasyncgenfunction(inspect.unwrap(underlying)))
@@ -335,6 +337,12 @@ class Service:
 
 async def _placeholder(body: object) -> None:
     """Fill the place of a client's handler. The service's `relay` does the work."""
+
+
+@functools.cache
+def _relayed_signature() -> Signature:
+    """Return the signature of all relayed methods, which decode nothing. A node may have thousands."""
+    return signature_of("relayed", _placeholder, strict=False, may_note=always_note)
 
 
 def _thread_executor(runner: Runner, name: str, count: int) -> "FunctionExecutor":
