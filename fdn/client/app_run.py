@@ -102,6 +102,8 @@ class AppRun:
 
     async def leave(self) -> None:
         """Exit the lifespans. The handlers have finished."""
+        for offer in self.held or ():  # the start has failed
+            self._client._core.receivers.withdraw(offer.service)
         if (release := self._release) is not None:
             self._release = None
             await release()

@@ -82,7 +82,7 @@ class ServiceChecks:
         received = ReceivedEnvelope(Kind.CALL, target, 1, 0, {}, encode(None))
         job = ClientJob(service, received, client._core.connection.links["data"], client._clock())
         if client._BLOCKS:
-            return await on_thread(self._threads, self._call_blocking, job)
+            return await on_thread(service.own_thread or self._threads, self._call_blocking, job)
         result = job.handler.call(job, None)
         return await result if inspect.isawaitable(result) else result
 

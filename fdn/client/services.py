@@ -4,8 +4,12 @@ A client imports this module at its first `serve`.
 """
 
 import asyncio
+import concurrent.futures
 import functools
 import inspect
+import queue
+import threading
+import weakref
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final
 
@@ -34,6 +38,34 @@ _INSTANCE_OPTIONS: Final[dict[str, Any]] = {
     "endpoint": "",
     "mailbox_max": None,
 }
+
+
+class _OneThread:
+    """The thread of a blocking client's service with `threads=1`, for drivers such as SQLite that are bound to it."""
+
+    def __init__(self, name: str) -> None:
+        self._jobs: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
+        self.submit = self._jobs.put
+        threading.Thread(target=self._work, args=(self._jobs,), name=name, daemon=True).start()
+        weakref.finalize(self, self._jobs.put, None).atexit = False
+
+    def call(self, function: Callable[[], Any]) -> Any:
+        outcome: concurrent.futures.Future[Any] = concurrent.futures.Future()
+
+        def run() -> None:
+            try:
+                outcome.set_result(function())
+            except BaseException as error:
+                outcome.set_exception(error)
+
+        self.submit(run)
+        return outcome.result()
+
+    @staticmethod
+    def _work(jobs: queue.SimpleQueue[Callable[[], object] | None]) -> None:
+        while (job := jobs.get()) is not None:
+            job()
+            del job  # it refers to the service, whose end lets this thread end
 
 
 class ServiceOffer:
@@ -105,6 +137,9 @@ def make_service(
     bound = inject(target, place.injectables, builds=False)
     built, arguments = bound if isinstance(bound, Construction) else (bound, {})
     is_function = callable(built) and not (inspect.isclass(built) or is_declared)
+    own_thread = _OneThread(f"fdn-{name}") if client._BLOCKS and threads == 1 else None
+    if own_thread is not None and inspect.isclass(built):
+        built = own_thread.call(functools.partial(built, **arguments))
     functions = {name: built} if is_function else handlers_of(name, built, arguments, place.only_thread)
     plain = [full for full, function in functions.items() if is_plain(function)]
     if len(plain) == len(functions):
@@ -124,6 +159,7 @@ def make_service(
         methods=handlers,
     )
     service.retries = retries
+    service.own_thread = own_thread
     service.chains_casts = not (retries or client._BLOCKS) and all(
         it.is_async and not it.is_generator for it in handlers.values() or [only]
     )

@@ -175,6 +175,7 @@ class ServedName:
         retries: The number of reruns of a cast whose handler has raised. None depends on the cast's delivery class.
         serial_targets: The plain handlers that run one at a time. Their at-least-once casts wait for `cast_turn`.
         cast_turn: The asyncio lock that keeps the order of those casts across reruns.
+        own_thread: The only thread of a blocking client's service with `threads=1`, or None.
         on_end: Called when the service ends.
         finished: The number of jobs that have ended.
         context: The context of the code that offers the name, without its trace and deadline.
@@ -201,6 +202,7 @@ class ServedName:
     retries: int | None = 0
     serial_targets: Collection[str] = ()
     cast_turn: Any = None
+    own_thread: Any = None
     on_end: Callable[[], object] = bool
 
     def __init__(

@@ -411,7 +411,7 @@ class Client(BlockingDriver, BlockingClientVerbs):
                 del self._threads[effect.job]
 
         # An empty context, so that a reused thread carries no context variables from one job to the next.
-        self._workers.submit(functools.partial(contextvars.Context().run, serve))
+        (effect.job.service.own_thread or self._workers).submit(functools.partial(contextvars.Context().run, serve))
 
     def _runners(self) -> dict[ClientJob, Any]:
         return self._threads.copy()  # an atomic copy, because the handlers' threads change the dict without the lock

@@ -106,7 +106,7 @@ class LoopClient(Client):
         with contextlib.suppress(Error):  # another thread has closed the client first
             self._do(self._inner.close)
         # A handler's close goes on in the background, and needs the loop.
-        if self._inner._loop is None and (own_loop := self._own_loop) is not None:
+        if not self._inner._is_app_running and (own_loop := self._own_loop) is not None:
             loop, ended, thread = own_loop
             with contextlib.suppress(RuntimeError):  # another thread has ended the loop
                 loop.call_soon_threadsafe(ended.set)
@@ -184,7 +184,7 @@ class LoopClient(Client):
         try:
             self._calls.add(call)  # before the check, so that the end of the loop cannot miss the call
             if (loop := self._running_loop()) is None:
-                raise Error("this client does not run", hint="connect it first, or use `with`", closed_meanwhile=True)
+                raise _not_running()
             try:
                 call.start(loop)
                 if holding_var.get() is not None:  # a timeout reaches a task's thread only between two blocking calls
@@ -202,13 +202,14 @@ class LoopClient(Client):
             self._calls.discard(call)
 
     def _run_steps(self, steps: Steps[T]) -> T:
-        if self._running_loop() is None and self._operations.closed:
+        if self._operations.closed and self._app is not None and not self._inner._is_app_running:
             try:
                 next(steps)  # a read of an ended subscription needs no loop
             except StopIteration as done:
                 result: T = done.value
                 return result
             self._operations.closed = True
+            raise _not_running()
         return self._do(lambda: self._inner._run_steps(steps))
 
     def _run_now(self, function: Callable[..., T], *arguments: Any) -> T:
@@ -247,6 +248,10 @@ class _LoopStream(ClientStream[Any]):
                 client._do(aclose)
 
         BlockingStream.__init__(self, stream, client._do, close)
+
+
+def _not_running() -> Error:
+    return Error("this client does not run", hint="connect it first, or use `with`", closed_meanwhile=True)
 
 
 async def _called(function: Callable[..., T], *arguments: Any) -> T:

@@ -1,6 +1,7 @@
 """The edges of a client that runs an app or a class. `tests/contract/test_one_app.py` compares it with a node."""
 
 import asyncio
+import threading
 from collections.abc import Iterator
 
 import pytest
@@ -198,6 +199,20 @@ def test_a_blocking_client_serves_a_class_with_checks():
         assert [(it.weight, it.health) for it in node.registry.instances("d")] == [(3, "warning")]
 
 
+def test_a_blocking_client_keeps_a_class_on_its_one_thread():
+    class Bound:
+        def __init__(self):
+            self._thread = threading.get_ident()
+
+        def is_home(self) -> bool:
+            return self._thread == threading.get_ident()
+
+    with fdn.sync.Node(bind="tcp://127.0.0.1:0") as node, fdn.sync.Client(node.endpoint, timeout=60) as client:
+        client.serve("b", Bound, threads=1, checks=["call:is_home"])
+        assert all(client.call("b.is_home") for _ in range(20))
+        assert node.registry.instances("b")[0].health == "passing"
+
+
 def test_a_blocking_client_with_an_app_has_all_its_methods():
     class Through(fdn.Interceptor):
         async def on_dispatch(self, incoming, proceed):
@@ -212,7 +227,7 @@ def test_a_blocking_client_with_an_app_has_all_its_methods():
             with client.serve("d", Doubler), client.lock("l") as lock:
                 client.kv.put("k", "v", guard=lock)
                 assert (client.call("d.total", items=[1, 2]), list(client.stream("d.digits", 1))) == (3, [0])
-            client.serve("quit", lambda: client.close())  # noqa: PLW0108
+            client.serve("quit", lambda: client.close())
             node.cast("quit")
             client.wait_stopped()
         with pytest.raises(fdn.Error, match="does not run"):
