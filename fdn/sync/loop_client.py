@@ -66,9 +66,9 @@ class LoopClient(Client):
         self._deferred = DeferredSends(self._log, "fdn.client")
 
     # The base class has defaults for these, which would hide those of `_inner`.
-    _app_run = property(lambda self: self._inner._app_run)  # type: ignore[assignment]
-    _interceptors = property(lambda self: self._inner._interceptors)  # type: ignore[assignment]
-    _dispatch = property(lambda self: self._inner._dispatch)  # type: ignore[assignment]
+    _app_run = property(lambda self: self._inner._app_run)
+    _interceptors = property(lambda self: self._inner._interceptors)
+    _dispatch = property(lambda self: self._inner._dispatch)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "_inner"), name)
@@ -214,7 +214,8 @@ class LoopClient(Client):
 
     def _run_now(self, function: Callable[..., T], *arguments: Any) -> T:
         if (loop := self._running_loop()) is None or asyncio._get_running_loop() is loop:
-            return self._inner._run_now(function, *arguments)
+            result: T = self._inner._run_now(function, *arguments)
+            return result
         return self._do(lambda: _called(self._inner._run_now, function, *arguments))
 
     def _postpone(self, work: Callable[[], object]) -> None:

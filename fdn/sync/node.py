@@ -262,7 +262,6 @@ class Node(BlockingNodeVerbs):
         *,
         payload: "TypeForm[T] | None" = None,
         policy: Literal["wait"] = "wait",
-        queue_max: int | None = None,
         **options: Unpack[_SubscribeOptions],
     ) -> "NodeSubscription[T, Never]": ...
 
@@ -274,7 +273,6 @@ class Node(BlockingNodeVerbs):
         *,
         payload: "TypeForm[T] | None" = None,
         policy: str,
-        queue_max: int | None = None,
         **options: Unpack[_SubscribeOptions],
     ) -> "NodeSubscription[T]": ...
 
@@ -286,7 +284,6 @@ class Node(BlockingNodeVerbs):
         *,
         payload: "TypeForm[T] | None" = None,
         policy: str = "wait",
-        queue_max: int | None = None,
         durable: str,
         since: "Moment | None" = None,
         backoff: Duration | None = None,

@@ -59,7 +59,8 @@ def stub() -> str:
         writer.face("BlockingNodeVerbs", fdn.sync.Node, blocks=True),
         writer.face("BlockingClientVerbs", fdn.sync.Client, blocks=True),
     ]
-    writer.handles += {fdn.LiveConfig} - {*writer.handles}  # a hand-written verb returns it
+    # Hand-written verbs return these.
+    writer.handles += [it for it in (fdn.LiveConfig, fdn.NodeService) if it not in writer.handles]
     classes += map(writer.handle, writer.handles)  # the list grows
     return _formatted("\n".join([_HEAD, *writer.imports(), *classes]))
 
