@@ -66,13 +66,13 @@ class ClientCensus:
         """Return the receivers of the connected clients, and the ids of the clients whose report is overdue."""
         gone = set[Session]()
         for session in dict.fromkeys(it.session for source in self._sources for it in source()):
-            is_due = REPORTS in session.hello.features and session not in self._awaited
+            has_reports = REPORTS in session.hello.features
             # Only a send shows that the connection of a killed client has ended.
-            if not session.listener.send(session.source, _REQUEST if is_due else PROBE):
+            if not session.listener.send(session.source, _REQUEST if has_reports else PROBE):
                 if session.listener.gone:
                     gone.add(session)
                     self._end_wait(session)
-            elif is_due:
+            elif has_reports:
                 self._reports.setdefault(session, {})
                 self._awaited.add(session)
         if self._awaited:

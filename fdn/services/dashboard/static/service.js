@@ -2,14 +2,14 @@
 
 import { period } from "./address.js";
 import { stacksCard } from "./debug.js";
-import { number } from "./format.js";
+import { compare, number } from "./format.js";
 import { needsCard } from "./overview.js";
 import { mentions, timeline } from "./timeline.js";
 import { partModules } from "./parts.js";
 import * as ui from "./widgets.js";
 
 const INSTANCES = [
-  ui.column("Instance", "name", (_, row) => [ui.mark(row.level), ui.runner(row.node, row)]),
+  ui.column("Instance", "node", (node, row) => [ui.mark(row.level), ui.runner(node, row)]),
   ui.column("Version", "version", ui.tag),
   ui.column("State", "state", (state, row) => [state, " ", ui.quiet(row.note)], "prose wide"),
   ...ui.CALL_COLUMNS,
@@ -23,6 +23,7 @@ const CALLING_CLIENTS = [
   ui.column("Client", "name", (name) => (name.startsWith("(") ? name : ui.clientLink(name))),
   ...ui.CALL_COLUMNS,
 ];
+const inOrder = (a, b) => ui.rank(a) - ui.rank(b) || compare(a.client || a.node, b.client || b.node);
 
 export function servicePage({ name }, overview) {
   const service = overview.services?.[name];
@@ -38,7 +39,7 @@ export function servicePage({ name }, overview) {
     return isNamed ? { ...row, level, note: reason } : row;
   };
   const tables = (data) => {
-    const instances = ui.rowsOf(data.instances).map(withProblem).sort(ui.worstFirst);
+    const instances = ui.rowsOf(data.instances).map(withProblem).sort(inOrder);
     const callers = ui.rowsOf(data.callers);
     const clients = ui.rowsOf(data.calling_clients);
     return [
