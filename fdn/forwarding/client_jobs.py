@@ -672,7 +672,7 @@ class ClientJobs(WorkerTasks):
         if job.cancelled or forwarded.is_expired or self._closing or (job.receipt and job.receipt.open <= 0):
             return False
         others = switch.candidates(job.envelope.meta)
-        if self.id in others or (forwarded.is_sent and not others):
+        if forwarded.is_sent and (not others or self.id in others):
             return False
         self._switch.remove(forwarded)
         del self._running[job]

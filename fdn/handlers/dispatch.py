@@ -430,6 +430,8 @@ class Dispatcher(ServiceTable):
         elif job.is_call:
             self._reply_error(origin, envelope.id, _no_instance(envelope.to))
         else:
+            if (client := job.method.service.client_offer) is not None:  # the sender's table may still list it
+                envelope.meta = {**(envelope.meta or {}), REFUSED_BY: (*refusers_of(envelope.meta), client.id)}
             self._return_cast(origin, envelope, _no_instance(envelope.to))
         job.ticket.release()
 

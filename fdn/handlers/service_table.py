@@ -313,6 +313,14 @@ class ServiceTable(QueuedJobs):
             superseded=self.recorder.superseded + sum(service.counts.superseded for service in services),
         )
 
+    def mailbox_fills(self) -> dict[str, float]:
+        """Return the used share of each application service's mailbox: of the fullest, if it has several here."""
+        fills: dict[str, float] = {}
+        for service, workers in self._mailboxes():
+            if not service.system:
+                fills[service.name] = max(workers.queued / service.mailbox_max, fills.get(service.name, 0.0))
+        return fills
+
     def _mailboxes(self) -> list[tuple[Service, WorkerTasks]]:
         own = [(service, self._workers[name]) for name, service in self._services.items()]
         return own + [it for instances in self.client_services.values() for it in instances.items()]

@@ -156,11 +156,7 @@ class VitalsReporter:
             queues[subscription.pattern] = max(subscription.used_share, queues.get(subscription.pattern, 0.0))
             if subscription.dropped:
                 dropped[subscription.pattern] += subscription.dropped
-        mailboxes = {
-            name: counts.queued / max(1, service.mailbox_max)
-            for name, counts in kernel.dispatcher.stats().services.items()
-            if (service := kernel.dispatcher.service(name))
-        }
+        mailboxes = kernel.dispatcher.mailbox_fills()
         now = kernel.loop.time()
         filling = [*self._warnings.check_mailboxes(mailboxes, now), *self._warnings.check_subscriptions(queues, now)]
         self._data_plane_problems = [*await kernel.problems("data"), *self._drops.check(dropped, now), *filling]

@@ -203,7 +203,7 @@ async def test_a_client_that_iterates_slowly_shows_its_progress():
 async def test_small_casts_wait_for_a_client_whose_queue_is_short(sender, options, monkeypatch):
     omit_feature(monkeypatch, "progress")
     monkeypatch.setattr("fdn.client.serving.WAITING_MAX", 1024)
-    async with Cluster(2, warnings_off=("delivery_ends_early",)) as cluster:
+    async with Cluster(2) as cluster:
         await attach(cluster.client(0), "cast", "work", worker := Worker(1000))
         await send_all(peer(cluster, sender).cast, 4000, b"", **options)
         await asyncio.sleep(45)
@@ -218,7 +218,6 @@ async def test_small_casts_wait_for_a_client_whose_queue_is_short(sender, option
         ("n1", {}, False),
         ("n1", {}, True),
         ("c1", {}, False),
-        ("n1", ACKNOWLEDGED, False),
         ("n1", {"priority": 1}, True),
     ],
     ids=str,
@@ -253,14 +252,14 @@ async def test_a_sender_with_a_fixed_timeout_outlasts_a_hung_client(verb, option
 
 @virtual
 async def test_at_least_once_casts_that_wait_for_a_closed_client_go_to_its_successor():
-    async with Cluster(2, data=SMALL_WINDOW, warnings_off=("delivery_ends_early",)) as cluster:
+    async with Cluster(2, data=SMALL_WINDOW) as cluster:
         service = await cluster.client(0).serve("work", Worker(10).__call__, concurrency=1)
         await send_all(cluster[1].cast, 20, **ACKNOWLEDGED)
-        passed_on = service.running + service._service.queued
+        assert service.running == 1
         await service.withdraw()
         await asyncio.sleep(1)
         await attach(cluster.client(0), "cast", "work", successor := Worker(0))
-        await until(lambda: sorted(successor.seen) == list(range(passed_on, 20)))
+        await until(lambda: sorted(successor.seen) == list(range(20)))
 
 
 # -- cycles

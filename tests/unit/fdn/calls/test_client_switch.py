@@ -9,8 +9,12 @@ import pytest
 
 import fdn
 from fdn.forwarding.client_switch import TargetSwitch
+from fdn.keys.authorized import AuthorizedKey
+from fdn.keys.key_files import KeyFolder
+from fdn.keys.rules import Rule
 from fdn.testing import Cluster, until, virtual
 from fdn.transports.wire.envelope import Kind, MetaKey
+from fdn.transports.zmq.keypair import new_keypair
 from tests.unit.fdn.calls.test_client_services import begun, cluster, known, serving
 from tests.unit.fdn.calls.test_serving_clients import app  # noqa: F401
 from tests.unit.fdn.harness import World
@@ -245,3 +249,40 @@ async def test_a_client_works_beside_its_nodes_own_task(last):
             nodes[0]._parts.get("tasks").stop_pulling("resize")
         await nodes.advance(1)
         assert await run(4) == {"own" if last == "node" else "worker": 4}
+
+
+@virtual
+async def test_the_casts_that_wait_for_a_lost_client_go_to_another_node():
+    handled = []
+
+    async def hang(number: int) -> None:
+        await asyncio.Event().wait()
+
+    async with Cluster(2) as nodes:
+        await (lost := nodes.client("n1")).serve("mail", hang, concurrency=1)
+        call = asyncio.create_task(nodes[1].call("mail", 0))
+        await nodes.advance(0.1)
+        await nodes[1].cast_many("mail", range(5))
+        await nodes.advance(0.1)
+        await nodes.client("n2").serve("mail", lambda number: handled.append(number))
+        await vanish(lost)
+        await until(lambda: handled == list(range(5)))
+        await asyncio.gather(call, return_exceptions=True)
+
+
+@virtual
+async def test_a_rule_that_denies_one_method_denies_a_clients_class(tmp_path):
+    class Shop:
+        def pay(self) -> None: ...
+
+    folder, files = KeyFolder(tmp_path), {}
+    folder.init()
+    for role, name in (("node", "n1"), ("client", "worker")):
+        public, secret = new_keypair()
+        files[name] = str(folder.issue(AuthorizedKey(role, name, public), secret))
+    for rule in ("allow worker serve *", "deny worker serve shop.pay"):
+        folder.set_rule(Rule.parse(rule))
+    async with Cluster(1, key_file=files["n1"]) as nodes, nodes.client(key_file=files["worker"]) as client:
+        with pytest.raises(fdn.Denied, match=r"shop\.pay"):
+            await client.serve("shop", Shop)
+        await client.serve("store", Shop)
