@@ -497,11 +497,11 @@ class ClientOperations:
         # fail now: it is encoded again on every reconnect, where no caller could get the error
         encode(service.offer_body)
         deadline_at = self.deadline_at(None)
-        yield from self.wait_sendable("data", deadline_at)
-        if error := service.ignored_by(self._connection):
+        if self._connection.links["data"].ready and (error := service.ignored_by(self._connection)):
             raise error
-        self.core.receivers.serve(service)
+        self.core.receivers.serve(service)  # before any wait, so that the offer precedes this client's later messages
         try:
+            yield from self.wait_sendable("data", deadline_at)
             yield from self._wait_confirmed(service, f"serving {name}", deadline_at)
         except BaseException:
             self.core.receivers.withdraw(service)
