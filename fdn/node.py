@@ -297,7 +297,7 @@ class Node(
         - `consumers`: the handlers of durable subscriptions finish. Only a node that uses streams has this stage.
         - `jobs`: workers finish their queue items, and get no more. Only a node that uses queues has this stage.
         - `calls`: the messages that members have routed here arrive. Running calls, casts and streams finish.
-        - `clients`: clients move to other members. Requests that this node forwards for them finish.
+        - `clients`: clients move to other members, with their running calls and streams. Other requests finish.
         - `events`: subscription handlers finish.
         - `deliveries`: receivers acknowledge this node's messages.
         - `blobs`: running transfers from this node finish. Only a node that holds blobs has this stage.

@@ -348,3 +348,18 @@ async def test_a_call_does_not_move_to_the_connection_of_another_client(tmp_path
         await front.call("wait", {"tag": "c", "seconds": 2})
         assert (cluster["n1"]._clients.get().moves.count, cluster["n2"]._clients.get().moves.count) == (1, 0)
         await call
+
+
+@paths
+@pytest.mark.parametrize("slow", ["producer", "reader"])
+@virtual
+async def test_calls_finish_at_the_former_node_if_the_members_ignore_the_move(caller_at, server_at, slow):
+    async with ends(caller_at, server_at) as (cluster, caller, _):
+        for name in ("n2", "n3", "n4"):
+            del cluster[name]._data.protocols["fdn.next"]
+        shapes = [(kind, total, size) for kind in KINDS for total, size in ((300, 0), (4, 1_500_000))]
+        calls = [asyncio.create_task(use(caller, kind, kind, 6, total, size, slow)) for kind, total, size in shapes]
+        await asyncio.sleep(1)
+        assert await cluster["n1"].drain()
+        await cluster.stop("n1")
+        await asyncio.gather(*calls)
