@@ -14,10 +14,8 @@ import msgspec
 
 from fdn.errors import DeadlineExceeded, Error, to_wire
 from fdn.events.delivery.guarantees import ClientMessage, DeliveryGuarantees
-from fdn.events.delivery.message_copies import MessageCopy
 from fdn.events.delivery.wire_format import ClientTerm, MessageId, read_identity, read_message_id
 from fdn.forwarding.client_runs import ID_REUSED_ACK
-from fdn.messages.delivery_receipt import Receipt
 from fdn.messages.observers import observed
 from fdn.messages.payloads import encode
 from fdn.messages.published import ID_REUSED, Published
@@ -202,9 +200,10 @@ class AckedMessages:
         if self._is_closed or not self._series:
             return 0, 0
         copies, now, count = self._delivery().copies(), self._loop.time(), 0
-        awaited = _numbers(copies.awaited)
-        kept = _numbers(copies.kept)
-        queued = _numbers((), copies.queued)
+        awaited = _numbers(it.message.identity for it in copies.awaited)
+        kept = _numbers(it.message.identity for it in copies.kept)
+        queued = _numbers(read_identity(it.envelope.meta or {}) for it in copies.queued)
+        unconfirmed = _numbers(it.identity for it in copies.unconfirmed)
         for key, series in list(self._series.items()):
             # A draining node finishes its own handlers' messages. Only the next messages of a key wait for that.
             is_leaving = series.session.is_leaving
@@ -212,7 +211,7 @@ class AckedMessages:
             for number, has_key in list(series.open.items()):
                 if number in awaited[key] or (number in queued[key] and (has_key or not is_leaving)):
                     series.busy += 1
-                elif number not in kept[key]:
+                elif number not in kept[key] and (is_leaving or number not in unconfirmed[key]):
                     del series.open[number]
                     series.delivered[number] = None
                     series.active_at = now
@@ -222,7 +221,7 @@ class AckedMessages:
             is_unreachable = now > series.active_at + _RETURN_S or len(series.delivered) > _UNREPORTED_MAX
             if not series.open and (is_unreachable or not (series.delivered or series.abandoned)):
                 del self._series[key]
-        return copies.scanned + len(copies.kept), count
+        return copies.scanned + len(copies.kept) + len(copies.unconfirmed), count
 
     def _report(self, number: int, series: _Series) -> None:
         if series.delivered or series.abandoned:
@@ -234,7 +233,7 @@ class AckedMessages:
     def _reply_to_flushes(self) -> None:
         if not self._flushes:
             return
-        awaited = _numbers(self._delivery().copies().awaited)
+        awaited = _numbers(it.message.identity for it in self._delivery().copies().awaited)
         waiting = {it.session for key, it in self._series.items() if awaited[key]}
         for session in [it for it in self._flushes if it not in waiting]:
             for call_id in self._flushes.pop(session):
@@ -265,10 +264,9 @@ def _identity_of(session: Session, meta: dict[int, Any]) -> MessageId | None:
     return read_identity(own)
 
 
-def _numbers(copies: Iterable[MessageCopy], receipts: Iterable[Receipt] = ()) -> dict[tuple[str, int], set[int]]:
-    """Return the numbers of the clients' messages among copies and receipts, by client and series."""
+def _numbers(identities: Iterable[MessageId | None]) -> dict[tuple[str, int], set[int]]:
+    """Return the numbers of the clients' messages, by client and series."""
     numbers: collections.defaultdict[tuple[str, int], set[int]] = collections.defaultdict(set)
-    identities = (*(it.message.identity for it in copies), *(read_identity(it.envelope.meta or {}) for it in receipts))
     for identity in identities:
         if identity is not None and (term := identity.term) is not None:
             numbers[term.client, term.series].add(term.number)

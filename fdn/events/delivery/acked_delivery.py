@@ -456,6 +456,7 @@ class AckedDelivery:
             awaited=[*self._sender.open_copies(), *self._redelivery.waiting_copies()],
             kept=[*self._sender.kept_copies(), *self._redelivery.parked_copies()],
             queued=[it for it in receipts if not self._receipts.has_sender(it)],
+            unconfirmed=self._for_clients.unconfirmed_here(),
             scanned=len(receipts) + self._sender.unacked,
         )
 

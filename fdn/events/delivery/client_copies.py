@@ -107,6 +107,10 @@ class ClientCopies:
             if copy is not None and key[0] == AWAY:
                 self._events.recorder.drops.report("event", copy.message.to, "a client is away, and this node stops")
 
+    def unconfirmed_here(self) -> list[Message]:
+        """Return the events that this node's own clients have not confirmed."""
+        return [copy.message for (node, _), copy in self._copies.items() if node == self._node]
+
     def on_handled(self, node: str, messages: Iterable[Message]) -> None:
         """Forget the events that all subscribers of a node have taken."""
         self.follow()

@@ -174,12 +174,14 @@ class OpenCopies(NamedTuple):
         awaited: Those whose ACK a flush awaits.
         kept: Those for absent members, and for groups without a member.
         queued: The receipts of the unhandled messages on this node that no other node keeps.
+        unconfirmed: The events that the subscribing clients of this node have not confirmed.
         scanned: The number of copies and receipts that were read to find them.
     """
 
     awaited: list[MessageCopy]
     kept: list[MessageCopy]
     queued: list[Receipt]
+    unconfirmed: list[Message]
     scanned: int
 
 

@@ -219,3 +219,22 @@ async def test_a_message_outlives_the_restart_of_the_clients_node_and_is_stored_
         await until(lambda: handled == [1], timeout_s=60)
         stored = [event.payload async for event in cluster[1].replay("orders")]
         assert stored == ([] if receiver == "service" else [1])
+
+
+@pytest.mark.parametrize("fault", ["kill", "pause"])
+@virtual
+async def test_an_event_for_a_client_of_the_same_node_outlives_that_node(fault):
+    async with Cluster(3) as cluster, cluster.client(0, timeout=60) as client, cluster.client(0) as subscriber:
+        handled = []
+        await subscriber.subscribe("orders", lambda event: handled.append(event.payload))
+        await asyncio.sleep(2)
+        cluster.cut(0, subscriber)
+        await sender(client, "subscription")(1)
+        await asyncio.sleep(0.5)
+        getattr(cluster, fault)(0)
+        await until(lambda: {client.node_name, subscriber.node_name} <= {"n2", "n3"}, timeout_s=30)
+        await sender(client, "subscription")(2)
+        await until(lambda: 2 in handled, timeout_s=30)
+        assert handled == [1, 2]
+        if fault == "pause":
+            cluster.resume(0)
