@@ -39,7 +39,8 @@ _SHRINK_RUNS_MAX: Final = 25
 _LINES_SHOWN: Final = 30
 _RARE_FROM_SEEDS: Final = 500  # a shorter run may miss a rare state by chance
 _IMPORTED: Final = re.compile(
-    r"fdn\.(calls|client|consensus|coordination|events|handlers|messages|registry|runtime|topologies|workers"
+    r"fdn\.(calls|client|consensus|coordination|events|forwarding|handlers|messages|registry|runtime"
+    r"|topologies|workers"
     r"|services\.(actors|alerts|backup|config|journal|log|metrics|partitions|streams|supervision|tasks|timers|workflows))"
 )
 _LEFT_OUT: Final = re.compile(r"\.(commands|page|__main__)")

@@ -64,6 +64,7 @@ RARE: Final = (
     "cluster: a node was retired",
     "cluster: a damaged directory was replaced",
     "cluster: a start failed",
+    *(f"cluster: a client left a {state} node" for state in ("stopping", "killed", "frozen", "cut-off")),
 )
 
 

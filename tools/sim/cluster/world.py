@@ -174,8 +174,22 @@ class World:
         if process.kind != "client" or not isinstance(process.api, fdn.Client):
             return process
         node = next((it for it in reversed(self.processes) if it.name == process.api.node_name), process)
-        self._used_nodes[process][node] = None
+        used = self._used_nodes[process]
+        if node not in used and (former := next(reversed(used), process)) is not process and node is not process:
+            self._note_move(former)
+        used[node] = None
         return node
+
+    def _note_move(self, former: Process) -> None:
+        kinds = {it.kind for it in self.faults if former.name in it.names and it.ended_at is None}
+        if former.stops_at is not None:
+            self.reach("cluster: a client left a stopping node")
+        elif not former.is_alive:
+            self.reach("cluster: a client left a killed node")
+        elif "pause" in kinds:
+            self.reach("cluster: a client left a frozen node")
+        elif kinds & {"partition", "one_way_cut"}:
+            self.reach("cluster: a client left a cut-off node")
 
     def nodes_used_by(self, process: Process) -> list[Process]:
         """Return the nodes at which the run has seen a client so far."""

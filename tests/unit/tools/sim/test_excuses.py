@@ -141,3 +141,28 @@ async def test_only_an_end_or_an_unknown_subscription_excuses_an_at_least_once_e
     if ended:
         processes[ended].ended_at = world.now
     assert bool(ledger.unfinished()) == is_owed
+
+
+@pytest.mark.parametrize(
+    ("kind", "delivery", "is_owed"),
+    [
+        ("pause", "at_least_once", True),
+        ("crash", "at_least_once", True),
+        ("crash", "at_most_once", False),
+        ("client_cut", "at_least_once", False),
+    ],
+)
+@pytest.mark.parametrize("is_shared", [False, True])
+@virtual
+async def test_the_fault_of_a_clients_node_excuses_no_at_least_once_message(kind, delivery, is_owed, is_shared):
+    world, processes = world_with([], asyncio.get_running_loop())
+    ledger = Messages(world, "events")
+    ledger.add_receiver(processes["c1"])
+    await asyncio.sleep(20)
+    names = ("c1/1",) if kind == "client_cut" else ("n1",)
+    world.faults.append(InjectedFault(number=0, kind=kind, names=names, began_at=world.now))
+    if kind == "crash":
+        processes["n1"].ended_at = world.now
+    message = Message(what="send", sender=processes["n2"], delivery=delivery, is_shared=is_shared, target="c1")
+    await ledger.send(message, asyncio.sleep(0))
+    assert bool(ledger.unfinished()) == is_owed

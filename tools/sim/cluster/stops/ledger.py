@@ -59,6 +59,7 @@ class Message:
 
     Attributes:
         via: The sender's node, if the sender is a client.
+        addressee: The name of the only process that may handle the message, or nothing.
         is_accepted: Whether the send has returned without an error.
         published_at: The time by which a node certainly had the message.
     """
@@ -68,6 +69,7 @@ class Message:
     sender: str
     sent_at: float
     via: str = ""
+    addressee: str = ""
     is_accepted: bool = False
     published_at: float = math.inf
     runs: list[Run] = dataclasses.field(default_factory=list)
@@ -76,6 +78,10 @@ class Message:
         runs = ", ".join(f"{it.receiver} at {it.began_at:.4f}{' (cancelled)' * (not it.has_ended)}" for it in self.runs)
         via = f" via {self.via}" * bool(self.via)
         return f"message {self.number} of {self.sender}{via}, sent at {self.sent_at:.4f}, ran on: {runs or 'nobody'}"
+
+    @property
+    def target(self) -> str:
+        return f"{self.route.name}@{self.addressee}" if self.addressee else self.route.name
 
     def handled_by(self, receiver: str = "") -> int:
         """Return the number of finished runs, on one receiver or on all."""
@@ -135,6 +141,8 @@ class Ledger:
         yield from self._breach(
             route, "was lost", [(it, "") for it in messages if it.is_accepted and not it.handled_by()]
         )
+        strays = [(it, "") for it in messages if it.addressee and it.runs and not it.handled_by(f"{it.addressee}/1")]
+        yield from self._breach(route, "was not handled by its addressee", strays)
 
     def _judge_plain(self, route: Route, messages: Sequence[Message]) -> Iterator[Breach]:
         doubled: list[tuple[Message, str]] = []
@@ -170,7 +178,7 @@ class Ledger:
     def _breach(self, route: Route, what: str, cases: Sequence[tuple[Message, str]]) -> Iterator[Breach]:
         if cases:
             noun = _noun(route)
-            article = "an" if noun == "event" else "a"
+            article = "an" if noun in ("event", "upload") else "a"
             yield Breach(f"stops: {article} {noun} {what}", self._list(route, f"{len(cases)} in all", cases))
 
     def _list(self, route: Route, head: str, cases: Sequence[tuple[Message, str]]) -> str:

@@ -10,6 +10,8 @@ from tools.sim.cluster.shapes import Shape
 
 __all__ = (
     "ANCHOR",
+    "ANCHORS",
+    "CLIENTS",
     "CLIENT_STOPS",
     "LISTENERS",
     "NODE_STOPS",
@@ -30,12 +32,15 @@ CLIENT_STOPS: Final = ("client_close", "client_drain", "service_drain")
 ANCHOR: Final = "c1"  # never stops, so its names have one instance, which must move between nodes
 SERVERS: Final = ("c2", "c3")  # answer calls
 LISTENERS: Final = ("c4", "c5")  # take only casts and events
+ANCHORS: Final = (ANCHOR, "c6", "w2")  # never stop, and address each other in requests that outlast a node's stop
+CLIENTS: Final = (ANCHOR, *SERVERS, *LISTENERS, "c6")
 _ANSWERING: Final = ("members", "anchor", "servers")
-# The possible audiences of each verb. A node refuses a client's offer of a service or task that it has itself.
+# The possible audiences of each verb.
 VERBS: Final[Mapping[str, tuple[str, ...]]] = {
-    "call": _ANSWERING,
-    "stream": _ANSWERING,
-    "cast": (*_ANSWERING, "listeners"),
+    "call": (*_ANSWERING, "mixed"),
+    "stream": (*_ANSWERING, "mixed"),
+    "upload": (*_ANSWERING, "mixed"),
+    "cast": (*_ANSWERING, "mixed", "listeners"),
     "event": ("all",),
     "group": (*_ANSWERING, "mixed", "listeners"),
     "durable": (*_ANSWERING, "mixed"),
@@ -46,6 +51,7 @@ VERBS: Final[Mapping[str, tuple[str, ...]]] = {
 _WEIGHTS: Final = {"call": 2, "cast": 3, "event": 3, "group": 3}  # each other verb has 1
 _CLASSES: Final = ("at_most_once", "at_most_once", "at_least_once", "effectively_once")
 _STATE_NODES: Final = {3: 8, 4: 1, 5: 1}  # with the weight of each; one node's stop must leave a majority
+_LONG_SHARE: Final = 0.5  # of the seeds that have routes between the anchors
 _DOWN_S: Final = (0.01, 0.3, 1.0, 3.0)
 _GAPS_S: Final = (1.0, 2.0, 4.0)
 
@@ -57,7 +63,8 @@ class Route:
     Attributes:
         verb: A key of `VERBS`. `event` has plain subscriptions, and `group` has a consumer group.
         audience: The processes that receive. `mixed` means the members and the servers.
-        delivery: The delivery class of its events, and of the casts of members.
+            Only the `anchors` send to the `anchors`.
+        delivery: The delivery class of its events and casts.
     """
 
     verb: str
@@ -77,6 +84,10 @@ class Route:
 
     def reaches(self, name: str) -> bool:
         """Return whether the node or client of this name receives."""
+        if self.audience == "anchors":
+            return name in ANCHORS
+        if name in CLIENTS and name not in (ANCHOR, *SERVERS, *LISTENERS):
+            return self.audience == "all"
         if name in LISTENERS:
             return self.audience in ("listeners", "all")
         own = "anchor" if name == ANCHOR else "servers" if name in SERVERS else "members"
@@ -89,8 +100,8 @@ def draw_stop_shape(seed: int, state_nodes: int | None) -> Shape:
     drawn = rng.choices([*_STATE_NODES], [*_STATE_NODES.values()])[0]
     return Shape(
         state_nodes=max(state_nodes or drawn, min(_STATE_NODES)),
-        workers=int(rng.random() < 0.25),
-        clients=len((ANCHOR, *SERVERS, *LISTENERS)),
+        workers=rng.choices((0, 1, 2), (2, 1, 1))[0],
+        clients=len(CLIENTS),
         has_expect=True,
         workers_store=rng.random() < 0.5,
         is_slow=rng.random() < 0.8,
@@ -102,6 +113,8 @@ def draw_routes(seed: int) -> list[Route]:
     rng = random.Random(f"{seed} routes")
     verbs = rng.choices([*VERBS], [_WEIGHTS.get(it, 1) for it in VERBS], k=rng.randint(3, 6))
     routes = [Route(verb, rng.choice(VERBS[verb]), rng.choice(_CLASSES)) for verb in verbs]
+    if rng.random() < _LONG_SHARE:
+        routes += [Route(verb, "anchors") for verb in rng.sample(("call", "stream", "upload"), 2)]
     return [*{it.name: it for it in routes}.values()]
 
 

@@ -16,8 +16,9 @@ from fdn.testing.nemesis import InjectedFault, PlannedFault
 from tools.sim.cluster.shapes import SimCluster
 from tools.sim.cluster.stops.ledger import Ledger, Stop
 from tools.sim.cluster.stops.plan import (
-    ANCHOR,
+    ANCHORS,
     CLIENT_STOPS,
+    CLIENTS,
     LISTENERS,
     NODE_STOPS,
     SERVERS,
@@ -59,6 +60,7 @@ class StopStory:
         self._traffic = StopTraffic(cluster.world, routes, self._ledger)
         shape = cluster.shape
         self._nodes = [f"n{it + 1}" for it in range(shape.state_nodes)] + [f"w{it + 1}" for it in range(shape.workers)]
+        self._stoppable = [it for it in self._nodes if it not in ANCHORS]
         cluster.workloads = [self._traffic]
 
     async def play(self, stops: Sequence[PlannedFault]) -> None:
@@ -67,7 +69,7 @@ class StopStory:
         await asyncio.gather(*(cluster.start(it, **cluster.settings_of(it)) for it in self._nodes))
         await cluster.settle()
         await asyncio.sleep(_FOUNDING_S)
-        for name in (ANCHOR, *SERVERS, *LISTENERS):
+        for name in CLIENTS:
             cluster.start_client(name)
         for process in cluster.processes.values():
             await self._traffic.until_ready(process)
@@ -112,15 +114,15 @@ class StopStory:
 
     async def node_stop(self, plan: PlannedFault, rng: random.Random) -> None:
         """Stop a node as SIGTERM does, and start it again."""
-        await self._restart(plan, rng.choice(self._nodes))
+        await self._restart(plan, rng.choice(self._stoppable))
 
     async def node_drain(self, plan: PlannedFault, rng: random.Random) -> None:
         """Drain a node, stop it a while later, and start it again."""
-        await self._restart(plan, rng.choice(self._nodes), drained_s=rng.choice((0.0, 0.5, 3.0)))
+        await self._restart(plan, rng.choice(self._stoppable), drained_s=rng.choice((0.0, 0.5, 3.0)))
 
     async def rolling_restart(self, plan: PlannedFault, rng: random.Random) -> None:
         """Restart every node, each as soon as the previous one is ready."""
-        for name in rng.sample(self._nodes, len(self._nodes)):
+        for name in rng.sample(self._stoppable, len(self._stoppable)):
             await self._restart(plan, name)
 
     async def _restart(self, plan: PlannedFault, name: str, drained_s: float | None = None) -> None:

@@ -1,6 +1,7 @@
 """The traffic of a seed with orderly stops: every process sends on every route, and records it in the ledger.
 
 No request may fail. The backlogs and long calls stay within the limits of a drain, so no time limit excuses a loss.
+Only the requests between the anchors outlast a drain. Both of their ends keep running, so they may not fail either.
 """
 
 import asyncio
@@ -12,7 +13,7 @@ from typing import Any, Final
 import fdn
 from fdn.scopes.background import done_within
 from tools.sim.cluster.stops.ledger import Ledger, Message, Run
-from tools.sim.cluster.stops.plan import ANCHOR, ORDERLY, Route
+from tools.sim.cluster.stops.plan import ANCHOR, ANCHORS, ORDERLY, Route
 from tools.sim.cluster.world import Process, Workload, World
 
 __all__ = ("StopTraffic",)
@@ -24,9 +25,12 @@ _ONE_WAY: Final = ("cast", "event", "group")
 _BURSTS: Final = {1: 10, 4: 4, 25: 1}  # with the weight of each; the largest leaves a backlog
 _WORK_S: Final = (0.0, 0.002, 0.02)
 _CALL_S: Final = {0.0: 12, 0.2: 6, 4.0: 1}  # with the weight of each
+_LONG_S: Final = (3.0, 14.0, 25.0)  # of a request between the anchors
+_ANSWERED: Final = ("call", "stream", "upload")
 _PAUSE_S: Final = 0.8  # the mean time between two bursts of one process on one route
 _STORED_PAUSE_S: Final = 2.5  # for the verbs that write to disks
-_ITEMS: Final = 8
+_ITEMS_MIN: Final = 8
+_ITEMS_PER_S: Final = 4
 _HOLD_S: Final = 0.1
 _TTL_S: Final = 15.0
 _POLL_S: Final = 0.05
@@ -95,7 +99,7 @@ class StopTraffic(Workload):
         """Offer a client's services and workers."""
         client: Any = process.api
         for route in self._routes:
-            if route.reaches(process.name) and route.verb in ("call", "stream", "cast", "task"):
+            if route.reaches(process.name) and route.verb in (*_ANSWERED, "cast", "task"):
                 handler = self._handler(process, route)
                 if route.verb == "task":
                     service = await client.work(fdn.App().task(name=route.name)(handler))
@@ -121,7 +125,8 @@ class StopTraffic(Workload):
                 self._ledger.receivers[route][process.id] = self.world.now
             self._ready.add(process)
             await self._has_begun.wait()
-            self._senders[process] = [tasks.create_task(self._send_all(process, it)) for it in self._routes]
+            routes = [it for it in self._routes if it.audience != "anchors" or process.name in ANCHORS]
+            self._senders[process] = [tasks.create_task(self._send_all(process, it)) for it in routes]
             if process.name == ANCHOR and any(it.verb == "lock" for it in self._routes):
                 self._senders[process].append(tasks.create_task(self._hold_throughout(process)))
 
@@ -142,12 +147,16 @@ class StopTraffic(Workload):
 
         async def count(body: Any) -> AsyncIterator[int]:
             with self._running(process, body[0]):
-                for item in range(_ITEMS):
+                async for item in _paced_items(body[1]):
                     yield item
-                    await asyncio.sleep(body[1] / _ITEMS)
 
-        if route.verb in ("stream", "task"):
-            return count if route.verb == "stream" else on_request
+        async def collect(body: Any, items: AsyncIterator[int]) -> list[int]:
+            with self._running(process, body[0]):
+                return [it async for it in items]
+
+        handlers: dict[str, Callable[..., Any]] = {"stream": count, "upload": collect, "task": on_request}
+        if route.verb in handlers:
+            return handlers[route.verb]
         if process.kind != "client":
             return on_member
         return on_request if route.verb in ("call", "cast") else on_event
@@ -176,7 +185,7 @@ class StopTraffic(Workload):
         rng = process.rng
         is_ending = self._is_ending[process]
         is_one_way = route.verb in _ONE_WAY
-        pause_s = _PAUSE_S if is_one_way or route.verb in ("call", "stream") else _STORED_PAUSE_S
+        pause_s = _PAUSE_S if is_one_way or route.verb in _ANSWERED else _STORED_PAUSE_S
         while not is_ending.is_set():
             await done_within(rng.uniform(0, 2 * pause_s), is_ending.wait())
             if is_ending.is_set() and not is_one_way:
@@ -202,8 +211,11 @@ class StopTraffic(Workload):
         self._ledger.messages.append(message)
         if isinstance(process.api, fdn.Client):
             message.via = process.api.node_name
-        is_long = route.verb in ("call", "stream", "task")
+        is_long = route.verb in (*_ANSWERED, "task")
         work_s = rng.choices([*_CALL_S], [*_CALL_S.values()])[0] if is_long else self._work_s[route]
+        if route.audience == "anchors":
+            work_s = rng.choice(_LONG_S)
+            message.addressee = rng.choice([*self._ledger.receivers[route]]).partition("/")[0]
         size = rng.choices([*_SIZES], [*_SIZES.values()])[0] if route.verb in (*_ONE_WAY, "call") else 0
         world.note(f"{process.id} sends message {message.number} to {route.name}")
         send: Callable[[Any, Message, Any], Awaitable[None]] = getattr(self, f"_send_{route.verb}")
@@ -218,17 +230,20 @@ class StopTraffic(Workload):
             message.published_at = min(message.published_at, world.now)
 
     async def _send_call(self, api: Any, message: Message, body: Any) -> None:
-        result = await api.call(message.route.name, body, timeout=_TIMEOUT_S)
+        result = await api.call(message.target, body, timeout=_TIMEOUT_S)
         self._require(result == message.number, "stops: a call got another call's result", message)
 
     async def _send_stream(self, api: Any, message: Message, body: Any) -> None:
-        async with api.stream(message.route.name, body, timeout=_TIMEOUT_S) as stream:
+        async with api.stream(message.target, body, timeout=_TIMEOUT_S) as stream:
             items = [it async for it in stream]
-        self._require(items == [*range(_ITEMS)], "stops: a stream's items differ", f"{items} of {message}")
+        self._require(items == _items(body[1]), "stops: a stream's items differ", f"{items} of {message}")
+
+    async def _send_upload(self, api: Any, message: Message, body: Any) -> None:
+        items = await api.call(message.target, body, items=_paced_items(body[1]), timeout=_TIMEOUT_S)
+        self._require(items == _items(body[1]), "stops: a request stream's items differ", f"{items} of {message}")
 
     async def _send_cast(self, api: Any, message: Message, body: Any) -> None:
-        options = {} if isinstance(api, fdn.Client) else {"delivery": message.route.delivery}
-        await api.cast(message.route.name, body, **options)
+        await api.cast(message.route.name, body, delivery=message.route.delivery)
 
     async def _send_event(self, api: Any, message: Message, body: Any) -> None:
         await api.publish(message.route.name, body, delivery=message.route.delivery)
@@ -277,6 +292,17 @@ class StopTraffic(Workload):
     def _fail(self, route: Route, what: object, error: fdn.Error, verb: str = "") -> None:
         promise = f"stops: a request failed ({verb or route.verb}, {type(error).__name__})"
         self._require(False, promise, f"{route.name}: {what}\n    at {self.world.now:.4f}: {error.message}")
+
+
+def _items(seconds: float) -> list[int]:
+    return [*range(max(_ITEMS_MIN, round(_ITEMS_PER_S * seconds)))]
+
+
+async def _paced_items(seconds: float) -> AsyncIterator[int]:
+    items = _items(seconds)
+    for item in items:
+        yield item
+        await asyncio.sleep(seconds / len(items))
 
 
 def _group_of(route: Route) -> dict[str, Any]:

@@ -3,6 +3,7 @@
 The route is the sender, the receiver, and the node of each if it is a client. In a seed without faults, the senders
 wait for all receivers, and nothing is excused. The classes are those of docs/explanation/delivery.md.
 No cut or pause excuses the loss of an acknowledged message, because none lasts for `delivery.member_wait_s`.
+Neither does the freeze or the end of a client's node.
 """
 
 import asyncio
@@ -16,7 +17,7 @@ import fdn
 from tools.sim.cluster.workloads._excuses import faults_of
 from tools.sim.cluster.workloads._runs import wait_until
 from tools.sim.cluster.workloads._traffic import living
-from tools.sim.cluster.world import Answer, Process, World
+from tools.sim.cluster.world import SEVERING, Answer, Process, World
 
 __all__ = ("CLASSES", "Message", "Messages")
 
@@ -24,6 +25,7 @@ CLASSES: Final = ("at_most_once", "at_least_once", "effectively_once")
 _SPREAD_S: Final = 1.0  # in which the members learn of a receiver
 _TRANSIT_S: Final = 0.5  # in which a message passes healthy links, with their handshakes
 _HARMLESS: Final = ("wrong_clock", "slow_disk")
+_BAD_LINKS: Final = {*SEVERING, "reset", "client_cut"} - {"pause"}
 
 
 @dataclasses.dataclass(eq=False, kw_only=True)
@@ -139,6 +141,11 @@ class Messages:
         if process.is_alive:
             message.finishers.append(process)
 
+    def _outlives_carrier(self, message: Message, holders: Collection[Process]) -> bool:
+        """A client repeats a message at its next node, until another process has queued it. That one must not end."""
+        others = [it for it in holders if it is not message.carrier and message.sent_at <= (it.ended_at or math.inf)]
+        return message.sender.is_serving and all(it.is_serving for it in others)
+
     def _candidates(self, message: Message) -> list[Process]:
         """Return each process that may have got a shared message. A sender may choose one that has just ended."""
         receivers = [it for it in self._world.processes if it.kind != "client" or it in self._ready_at]
@@ -147,6 +154,12 @@ class Messages:
     def _may_move(self, client: Process, message: Message) -> bool:
         world = self._world
         return bool(faults_of(world, [client, *world.nodes_used_by(client)], message.sent_at, world.now))
+
+    def _may_seem_gone(self, client: Process, message: Message) -> bool:
+        """Return whether a node may have lost its link to a client, and so have taken the client for dead."""
+        world = self._world
+        faults = faults_of(world, [client, *world.nodes_used_by(client)], message.sent_at, world.now)
+        return any(it.kind in _BAD_LINKS and client.host in (*it.names, *it.peers) for it in faults)
 
     def unfinished(self) -> str:
         """Return a message that no fault excuses, and whose handler has not returned."""
@@ -164,19 +177,20 @@ class Messages:
 
     def _is_owed_to(self, receiver: Process, message: Message) -> bool:
         # A message may wait in its receiver's memory behind a long handler.
-        return receiver.is_alive and not self._may_be_lost(message, [receiver, message.receivers[receiver]])
+        return receiver.is_alive and not self._may_be_lost(message, [receiver])
 
     def _is_owed_to_one(self, message: Message) -> bool:
         carrier = message.carrier
         if self._world.is_faultless:
             return True
-        # The guarantee lasts as long as the carrier, which can take the message itself.
+        # The carrier can take the message itself.
         if message.is_acknowledged and carrier in message.receivers:
-            return carrier.is_alive
+            return carrier.is_alive or self._outlives_carrier(message, self._candidates(message))
         candidates = self._candidates(message)
         if not message.receivers or any(message.sent_at <= (it.ended_at or -math.inf) for it in candidates):
             return False
-        if any(it.kind == "client" and self._may_move(it, message) for it in candidates):
+        may_lose = self._may_seem_gone if message.is_acknowledged else self._may_move
+        if any(it.kind == "client" and may_lose(it, message) for it in candidates):
             return False
         return not self._may_be_lost(message, candidates)
 
@@ -187,16 +201,15 @@ class Messages:
         route = [message.carrier, *ends]
         if not message.is_acknowledged:
             route.append(message.sender)
-        # A client's subscription is gone from the fault of its former node until its move.
         clients = [it for it in ends if it.kind == "client"]
         route += [node for it in clients for node in world.nodes_used_by(it)]
         faults = faults_of(world, route, message.sent_at, message.accepted_at + _TRANSIT_S)
         if all(it.kind in _HARMLESS for it in faults):
             return False
-        if not message.is_acknowledged or not all(it.is_serving for it in route):
+        is_kept = message.carrier.is_serving or self._outlives_carrier(message, route)
+        if not (message.is_acknowledged and is_kept and all(it.is_serving for it in ends)):
             return True
-        # A client that has lost its connection has lost its subscription with it, and reports a gap.
-        if any(isinstance(it.api, fdn.Client) and it.api.connections != 1 for it in clients):
+        if any(self._may_seem_gone(it, message) for it in clients):
             return True
         return not all(self._was_known(it, message) for it in ends if it in self._ready_at)
 
@@ -209,5 +222,5 @@ class Messages:
         if carrier.started_at is None:
             return False
         since = max(self._ready_at[receiver], carrier.started_at)
-        route = [carrier, receiver, self._world.node_of(receiver)]
+        route = [carrier, receiver, *self._world.nodes_used_by(receiver)]
         return since + _SPREAD_S <= message.sent_at and not faults_of(self._world, route, since, since + _SPREAD_S)

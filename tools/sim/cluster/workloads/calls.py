@@ -30,6 +30,7 @@ class _Request:
 
     Attributes:
         work_s: The time that the handler takes.
+        instance: The name of the node or client that the call addresses, or nothing.
         runs: The processes in which the handler began.
         is_late: True if a handler began in a node that drains.
     """
@@ -37,7 +38,7 @@ class _Request:
     caller: Process
     work_s: float
     runs_max: int = 1
-    node: str = ""
+    instance: str = ""
     is_refused: bool = False
     is_late: bool = False
     runs: list[Process] = dataclasses.field(default_factory=list)
@@ -45,15 +46,15 @@ class _Request:
 
 
 class Calls(Workload):
-    """A request's payload is its index in the record. Every node serves, with few slots in some seeds."""
+    """A request's payload is its index in the record. Every node and some clients serve, at times with few slots."""
 
     NAME = "calls"
-    PROBLEMS = ("code_warning:delivery_ends_early",)  # for a cast with `delivery=` to a client
     RARE = (
         "calls: a retry ran a call twice",
         "calls: a call without an answer ran",
         "calls: a stream broke after some items",
         "calls: a full mailbox refused a call",
+        "calls: an addressed client answered after its move",
     )
 
     def __init__(self, world: World) -> None:
@@ -64,15 +65,33 @@ class Calls(Workload):
         self._long = LongWork(world)
         self._ledger = Messages(world, self.NAME)
         self._casts: list[Message] = []
-        self._servers: list[str] = []  # the names of the clients that serve
+        self._servers: list[Process] = []  # the clients that serve
         self._requests: list[_Request] = []
         self._running: list[Process] = []
         self._last_casts: dict[tuple[Process, int], int] = {}
 
     def declare(self, app: fdn.App, process: Process) -> None:
         slots: dict[str, Any] = {"concurrency": self._slots, "mailbox_max": self._slots}
+        for name, handler in self._handlers(process).items():
+            app.service(name, **slots)(handler)
 
-        @app.service("calls-echo", **slots)
+        @app.service("calls-relay")
+        async def relay(number: int) -> Any:
+            self._note_drain(process, number)
+            return await process.api.call("calls-echo", number)
+
+        async def delegate() -> None:
+            """Cast under the default timeout of a call, which must not limit the casts."""
+            await self._cast_jobs(process)
+
+        app.service("calls-note", concurrency=1)(functools.partial(self._note, process))
+        if not self.world.is_plain:
+            app.service("calls-job", concurrency=self._slots)(functools.partial(self._job, process))
+            app.service("calls-delegate")(delegate)
+
+    def _handlers(self, process: Process) -> dict[str, Callable[..., Any]]:
+        """Return the handlers that answer, which are equal on nodes and clients."""
+
         async def echo(number: int, context: fdn.Context) -> str:
             self._begin(process, number)
             self.world.require(context.headers.get("number") == str(number), "calls: a header is wrong", number)
@@ -81,40 +100,26 @@ class Calls(Workload):
                 raise fdn.Conflict(f"refused {number}")
             return f"{number} {process.id}"
 
-        @app.service("calls-relay")
-        async def relay(number: int) -> Any:
-            self._note_drain(process, number)
-            return await process.api.call("calls-echo", number)
-
-        @app.service("calls-count", **slots)
         async def count(number: int) -> AsyncIterator[list[int]]:
             self._begin(process, number)
             for index in range(_ITEMS):
                 await self._work(process, number)
                 yield [number, index]
 
-        @app.service("calls-collect", **slots)
         async def collect(number: int, items: AsyncIterator[int]) -> list[int]:
             self._begin(process, number)
             return [number, *[item async for item in items]]
 
-        @app.service("calls-note", concurrency=1)
-        async def note(first: int, number: int) -> None:
-            self._begin(process, number)
-            is_in_order = self._last_casts.get((process, first), -1) < number
-            self.world.require(is_in_order, "calls: casts of one task overtook each other", f"{number} {process.id}")
-            self._last_casts[process, first] = number
+        return {"calls-echo": echo, "calls-count": count, "calls-collect": collect}
 
-        async def job(number: int) -> None:
-            await self._ledger.handle(process, self._casts[number])
+    async def _note(self, process: Process, first: int, number: int) -> None:
+        self._begin(process, number)
+        is_in_order = self._last_casts.get((process, first), -1) < number
+        self.world.require(is_in_order, "calls: casts of one task overtook each other", f"{number} {process.id}")
+        self._last_casts[process, first] = number
 
-        async def delegate() -> None:
-            """Cast under the default timeout of a call, which must not limit the casts."""
-            await self._cast_jobs(process)
-
-        if not self.world.is_plain:
-            app.service("calls-job", concurrency=self._slots)(job)
-            app.service("calls-delegate")(delegate)
+    async def _job(self, process: Process, number: int) -> None:
+        await self._ledger.handle(process, self._casts[number])
 
     def _begin(self, process: Process, number: int) -> None:
         if process.is_alive:
@@ -135,28 +140,27 @@ class Calls(Workload):
     async def drive(self, process: Process) -> None:
         if not isinstance(process.api, fdn.Client):
             self._ledger.add_receiver(process)
-        # A client that serves never leaves a node that is cut off, so only some clients serve.
-        elif process.name in self._servers or self.world.draws(process.rng, 0.5):
+        elif any(it.name == process.name for it in self._servers) or self.world.draws(process.rng, 0.5):
             await self._serve(process, process.api)
         await self._ledger.wait_for_receivers()
         await self._bursts.drive(process)
 
     async def _serve(self, process: Process, client: fdn.Client) -> None:
-        async def job(number: int) -> None:
-            await self._ledger.handle(process, self._casts[number])
-
-        name = f"calls-job-{process.name}"
-        await insist(self.world, process, f"serve {name}", lambda: client.serve(name, job, concurrency=self._slots))
+        """Serve the nodes' names, and one name that no other instance can take over."""
+        handlers = self._handlers(process) | {f"calls-job-{process.name}": functools.partial(self._job, process)}
+        for name, handler in handlers.items():
+            serve = functools.partial(client.serve, name, handler, concurrency=self._slots)
+            await insist(self.world, process, f"serve {name}", serve)
         self._ledger.add_receiver(process)
-        self._servers.append(process.name)
+        self._servers.append(process)
 
     async def _cast_jobs(self, process: Process) -> None:
         """Cast to any node, to one node, or to a client."""
         rng = process.rng
         services = {it.name: f"calls-job@{it.name}" for it in nodes_of(self.world)}
-        services |= {name: f"calls-job-{name}" for name in self._servers}
+        services |= {it.name: f"calls-job-{it.name}" for it in self._servers}
         target, service = ("", "calls-job") if rng.random() < 0.3 else rng.choice([*services.items()])
-        options: dict[str, Any] = {} if process.kind == "client" else {"delivery": rng.choice(CLASSES)}
+        options: dict[str, Any] = {"delivery": rng.choice(CLASSES)}
         for _ in range(3):
             number = len(self._casts)
             cast = Message(
@@ -190,16 +194,22 @@ class Calls(Workload):
         timeout_s = draw_timeout(process) + long_s
         target = "calls-echo"
         options: dict[str, Any] = {"timeout": timeout_s, "headers": {"number": str(number)}}
-        match process.rng.choice(("plain", "retry", "policy", "node", "relay")):
+        match process.rng.choice(("plain", "retry", "policy", "node", "client", "relay")):
             case "retry":
                 options["retry"] = 2
                 request.runs_max = 3
-            case "policy" if process.kind != "client":
+            case "policy":
                 # The handler is not idempotent, so a policy repeats only the tries that surely did not run.
                 options["policy"] = self._policy
             case "node":
-                request.node = process.rng.choice([it for it in self.world.processes if it.kind != "client"]).name
-                target += f"@{request.node}"
+                request.instance = process.rng.choice(nodes_of(self.world)).name
+                target += f"@{request.instance}"
+            case "client" if self._servers:
+                server = process.rng.choice(self._servers)
+                request.instance = server.name
+                # A name is refused while it also fits a crashed predecessor.
+                is_unique = sum(it.name == server.name for it in self.world.processes) == 1
+                target += f"@{server.name if is_unique and process.rng.random() < 0.5 else server.api.id}"
             case "relay":
                 target = "calls-relay"
         call = process.api.call(target, number, **options)
@@ -213,6 +223,9 @@ class Calls(Workload):
         if answer.is_ok:
             is_own = answer.value in [f"{number} {runner.id}" for runner in request.runs] and not request.is_refused
             require(is_own, "calls: a caller got a foreign answer", evidence)
+            server = request.runs[-1]
+            if server.name == request.instance and len({*self.world.nodes_used_by(server)}) > 1:
+                self.world.reach("calls: an addressed client answered after its move")
         elif isinstance(answer.error, fdn.Conflict):
             require(answer.error.message == f"refused {number}", "calls: a caller got a foreign error", evidence)
         elif isinstance(answer.error, fdn.Overloaded):
@@ -273,12 +286,27 @@ class Calls(Workload):
             number, _ = self._new(process)
             call = caller.api.call(f"calls-echo@{callee.name}", number, headers={"number": str(number)})
             answer = await self.world.ask(caller, f"call {callee.name} {number}", call, _EXPECTED)
-            is_answered = answer.value == f"{number} {callee.id}"
+            is_answered = any(answer.value == f"{number} {it.id}" for it in self._instances_at(callee.name))
             self.world.require(is_answered, "calls: a node of the healed cluster does not answer", answer)
         await self._judge_selection(process)
+        await self._judge_casts_to_nobody()
+
+    def _instances_at(self, name: str) -> list[Process]:
+        """Return the processes that `@name` may reach. A node stands for its clients too."""
+        world = self.world
+        return [it for it in world.processes if name in (it.name, *(node.name for node in world.nodes_used_by(it)))]
+
+    async def _judge_casts_to_nobody(self) -> None:
+        world = self.world
+        for process in living(world):
+            if isinstance(client := process.api, fdn.Client):
+                await world.ask(process, "flush", client.flush(), _EXPECTED)  # it reports the losses of the faults
+                cast = await world.ask(process, "cast calls-nobody", client.cast("calls-nobody"), _EXPECTED)
+                flush = await world.ask(process, "flush", client.flush(), _EXPECTED)
+                world.require(not (cast.is_ok and flush.is_ok), "calls: `flush` hid a cast to nobody", process.id)
 
     async def _judge_selection(self, process: Process) -> None:
-        """Let all clients serve one name. Several of them may share a node, where `match` and `key` must also hold."""
+        """Let all clients serve one name. Several of them may share a node, where each choice must also hold."""
         world = self.world
         clients = [(it, it.api) for it in living(world) if isinstance(it.api, fdn.Client)]
         for number, (server, client) in enumerate(clients):
@@ -290,14 +318,27 @@ class Calls(Workload):
                 replies = {(await world.ask(process, "call calls-shared", it, _EXPECTED)).value for it in calls}
                 is_right = replies == {number} if match else len(replies) == 1
                 world.require(is_right, "calls: a match or a key reached another client", (match or key, replies))
+        for number, (server, client) in enumerate(clients):
+            for address in (server.name, client.id):
+                caller = process.rng.choice(living(world))
+                await self._judge_address(caller, address, number)
+
+    async def _judge_address(self, caller: Process, address: str, number: int) -> None:
+        """A client's name and id reach that client, and so does the `instance` of its reply."""
+        for _ in range(2):
+            call = caller.api.call(f"calls-shared@{address}", returns=fdn.Reply[int])
+            answer = await self.world.ask(caller, "call calls-shared", call, _EXPECTED)
+            is_right = answer.value is not None and answer.value.value == number
+            self.world.require(is_right, "calls: an address missed its client", f"{caller.id} to {address}: {answer}")
+            address = answer.value.instance if answer.value else address
 
     def _judge_runs(self, number: int, request: _Request) -> None:
         world = self.world
         answer = request.answer
         evidence = f"call {number} ran in {[it.id for it in request.runs]}: {answer}"
         world.require(len(request.runs) <= request.runs_max, "calls: a call ran too often", evidence)
-        is_in_place = all(request.node in ("", it.name) for it in request.runs)
-        world.require(is_in_place, "calls: a call ran on another node than it named", evidence)
+        is_in_place = not request.instance or {*request.runs} <= {*self._instances_at(request.instance)}
+        world.require(is_in_place, "calls: a call ran on another instance than it named", evidence)
         if len(request.runs) > 1:
             world.reach("calls: a retry ran a call twice")
         if world.is_faultless and answer is not None and answer.is_ok:

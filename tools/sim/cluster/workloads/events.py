@@ -1,6 +1,7 @@
 """Events and their delivery classes, for plain subscriptions and a consumer group (docs/explanation/delivery.md)."""
 
 import asyncio
+import collections
 import dataclasses
 import itertools
 from typing import Any
@@ -13,6 +14,7 @@ from tools.sim.cluster.world import Process, Workload, World
 __all__ = ("Events",)
 
 _REDIAL_S = 4.0  # twice `links.redial_max_s`
+_STEADY_PAUSE_S = 1.2  # the longest pause within a steady series
 
 
 @dataclasses.dataclass(eq=False, kw_only=True)
@@ -24,6 +26,7 @@ class _Event(Message):
         connections: The number of each client's connection on which the event came last.
     """
 
+    number: int
     subject: str
     series: int
     key: str | None
@@ -33,7 +36,8 @@ class _Event(Message):
 class Events(Workload):
     """Every process subscribes to the news. Every node and some clients share the jobs in a group.
 
-    The group of the bills has one node, so no other member can take its events during a fault.
+    The group of the bills has one node or client, so no other member can take its events during a fault.
+    Some processes also publish one series with one key throughout, so that it spans the moves of both ends.
     """
 
     NAME = "events"
@@ -41,24 +45,30 @@ class Events(Workload):
         "events: another member got a dead member's job",
         "events: an at-most-once job was lost",
         "events: a client's subscription was renewed",
+        "events: a key's series spanned its publisher's move",
+        "events: a key's series spanned its subscriber's move",
+        "events: a subscriber was told of a loss",
     )
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._bursts = Bursts(world, self._act, per_s=0.6 if world.is_plain else 1.2)
+        self._steady = Bursts(world, self._publish_steadily, per_s=0)
         self._work_s = world.rng.choice((0.01, 0.3, 1.0))
         self._long = LongWork(world)
         self._news = Messages(world, self.NAME)
         self._jobs = Messages(world, self.NAME)
         self._bills = Messages(world, self.NAME)
-        self._biller = ""  # the name of the first node
+        self._biller = "c1" if world.draws(world.rng, 0.5) else ""  # otherwise the name of the first node
         self._events: list[_Event] = []
-        self._latest: dict[tuple[Process, int], int] = {}
+        self._latest: dict[tuple[Process, int], _Event] = {}
+        self._missed: dict[Process, list[int]] = collections.defaultdict(list)  # as the news have reported it
         self._subscribed_clients: list[Process] = []
 
     def declare(self, app: fdn.App, process: Process) -> None:
         @app.subscribe("events.news.>")
         async def read_news(number: int, context: fdn.Context) -> None:
+            self._missed[process].append(context.missed)
             await self._receive(process, number, context.target, context.redelivered)
 
         @app.subscribe("events.job.*", queue="events-workers")
@@ -100,13 +110,21 @@ class Events(Workload):
             world.require(is_once, "events: an effectively-once event came twice", evidence)
         elif event.is_shared and any(not it.is_alive for it in event.runs):
             world.reach("events: another member got a dead member's job")
-        # A retransmission keeps the order of a key, but only among the events that one node has accepted.
-        is_ordered = event.delivery == "at_most_once" or (event.key is not None and event.sender.kind != "client")
+        is_ordered = event.delivery == "at_most_once" or event.key is not None
         if is_ordered and not is_repeat and not (event.is_shared and is_redelivered):
-            latest = self._latest.get((process, event.series), -1)
-            world.require(latest < number, "events: events of one task overtook each other", evidence)
-            self._latest[process, event.series] = number
+            self._check_order(process, event)
         await self._ledger(event).handle(process, event)
+
+    def _check_order(self, process: Process, event: _Event) -> None:
+        world = self.world
+        latest = self._latest.get((process, event.series), event)
+        self._latest[process, event.series] = event
+        evidence = f"{process.id} got {event} after {latest}"
+        world.require(latest.number <= event.number, "events: events of one task overtook each other", evidence)
+        if event.key is not None and event.carrier and latest.carrier not in (None, event.carrier):
+            world.reach("events: a key's series spanned its publisher's move")
+        if event.key is not None and latest.connections[process] != event.connections[process]:
+            world.reach("events: a key's series spanned its subscriber's move")
 
     def _ledger(self, event: _Event) -> Messages:
         if event.target:
@@ -124,6 +142,8 @@ class Events(Workload):
                 return
             if self.world.draws(process.rng, 0.5):
                 tasks.create_task(self._read(process, self._jobs, "events.job.*", queue="events-workers"))
+            if process.name == self._biller:
+                tasks.create_task(self._read(process, self._bills, "events.bill.*", queue="events-billers"))
             await self._read(process, self._news, "events.news.>")
 
     async def _read(self, process: Process, ledger: Messages, pattern: str, queue: str = "") -> None:
@@ -138,13 +158,27 @@ class Events(Workload):
         if ledger is self._news:
             self._subscribed_clients.append(process)
         async for event in events:
+            if ledger is self._news:
+                self._missed[process].append(event.missed)
             if event.missed < 0:
                 self.world.reach("events: a client's subscription was renewed")
             await self._receive(process, event.payload, event.subject, event.redelivered)
 
     async def _publish_all(self, process: Process) -> None:
         await self._news.wait_for_receivers()
-        await self._bursts.drive(process)
+        async with asyncio.TaskGroup() as tasks:
+            if self.world.draws(process.rng, 0.5 if process.kind == "client" else 0.25):
+                tasks.create_task(self._steady.act_once(process))
+            await self._bursts.drive(process)
+
+    async def _publish_steadily(self, process: Process) -> None:
+        rng = process.rng
+        series = len(self._events)
+        subject = f"events.{rng.choice(('news', 'news', 'bill'))}.s{series}"
+        delivery = rng.choice(CLASSES)
+        while self.world.is_busy:
+            await self._publish(process, subject, delivery, series, f"k{series}")
+            await asyncio.sleep(rng.uniform(0, _STEADY_PAUSE_S))
 
     async def _act(self, process: Process) -> None:
         if process.kind != "client" and self.world.draws(process.rng, 0.3):
@@ -175,6 +209,7 @@ class Events(Workload):
             is_shared=is_job or is_bill,
             target=self._biller if is_bill else "",
             work_s=self._long.draw_s(process) or (self._work_s if is_job else 0.0),
+            number=number,
             subject=subject,
             series=series,
             key=key,
@@ -183,7 +218,8 @@ class Events(Workload):
         await self._ledger(event).send(event, process.api.publish(subject, number, delivery=delivery, key=key))
 
     async def unfinished(self, process: Process) -> str:
-        return self._bursts.unfinished or self._jobs.unfinished() or self._bills.unfinished() or self._news.unfinished()
+        left = self._bursts.unfinished or self._steady.unfinished
+        return left or self._jobs.unfinished() or self._bills.unfinished() or self._news.unfinished()
 
     async def judge(self, process: Process) -> None:
         world = self.world
@@ -198,3 +234,23 @@ class Events(Workload):
         for event in self._events[first:]:
             missed = [it.id for it in subscribers if it not in event.runs]
             world.require(not missed, "events: the healed cluster lost an event", f"of {event.sender.id} for {missed}")
+        for subscriber in subscribers:
+            self._judge_missed(subscriber)
+
+    def _judge_missed(self, subscriber: Process) -> None:
+        """Unless `missed` was -1, it must count each hole in a node's at-most-once news, and no event that came."""
+        world = self.world
+        reports = self._missed[subscriber]
+        if any(reports):
+            world.reach("events: a subscriber was told of a loss")
+        if -1 in reports:
+            return
+        news = [it for it in self._events if not it.is_shared]
+        holes: list[int] = []
+        for node in living_nodes(world):  # a client's own `flush` reports what its node has not got
+            sent = [it for it in news if it.sender is node and it.carrier and not it.is_acknowledged]
+            got = [it.number for it in sent if subscriber in it.runs]
+            holes += [it.number for it in sent if got and got[0] < it.number < got[-1] and it.number not in got]
+        absent = sum(subscriber not in it.runs for it in news)
+        evidence = f"{subscriber.id} was told of {sum(reports)}; it lacks {absent} events, with the holes {holes}"
+        world.require(len(holes) <= sum(reports) <= absent, "events: `missed` is neither exact nor -1", evidence)

@@ -21,6 +21,8 @@ _ACCOUNTS = ("keys/account/1", "keys/account/2", "keys/account/3")
 # Addition number N adds 4 ** N, so a total shows how often each addition was applied. 30 digits fit into 63 bits.
 _BASE = 4
 _ADDITIONS_MAX = 30
+_REPLICAS_MAX = 3
+_DESTRUCTIVE = ("wipe", "older_copy", "flipped_bits", "retire")  # these faults do not wait for a register's repair
 
 
 class _Additions:
@@ -54,6 +56,61 @@ class _Additions:
         self._results.append((answer, contained))
 
 
+class _SoleWriter:
+    """A client that writes rising numbers to a key of its own, and goes on after a timeout.
+
+    A write that has timed out may still take effect. But it must not undo a later write through another node.
+    """
+
+    def __init__(self, world: World, process: Process) -> None:
+        self._world = world
+        self.process = process
+        self._key = f"sole/{process.id}"
+        replicas = [f"n{it + 1}" for it in range(min(world.state_nodes, _REPLICAS_MAX))]
+        self._registers = process.api.quorum("sole", replicas) if process.rng.random() < 0.6 else None
+        self._store = "kv" if self._registers is None else "quorum"
+        self._nodes: list[set[Process]] = []  # by number, the client's nodes at the write's beginning and end
+        self._acknowledged = -1
+
+    async def drive(self) -> None:
+        world = self._world
+        process = self.process
+        write = process.api.kv.put if self._registers is None else self._registers.write
+        while world.is_busy:
+            number = len(self._nodes)
+            self._nodes.append({world.node_of(process)})
+            request = write(self._key, str(number), timeout=process.rng.choice((1.0, 2.0)))
+            answer = await world.ask(process, f"{self._store}.write {self._key} {number}", request)
+            self._nodes[number].add(world.node_of(process))
+            if answer.is_ok:
+                if self._nodes[number].isdisjoint(self._nodes[0]):
+                    world.reach("keys: a sole writer went on at another node")
+                self._acknowledged = number
+            await asyncio.sleep(process.rng.uniform(0, 1.0))
+            if answer.is_ok and self._nodes[number] != self._nodes[max(0, number - 1)]:
+                await self._rest()
+
+    async def _rest(self) -> None:
+        """Only read from the move on, so that a stale write has the time to show."""
+        while self._world.is_busy:
+            await self.check()
+            await asyncio.sleep(2.0)
+
+    async def check(self) -> None:
+        """Read the key, which must not hold an older write of a former node."""
+        world = self._world
+        acknowledged = self._acknowledged
+        read = self.process.api.kv.get if self._registers is None else self._registers.read
+        row: Any = (await world.ask(self.process, f"{self._store}.read {self._key}", read(self._key))).value
+        if row is None or (number := int(row.value)) >= acknowledged:
+            return
+        is_excused = self._nodes[number] == self._nodes[acknowledged] and len(self._nodes[number]) == 1
+        is_excused |= self._registers is not None and any(it.kind in _DESTRUCTIVE for it in world.faults)
+        nodes = [sorted(node.id for node in self._nodes[it]) for it in (number, acknowledged)]
+        evidence = f"{self._store} {self._key} has {number} through {nodes[0]}, after {acknowledged} through {nodes[1]}"
+        world.require(is_excused, "keys: a write through a former node undid a later write", evidence)
+
+
 @dataclasses.dataclass(kw_only=True)
 class _Mirror:
     """A local mirror of some keys that a watch maintains: the revision of each entry, by key."""
@@ -76,6 +133,7 @@ class Keys(Workload):
         "keys: a comparison failed",
         "keys: a restarted process watched other keys",
         "keys: an ephemeral key ended with its node",
+        "keys: a sole writer went on at another node",
     )
 
     def __init__(self, world: World) -> None:
@@ -91,6 +149,7 @@ class Keys(Workload):
         self._list = _Additions(world, "an updated list")
         self._drawn: list[int] = []
         self._mirrors: dict[Process, _Mirror] = {}
+        self._writers: list[_SoleWriter] = []
         self._permanent: list[str] = []
         self._ephemeral: dict[str, Process] = {}
 
@@ -100,6 +159,9 @@ class Keys(Workload):
     async def drive(self, process: Process) -> None:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._bursts.drive(process))
+            if process.kind == "client" and self.world.draws(process.rng, 0.6):
+                self._writers.append(_SoleWriter(self.world, process))
+                tasks.create_task(self._writers[-1].drive())
             key, is_prefix = process.rng.choice(_WATCHED)
             if any(it.name == process.name and mirror.key != key for it, mirror in self._mirrors.items()):
                 self.world.reach("keys: a restarted process watched other keys")
@@ -282,6 +344,9 @@ class Keys(Workload):
         for act in (self._transfer, self._add, self._append):
             await act(process)
         world.require(world.acknowledged >= acknowledged + len(_REGISTERS) + 3, "keys: the healed store refused")
+        for writer in self._writers:
+            if writer.process.is_alive:
+                await writer.check()
         for key in self._permanent:
             read: Answer[Any] = await world.ask(process, f"kv.get {key}", process.api.kv.get(key))
             world.require(read.value is not None, "keys: a permanent key expired", key)
