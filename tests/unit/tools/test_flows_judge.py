@@ -3,7 +3,7 @@
 import pytest
 
 from tools.soaks.flows.judge import BUDGET_MB, judge
-from tools.soaks.flows.plan import DELAYS, FAULTS, FIRST_HUB, KINDS, NEW_VERBS, Flow, Peer, Plan, draw
+from tools.soaks.flows.plan import CUT_NODE, DELAYS, FAULTS, FIRST_HUB, KINDS, NEW_VERBS, Flow, Peer, Plan, draw
 from tools.soaks.flows.record import MARK, Record
 
 CLIENT = Peer(name="sender", kind="client", hub=FIRST_HUB)
@@ -30,6 +30,7 @@ ONE_LOST = f"{SENT}; {got(0, 2)}"
 FLOODED_CLIENT = {"role": "flood", "verb": "publish", "server": "client"}
 LONG_HANG = {"role": "flood", "fault": "hung_for_long"}
 ACKED = {"role": "acked", "fault": "cut"}
+FOLLOWING = {"role": "following", "fault": "frozen_node"}
 NEWEST = {"role": "newest", "verb": "latest"}
 CALL_ALL = {"verb": "call_all", "handler": "hung"}
 LOST = {"lost_in_silence": 1}
@@ -39,6 +40,10 @@ LOST = {"lost_in_silence": 1}
     ("lines", "setting", "expected"),
     [
         (WHOLE, {}, {}),
+        (f"{SENT}; {got(0, 1, 1, 2)}", FOLLOWING, {}),
+        (f"{SENT}; {got(0, 2, 1)}", FOLLOWING, {"reordered": 1}),
+        (f"{ONE_LOST}; gap f; told Unreachable", FOLLOWING, {"lost_while_alive": 1}),
+        (f"{ONE_LOST}; told Unreachable", {"role": "moving", "fault": "stopped_node"}, {"lost_while_alive": 1}),
         (f"{SENT}; {got(2, 0, 1)}", {}, {"reordered": 2}),
         (f"{SENT}; {got(0, 1, 1, 2)}", {}, {"reordered": 1}),
         (f"{SENT}; {got(1, 0, 2)}", {"steps": "lSs"}, {"reordered": 1}),
@@ -95,13 +100,13 @@ def test_twenty_seeds_draw_every_sender_receiver_path_and_fault():
     plans = [draw(seed) for seed in range(20)]
     flows = [flow for plan in plans for flow in plan.flows]
     assert {flow.caller.kind for flow in flows} == {flow.server.kind for flow in flows} == set(KINDS)
-    assert {plan.fault for plan in plans} == set(FAULTS)
+    assert {plan.fault for plan in plans} == {*FAULTS, CUT_NODE}
     assert {plan.path for plan in plans} == {"shared_memory", "tcp"}
     assert set("".join(flow.steps for flow in flows)) == set("smlSMLt!")
     assert {flow.verb for flow in flows} >= set(NEW_VERBS)
     assert plans[7] == draw(7)
 
 
-def test_120_seeds_give_every_sender_every_fault():
-    pairs = {(plan.peers[0].kind, plan.fault) for plan in map(draw, range(120)) if plan.fault not in DELAYS}
-    assert len(pairs) == len(KINDS) * len(set(FAULTS) - set(DELAYS))
+def test_240_seeds_give_every_sender_every_fault():
+    pairs = {(plan.peers[0].kind, plan.fault) for plan in map(draw, range(240)) if plan.fault not in DELAYS}
+    assert len(pairs) == len(KINDS) * len({*FAULTS, CUT_NODE} - set(DELAYS))

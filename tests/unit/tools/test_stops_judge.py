@@ -1,12 +1,13 @@
 """`soak stops` draws every kind of stop, and its judge finds each planted fault and no innocent look-alike."""
 
 import collections
+import dataclasses
 
 import pytest
 
 from fdn.messages.drop_log import DropLog
 from tools.soaks.stops.judge import judge, under_way
-from tools.soaks.stops.plan import HOWS, KINDS, MEMBERS, PLAIN, WHOS, Flow, Plan, draw
+from tools.soaks.stops.plan import HOWS, KINDS, MEMBERS, NODES, PLAIN, WHOS, Flow, Plan, crowd, draw
 from tools.soaks.stops.record import Record
 
 EVENTS = "sender sent 0; receiver got 0; replacement offered; sender sent 1; receiver got 1; replacement got 1"
@@ -164,7 +165,8 @@ def test_the_first_twenty_seeds_cover_every_choice():
     assert {plan.is_tunnel for plan in plans} == {False, True}
     assert {plan.is_slow for plan in plans} == {plan.is_ipc for plan in plans if plan.sender == PLAIN} == {False, True}
     assert len({(flow.verb, flow.delivery) for flow in flows}) == 18  # twelve verbs, of which three have three classes
-    assert {flow.role for flow in flows} == {"steady", "backlog", "large", "long_call", "script"}
+    assert {flow.role for flow in flows} == {"steady", "backlog", "large", "long_call", "long_stream", "script"}
+    assert {plan.former_node for plan in plans} == {"", "frozen", "cut_off"}
     assert {10, 25_000_000} <= {flow.size for flow in flows}
 
 
@@ -174,3 +176,30 @@ def test_every_seed_has_a_plan_that_can_run():
         assert len({flow.name for flow in plan.flows}) == len(plan.flows)
         if plan.who in ("node", "leader"):
             assert getattr(plan, plan.first_at) not in MEMBERS
+
+
+def test_a_crowd_of_500_has_9000_subscriptions_and_50_streams_of_two_minutes():
+    flows = crowd(500, 120).flows
+    assert len({flow.name for flow in flows}) == len(flows)
+    assert sum(flow.verb in ("event", "group") for flow in flows) == 9000
+    assert [flow.count * flow.pace_ms for flow in flows if flow.role == "long_stream"] == [120_000] * 50
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "expected"), [([0], [1], []), ([0], [], ["failed"]), ([0, 1], [], ["broken"])]
+)
+def test_a_crowds_stream_must_be_whole_and_outlast_each_nodes_stop(before, after, expected):
+    flow = Flow(verb="download", role="long_stream", count=2)
+    record = Record()
+
+    def pass_items(numbers):
+        for number in numbers:
+            record.add(f"crowd0 sent {flow.name} {number}")
+            record.add(f"crowd1 got {flow.name} {number}")
+
+    pass_items(before)
+    for node in NODES:
+        record.add(f"{node} stopping")
+        record.add(f"{node} exited 0")
+    pass_items(after)
+    assert [it.counter for it in judge(dataclasses.replace(crowd(8, 1), flows=(flow,)), record)] == expected

@@ -10,7 +10,8 @@ refilled buffers, and causes one fault. The counters come from the processes' ow
   over_budget        processes that grew by more than 512 MB under a flood of 900 MB
   lost_in_silence    accepted messages that no count covers, aborts that looked like ends, and unreported hung handlers
   lost_while_alive   at-least-once events for a blocked, paused, cut-off or busy receiver, and casts for a working one,
-                     that never arrived
+                     that never arrived; likewise at-least-once messages of and for a client whose node has failed,
+                     and all messages through a node that has stopped in order
   failed_while_progressing
                      sends that raised while their receiver kept finishing handlers
   broken             errors that no fault explains, and seeds that could not run
@@ -29,7 +30,7 @@ from typing import Any, Final
 from tools.benches.against import unpacked
 from tools.runs import NONE, SOME, RunParser, Targets, report, say, table
 from tools.soaks.flows.judge import COUNTERS, coverage, judge
-from tools.soaks.flows.plan import NEW_VERBS, Plan, draw
+from tools.soaks.flows.plan import Plan, draw
 from tools.soaks.flows.record import Record
 from tools.soaks.flows.stage import Programs, build, for_tree, perform
 
@@ -55,7 +56,7 @@ def run(arguments: Sequence[str]) -> int:
         tree = stack.enter_context(unpacked(_ROOT, options.against)) if options.against else _ROOT
         folder = options.folder or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fdn-flows-")))
         folder.mkdir(parents=True, exist_ok=True)
-        plans = for_tree(plans, tree, NEW_VERBS)
+        plans = for_tree(plans, tree)
         programs = build(tree, folder, {peer.kind for plan in plans for peer in plan.peers})
         records = asyncio.run(_perform_all(plans, programs, folder, options))
     result = _summary(plans, records)

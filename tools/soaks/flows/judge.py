@@ -83,8 +83,9 @@ def _messages(flow: Flow, seen: FlowRecord) -> Iterator[Finding]:
     """Order, snapshot and context."""
     late: list[tuple[int, int]] = []
     highest = -1
-    # An at-least-once message may come again, and a queue group's redeliveries have no order.
-    for number in () if flow.has_group else dict.fromkeys(seen.got) if flow.role == "acked" else seen.got:
+    # An at-least-once message may come again. A queue group's redeliveries have no order without a key.
+    firsts = dict.fromkeys(seen.got) if flow.role in ("acked", "following") else seen.got
+    for number in () if flow.has_group and flow.role != "following" else firsts:
         if flow.steps[number] == "t" and number < highest:
             continue  # the call had timed out before the caller sent the later messages
         if number <= highest:
@@ -106,7 +107,8 @@ def _progress(plan: Plan, flow: Flow, record: Record) -> Iterator[Finding]:
     """Isolation, and the errors that no fault explains."""
     seen = record.flows[flow.name]
     errors = [(number, error) for number, error in seen.failed.items() if flow.steps[number] != "t"]
-    must_succeed = flow.role in ("steady", "after", "acked", "paced", "newest") and "!" not in flow.steps
+    must_succeed = flow.role in ("steady", "after", "acked", "paced", "newest") or plan.fault == "stopped_node"
+    must_succeed &= "!" not in flow.steps
     if flow.name in record.held_up:
         text = f"stood still at {record.held_up[flow.name]} of {len(flow.steps)} messages while the fault lasted"
         yield Finding("held_up_by_others", 1, text)
@@ -153,7 +155,7 @@ def _losses(plan: Plan, record: Record) -> Iterator[Finding]:
                 "lost_in_silence", 1, f"{flow}: the last event never arrived; the handler saw {seen.got[-3:]}"
             )
         missing = [] if flow.verb in NEW_VERBS else seen.missing()
-        if missing and flow.role in ("acked", "paced"):  # no count or report excuses these
+        if missing and _is_owed(plan, flow):
             text = f"{flow}: {len(missing)} accepted messages never arrived, first {_step(flow, missing[0])}"
             yield Finding("lost_while_alive", len(missing), text)
             continue
@@ -167,6 +169,11 @@ def _losses(plan: Plan, record: Record) -> Iterator[Finding]:
         if silent:
             text = f"{len(missing)} accepted messages never arrived, first {_step(flow, missing[0])}"
             yield Finding("lost_in_silence", silent, f"{flow}: {text}; no count covers {silent} of them")
+
+
+def _is_owed(plan: Plan, flow: Flow) -> bool:
+    """Whether no count or report excuses a loss."""
+    return flow.role in ("acked", "paced", "following") or (flow.role, plan.fault) == ("moving", "stopped_node")
 
 
 def _may_be_counted(flow: Flow) -> bool:

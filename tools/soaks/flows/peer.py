@@ -9,7 +9,7 @@ It reads these commands, as `peer.mjs` and `peer.c` do. Only a member knows the 
     mark FLOW VERB                                  send a probe
     flush
     meet COUNT                                      wait until COUNT members are reachable
-    find FLOW:COUNT...                              wait until COUNT nodes offer each flow's service
+    find FLOW:COUNT...                              wait until each flow's service has COUNT instances
     count                                           write the number of dropped messages
     problems
     stop                                            drain, and leave the cluster
@@ -218,7 +218,9 @@ class _Peer:
                 calls=CallSettings(timeout_s=timeout_s),
             )
         else:
-            options = {"timeout": timeout_s} if times == "patient" else {}
+            options: dict[str, Any] = {"timeout": timeout_s} if times == "patient" else {}
+            if "name" in inspect.signature(module.Client).parameters:  # an earlier commit may lack names
+                options["name"] = name
             self._fdn = module.Client(*endpoints, direct=kind.endswith("direct"), **options)
 
     async def run(self) -> None:
@@ -325,7 +327,8 @@ class _Peer:
                 _write("reply", flow.name, number, _is_intact(reply) & (reply["number"] == number))
             else:
                 send = self._fdn.cast if flow.verb == "cast" else self._fdn.publish
-                options = {"delivery": "at_least_once"} if flow.mode == "acked" else {}
+                options = {"delivery": "at_least_once"} if flow.mode in ("acked", "following") else {}
+                options |= {"key": flow.name} if flow.mode == "following" else {}
                 await _result(send(flow.name.partition("~")[0], message | {"flow": flow.name}, **options))
         except fdn.Error as error:
             flow.buffer.spoil()

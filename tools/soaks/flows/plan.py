@@ -1,7 +1,7 @@
 """What one seed of `soak flows` does: its processes, its flows and its fault. Pure.
 
 Two members, the hubs, only carry messages. A sender has flows to a troubled and to a healthy receiver.
-The sender's kind and the fault follow from the seed in turn, so 120 consecutive seeds hold each of their pairs.
+The sender's kind and the fault follow from the seed in turn, so 240 consecutive seeds hold each of their pairs.
 
 A delay is a fault in which every process lives. Its seeds have a member and a client on each side, all in Python.
 """
@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 __all__ = (
+    "CUT_NODE",
     "DELAYS",
     "FAULTS",
     "FIRST_HUB",
@@ -37,17 +38,18 @@ FAULTS: Final = (
     *("hung_for_long", "killed_node", "frozen", "stopped_node"),
     *DELAYS,
 )
+CUT_NODE: Final = "cut_node"
 # The bytes of a step. The peer programs know the same letters.
 SIZES: Final = {"s": 10, "m": 100_000, "l": 6_000_000, "t": 6_000_000}
 
-FIRST_HUB: Final = "hub1"  # the node that a fault freezes, kills or stops
+FIRST_HUB: Final = "hub1"  # the node that a fault freezes, cuts off, kills or stops
 SECOND_HUB: Final = "hub2"  # the only voter
 TROUBLED: Final = "troubled"
 _SENDER: Final = "sender"
 _HEALTHY: Final = "healthy"
 
 _VERBS: Final = ("cast", "publish", "upload", "download")
-NEW_VERBS: Final = ("call_all", "latest")  # only Python has them, and the last release lacks them
+NEW_VERBS: Final = ("call_all", "latest")  # only Python has them
 _BUFFERS: Final = ("bytearray", "array", "array_view", "memoryview")
 _FLOOD_BYTES: Final = 900_000_000  # well above the judge's budget
 _C_FLOOD_BYTES: Final = 150_000_000  # a C program has one thread, so a send that waits would hold up its other flows
@@ -74,8 +76,9 @@ class Flow:
 
     Attributes:
         role: `steady` must pass whatever the fault. `flood` goes to the troubled receiver. `moving` crosses the
-            faulty node. `after` begins when the fault is over. A delay meets the at-least-once flows `acked`, and the
-            at-most-once flows `paced`. The sender of a `newest` flow must finish while its handler is in trouble.
+            faulty node, and so does `following`, which is at least once and has a key.
+            `after` begins when the fault is over. A delay meets the at-least-once flows `acked`, and the at-most-once
+            flows `paced`. The sender of a `newest` flow must finish while its handler is in trouble.
         verb: `cast`, `publish`, `upload`, `download`, `call_all`, or `latest` for a subscription with `latest=True`.
         steps: One letter of `SIZES` for each message. Among casts, a capital is a call, and `t` is a call that times
             out. In a stream, `!` raises an error.
@@ -106,6 +109,11 @@ class Flow:
     def has_own_target(self) -> bool:
         """Whether the flow's server offers its name. Otherwise the flow competes with another one."""
         return "~" not in self.name
+
+    @property
+    def is_new(self) -> bool:
+        """Whether the flow needs clients that are instances, which the last release lacks."""
+        return self.verb == "call_all" or (self.role, self.verb) == ("following", "cast")
 
     @property
     def has_group(self) -> bool:
@@ -140,6 +148,9 @@ def draw(seed: int) -> Plan:
     """Return the plan of a seed."""
     rng = random.Random(seed)
     fault = FAULTS[seed % len(FAULTS)]
+    turn = seed // len(FAULTS)
+    if fault == "frozen_node" and (turn + turn // len(KINDS)) % 2:
+        fault = CUT_NODE
     if fault in DELAYS:
         return _draw_delay(seed, fault, rng)
     hubs = (FIRST_HUB, SECOND_HUB)
@@ -151,7 +162,7 @@ def draw(seed: int) -> Plan:
     if fault in ("opening", "saturated"):
         for caller, server in ((sender, troubled), (sender, healthy), (healthy, sender)):
             flows.add_each_verb("steady", caller, server)
-    elif fault in ("frozen_node", "killed_node", "stopped_node"):
+    elif fault.endswith("_node"):
         healthy = Peer(name=_HEALTHY, kind=healthy.kind)
         if sender.kind in MEMBERS:  # only a client has a node in between
             troubled = Peer(name=TROUBLED, kind=rng.choice(_CLIENTS), hub=FIRST_HUB)
@@ -161,6 +172,8 @@ def draw(seed: int) -> Plan:
             flows.add_each_verb("steady", healthy, troubled)
         flows.add_each_verb("moving", sender, troubled)
         flows.add_each_verb("moving", troubled, sender)
+        flows.add_following(sender, troubled)
+        flows.add_following(troubled, sender)
     else:
         verb = ("publish", "cast")[seed // 3 % 2]
         flows.add_flood(verb, sender, troubled, {"slow": "slow", "frozen": "async"}.get(fault, "hung"))
@@ -170,7 +183,7 @@ def draw(seed: int) -> Plan:
             flows.add_each_verb("steady", sender, troubled)  # the other handlers of that process are healthy
     for verb in ("cast", "publish"):
         flows.add("after", verb, sender, troubled, flows.mixed(verb, 6))
-    path = rng.choice(("shared_memory", "tcp"))
+    path = "tcp" if fault == CUT_NODE else rng.choice(("shared_memory", "tcp"))
     opening_s = rng.choice((0.02, 0.05, 0.1, 0.3))
     if not fault.endswith("_node"):
         _add_new_verbs(flows, fault, sender, troubled, healthy)
@@ -189,17 +202,9 @@ def _add_new_verbs(flows: "_Flows", fault: str, sender: Peer, troubled: Peer, he
     # A call waits for its whole timeout if an instance is in trouble.
     steps = "m" if handler == "hung" or fault == "frozen" else "smlsmss"
     flows.add("steady", "call_all", caller, troubled, steps, handler)
-    instances = [troubled]
-    for peer in python:  # a node and its client cannot serve one name
-        if not any(_is_client_of(peer, it) or _is_client_of(it, peer) for it in instances):
-            instances.append(peer)
-    flows.drawn[-1] = replace(flows.drawn[-1], others=tuple(instances[1:]))
+    flows.drawn[-1] = replace(flows.drawn[-1], others=tuple(python))
     if fault != "frozen":
         flows.add("newest", "latest", caller, troubled, _LATEST_STEPS, handler)
-
-
-def _is_client_of(client: Peer, node: Peer) -> bool:
-    return client.kind not in MEMBERS and client.hub == node.name
 
 
 def _draw_delay(seed: int, fault: str, rng: random.Random) -> Plan:
@@ -254,7 +259,7 @@ class _Flows:
             steps=steps,
             buffer=self._rng.choice(_BUFFERS),
             handler=handler or self._rng.choice(("async", "plain")),
-            pace_ms=_PACE_MS if role == "moving" else pace_ms,
+            pace_ms=_PACE_MS if role in ("moving", "following") else pace_ms,
         )
         self.drawn.append(flow)
 
@@ -275,6 +280,13 @@ class _Flows:
             self.add(role, verb, caller, server, steps)
             if verb in ("upload", "download") and role == "steady":
                 self.add(role, verb, caller, server, "".join(self._rng.choices("sm", k=3)) + "!")
+
+    def add_following(self, caller: Peer, server: Peer) -> None:
+        """Add at-least-once flows between two Python programs."""
+        if {caller.kind, server.kind}.isdisjoint(("typescript", "c")):
+            self.add("following", "publish", caller, server, "s" * 12_000)
+            self.add_twin("_group")
+            self.add("following", "cast", caller, server, "s" * 12_000)
 
     def add_flood(self, verb: str, caller: Peer, server: Peer, handler: str) -> None:
         letters = self._rng.choice(("s", "m", "l", "sml", "ssm"))

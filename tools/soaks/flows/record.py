@@ -66,7 +66,7 @@ class FlowRecord:
             return self.is_done and self.got[-1:] == self.sent[-1:]
         if flow.verb == "call_all":
             return self.is_done
-        return self.is_done and len(self.missing()) <= (0 if flow.role == "acked" else self.missed)
+        return self.is_done and len(self.missing()) <= (0 if flow.role in ("acked", "following") else self.missed)
 
 
 @dataclass(slots=True)

@@ -18,7 +18,7 @@ from fdn.hosting.processes.launcher import launch
 from tools.clients import typescript_build
 from tools.soaks.flows.hosts import THIS_HOST, Hosts
 from tools.soaks.flows.judge import is_named
-from tools.soaks.flows.plan import DELAYS, FIRST_HUB, MEMBERS, SECOND_HUB, TROUBLED, Flow, Peer, Plan
+from tools.soaks.flows.plan import CUT_NODE, DELAYS, FIRST_HUB, MEMBERS, SECOND_HUB, TROUBLED, Flow, Peer, Plan
 from tools.soaks.flows.record import Record
 
 __all__ = ("Programs", "build", "for_tree", "perform")
@@ -56,14 +56,12 @@ def build(tree: Path, folder: Path, kinds: set[str], *, peers: Path = _HERE, c_o
     return programs
 
 
-def for_tree(plans: Sequence[_Plan], tree: Path, new_verbs: Sequence[str]) -> list[_Plan]:
-    """Return the plans, without the flows of `new_verbs` if the product of the checkout `tree` lacks them."""
-    if any("def call_all(" in path.read_text() for path in tree.glob("fdn/verbs/*.py")):
+def for_tree(plans: Sequence[_Plan], tree: Path) -> list[_Plan]:
+    """Return the plans, without their new flows if the product of the checkout `tree` cannot run them."""
+    if (tree / "fdn" / "forwarding").is_dir():
         return list(plans)
     untyped: Sequence[Any] = plans
-    return [
-        dataclasses.replace(it, flows=tuple(each for each in it.flows if each.verb not in new_verbs)) for it in untyped
-    ]
+    return [dataclasses.replace(it, flows=tuple(each for each in it.flows if not each.is_new)) for it in untyped]
 
 
 async def perform(plan: Plan, programs: Programs, folder: Path) -> Record:
@@ -125,7 +123,8 @@ class _Stage:
     async def run(self) -> None:
         plan = self._plan
         far_names = [it.name for it in plan.peers if it.name.startswith(TROUBLED) and it.hub != TROUBLED]
-        self._hosts = Hosts(far_names, self._stack) if plan.fault == "cut" else None
+        if plan.fault in ("cut", CUT_NODE):
+            self._hosts = Hosts(far_names if plan.fault == "cut" else [FIRST_HUB], self._stack)
         await self._start(Peer(name=SECOND_HUB, kind="node"))
         await self._start(Peer(name=FIRST_HUB, kind="node"), *(it for it in plan.peers if it.kind in MEMBERS))
         await self._start(*(it for it in plan.peers if it.kind not in MEMBERS))
@@ -143,7 +142,7 @@ class _Stage:
         else:
             await self._disturb()
         (self._folder / "over").touch()
-        await self._drain(plan.of_role("steady", "flood", "moving", "newest"))
+        await self._drain(plan.of_role("steady", "flood", "moving", "following", "newest"))
         await self._await_delayed()
         await self._recover()
         await self._ask(self._members, "count")
@@ -211,14 +210,16 @@ class _Stage:
         self._signal(signal.SIGCONT, TROUBLED)
 
     async def _break_a_node(self) -> None:
-        """Freeze, kill or stop the node in between, until its client has moved."""
-        flows = self._plan.of_role("moving")
+        """Freeze, cut off, kill or stop the node in between, until its client has moved."""
+        flows = self._plan.of_role("moving", "following")
         posts = [self.record.flows[flow.name] for flow in flows if not flow.is_stream]
         await self._send(flows)
         await self._until("the flows begin", lambda: all(len(it.got) > 20 for it in posts))
         if self._plan.fault == "stopped_node":
             await self._ask([FIRST_HUB], "stop")
-        if self._plan.fault != "frozen_node":
+        if self._hosts:
+            self._hosts.cut()
+        elif self._plan.fault != "frozen_node":
             self._members.remove(FIRST_HUB)
             self._processes.pop(FIRST_HUB).process.kill()
         else:
@@ -233,6 +234,9 @@ class _Stage:
         if self._plan.fault == "frozen_node":
             self._signal(signal.SIGCONT, FIRST_HUB)
             await asyncio.sleep(_FULL_S)
+        elif self._hosts:
+            self._hosts.heal()
+            await asyncio.sleep(_RETURN_S)
 
     async def _pass_steady_flows(self) -> None:
         flows = self._plan.of_role("steady", "newest")
@@ -254,6 +258,8 @@ class _Stage:
         await self._probe([flow for flow in posts if not self._are_complete([flow])])
         newest = [flow for flow in flows if flow.role == "newest"]
         await self._watch(newest, lambda: self._are_complete(newest), _STALL_S)
+        owed = [flow for flow in flows if flow.role == "following"]
+        await self._watch(owed, lambda: self._are_complete(owed), _STALL_S)
         await self._watch(flows, lambda: self._are_complete(flows), _LATE_S)
 
     async def _recover(self) -> None:
@@ -275,7 +281,8 @@ class _Stage:
             endpoints = [known[hub] for hub in dict.fromkeys((peer.hub, SECOND_HUB)) if hub in known]
             host = THIS_HOST
             if self._hosts:
-                host = self._hosts.far.get(peer.name) or self._hosts.far.get(peer.hub, self._hosts.near)
+                shares_host = peer.hub == TROUBLED
+                host = self._hosts.far.get(peer.hub if shares_host else peer.name, self._hosts.near)
             times = "default" if self._plan.fault in DELAYS else "patient"
             python = [*self._programs["python"], peer.kind, peer.name, self._plan.path, times, host.address]
             command = [*host.prefix, *self._programs.get(peer.kind, python), *endpoints]
@@ -288,11 +295,8 @@ class _Stage:
             await self._ask(self._members, "meet", len(self._members))
 
     async def _find(self, flows: Sequence[Flow]) -> None:
-        def nodes_of(flow: Flow) -> set[str]:
-            return {it.name if it.kind in MEMBERS else it.hub for it in (flow.server, *flow.others)}
-
         services = [flow for flow in flows if flow.verb not in ("publish", "latest")]
-        await self._ask(self._members, "find", *(f"{flow.name}:{len(nodes_of(flow))}" for flow in services))
+        await self._ask(self._members, "find", *(f"{flow.name}:{1 + len(flow.others)}" for flow in services))
 
     async def _ask(self, names: Sequence[str], *words: object, waits: bool = True) -> None:
         """Give a command, and wait for the answers to all commands so far."""

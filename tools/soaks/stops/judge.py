@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator
 from typing import Final
 
 from tools.soaks.flows.judge import Finding
-from tools.soaks.stops.plan import MEMBERS, NODES, RECEIVER, REPLACEMENT, SENDER, Flow, Plan
+from tools.soaks.stops.plan import FORMER_NODE, MEMBERS, NODES, RECEIVER, REPLACEMENT, SENDER, Flow, Plan
 from tools.soaks.stops.record import Record
 
 __all__ = ("COUNTERS", "bridge_of", "coverage", "judge", "missing", "stopped", "under_way")
@@ -146,7 +146,8 @@ def _accepted(plan: Plan, flow: Flow, record: Record) -> set[int]:
 def _losses(plan: Plan, record: Record) -> Iterator[Finding]:
     logged: dict[str, collections.Counter[str]] = collections.defaultdict(collections.Counter)
     for process, target, count in record.discards():
-        logged[target][process] += count
+        if process != FORMER_NODE:  # it may discard its copy for a client that it has not yet found gone
+            logged[target][process] += count
     for flow in plan.flows:
         by_process = logged.pop(flow.name, collections.Counter())
         count = by_process.total()
@@ -222,6 +223,20 @@ def _idleness(plan: Plan, record: Record) -> Iterator[Finding]:
     for flow in plan.flows:
         if not record.entries["sent", flow.name] and flow.name not in failed:
             yield Finding("broken", 1, f"{flow.name} has sent nothing")
+    if plan.crowd:
+        yield from _short_streams(plan, record, failed)
+
+
+def _short_streams(plan: Plan, record: Record, failed: Collection[str]) -> Iterator[Finding]:
+    """Demand that each stream of a crowd has all its items, and has lasted until every node had stopped."""
+    restarted_at = max(record.marks.get((name, "exited"), record.length) for name in NODES)
+    for flow in plan.flows:
+        if flow.role == "long_stream" and flow.name not in failed:
+            got = record.entries["got", flow.name]
+            if len(got) < flow.count:
+                yield Finding("failed", 1, f"{flow.name}: has {len(got)} of {flow.count} items, and no error")
+            elif got[-1].position < restarted_at:
+                yield Finding("broken", 1, f"{flow.name} has ended before every node had stopped")
 
 
 def _ranges(numbers: Collection[int]) -> str:

@@ -6,6 +6,7 @@ It reads these commands, as the other peers do. FLOW stands for `NAME VERB DELIV
     offer FLOW    serve the flow, or subscribe to it
     send FLOW     begin the flow in a task or thread of its own
     last FLOW     send the flow as the program's last act before it closes
+    move NODE     wait until the client has left that node
     end           end the flows that have no count
     stop          stop in the way HOW; the ways `ctrl_c` and `sigterm` get their signal instead
 """
@@ -131,7 +132,8 @@ class _Program:
     def _open(self, app: fdn.App) -> Any:
         module: Any = fdn.sync if self._blocks else fdn
         if not self._is_member:
-            return module.Client(*self._endpoints, timeout=_TIMEOUT_S)
+            has_names = "name" in inspect.signature(module.Client).parameters  # an earlier commit may lack them
+            return module.Client(*self._endpoints, timeout=_TIMEOUT_S, **({"name": self._name} if has_names else {}))
         return module.Node(
             app,
             name=self._name,
@@ -243,6 +245,12 @@ class _Program:
         elif command == "end":
             for flow, _ in self._running:
                 flow.is_ending = True
+        elif command == "move":
+            while self._fdn.node_name in (words[0], ""):
+                with contextlib.suppress(fdn.Error):
+                    await _result(self._fdn.call("fdn.node.members", channel="coordination", timeout=1))
+                await self._pause(0.1)
+            _write("moved")
         elif command == "last":
             self._last.append(_Flow(*words))
         elif command == "send":
@@ -328,7 +336,7 @@ class _Program:
                 return
             case "upload":
                 items = (flow.items if self._blocks else flow.async_items)(message)
-                await _result(self._fdn.call(flow.name, items=items))
+                await _result(self._fdn.call(flow.name, items=items, timeout=_TIMEOUT_S + _ITEMS * flow.pace_ms / 1000))
                 return
             case "lock":
                 async with contextlib.AsyncExitStack() as stack:

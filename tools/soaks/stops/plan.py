@@ -1,26 +1,29 @@
 """The plan of one seed of `soak stops`: who stops and how, and the traffic meanwhile. Pure."""
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
 __all__ = (
-    *("BRIDGES", "HOWS", "KINDS", "MEMBERS", "NEW_VERBS", "NODES", "PLAIN", "RECEIVER", "REPLACEMENT", "REQUESTS"),
-    *("ROLLING", "SENDER", "SERVICES", "WHOS", "Flow", "Plan", "draw"),
+    *("BRIDGES", "CLIENTS", "FORMER_NODE", "HOWS", "KINDS", "MEMBERS", "NEW_VERBS", "NODES", "PLAIN", "RECEIVER"),
+    *("REPLACEMENT", "REQUESTS", "ROLLING", "SENDER", "SERVICES", "WHOS", "Flow", "Plan", "crowd", "draw"),
 )
 
 NODES: Final = ("n1", "n2", "n3")
+FORMER_NODE: Final = "n0"  # the Python clients of some seeds begin there, and must leave it
 SENDER: Final = "sender"
 RECEIVER: Final = "receiver"
 REPLACEMENT: Final = "replacement"  # takes over from a receiver that stops
 
 MEMBERS: Final = ("node", "sync_node")
 PLAIN: Final = "zeromq"  # a program with plain ZeroMQ sockets, behind a bridge of its own
-_PYTHON: Final = (*MEMBERS, "client", "sync_client")
+CLIENTS: Final = ("client", "sync_client")
+_PYTHON: Final = (*MEMBERS, *CLIENTS)
 KINDS: Final = (*_PYTHON, "typescript", "c", PLAIN)
 
 BRIDGES: Final = ("sending_bridge", "receiving_bridge")
 WHOS: Final = (SENDER, RECEIVER, "node", "leader", *BRIDGES, "every_node")
+_NODE_WHOS: Final = ("node", "leader", "every_node")
 HOWS: Final = ("close", "with", "drain", "exit", "ctrl_c", "sigterm")
 _SIGNALS: Final = ("ctrl_c", "sigterm")
 _HOWS_OF_KIND: Final = {
@@ -31,7 +34,7 @@ _HOWS_OF_KIND: Final = {
 
 REQUESTS: Final = ("call", "download", "upload")  # the verbs whose sender waits for a handler
 SERVICES: Final = (*REQUESTS, "cast", "call_all")
-NEW_VERBS: Final = ("call_all", "latest")  # only Python has them, and the last release lacks them
+NEW_VERBS: Final = ("call_all", "latest")  # only Python has them
 _POSTS: Final = ("cast", "event", "group")
 _ALL_VERBS: Final = (*REQUESTS, *_POSTS, "durable", "watch", "lock", "task")
 _VERBS_OF_KIND: Final = {
@@ -44,11 +47,19 @@ _STORED: Final = ("durable", "watch", "lock", "task")
 
 _LATEST_MS: Final = 100  # for one event of a handler with `latest=True`, in which four further events arrive
 _LONG_CALL_MS: Final = 3000
+_LONG_ITEM_MS: Final = 1700  # so that the ten items of a stream outlast a node's drain
 _BACKLOG_MS: Final = 2000  # for which the handler pauses in a whole backlog
 _SCRIPTS: Final = 12  # an exit races with libzmq's threads, so one script proves little
 _LARGE: Final = 25_000_000
 _FRAME_LARGE: Final = 12_000_000  # a body has at most 16 MiB for a bridge, TypeScript and C
 _SLOW_LARGE: Final = 3_000_000  # the whole path must carry it within a node's time for a drain
+
+_CROWD_SUBSCRIPTIONS: Final = 18  # of each client
+_CROWD_EVENTS_PER_S: Final = 300
+_CROWD_EVENT_MS_MIN: Final = 5000  # between two events for one subscription
+_CROWD_CLIENTS_PER_STREAM: Final = 10
+_CROWD_ITEM_MS: Final = 500
+_CROWD_CALL_MS: Final = 1000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,7 +69,8 @@ class Flow:
     Attributes:
         verb: `event` has a plain subscription, and `group` a queue group. `download` and `upload` stream items.
             `latest` has a subscription with `latest=True`.
-        role: `steady` flows run throughout. `backlog`, `large` and `long_call` flows begin just before the stop.
+        role: `steady` flows run throughout. `backlog`, `large`, `long_call` and `long_stream` flows begin just
+            before the stop.
             Each message of a `script` flow comes from a process of its own, which then exits.
         size: The bytes of each message.
         pace_ms: The time from one send to the next.
@@ -81,6 +93,11 @@ class Flow:
         return f"{self.role}_{self.verb}{'' if self.delivery == 'at_most_once' else f'_{self.delivery}'}{self.suffix}"
 
     @property
+    def is_new(self) -> bool:
+        """Whether the flow may need a client's `cast(delivery=)`, which the last release lacks."""
+        return self.verb == "cast" and self.delivery != "at_most_once"
+
+    @property
     def words(self) -> tuple[object, ...]:
         """The flow as the peers read it."""
         return self.name, self.verb, self.delivery, self.size, self.pace_ms, self.count, self.pause_ms
@@ -98,6 +115,8 @@ class Plan:
         is_ipc: Whether plain programs reach their bridges over ipc, and not over TCP.
         is_tunnel: Whether two plain programs talk through tunnels, and not through typed sockets.
         steady_s: How long the steady flows run before and after the stop, beyond their first messages.
+        former_node: `frozen` or `cut_off` if the Python clients must leave such a node before the traffic begins.
+        crowd: The number of clients that replace the sender and the receiver, or 0.
     """
 
     seed: int
@@ -111,6 +130,8 @@ class Plan:
     is_ipc: bool = False
     is_tunnel: bool = False
     steady_s: float = 0.0
+    former_node: str = ""
+    crowd: int = 0
 
     @property
     def has_replacement(self) -> bool:
@@ -118,8 +139,11 @@ class Plan:
         return self.who in (RECEIVER, "receiving_bridge")
 
     def __str__(self) -> str:
+        if self.crowd:
+            return f"{self.who} stops by {self.how}; {self.crowd} clients with {len(self.flows):,} flows"
         extras = [f"{flow.name} of {flow.count} x {flow.size:,} B" for flow in self.flows if flow.count]
         extras += ["40 Mbit/s"] * self.is_slow
+        extras += [f"the clients have left a {self.former_node.replace('_', '-')} node"] * bool(self.former_node)
         extras += ["tunnels"] * self.is_tunnel
         extras += ["ipc" if self.is_ipc else "tcp"] * (PLAIN in (self.sender, self.receiver))
         extras += [f"the {self.first_at} is there"] * (self.who in ("node", "leader"))
@@ -176,6 +200,30 @@ ROLLING: Final = Plan(
 )
 
 
+def crowd(clients: int, stream_s: float) -> Plan:
+    """Return rolling restarts under many clients, which last as long as the streams between those clients."""
+    subscriptions = clients * _CROWD_SUBSCRIPTIONS
+    pace_ms = max(_CROWD_EVENT_MS_MIN, 1000 * subscriptions // _CROWD_EVENTS_PER_S)
+    events = (
+        Flow(verb="event" if it % 5 else "group", delivery=_DELIVERIES[it // 5 % 3], pace_ms=pace_ms, suffix=f"_{it}")
+        for it in range(subscriptions)
+    )
+    numbers = range(max(2, clients // _CROWD_CLIENTS_PER_STREAM))
+    calls = (Flow(verb="call", pace_ms=_CROWD_CALL_MS, suffix=f"_{it}") for it in numbers)
+    items = round(1000 * stream_s / _CROWD_ITEM_MS)
+    streams = (
+        Flow(
+            verb=("download", "upload")[it % 2],
+            role="long_stream",
+            pace_ms=_CROWD_ITEM_MS,
+            count=items,
+            suffix=f"_{it}",
+        )
+        for it in numbers
+    )
+    return replace(ROLLING, flows=(*events, *calls, *streams), crowd=clients)
+
+
 def draw(seed: int) -> Plan:
     """Return the plan of a seed."""
     rng = random.Random(f"stops {seed}")
@@ -191,6 +239,7 @@ def draw(seed: int) -> Plan:
         is_slow=row.is_slow,
         is_ipc=seed % 3 != 0,
         is_tunnel=row.is_tunnel,
+        former_node={0: "frozen", 3: "cut_off"}.get(seed % 4, "") if {row.sender, row.receiver} & {*CLIENTS} else "",
     )
 
 
@@ -200,7 +249,7 @@ def _draw_row(rng: random.Random) -> _Row:
     receivers = set(KINDS)
     if who == RECEIVER:  # a plain socket has no drain, and ZeroMQ discards its queue uncounted
         receivers.remove(PLAIN)
-    elif who in ("node", "leader", "every_node") and sender in MEMBERS:  # a node lies only between its clients
+    elif who in _NODE_WHOS and sender in MEMBERS:  # a node lies only between its clients
         receivers -= set(MEMBERS)
     receiver = PLAIN if who == "receiving_bridge" else rng.choice(sorted(receivers))
     hows = {SENDER: _HOWS_OF_KIND.get(sender, HOWS), RECEIVER: _HOWS_OF_KIND.get(receiver, HOWS)}.get(who, _SIGNALS)
@@ -216,7 +265,7 @@ def _draw_row(rng: random.Random) -> _Row:
         delivery=rng.choice(("at_most_once", *_DELIVERIES)),
     )
     # A tunnel has no replacement, so its bridges and its receiver keep running.
-    if (who in ("node", "leader", "every_node") or (who, sender) == (SENDER, PLAIN)) and rng.random() < 0.25:
+    if (who in _NODE_WHOS or (who, sender) == (SENDER, PLAIN)) and rng.random() < 0.25:
         return row._replace(sender=PLAIN, receiver=PLAIN, backlog=rng.choice(_POSTS), is_tunnel=True)
     return row
 
@@ -227,8 +276,7 @@ def _verbs(sender: str, receiver: str) -> list[str]:
 
 def _deliveries(verb: str, sender: str) -> tuple[str, ...]:
     """Return the classes that the sender can choose."""
-    can_choose = sender in (MEMBERS if verb == "cast" else _PYTHON)
-    return _DELIVERIES if verb in _POSTS and can_choose else _DELIVERIES[:1]
+    return _DELIVERIES if verb in _POSTS and sender in _PYTHON else _DELIVERIES[:1]
 
 
 def _delivery(verb: str, row: _Row) -> str:
@@ -261,10 +309,12 @@ def _new_flows(row: _Row) -> list[Flow]:
 
 
 def _last_flows(row: _Row, rng: random.Random) -> list[Flow]:
-    """Return the flows that load the stop. Each fits into a node's default time for a drain."""
+    """Return the flows that load the stop. Only a stream that passes the stopping node outlasts its drain."""
     flows = []
     if row.who != SENDER:  # a sender awaits its own calls before it stops
         flows.append(Flow(verb="call", role="long_call", count=1, pause_ms=_LONG_CALL_MS))
+    if row.who in _NODE_WHOS and {row.sender, row.receiver} <= {*_PYTHON}:
+        flows += [Flow(verb=it, role="long_stream", count=1, pace_ms=_LONG_ITEM_MS) for it in ("download", "upload")]
     if row.backlog in _STORED:
         count = 1400 if row.sender == PLAIN and row.who == SENDER else 100  # beyond a bridge's high-water mark
         flows.append(Flow(verb=row.backlog, role="backlog", size=100, count=count, pause_ms=_BACKLOG_MS // count))

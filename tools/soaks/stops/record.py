@@ -7,6 +7,7 @@ process that it concerns.
 |---|---|
 | `ready` | The program has started. |
 | `offered FLOW` | The program serves the flow, or subscribes to it. |
+| `moved` | The program's client has left its first node, and works through another one. |
 | `sent FLOW NUMBER` | The send has returned, or the stream was given the item. A plain REQ has written its request. |
 | `began FLOW NUMBER` | A handler of a long call has begun. |
 | `got FLOW NUMBER` | The handler has ended, or the reader has the item. A lock's number is its fencing token. |
@@ -52,6 +53,7 @@ class Record:
         failures: Each failure's flow, number and error.
         flows_at: The flow of each address of a bridge.
         exits: The process and the status of each exit. A node that restarts has several.
+        stops: The number of planned stops that have begun.
         logs: By process, its standard error.
     """
 
@@ -61,6 +63,7 @@ class Record:
     failures: list[tuple[str, int, str]] = field(default_factory=list)
     flows_at: dict[str, str] = field(default_factory=dict)
     exits: list[tuple[str, str]] = field(default_factory=list)
+    stops: int = 0
     seconds: float = 0.0
     errors: list[str] = field(default_factory=list)
     logs: dict[str, str] = field(default_factory=dict)
@@ -78,8 +81,9 @@ class Record:
                 self.entries["gathered", flow].append(Entry(self.length, instance, int(number)))
             case ["failed", flow, number, *error]:
                 self.failures.append((flow, int(number), f"{process}: {' '.join(error)}"))
-            case ["ready" | "stopping"] | ["offered" | "done", _]:
+            case ["ready" | "moved" | "stopping"] | ["offered" | "done", _]:
                 self.marks[process, " ".join(words)] = self.length
+                self.stops += words == ["stopping"]
             case ["socket", flow, address]:
                 self.flows_at[address] = flow
             case ["exited", status]:

@@ -23,10 +23,23 @@ from fdn.hosting.processes.launcher import LaunchedProcess, launch
 from fdn.hosting.processes.ports import free_port
 from tools.soaks.flows.stage import Programs
 from tools.soaks.stops.judge import bridge_of, missing
-from tools.soaks.stops.plan import MEMBERS, NEW_VERBS, NODES, PLAIN, RECEIVER, REPLACEMENT, SENDER, SERVICES, Flow, Plan
+from tools.soaks.stops.plan import (
+    CLIENTS,
+    FORMER_NODE,
+    MEMBERS,
+    NEW_VERBS,
+    NODES,
+    PLAIN,
+    RECEIVER,
+    REPLACEMENT,
+    SENDER,
+    SERVICES,
+    Flow,
+    Plan,
+)
 from tools.soaks.stops.record import Record
 
-__all__ = ("can_shape_a_link", "read", "start")
+__all__ = ("can_cut_a_node", "can_shape_a_link", "read", "start")
 
 _ROOT: Final = Path(__file__).parents[3]
 _POLL_S: Final = 0.05
@@ -36,10 +49,13 @@ _LATE_S: Final = 3.0  # without progress, after which the last processes stop, a
 _PASSED: Final = 3  # messages that prove that a flow runs
 _BACKLOG: Final = 500  # messages that a sender can send without waiting for their handler
 _PORTS: Final = 4  # of one node
+_CROWD_PROCESSES: Final = 4
 
 _UNSHARE: Final = ("unshare", "--net", *["--map-root-user"] * (os.geteuid() != 0))
 _LOOPBACK: Final = "ip link set lo up"
 _SLOW_LOOPBACK: Final = "ip link set lo up mtu 1500 && tc qdisc add dev lo root tbf rate 40mbit burst 64kb latency 50ms"
+_LOCAL_ROUTES_LAST: Final = "ip rule add pref 100 lookup local && ip rule delete pref 0"  # so that a rule can cut
+_CUT: Final = "ip rule {0} pref 10 dport {1}-{2} blackhole && ip rule {0} pref 11 sport {1}-{2} blackhole"
 
 # By verb: the type of a plain program's socket, and the bridge's options for it.
 _SENDING_SOCKETS: Final = {
@@ -66,8 +82,17 @@ class _StuckError(Exception):
 
 def can_shape_a_link() -> bool:
     """Whether this user can make a network namespace with a slow link."""
+    return _runs_in_a_namespace(_SLOW_LOOPBACK)
+
+
+def can_cut_a_node() -> bool:
+    """Whether this user can make a network namespace in which a rule discards the packets of some ports."""
+    return _runs_in_a_namespace(f"{_LOCAL_ROUTES_LAST} && {_CUT.format('add', 1, 2)}")
+
+
+def _runs_in_a_namespace(script: str) -> bool:
     try:
-        return not subprocess.run([*_UNSHARE, "sh", "-c", _SLOW_LOOPBACK], capture_output=True, timeout=30).returncode
+        return not subprocess.run([*_UNSHARE, "sh", "-c", script], capture_output=True, timeout=30).returncode
     except OSError:
         return False
 
@@ -78,8 +103,9 @@ def start(plan: Plan, programs: Programs, tree: Path, folder: Path) -> LaunchedP
     (folder / "plan").write_bytes(pickle.dumps((plan, programs, tree)))
     (folder / "record").touch()
     command = [sys.executable, "-m", __name__, str(folder)]
-    if plan.is_slow:
-        command = [*_UNSHARE, "sh", "-c", f'{_SLOW_LOOPBACK} && exec "$@"', "sh", *command]
+    steps = [_SLOW_LOOPBACK] * plan.is_slow + [_LOCAL_ROUTES_LAST] * (plan.former_node == "cut_off")
+    if steps:
+        command = [*_UNSHARE, "sh", "-c", " && ".join([_LOOPBACK, *steps, 'exec "$@"']), "sh", *command]
     return launch(command, log=folder / "stage.txt", cwd=_ROOT)
 
 
@@ -110,38 +136,75 @@ class _Stage:
         self._processes: dict[str, LaunchedProcess] = {}
         self._leaving: set[str] = set()
         self._sockets: dict[str, dict[str, str]] = {}  # by plain program and flow, the address at its bridge
-        first_port = free_port(_PORTS * len(NODES))
-        self._endpoints = {name: f"tcp://127.0.0.1:{first_port + _PORTS * at}" for at, name in enumerate(NODES)}
+        names = (*NODES, FORMER_NODE)
+        first_port = free_port(_PORTS * len(names))
+        self._ports = {name: first_port + _PORTS * at for at, name in enumerate(names)}
+        self._endpoints = {name: f"tcp://127.0.0.1:{port}" for name, port in self._ports.items()}
         self._order = list(NODES)  # the node that stops first leads this list
         self._steady = [flow for flow in self._plan.flows if not flow.count]
         self._last = [flow for flow in self._plan.flows if flow.count and flow.role != "script"]
 
     def run(self) -> None:
-        plan = self._plan
         try:
             self._start_cluster()
-            self._start_programs()
-            began_at = time.monotonic()
-            self._tell(SENDER, "send", self._steady)
-            if not self._pass(self._steady):
-                raise _StuckError("the flows do not begin")
-            time.sleep(plan.steady_s)
-            if plan.has_replacement:
-                self._replace_for_steady_flows()
-            self._load()
-            if plan.has_replacement:  # only now, so that the receiver has got the load
-                self._offer(REPLACEMENT, self._last)
-            self._stop_as_planned()
-            for flow in plan.flows:
-                if flow.role == "script":
-                    self._run_scripts(flow)
-            self._pass(self._steady if SENDER in self._processes else [flow for flow in self._steady if _is_lock(flow)])
-            time.sleep(plan.steady_s)
-            seconds = time.monotonic() - began_at
-            self._finish()
-            self._write("stage", "seconds", seconds)
+            self._write("stage", "seconds", self._play_crowd() if self._plan.crowd else self._play())
         except _StuckError as error:
             self._write("stage", "error", " ".join(str(error).split()))
+
+    def _play(self) -> float:
+        """Return the seconds for which the steady flows have run."""
+        plan = self._plan
+        self._start_programs()
+        if plan.former_node:
+            self._leave_the_former_node()
+        began_at = time.monotonic()
+        self._tell(SENDER, "send", self._steady)
+        if not self._pass(self._steady):
+            raise _StuckError("the flows do not begin")
+        time.sleep(plan.steady_s)
+        if plan.has_replacement:
+            self._replace_for_steady_flows()
+        self._load()
+        if plan.has_replacement:  # only now, so that the receiver has got the load
+            self._offer(REPLACEMENT, self._last)
+        self._stop_as_planned()
+        for flow in plan.flows:
+            if flow.role == "script":
+                self._run_scripts(flow)
+        self._pass(self._steady if SENDER in self._processes else [flow for flow in self._steady if _is_lock(flow)])
+        time.sleep(plan.steady_s)
+        seconds = time.monotonic() - began_at
+        self._finish()
+        return seconds
+
+    def _play_crowd(self) -> float:
+        """Restart the nodes in turn until the streams have ended. Return the seconds for which the flows have run."""
+        flows = self._plan.flows
+        marks = self._record.marks
+        names = self._start_crowd()
+        # Each process sends to its neighbour.
+        senders = {flow: names[(at + 1) % len(names)] for at, flow in enumerate(flows)}
+        began_at = time.monotonic()
+        for name in names:
+            self._tell(name, "send", [flow for flow in flows if senders[flow] == name])
+        if not self._pass(self._last):
+            raise _StuckError("the streams do not begin")
+
+        def are_done(flows: Iterable[Flow]) -> bool:
+            return all((senders[flow], f"done {flow.name}") in marks for flow in flows)
+
+        ends_at = began_at + _ANSWER_S + 2 * max(flow.count * flow.pace_ms for flow in self._last) / 1000
+        self._stop_as_planned()
+        while not are_done(self._last) and time.monotonic() < ends_at:
+            self._stop_as_planned()
+        seconds = time.monotonic() - began_at
+        for name in names:
+            self._tell(name, "end")
+        self._until("the flows end", lambda: are_done(flows))
+        self._watch(lambda: not any(map(self._lacks, flows)), _STALL_S, flows)
+        self._stop(names, "close")
+        self._stop(NODES, "sigterm")
+        return seconds
 
     # -- the start
 
@@ -156,13 +219,17 @@ class _Stage:
         self._order.sort(key=lambda name: (roles.get(name) == "leader") != (self._plan.who == "leader"))
 
     def _start_node(self, name: str) -> None:
-        joins = [word for endpoint in self._endpoints.values() for word in ("--join", endpoint)]
-        own = ["--name", name, "--bind", self._endpoints[name], "--data-dir", name, "--expect", str(len(NODES))]
+        joins = [word for node in NODES for word in ("--join", self._endpoints[node])]
+        own = ["--name", name, "--bind", self._endpoints[name]]
+        own += ["--data-dir", name, "--expect", str(len(NODES))] if name in NODES else ["--stateless"]
         self._launch(name, [*self._python, "-m", "fdn", "node", "run", *own, *joins], writes_record=False)
 
     def _start_programs(self) -> None:
         plan = self._plan
         names = [SENDER, RECEIVER, *[REPLACEMENT] * plan.has_replacement]
+        if plan.former_node:
+            self._start_node(FORMER_NODE)
+            self._until(f"{FORMER_NODE} joins", self._has_former_node)
         for name in names:
             self._start_program(name)
         plain = [name for name in names if self._kind(name) == PLAIN]
@@ -174,11 +241,51 @@ class _Stage:
         self._until("the members meet", lambda: all(members <= self._roles(name).keys() for name in NODES))
         self._offer(RECEIVER, plan.flows)
 
+    def _start_crowd(self) -> list[str]:
+        """Start the processes of a crowd, let their clients offer all flows, and return their names."""
+        plan = self._plan
+        marks = self._record.marks
+        names = [f"crowd{it}" for it in range(_CROWD_PROCESSES)]
+        program = [*self._python, str(Path(__file__).with_name("crowd_peer.py"))]
+        for at, name in enumerate(names):
+            count = len(range(at, plan.crowd, len(names)))
+            self._launch(name, [*program, name, str(count), *self._endpoints_of(name)])
+        self._until("the clients connect", lambda: all((name, "ready") in marks for name in names))
+        for at, name in enumerate(names):
+            flows = plan.flows[at :: len(names)]
+            self._tell(name, "offer", flows)
+            self._until(f"{name} offers", lambda: all((name, f"offered {it.name}") in marks for it in flows))  # noqa: B023
+        return names
+
+    def _leave_the_former_node(self) -> None:
+        """Freeze or cut off the node of the Python clients until they have moved. It then returns, with stale state."""
+        names = [it for it in (SENDER, RECEIVER) if self._kind(it) in CLIENTS]
+        self._set_fault(is_on=True)
+        for name in names:
+            self._tell(name, f"move {FORMER_NODE}")
+        self._until("the clients move", lambda: all((name, "moved") in self._record.marks for name in names))
+        self._set_fault(is_on=False)
+        self._until(f"{FORMER_NODE} returns", self._has_former_node)
+        self._until_listed(RECEIVER, self._plan.flows)
+
+    def _set_fault(self, *, is_on: bool) -> None:
+        if self._plan.former_node == "frozen":
+            self._processes[FORMER_NODE].send_signal(signal.SIGSTOP if is_on else signal.SIGCONT)
+        else:  # `start` has given this seed a network namespace
+            port = self._ports[FORMER_NODE]
+            script = _CUT.format("add" if is_on else "delete", port, port + _PORTS - 1)
+            subprocess.run(["sh", "-c", script], check=True, timeout=30)
+
+    def _has_former_node(self) -> bool:
+        names = {*NODES, FORMER_NODE}
+        return all(names <= self._roles(name).keys() for name in names)
+
     def _start_program(self, name: str) -> None:
         plan = self._plan
         kind = self._kind(name)
         how = plan.how if name == plan.who else "drain"
-        arguments = [name, how, *self._endpoints_of(name)]
+        is_at_former = bool(plan.former_node) and kind in CLIENTS and name != REPLACEMENT
+        arguments = [name, how, *[self._endpoints[FORMER_NODE]] * is_at_former, *self._endpoints_of(name)]
         if kind == PLAIN:
             first_port = free_port(len(plan.flows))
             self._sockets[name] = {
@@ -215,6 +322,9 @@ class _Stage:
         """Let a receiver take work, and wait until every node lists its services, as a readiness probe would."""
         self._tell(name, "offer", flows)
         self._until(f"{name} offers", lambda: all((name, f"offered {it.name}") in self._record.marks for it in flows))
+        self._until_listed(name, flows)
+
+    def _until_listed(self, name: str, flows: Sequence[Flow]) -> None:
         services = [flow.name for flow in flows if flow.verb in SERVICES or self._plan.is_tunnel]
 
         def is_listed_at(node: str) -> bool:
@@ -308,6 +418,7 @@ class _Stage:
         self._stop([SENDER], "close")
         self._stop(map(bridge_of, (SENDER, RECEIVER, REPLACEMENT)), "sigterm")
         self._stop([RECEIVER, REPLACEMENT], "close")
+        self._stop([FORMER_NODE], "sigterm")
         self._stop(NODES, "sigterm")
 
     def _lacks(self, flow: Flow) -> bool:
