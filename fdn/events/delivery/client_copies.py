@@ -161,7 +161,8 @@ class ClientCopies:
         return Receipt(event, "", message.deadline_at, lambda *_: self.on_handled(self._node, (message,)))
 
     def _fate_of(self, node: str, audience: Audience) -> _Fate:
-        staying, away = [], []
+        staying: list[tuple[str, int]] = []
+        away: list[tuple[str, int]] = []
         moved: dict[str, list[tuple[str, int]]] = {}
         has_given_up = False
         for client, epoch in sorted(audience):

@@ -141,7 +141,7 @@ class DataLinks:
         # Called whenever a link has opened; `DataPlane` starts congestion control with it.
         self.on_opened: Callable[[], None] = lambda: None
         self.on_events_link_open: Callable[[str, Connection], None] = lambda node, connection: None
-        self.on_events_link_forgotten: Callable[[str], None] = lambda node: None
+        self.on_events_link_broken: Callable[[str], None] = lambda node: None
         self.on_dial: Callable[[str, Channel], None] = lambda node, channel: None
         self.on_rerouted: Callable[[str], None] = lambda node: None
         self.is_starved: Callable[[], bool] = bool  # whether the machine lacks processors
