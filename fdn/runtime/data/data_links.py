@@ -71,7 +71,7 @@ class DataLinks:
         on_close: Callbacks that `close` calls first.
         on_dropped: Called with the arguments of `DropLog.report` for lost casts and events.
         on_events_link_open: Called with a node id and the connection when lane 0 of its `events` link has opened.
-        on_events_link_broken: Called with a node id when `forget` closes an open `events` link.
+        on_events_link_broken: Called with a node id when an open `events` link is lost, or `forget` closes it.
         patterns_of: Returns the subscribed patterns that match a subject, by node.
         may_note: Returns whether every member reads the type notes of values.
         service_of: Returns the service that a target belongs to.
