@@ -18,13 +18,11 @@ _WINDOW: Final = int(MetaKey.WINDOW)
 
 
 class ClientTarget(Protocol):
-    """One target that clients of this node serve.
+    """One target that clients of this node serve."""
 
-    Attributes:
-        sole: The mailbox of its client, if it has exactly one.
-    """
-
-    sole: WorkerTasks | None
+    @property
+    def sole(self) -> WorkerTasks | None:
+        """The mailbox of its client, if it has exactly one."""
 
     def choose(self, meta: Mapping[int, Any] | None) -> Method | None:
         """Return the method of the instance that gets a message, or None if no instance may take it."""
