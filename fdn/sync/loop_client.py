@@ -216,7 +216,8 @@ class LoopClient(Client):
         if (loop := self._running_loop()) is None or asyncio._get_running_loop() is loop:
             result: T = self._inner._run_now(function, *arguments)
             return result
-        return self._do(lambda: _called(self._inner._run_now, function, *arguments))
+        result = self._do(lambda: _called(self._inner._run_now, function, *arguments))
+        return result
 
     def _postpone(self, work: Callable[[], object]) -> None:
         self._inner._from_finalizer(lambda it: it(), work)
