@@ -213,11 +213,10 @@ class LoopClient(Client):
         return self._do(lambda: self._inner._run_steps(steps))
 
     def _run_now(self, function: Callable[..., T], *arguments: Any) -> T:
+        run: Callable[..., T] = self._inner._run_now
         if (loop := self._running_loop()) is None or asyncio._get_running_loop() is loop:
-            result: T = self._inner._run_now(function, *arguments)
-            return result
-        result = self._do(lambda: _called(self._inner._run_now, function, *arguments))
-        return result
+            return run(function, *arguments)
+        return self._do(lambda: _called(run, function, *arguments))
 
     def _postpone(self, work: Callable[[], object]) -> None:
         self._inner._from_finalizer(lambda it: it(), work)

@@ -78,7 +78,7 @@ async def test_only_an_at_least_once_message_runs_again_and_before_later_ones(ve
         await send(5, **ACKED)
         await cluster.advance(10)
         assert runs == [1] * 6 + [2] * 3 + [3, 4, 5]
-        assert subscription is None or subscription.failed == 2
+        assert verb == "cast" or subscription.failed == 2
         assert "no 1" in caplog.text
         assert "no 2" not in caplog.text
 
