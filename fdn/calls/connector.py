@@ -104,9 +104,11 @@ class Connector:
     ) -> tuple[str, str, Connection | None]:
         """Return an instance, preferably `first`, with its node and the open connection, or None for this node.
 
-        `avoid` holds the instances that have failed.
         Nothing has been sent to a node that cannot be dialled, so the next node is tried safely. A message without a
         key also avoids an instance that is full. If the message cannot avoid that instance, it waits for an allowance.
+
+        Args:
+            avoid: The instances that have failed.
 
         Raises:
             DeadlineExceeded: The link did not open in time, or the instance gave no allowance in time.
@@ -165,9 +167,9 @@ class Connector:
             node = route.next_but(avoided)
         # A message from another cluster takes no fallback, which may lead back there.
         if (fallback := route.fallback) is not None and (options is None or not options.clusters):
-            return (await self.reach(fallback, fallback.pick((), options and options.key), (), deadline_at, options))[
-                1:
-            ]
+            first = fallback.pick((), options and options.key)
+            _, node, connection = await self.reach(fallback, first, (), deadline_at, options)
+            return node, connection
         assert failure is not None
         raise failure
 

@@ -110,10 +110,6 @@ class InstanceIndex:
             found = self._sorted[service] = TableTuple(_distinct(held).values())
         return found
 
-    def get(self, node: str, service: str) -> Instance | None:
-        """Return a node's own instance of a service, or else that of one of its clients, or None."""
-        return min(self._by_node.get(node, {}).get(service, {}).values(), key=lambda it: it.client, default=None)
-
     def serving_on(self, node: str, target: str) -> list[Instance]:
         """Return a node's instances of a target, with the clients that have also reached another node."""
         held = self._by_node.get(node, {})
