@@ -1,6 +1,6 @@
 """What the dispatcher knows of the clients that serve at its node. `fdn.forwarding.client_switch` has the rest."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final, Protocol
 
 from fdn.handlers.services import Method
@@ -45,7 +45,7 @@ class NamingOrigin:
         self.is_client = origin.is_client
         self.withdraw = origin.withdraw
         self.reply = lambda envelope: origin.reply(_named(envelope, instance))
-        self.outlet = lambda: _NamingOutlet(origin.outlet(), instance)
+        self.outlet: Callable[[], Outlet] = lambda: _NamingOutlet(origin.outlet(), instance)
 
 
 class _NamingOutlet:
