@@ -538,10 +538,10 @@ class ClientJobs(WorkerTasks):
             elif forwarded.call is not None:
                 self._streams.fail(forwarded.call, error)
 
-    async def close(self, *, is_patient: bool = False) -> None:
-        """See `WorkerTasks.close`. If it `is_patient`, the tasks first pass on what the client has replied."""
+    async def close(self, *, awaits_tasks: bool = False) -> None:
+        """See `WorkerTasks.close`. If it `awaits_tasks`, the tasks first pass on what the client has replied."""
         try:
-            if is_patient and self._tasks:
+            if awaits_tasks and self._tasks:
                 await asyncio.wait(self._tasks)
         finally:
             cancel(self._ping_task, self._round_timer)
@@ -610,7 +610,7 @@ class ClientJobs(WorkerTasks):
         self._ahead.add(forwarded)
         try:
             async with self._turn:
-                await self._send_patiently(forwarded, job)
+                await self._send_or_wait(forwarded, job)
         except Unreachable:
             self._end_session(self.session, "it accepts no messages")
             await self._loop.create_future()  # the end of the session cancels this task, and moves its job
@@ -618,7 +618,7 @@ class ClientJobs(WorkerTasks):
             self._ahead.discard(forwarded)
             self._schedule_refill()
 
-    async def _send_patiently(self, forwarded: ForwardedJob, job: Job) -> None:
+    async def _send_or_wait(self, forwarded: ForwardedJob, job: Job) -> None:
         if self.is_drained:  # only the repetition of a cast comes so late
             forwarded.is_declined = True
             return

@@ -7,7 +7,6 @@ import msgspec
 from fdn.errors import BadRequest
 from fdn.handlers.services import valid_name
 from fdn.registry.description import ServiceDescription
-from fdn.transports.parcel import Body
 
 __all__ = ("ClientServiceOptions", "read_options")
 
@@ -46,7 +45,7 @@ class ClientServiceOptions(msgspec.Struct, frozen=True):
 _decoder = msgspec.msgpack.Decoder(ClientServiceOptions | None)
 
 
-def read_options(name: str, body: Body, calls_max: int) -> ClientServiceOptions:
+def read_options(name: str, body: msgspec.Raw, calls_max: int) -> ClientServiceOptions:
     """Decode and validate the options of a service. `calls_max` bounds its running calls, and its waiting calls.
 
     Raises:

@@ -326,7 +326,7 @@ class ClientServices:
             gone.facts["withdrawn"] = True
             client.on_gone(gone)
             if client.in_flight:
-                self._tasks.spawn(client.close(is_patient=True))
+                self._tasks.spawn(client.close(awaits_tasks=True))
         choose_again(_switches_of(clients), clients)
 
     def _refuse(self, clients: Collection[ClientJobs], error: Error) -> None:

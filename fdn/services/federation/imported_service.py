@@ -73,19 +73,18 @@ class ImportedService(Service):
 
     async def _relay_until_handled(self, job: Job, receipt: Receipt) -> object:
         """Forward an at-least-once cast. While the link is cut, it goes to another gateway, or else waits in order."""
-        is_cut = False
-        while True:
-            async with self._cast_turn:  # behind the earlier casts, but without waiting for their handlers
-                while is_cut and not self._is_up():
-                    if receipt.hand_over(receipt, False):
-                        raise asyncio.CancelledError
-                    await asyncio.sleep(_REDIAL_POLL_S)
-            try:
-                return await self._relay(job)
-            except Unreachable:
-                if self._is_up():
-                    raise
-                is_cut = True
+        async with self._cast_turn:  # behind the earlier casts, but without waiting for their handlers
+            while not self._is_up():
+                if receipt.hand_over(receipt, False):
+                    return None
+                await asyncio.sleep(_REDIAL_POLL_S)
+        try:
+            return await self._relay(job)
+        except Unreachable:
+            if self._is_up():
+                raise
+            receipt.give_back()
+            return None
 
 
 async def _placeholder(body: object) -> None:
