@@ -46,7 +46,7 @@ from fdn.errors import Error
 from fdn.events.delivery.guarantees import DeliveryClass
 from fdn.events.handler_options import SubscribeOptions
 from fdn.handlers.draining import DrainReport
-from fdn.messages.blob import Blob
+from fdn.messages.blob import Blob, Progress
 from fdn.messages.interceptors import Interceptor
 from fdn.messages.observers import Observer
 from fdn.messages.offers import Offer
@@ -818,7 +818,13 @@ class BlockingNodeVerbs:
     def latch(self, name: str, count: int) -> BlockingLatch:
         """Return a latch that opens after `count` countdowns. All users must pass one `count`."""
     def lock(
-        self, name: str, *, ttl: Duration | None = ..., delay: Duration = ..., timeout: Duration | None = ...
+        self,
+        name: str,
+        *,
+        ttl: Duration | None = ...,
+        delay: Duration = ...,
+        timeout: Duration | None = ...,
+        shared: bool = ...,
     ) -> BlockingLock:
         """Return a cluster-wide lock for `async with`. `fdn.Lock` describes the guarantees."""
     def members(self) -> tuple[Member, ...]:
@@ -842,8 +848,7 @@ class BlockingNodeVerbs:
         """The name of the node. Alias of `name`."""
     def offers(self) -> Mapping[str, tuple[Offer, ...]]:
         """Return the services of each living member, by node id."""
-    def ping(self, node: str, channel: str = ..., timeout: Duration = ...) -> float:
-        """Return the round-trip time to a member on one channel, in seconds."""
+    def ping(self, node: str, channel: str = ..., timeout: Duration | None = ...) -> float: ...
     @property
     def problems(self) -> BlockingProblemReader:
         """The list of problems that the overview, `fdn doctor` and the alerts show."""
@@ -917,6 +922,8 @@ class BlockingNodeVerbs:
         """Return leaderless registers with quorum reads and writes."""
     def reachable(self) -> tuple[Member, ...]:
         """Return the members that are alive, not wedged, and connected, including this node."""
+    def read_blob(self, blob: Blob, progress: Progress | None = ...) -> memoryview:
+        """Fetch a blob into memory. `progress` runs on the node's loop. See `fdn.Blob.read`."""
     @property
     def registry(self) -> BlockingRegistry:
         """The local copy of the cluster's service registry."""
@@ -947,6 +954,10 @@ class BlockingNodeVerbs:
         prefer_writers: bool = ...,
     ) -> BlockingRwLock:
         """Return a read-write lock. `lock(name)` is the exclusive side of `rwlock(name)`."""
+    def save_blob(
+        self, blob: Blob, path: str | os.PathLike[str], progress: Progress | None = ..., hold: bool = ...
+    ) -> None:
+        """Fetch a blob into a file. `progress` runs on the node's loop. See `fdn.Blob.save`."""
     def semaphore(
         self, name: str, permits: int, *, take: int = ..., ttl: Duration | None = ..., timeout: Duration | None = ...
     ) -> BlockingSemaphore:
@@ -1018,6 +1029,7 @@ class BlockingNodeVerbs:
         priority: int | None = ...,
         when_full: WhenFull | None = ...,
         match: str | None = ...,
+        policy: Policy | None = ...,
         headers: Mapping[str, str] | None = ...,
     ) -> NodeStream[T__]:
         """Call an async generator handler, and iterate over its items."""
@@ -1187,7 +1199,7 @@ class BlockingClientVerbs:
     @property
     def eventual(self) -> BlockingEventual:
         """CRDT counters, sets and maps, which stay writable during a partition."""
-    def flush(self, timeout: Duration | None = ...) -> None:
+    def flush(self, timeout: Duration | None = ...) -> int:
         """Wait until the node has received every event that this client has published."""
     def gate(self, name: str) -> BlockingGate:
         """Return a gate that blocks waiters while it is closed."""
@@ -1315,8 +1327,10 @@ class BlockingClientVerbs:
         timeout: Duration | None = ...,
         headers: Mapping[str, str] | None = ...,
         key: str | bytes | None = ...,
-        priority: int = ...,
+        priority: int | None = ...,
+        when_full: WhenFull | None = ...,
         match: str | None = ...,
+        policy: Policy | None = ...,
         returns: TypeForm[Decoded] | None = ...,
     ) -> ClientStream[Decoded]:
         """Call a streaming handler, and iterate over its items: `async for item in client.stream(...)`."""
@@ -1419,6 +1433,7 @@ class BlockingClientVerbs:
         handler: Callable[..., Any] | None = ...,
         *,
         payload: TypeForm[Decoded] | None = ...,
+        policy: str | None = ...,
         on_gap: Callable[[], object] | None = ...,
         **options: Unpack[SubscribeOptions],
     ) -> ClientSubscription[Decoded]:
@@ -1442,6 +1457,10 @@ class BlockingClientVerbs:
     @property
     def tuning(self) -> BlockingSelfTuning:
         """The cluster's self-tuning. The setting `tuning.enabled` selects the nodes that take part."""
+    def wait_stopped(self) -> None:
+        """Wait until the client is closed, as a worker's main function does."""
+    def withdraw(self, name: str) -> None:
+        """Stop serving `name`, as `withdraw` of its service does."""
 
 class BlockingActors:
     def ls(
@@ -1456,7 +1475,7 @@ class BlockingActors:
         """Remove an actor from memory after its running call. With `delete`, also delete its state and alarms."""
 
 class BlockingBarrier:
-    def acquire(self, *, timeout: Duration | None = ...) -> BlockingHold:
+    def acquire(self, timeout: Duration | None = ...) -> BlockingHold:
         """Wait in first-come order, and return the hold. Use the result in `async with`, or release it."""
     def try_acquire(self) -> BlockingHold | None:
         """Acquire without waiting, or return None. Use the result in `async with`, or release it."""
@@ -1496,7 +1515,7 @@ class BlockingCounter:
         """Return the current value."""
 
 class BlockingElection:
-    def acquire(self, *, timeout: Duration | None = ...) -> BlockingHold:
+    def acquire(self, timeout: Duration | None = ...) -> BlockingHold:
         """Wait in first-come order, and return the hold. Use the result in `async with`, or release it."""
     def try_acquire(self) -> BlockingHold | None:
         """Acquire without waiting, or return None. Use the result in `async with`, or release it."""
@@ -1671,7 +1690,7 @@ class BlockingLatch:
         """Restore the initial count."""
 
 class BlockingLock:
-    def acquire(self, *, timeout: Duration | None = ...) -> BlockingHold:
+    def acquire(self, timeout: Duration | None = ...) -> BlockingHold:
         """Wait in first-come order, and return the hold. Use the result in `async with`, or release it."""
     def try_acquire(self) -> BlockingHold | None:
         """Acquire without waiting, or return None. Use the result in `async with`, or release it."""
@@ -1736,7 +1755,7 @@ class BlockingProblemReader:
         """Yield the list now, and again whenever a problem begins, ends, or changes its level, cause or alert."""
 
 class BlockingQueue:
-    def acquire(self, *, timeout: Duration | None = ...) -> BlockingHold:
+    def acquire(self, timeout: Duration | None = ...) -> BlockingHold:
         """Wait for the next item that has tries left; `timeout` starts again after an item is set aside."""
     def try_acquire(self) -> BlockingHold | None:
         """Take the next item that has tries left, or return None if no item waits."""
@@ -1811,7 +1830,7 @@ class BlockingRwLock:
         """Return the write lock. Release the read lock before acquiring it."""
 
 class BlockingSemaphore:
-    def acquire(self, *, timeout: Duration | None = ...) -> BlockingHold:
+    def acquire(self, timeout: Duration | None = ...) -> BlockingHold:
         """Wait in first-come order, and return the hold. Use the result in `async with`, or release it."""
     def try_acquire(self) -> BlockingHold | None:
         """Acquire without waiting, or return None. Use the result in `async with`, or release it."""
@@ -2247,6 +2266,17 @@ class BlockingLiveConfig(Generic[_C_]):
         """Return a path's `value`, `layer`, `source`, `release`, `author` and `why`, and the layers `below`."""
     def reveal(self, path: str) -> Any:
         """Return a secret as plain data. With keys, the caller needs the rule `admin secrets.PATH`."""
+
+class BlockingNodeService:
+    name: str
+    def __enter__(self) -> Self: ...
+    def __exit__(self, *exception: object) -> None: ...
+    def withdraw(self) -> None:
+        """Stop serving, and cancel the running handlers. Repeated calls are harmless."""
+    def drain(self) -> None:
+        """Stop accepting calls, and return when the handlers have finished. Do not call it in one of them."""
+    def close(self) -> None:
+        """Alias of `withdraw`, for `contextlib.aclosing`."""
 
 class BlockingHold:
     name: str

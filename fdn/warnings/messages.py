@@ -8,22 +8,16 @@ __all__ = (
     "BLOCK_LOSES_CONTEXT",
     "BUFFER_IN_USE",
     "DELIVERY_ENDS_EARLY",
-    "LATEST_NAME_SHARED",
-    "LIMIT_SKIPS_STREAMS",
     "MATCH_DECIMAL_ORDER",
     "MATCH_IGNORES_LABEL",
     "MATCH_IGNORES_TAG",
     "MESSAGE_OPTION_IGNORED",
     "MQTT_WILDCARD",
-    "POLICY_VARIES",
-    "PUBLISHED_WHILE_CUT_OFF",
-    "RATE_MAX_EXCEEDED",
 )
 
 MESSAGE_OPTION_IGNORED: Final = WarningKind(
     id="message_option_ignored",
-    harm="An option has no effect: `retry` or `policy` beside `items`, `payload` beside a node's handler, "
-    "or `fdn.deadline` around a client's at-least-once event.",
+    harm="An option has no effect: `retry` beside `items`, or `payload` beside a node's handler.",
     remedy="omit the option",
     is_refused=True,
 )
@@ -44,24 +38,6 @@ MATCH_IGNORES_TAG: Final = WarningKind(
     "The match ignores the tag, so `zone!=us` selects a node with the tag `zone=us`.",
     remedy="pass the tag in the service's labels=",
 )
-LIMIT_SKIPS_STREAMS: Final = WarningKind(
-    id="limit_skips_streams",
-    harm="A node opens a streaming call to a service whose policy has `rate_max` or `calls_max`. "
-    "These limits neither count nor refuse streaming calls.",
-    remedy="limit streams with the service's concurrency=, or in an interceptor",
-)
-POLICY_VARIES: Final = WarningKind(
-    id="policy_varies",
-    harm="Calls to one service pass many different policies with the same limits. Each policy has its own rate limit, "
-    "concurrency limit and circuit breaker, so these do not bound the calls together.",
-    remedy="pass the same policy to each call, and give a varying time limit as the call's timeout",
-)
-RATE_MAX_EXCEEDED: Final = WarningKind(
-    id="rate_max_exceeded",
-    harm="A node sends a service more requests than `rate_max` allows. The limit does not count retries, hedges, "
-    "casts, clients' requests, or calls whose `policy=` omits the configured limit.",
-    remedy="use a node's calls without retries, and repeat the rate's fields in policy=, or use a task with rate=",
-)
 DELIVERY_ENDS_EARLY: Final = WarningKind(
     id="delivery_ends_early",
     harm="A node passes an at-least-once message on to a receiver that cannot report its handling. "
@@ -81,20 +57,8 @@ BLOCK_LOSES_CONTEXT: Final = WarningKind(
     "An async generator loses its block if each read is a task, or if it is read in turn with another such generator.",
     remedy="open the block around the sending code, without a `yield` inside, or write a dependency as `async def`",
 )
-PUBLISHED_WHILE_CUT_OFF: Final = WarningKind(
-    id="published_while_cut_off",
-    harm="A client publishes through a node that has lost its majority, or at least half of the members. "
-    "Subscribers on the lost members miss the event, and the client stays at that node.",
-    remedy="store the subject in a durable stream, or connect the client to another node",
-)
 MQTT_WILDCARD: Final = WarningKind(
     id="mqtt_wildcard",
     harm="A pattern has `+` or `#` where MQTT has a wildcard. In fdn, both characters match only themselves.",
     remedy="join the tokens by dots, and write * for one token, or > for the rest",
-)
-LATEST_NAME_SHARED: Final = WarningKind(
-    id="latest_name_shared",
-    harm="Several clients of one node take turns with one `latest=` name for one subject or target. "
-    "They count as one sender, so under a backlog one client's value replaces another's.",
-    remedy="put the sender's own id into the name, unless the clients report one value",
 )
