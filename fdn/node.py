@@ -36,7 +36,6 @@ from typing import TYPE_CHECKING, Any, Final, Unpack
 import msgspec
 
 from fdn.assembly.instrumentation import install_hooks
-from fdn.assembly.lifespans import Lifespans
 from fdn.assembly.planes import TransportFactory
 from fdn.assembly.remaining_work import RemainingWork
 from fdn.coordination.founding.joiners import joiners_of, shows_joiners
@@ -44,6 +43,7 @@ from fdn.declarations import AppContents, DeclaredSubscription, import_declarati
 from fdn.errors import ConfigError, Error, VersionMismatch
 from fdn.handlers.draining import DrainReport
 from fdn.handlers.injection import NodeInjectables
+from fdn.lifespans import Lifespans
 from fdn.messages.failure_log import flush_failure_logs
 from fdn.messages.interceptors import Interceptor
 from fdn.messages.observers import Observer, combined

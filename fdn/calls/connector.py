@@ -118,7 +118,11 @@ class Connector:
         wanted = route.node_of(first)
         with self._senders.waiting(Channel.DATA, route.nodes, route.to):
             node, connection = await self._reach(route, wanted, [*map(route.node_of, avoid)], deadline_at, options)
-        return first if node == wanted else route.instance_on(node, options and options.key), node, connection
+        return (
+            first if node == wanted else route.instance_on(node, None if options is None else options.key),
+            node,
+            connection,
+        )
 
     async def reach_free(
         self, route: Route, first: str, avoid: Sequence[str], deadline_at: float, options: SendOptions | None
@@ -167,9 +171,8 @@ class Connector:
             node = route.next_but(avoided)
         # A message from another cluster takes no fallback, which may lead back there.
         if (fallback := route.fallback) is not None and (options is None or not options.clusters):
-            first = fallback.pick((), options and options.key)
-            _, node, connection = await self.reach(fallback, first, (), deadline_at, options)
-            return node, connection
+            first = fallback.pick((), None if options is None else options.key)
+            return (await self.reach(fallback, first, (), deadline_at, options))[1:]
         assert failure is not None
         raise failure
 

@@ -11,7 +11,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, cast
 
 import click
 
@@ -131,7 +131,7 @@ def run_held(
         claim = client.claim(kind, name, ttl=ttl, waits=wait > 0, **fields)
         with signals.interruptible():
             # With a `wait` of 0 the claim does not wait at all, and `acquire` returns False. A timeout raises instead.
-            if not claim.acquire(wait or None):
+            if cast("object", claim.acquire(wait or None)) is False:
                 raise Conflict(f'{kind} "{name}" is taken', hint=f"`fdn {kind} ls {name}` shows the holder")
         done = False
         try:

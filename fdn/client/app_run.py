@@ -10,12 +10,12 @@ import logging
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Final, cast
 
-from fdn.assembly.lifespans import Lifespans
 from fdn.client.client_methods import DeclaredHandler
 from fdn.client.services import ServiceOffer, check_obstacles, make_service
 from fdn.client.serving import too_old_error
 from fdn.declarations import AppContents, DeclaredService, DeclaredSubscription, import_declarations
 from fdn.errors import ConfigError, Error
+from fdn.lifespans import Lifespans
 from fdn.parts import TASK_WORKER, resolve
 from fdn.runner.function_runner import Runner
 from fdn.scopes.background import done_within, run_all, start_task, stop_task

@@ -109,7 +109,7 @@ class CoordinationDriver(Driver, Generic[_Claim]):
         return self.claim("lock", name, ttl=ttl, timeout=timeout, shared=shared, delay=delay)
 
     def claim(
-        self, kind: str, name: str, *, ttl: Duration = 15.0, timeout: Duration | None = None, **fields: Any
+        self, kind: str, name: str, *, ttl: Duration | None = 15.0, timeout: Duration | None = None, **fields: Any
     ) -> _Claim:
         """Return a low-level claim. Prefer `lock`, `semaphore`, `election`, `barrier` and `queue`.
 
@@ -397,8 +397,9 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         check_client_queue(policy, queue_max, is_durable=bool(durable))
         self._refuse_options("subscribe", f"the subscription to {pattern}", refused)
         is_durable = bool(durable) or since is not None or backoff is not None
-        if is_declared := type(handler) is DeclaredHandler:
-            handler = cast("DeclaredHandler", handler).function
+        given: object = handler
+        is_declared = isinstance(given, DeclaredHandler)
+        handler = given.function if isinstance(given, DeclaredHandler) else handler
         if threads:
             concurrency = threads if concurrency == 1 else min(threads, concurrency)
         bound = None

@@ -4,7 +4,7 @@ from __future__ import annotations  # evaluating annotations would slow the star
 
 import sys
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Never
+from typing import TYPE_CHECKING, Any, Never, cast
 
 from fdn.client.child_runs import end_with_child
 from fdn.client.client_methods import ClientMethods
@@ -23,6 +23,7 @@ from fdn.values.durations import Duration
 if TYPE_CHECKING:
     import asyncio
 
+    from fdn.client.client import Client
     from fdn.client.handlers import Handler
     from fdn.client.job_tasks import JobTasks
     from fdn.registry.check import CheckSpec
@@ -112,7 +113,7 @@ class ClientServingMethods(ClientMethods):
             if self._jobs is None:
                 from fdn.client.job_tasks import JobTasks
 
-                self._jobs = JobTasks(self)
+                self._jobs = JobTasks(cast("Client", self))
             self._jobs.start(job)
         elif job.deadline_at and job.is_expired(self._clock()):
             self._core.expire(job, self._clock())

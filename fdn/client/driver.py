@@ -412,8 +412,8 @@ class Driver:
             raise BadRequest(f"when_full={when_full!r}", hint="expected 'wait' or 'refuse'")
         link = self._core.connection.links.get(channel)
         if when_full == "refuse" and link is not None and link.ready and type(target) is str:
-            is_limited = link.allowances.left and self._run_now(link.allowances.blocker, target, self._clock())
-            if is_limited or link.send_queue.full:
+            blocker = self._run_now(link.allowances.blocker, target, self._clock()) if link.allowances.left else ""
+            if blocker or link.send_queue.full:
                 raise Overloaded(f"the queue for {target} is full", hint="send less, or omit when_full=")
 
     def _report_ignored(self, place: str, detail: str) -> None:
@@ -498,7 +498,11 @@ def decode_as(kind: Any, may_note: Callable[[], bool] | None = None) -> Decode:
 def decode_reply_as(reply_type: Any) -> Decode:
     """Return the function that decodes a call's result as `fdn.Reply[T]`. A system request has no instance."""
     decode = decode_as(value_type_of(reply_type))
-    return lambda it: Reply(decode(it.value), it.instance) if isinstance(it, Reply) else Reply(decode(it), "")
+
+    def decode_reply(body: Any) -> Reply[Any]:
+        return Reply(decode(body.value), body.instance) if isinstance(body, Reply) else Reply(decode(body), "")
+
+    return decode_reply
 
 
 @functools.cache

@@ -49,7 +49,7 @@ def seeds_of(given: Sequence[str], env: Mapping[str, str]) -> tuple[str, ...]:
     return tuple(map(full_address, seeds))
 
 
-def valid_client_name(name: str) -> str:
+def valid_client_name(name: object) -> str:
     """Return `name` if it is empty, or can follow the `@` of a target.
 
     Raises:

@@ -41,10 +41,12 @@ async def serve_job(client: Driver, job: ClientJob) -> None:
         return
     submissions = UNAWAITED if client._BLOCKS else get_submissions(UNAWAITED)
     span = job.begin_span() if SDK in sys.modules else None
+    result: Any
     try:
         items = client._request_items(job) if handler.takes_items else None
         if job.retries and not handler.is_generator:
-            result, is_stream = await _run_with_retries(client, job), False
+            await _run_with_retries(client, job)
+            result, is_stream = None, False
         elif handler.dispatch is not None and (handler.is_generator or handler.wraps_generator):
             result = await handler.call(job, items, functools.partial(_send_reply, client, job, submissions))
             is_stream = result is _SENT or handler.is_generator

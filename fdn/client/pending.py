@@ -83,8 +83,9 @@ class Pending:
             case Kind.REPLY:
                 body: Any = received.body
                 # The node names the instance only to a call that has asked for it.
-                is_named = received.meta and Meta.INSTANCE in received.meta
-                self.finish(Reply(body, str(received.meta[Meta.INSTANCE])) if is_named else body)
+                if received.meta and Meta.INSTANCE in received.meta:
+                    body = Reply(body, str(received.meta[Meta.INSTANCE]))
+                self.finish(body)
             case Kind.ERROR:
                 self.fail(from_wire(received.body))
             case Kind.ITEM | Kind.END:

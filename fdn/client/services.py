@@ -161,7 +161,7 @@ def make_service(
     service.retries = retries
     service.own_thread = own_thread
     service.chains_casts = not (retries or client._BLOCKS) and all(
-        it.is_async and not it.is_generator for it in handlers.values() or [only]
+        it.is_async and not it.is_generator for it in (handlers.values() if only is None else [only])
     )
     options = {
         "methods": [short_name(name, full) for full in handlers],

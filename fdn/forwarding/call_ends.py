@@ -34,7 +34,7 @@ from fdn.transports.wire.envelope import NIL, Envelope, Kind, MetaKey
 __all__ = ("CallEnds", "marker")
 
 _NEXT: Final = int(MetaKey.NEXT)
-_ASKS_INSTANCE: Final = frozenset({MetaKey.INSTANCE, MetaKey.WINDOW})  # a client's CALL with either key is told it
+_WANTS_INSTANCE: Final = frozenset({MetaKey.INSTANCE, MetaKey.WINDOW})  # a client's CALL with either key is told it
 
 
 def marker(call_id: int, next_hop: str | int, *, to_callee: bool) -> Envelope:
@@ -150,7 +150,7 @@ class CallEnds:
             return None  # the task is about to reply, or to try another instance
         if isinstance(relayed, ForwardedCall):
             ends_at = relayed.began + relayed.timeout_s
-            instance = "" if _ASKS_INSTANCE.isdisjoint(relayed.envelope.meta or ()) else call.instance
+            instance = "" if _WANTS_INSTANCE.isdisjoint(relayed.envelope.meta or ()) else call.instance
             caller = Leg(LegState("", call_id), origin)
             callee = Leg(LegState(call.node, call.call_id), self.member(call.node))
             if call.node == self._node:

@@ -572,7 +572,7 @@ class Gateway:
         scope_var.set(forwarded.scope)
         options = options_from_wire(envelope.meta) or self._no_options
         if wants_instance := MetaKey.INSTANCE in (envelope.meta or ()):
-            options = (options or NO_OPTIONS).telling(len)  # `relay` tells it; the option only binds the node
+            options = (options or NO_OPTIONS).reporting(len)  # `relay` tells it; the option only binds the node
         try:
             if forwarded.turn is not None:
                 timeout_s = await self._wait_turn(forwarded, forwarded.turn)

@@ -9,7 +9,7 @@ A leaving client names its next connection. For each of its calls, in either dir
 4. sends the relay's counts and queued frames to the next node, which goes on with them.
 
 So both ends keep their ids, counts and windows, and nothing is sent twice. Until step 3 nothing has changed for them,
-and a call stays here if a member does not answer. If two neighbouring relays move at once, their markers cross, and
+and a call stays here if a member does not reply. If two neighbouring relays move at once, their markers cross, and
 each counts as the other's echo. A relay whose serving client has finished moves to the caller's node.
 Wire format: spec 0001, section 6.5, and spec 0002, section 6.5.1.
 """
@@ -40,7 +40,7 @@ __all__ = ("CallMoves",)
 
 _POLL_S: Final = 0.05  # between two searches for calls to move; most calls end sooner by themselves
 _DRAIN_POLL_S: Final = 0.005
-_ANSWER_S: Final = 1.0  # the wait for a member's answer before step 3, after which the move begins again
+_REPLY_S: Final = 1.0  # the wait for a member's reply before step 3, after which the move begins again
 _EARLY_WINDOWS: Final = 8  # a reservation buffers this many windows of frames
 _EARLY_FRAMES_MIN: Final = 64
 _NEXT: Final = int(MetaKey.NEXT)
@@ -84,11 +84,11 @@ class _Abort(msgspec.Struct, tag="abort"):
     has_begun: bool
 
 
-class _Answer(msgspec.Struct, tag="answer"):
+class _Reply(msgspec.Struct, tag="answer"):
     ok: bool
 
 
-_decode = msgspec.msgpack.Decoder(_Follow | _Reserve | _Commit | _Abort | _Answer).decode
+_decode = msgspec.msgpack.Decoder(_Follow | _Reserve | _Commit | _Abort | _Reply).decode
 _decode_next = msgspec.msgpack.Decoder(tuple[str, int]).decode
 
 
@@ -160,7 +160,7 @@ class CallMoves:
         self._legs: dict[_Key, _Entry] = {}
         self._reserved: dict[tuple[str, int], _Entry] = {}  # by `_Entry.source`
         self._next: dict[Session, tuple[str, int]] = {}  # each leaving client's next node, and its epoch there
-        self._answers: dict[tuple[str, int], asyncio.Future[bool]] = {}  # by member and request id
+        self._replies: dict[tuple[str, int], asyncio.Future[bool]] = {}  # by member and request id
         self._is_draining = False
         self._poller: asyncio.Task[None] | None = None
         self._tasks = TaskSet("fdn-call-moves")
@@ -207,9 +207,9 @@ class CallMoves:
 
     def on_peer_lost(self, node: str, error: Error) -> None:
         """Fail the calls that need a lost member."""
-        for (member, _), answer in self._answers.items():
-            if member == node and not answer.done():
-                answer.set_result(False)
+        for (member, _), reply in self._replies.items():
+            if member == node and not reply.done():
+                reply.set_result(False)
         for entry in list(self._entries):
             if entry.source is not None and entry.source[0] == node:
                 self._give_up(entry, error)
@@ -236,20 +236,20 @@ class CallMoves:
                 self._next[origin] = message
                 self._start_polling()
             case _Follow():
-                self._tell(*source, _Answer(self._can_follow(origin.peer, message)))
+                self._notify(*source, _Reply(self._can_follow(origin.peer, message)))
             case _Reserve():
-                self._tell(*source, _Answer(self._reserve(source, message)))
+                self._notify(*source, _Reply(self._reserve(source, message)))
             case _Commit() if source in self._reserved:
                 self._reserved[source].commit = message
                 self._resume_if_complete(self._reserved[source])
             case _Commit():
-                self._tell(*source, _Answer(False))
+                self._notify(*source, _Reply(False))
             case _Abort(has_begun=True) if source in self._reserved:
                 self._give_up(self._reserved[source], _failed_move(self._reserved[source]))
             case _Abort() if source in self._reserved:
                 self._remove(self._reserved[source])
-            case _Answer() if source in self._answers and not self._answers[source].done():
-                self._answers[source].set_result(message.ok)
+            case _Reply() if source in self._replies and not self._replies[source].done():
+                self._replies[source].set_result(message.ok)
 
     def on_frame(self, origin: Origin, frame: Envelope) -> bool:
         """Handle a frame of a relay, or a marker. Return False for any other frame."""
@@ -294,17 +294,13 @@ class CallMoves:
         if outlet is not None and not outlet.try_send(echo):
             self._echoes.spawn(_send_or_drop(outlet, echo))
 
-    def _can_follow(self, former: str, question: _Follow) -> bool:
-        if not self._ends.is_member(question.node):
+    def _can_follow(self, former: str, request: _Follow) -> bool:
+        if not self._ends.is_member(request.node):
             return False
-        if (
-            question.is_callee
-            and question.node != self._node
-            and self.check_access(question.node, "call", question.target)
-        ):
+        if request.is_callee and request.node != self._node and self.check_access(request.node, "call", request.target):
             return False
-        is_relayed = (question.is_callee, None, question.call_id) in self._legs
-        return is_relayed or self._ends.has_call(former, question.call_id, is_callee=question.is_callee)
+        is_relayed = (request.is_callee, None, request.call_id) in self._legs
+        return is_relayed or self._ends.has_call(former, request.call_id, is_callee=request.is_callee)
 
     # -- as the next node
 
@@ -348,7 +344,7 @@ class CallMoves:
         relay, commit = entry.relay, entry.commit
         if entry.source is None or commit is None or sum(len(it.frames) for it in relay.legs) < commit.frames:
             return
-        self._tell(*entry.source, _Answer(True))
+        self._notify(*entry.source, _Reply(True))
         del self._reserved[entry.source]
         entry.source = entry.commit = None
         for leg, state in zip(relay.legs, (commit.caller, commit.callee), strict=True):
@@ -414,27 +410,27 @@ class CallMoves:
                 return
             relay.is_frozen = True
             ends = [(leg, leg.open_outlet()) for leg in relay.legs if not leg.state.is_over]
-            # The answer is False if the next node is lost meanwhile.
-            answer = self._answers[node, number] = self._loop.create_future()
-            answer.add_done_callback(lambda _: entry.changed.set())
+            # The reply is False if the next node is lost meanwhile.
+            reply = self._replies[node, number] = self._loop.create_future()
+            reply.add_done_callback(lambda _: entry.changed.set())
             for leg, outlet in ends:
                 value = node if leg.state.node else epoch
                 await _send_or_drop(outlet, marker(leg.state.call_id, value, to_callee=leg is relay.callee))
-            while not answer.done() and not all(it.has_switched or it.state.is_over for it in relay.legs):
+            while not reply.done() and not all(it.has_switched or it.state.is_over for it in relay.legs):
                 entry.changed.clear()
                 await entry.changed.wait()
-            if not answer.done():
+            if not reply.done():
                 await self._send_state(entry, node, number)
-                is_moved = await answer
+                is_moved = await reply
         except Error:
             pass  # the next node is lost, or cannot take a frame
         finally:
-            self._answers.pop((node, number), None)
+            self._replies.pop((node, number), None)
             entry.is_moving = False
             if is_moved:
                 self._remove(entry)
             else:
-                self._tell(node, number, _Abort(relay.is_frozen))
+                self._notify(node, number, _Abort(relay.is_frozen))
                 if relay.is_frozen:
                     self._give_up(entry, _failed_move(entry))
 
@@ -442,11 +438,11 @@ class CallMoves:
         """Return whether the other end can follow, and the next node has reserved the relay."""
         relay, client = entry.relay, entry.client_leg
         far = relay.other(client)
-        question = _Follow(far.state.call_id, far is relay.callee, node, relay.target)
+        follow = _Follow(far.state.call_id, far is relay.callee, node, relay.target)
         if far.state.node == self._node and not far.state.is_over:
-            if not self._can_follow(self._node, question):
+            if not self._can_follow(self._node, follow):
                 return False
-        elif not far.state.is_over and not await self._ask(far.state.node, self._streams.next_id(), question):
+        elif not far.state.is_over and not await self._request(far.state.node, self._streams.next_id(), follow):
             return False
         left_s = relay.ends_at - self._loop.time()
         request = _Reserve(relay.target, left_s, self._streams.window, relay.caller.state, relay.callee.state)
@@ -454,14 +450,14 @@ class CallMoves:
             request.client = session.peer
             request.epoch = epoch
             request.key = session.key or b""
-        if entry not in self._entries or not await self._ask(node, number, request):
+        if entry not in self._entries or not await self._request(node, number, request):
             return False
         return entry in self._entries and not relay.caller.state.is_over
 
     async def _send_state(self, entry: _Entry, node: str, number: int) -> None:
         relay, member = entry.relay, self._ends.member(node)
         frames = [frame for leg in relay.legs for frame in leg.frames]
-        self._tell(node, number, _Commit(relay.caller.state, relay.callee.state, len(frames)))
+        self._notify(node, number, _Commit(relay.caller.state, relay.callee.state, len(frames)))
         outlet = member.outlet()
         for queued in frames:
             frame = Envelope(queued.kind, queued.to, number, 0, None, queued.body)
@@ -471,16 +467,16 @@ class CallMoves:
             while not outlet.try_send(frame):
                 await outlet.wait_capacity()
 
-    async def _ask(self, node: str, number: int, question: _Follow | _Reserve) -> bool:
-        answer = self._answers[node, number] = self._loop.create_future()
+    async def _request(self, node: str, number: int, request: _Follow | _Reserve) -> bool:
+        reply = self._replies[node, number] = self._loop.create_future()
         try:
-            self._tell(node, number, question)
-            await asyncio.wait([answer], timeout=_ANSWER_S)
+            self._notify(node, number, request)
+            await asyncio.wait([reply], timeout=_REPLY_S)
         finally:
-            del self._answers[node, number]
-        return answer.done() and answer.result()
+            del self._replies[node, number]
+        return reply.done() and reply.result()
 
-    def _tell(self, node: str, number: int, message: msgspec.Struct) -> None:
+    def _notify(self, node: str, number: int, message: msgspec.Struct) -> None:
         body = msgspec.Raw(msgspec.msgpack.encode(message))
         self._ends.member(node).reply(Envelope(Kind.CORE, CALL_MOVE, number, 0, None, body))
 

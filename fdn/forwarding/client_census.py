@@ -12,10 +12,10 @@ from typing import Annotated, Final, NamedTuple
 import msgspec
 
 from fdn.errors import BadRequest
-from fdn.forwarding.client_probe import PROBE
 from fdn.messages.holdups import REPORT, REPORTS
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.links.sessions import Session
+from fdn.runtime.links.stall_fence import PROBE
 from fdn.scopes.background import done_within
 from fdn.transports.wire.envelope import Envelope, Kind
 

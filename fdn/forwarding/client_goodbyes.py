@@ -9,10 +9,10 @@ import asyncio
 from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
-from fdn.forwarding.client_probe import PROBE
 from fdn.messages.holdups import HURRY
 from fdn.messages.payloads import encode
 from fdn.runtime.links.sessions import Session
+from fdn.runtime.links.stall_fence import PROBE
 from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("SILENCE_S", "ClientGoodbyes")

@@ -11,9 +11,9 @@ from collections.abc import Callable
 from typing import Final
 
 from fdn.runtime.links.sessions import Session
-from fdn.runtime.links.stall_fence import PROBE, has_left
+from fdn.runtime.links.stall_fence import has_left
 
-__all__ = ("PROBE", "ClientProbe")
+__all__ = ("ClientProbe",)
 
 _PROBE_S: Final = 1.0  # between two probes of one client
 

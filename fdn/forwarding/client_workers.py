@@ -20,11 +20,11 @@ import msgspec
 from fdn.calls.stream_calls import OpenCall, StreamCaller
 from fdn.errors import BadRequest, Cancelled, Conflict, Error, NotFound, Overloaded, Unreachable, to_wire
 from fdn.forwarding.client_liveness import ClientLiveness
-from fdn.forwarding.client_probe import PROBE
 from fdn.handlers.stream_flow_control import StreamReceiver
 from fdn.messages.payloads import decode, decoder_for, encode
 from fdn.runner.slots import HeldSlots
 from fdn.runtime.links.sessions import Session
+from fdn.runtime.links.stall_fence import PROBE
 from fdn.scopes.background import TaskSet, cancel_all
 from fdn.scopes.context import current_scope
 from fdn.settings import Settings

@@ -19,26 +19,18 @@ from collections.abc import Awaitable, Callable, Collection
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from fdn.errors import BadRequest, DeadlineExceeded, Error, Overloaded, Unreachable
-from fdn.parts import PARTS
 from fdn.runtime.membership.view import View
 from fdn.scopes.background import start_task
-from fdn.topologies.records import PLAIN_BYTES_MAX, RecordsSettings
 
 if TYPE_CHECKING:
     from fdn.runtime.control.control_plane import ControlPlane
 
-__all__ = ("FLUSHED", "KNOWS", "LARGE_OFFERS_BYTES_MAX", "OFFERS_BYTES_MAX", "Receivers", "RecordAcks")
+__all__ = ("FLUSHED", "KNOWS", "Receivers", "RecordAcks")
 
 KNOWS: Final = "fdn.node.knows"
 FLUSHED: Final = "fdn.node.flushed"
 # The names of services, or the patterns of subscriptions. None stands for all of them.
 Receivers: TypeAlias = Collection[str] | None
-# Beside the offers, the record holds the node's state, and each part's bytes with their name and framing.
-_PARTS_BYTES_MAX: Final = sum(each.record_bytes_max + len(each.name) + 4 for each in PARTS if each.record_bytes_max)
-# 240 bytes are reserved for the node's state. The result must not shrink, or a node with many services would not start.
-OFFERS_BYTES_MAX: Final = PLAIN_BYTES_MAX - 240 - _PARTS_BYTES_MAX
-# The limit if all members read compressed offers. The reserve also holds what compression may add.
-LARGE_OFFERS_BYTES_MAX: Final = RecordsSettings().record_bytes_max - 2 * PLAIN_BYTES_MAX
 _REQUEST_TIMEOUT_S: Final = 0.5  # the timeout of one request
 _WAITING_MAX: Final = 128  # requesters that wait here at once
 _TIMEOUT_MS_MAX: Final = 10_000

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from fdn.errors import Overloaded
 from fdn.messages.offers import Interest, Offer, Offers, encode_offers
-from fdn.messages.record_acks import LARGE_OFFERS_BYTES_MAX, OFFERS_BYTES_MAX
+from fdn.runtime.membership.own_record import LARGE_OFFERS_BYTES_MAX, OFFERS_BYTES_MAX
 from fdn.runtime.membership.version_gate import has_format, oldest_running
 from fdn.runtime.membership.view import EMPTY_VIEW, View
 from fdn.scopes.background import cancel
@@ -121,8 +121,8 @@ class RecordAnnouncer:
             self._publish_after(0.0)
         await published
 
-    async def confirmed(self, timeout_s: float, ask: Callable[[], Awaitable[tuple[str, ...]]]) -> tuple[str, ...]:
-        """Return the result of `ask`. The changes of one record share it, because members answer few at once."""
+    async def confirmed(self, timeout_s: float, confirm: Callable[[], Awaitable[tuple[str, ...]]]) -> tuple[str, ...]:
+        """Return the result of `confirm`. The changes of one record share it, because members answer few at once."""
         confirmations = self._confirmations
         while (shared := confirmations.get(timeout_s)) is not None:
             await asyncio.wait([shared])
@@ -130,7 +130,7 @@ class RecordAnnouncer:
                 return shared.result()
         shared = confirmations[timeout_s] = asyncio.get_running_loop().create_future()
         try:
-            shared.set_result(await ask())
+            shared.set_result(await confirm())
         finally:
             del confirmations[timeout_s]
             shared.cancel()  # if it has no result, one of the others asks

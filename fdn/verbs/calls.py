@@ -201,11 +201,11 @@ class NodeCallMethods(Assembly):
         options = self._no_options
         if key is not None or priority is not None or when_full is not None or match is not None:
             options = send_options(key, priority, None, when_full, self.settings.data.when_full, match)
-        told: list[str] | None = None  # the instance that has replied, if the caller wants to know it
+        served_by: list[str] | None = None  # the instance that has replied, if the caller wants to know it
         if returns is not None and getattr(returns, "__origin__", returns) is Reply:
-            returns, told = value_type_of(returns), []
-            options = (options or send_options(None, None, None, None, self.settings.data.when_full)).telling(
-                told.append
+            returns, served_by = value_type_of(returns), []
+            options = (options or send_options(None, None, None, None, self.settings.data.when_full)).reporting(
+                served_by.append
             )
         decoder = PLAIN if returns is None else decoder_for(returns)  # type: ignore[arg-type]
         if items is not None:
@@ -224,7 +224,7 @@ class NodeCallMethods(Assembly):
         else:
             call = self._call
             called = call(target, payload, timeout, decoder, tries, options)  # not awaited, which saves one coroutine
-        return called if told is None else _as_reply(called, told)
+        return called if served_by is None else _as_reply(called, served_by)
 
     async def call_all(
         self,
@@ -572,9 +572,9 @@ class NodeCallMethods(Assembly):
                 await call.wait_closed()
 
 
-async def _as_reply(called: Awaitable[Any], told: list[str]) -> Any:
+async def _as_reply(called: Awaitable[Any], served_by: list[str]) -> Any:
     """Return a call's result with its instance. There is none if an interceptor has replied in its place."""
-    return Reply(await called, told[-1] if told else "")
+    return Reply(await called, served_by[-1] if served_by else "")
 
 
 async def _open_in(scope: Scope, opener: Callable[[], Awaitable[OpenCall]]) -> OpenCall:

@@ -23,6 +23,7 @@ STAYING: Final = {
         "forwarding/call_gateway:_call",
         "client/client_operations:call_encoded",
         "client/client_operations:connect",
+        "client/handler_coroutines:_rerun",
         "client/publish_operations:_fetch_stream_subjects",
         "client/publish_operations:_send_until_acknowledged",
         "events/delivery/transmitter:_send_when_ready",

@@ -16,10 +16,10 @@ import msgspec
 
 from fdn.coordination.requests.messages import WaitQueueReply, WaitQueueRequest
 from fdn.errors import Error
-from fdn.forwarding.client_probe import PROBE
 from fdn.runtime.control.control_requests import session_var
 from fdn.runtime.control.request_fields import bounded
 from fdn.runtime.links.sessions import Session
+from fdn.runtime.links.stall_fence import PROBE
 from fdn.scopes.background import TaskSet, cancel, cancel_all, start_task
 
 __all__ = ("ClientWaiters",)

@@ -123,7 +123,7 @@ class SendOptions:
         options.refused_by += ids
         return options
 
-    def telling(self, on_reply: Callable[[str], object]) -> "SendOptions":
+    def reporting(self, on_reply: Callable[[str], object]) -> "SendOptions":
         """Return these options for a call whose caller wants to know the instance."""
         options = copy.copy(self)
         options.on_reply = on_reply

@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from fdn import __version__
-from fdn.messages.record_acks import OFFERS_BYTES_MAX
+from fdn.parts import PARTS
 from fdn.runtime.control.control_interface import DataPlaneSide
 from fdn.runtime.diagnostics import facts
 from fdn.runtime.diagnostics.stall_watch import StallAction, StallWatch
@@ -27,7 +27,14 @@ from fdn.settings import DataSettings
 from fdn.topologies.records import PLAIN_BYTES_MAX, RecordsSettings
 from fdn.topologies.swim import Tick
 
-__all__ = ("DISPENSABLE", "OwnRecord")
+__all__ = ("DISPENSABLE", "LARGE_OFFERS_BYTES_MAX", "OFFERS_BYTES_MAX", "OwnRecord")
+
+# Beside the offers, the record holds the node's state, and each part's bytes with their name and framing.
+_PARTS_BYTES_MAX: Final = sum(each.record_bytes_max + len(each.name) + 4 for each in PARTS if each.record_bytes_max)
+# 240 bytes are reserved for the node's state. The result must not shrink, or a node with many services would not start.
+OFFERS_BYTES_MAX: Final = PLAIN_BYTES_MAX - 240 - _PARTS_BYTES_MAX
+# The limit if all members read compressed offers. The reserve also holds what compression may add.
+LARGE_OFFERS_BYTES_MAX: Final = RecordsSettings().record_bytes_max - 2 * PLAIN_BYTES_MAX
 
 DISPENSABLE: Final = "?"  # begins the name of a part's bytes that give way when the offers fill the record
 _STATE_BYTES_MAX: Final = 1024  # generous room for the node's state, and the names and framing of the parts' bytes

@@ -54,7 +54,7 @@ def members_by_name(view: View) -> dict[str, Member]:
 
 def instances_in(view: View) -> dict[str, list[Instance]]:
     """Return the instances on living members, by service."""
-    found = collections.defaultdict(list)
+    found: dict[str, list[Instance]] = collections.defaultdict(list)
     for node, encoded in view.offers.items():
         offers = decode_offers(encoded)
         for offer in (*offers.services, *offers.aside):

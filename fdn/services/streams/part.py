@@ -19,9 +19,9 @@ import msgspec
 from fdn.errors import BadRequest, ConfigError, NotFound, NotLeader, Unreachable
 from fdn.events.stream_gate import RunEvent
 from fdn.messages.published import Published
-from fdn.messages.record_acks import OFFERS_BYTES_MAX
 from fdn.parts import PARTS, PartOf
 from fdn.runtime.control.request_dispatch import dispatch, responds_to
+from fdn.runtime.membership.own_record import OFFERS_BYTES_MAX
 from fdn.runtime.membership.view import View
 from fdn.scopes.context import get_scope, inherited_meta
 from fdn.services.log.message_chunks import stored_body

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 import fdn
-from fdn.assembly.lifespans import Lifespans
+from fdn.lifespans import Lifespans
 from tests.unit.fdn.harness import World, until, virtual
 
 

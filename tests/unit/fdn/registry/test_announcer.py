@@ -4,7 +4,7 @@ import pytest
 
 import fdn
 from fdn.messages.offers import ClientOffer, Interest, Offer, Offers, decode_offers
-from fdn.messages.record_acks import OFFERS_BYTES_MAX
+from fdn.runtime.membership.own_record import OFFERS_BYTES_MAX
 from fdn.testing import Cluster, virtual
 
 

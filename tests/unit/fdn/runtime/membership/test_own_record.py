@@ -2,10 +2,9 @@ import asyncio
 
 import msgspec
 
-from fdn.messages.record_acks import OFFERS_BYTES_MAX
 from fdn.runtime.diagnostics import facts
 from fdn.runtime.diagnostics.stall_watch import StallAction
-from fdn.runtime.membership.own_record import OwnRecord
+from fdn.runtime.membership.own_record import OFFERS_BYTES_MAX, OwnRecord
 from fdn.runtime.membership.view import NodeRecord, NodeState, Standing, View
 from fdn.settings import DataSettings
 from tests.unit.fdn.harness import virtual

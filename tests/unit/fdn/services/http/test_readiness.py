@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 import fdn
-from fdn.messages.record_acks import OFFERS_BYTES_MAX
+from fdn.runtime.membership.own_record import OFFERS_BYTES_MAX
 from fdn.services.http.service import HttpService
 from fdn.settings import DiscoverySettings
 from fdn.testing import Cluster, virtual
