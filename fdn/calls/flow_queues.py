@@ -7,8 +7,7 @@ queued. Otherwise it waits in up to two FIFO stages:
 2. Behind the earlier messages for its *receivers*, if a receiver is full. It leaves the path's queue first, so that it
    does not block messages to other receivers.
 
-Invariant: a message never overtakes an earlier cast or event of its session that shares a receiver with it, nor an
-earlier call with its key.
+Invariant: a message never overtakes an earlier message of its session that shares a receiver with it.
 
 Only the first message of a queue has a task. Each message holds its ticket, which is its sender's flow-control credit.
 So `fdn.runtime.data.flow_credit` bounds the queues in bytes, and slows their sender.
@@ -58,7 +57,6 @@ class FlowKeys(NamedTuple):
         receivers: The keys of the second stage.
         is_blocked: Returns whether a receiver is full now.
         node: The node to which an event is routed. Empty for a call or cast, and until an event has its route.
-        order: The service and the ordering key of a call or cast, or None.
     """
 
     path: tuple[Hashable, ...]
@@ -66,7 +64,6 @@ class FlowKeys(NamedTuple):
     # `bool()` is False, so by default no receiver is full.
     is_blocked: Callable[[], bool] = bool
     node: str = ""
-    order: Hashable | None = None
 
 
 INTAKE: Final = FlowKeys((("intake",),))  # the queue of a client's events that have no route yet
@@ -81,9 +78,10 @@ class WaitingMessage:
     Attributes:
         keys: The keys of the queues that hold the message now.
         turn: Set for the marker of a call, which its own task sends. It resolves when the earlier messages have left.
+        begin: Sends that call at its turn, or None.
     """
 
-    __slots__ = ("arrived_at", "envelope", "flow", "keys", "send", "ticket", "turn")
+    __slots__ = ("arrived_at", "begin", "envelope", "flow", "keys", "send", "ticket", "turn")
 
     def __init__(
         self,
@@ -98,6 +96,7 @@ class WaitingMessage:
         self.send = send
         self.keys = flow.path
         self.turn: asyncio.Future[None] | None = None
+        self.begin: Callable[[], None] | None = None
         self.arrived_at = 0.0
 
 
@@ -232,11 +231,15 @@ class FlowQueues:
         if backlog.enter(message):
             self._start(session, backlog, message)
 
-    def turn(self, session: Session, flow: FlowKeys) -> "asyncio.Future[None]":
-        """Queue a marker, and return a future that resolves when the flow's earlier messages have left."""
+    def turn(self, session: Session, flow: FlowKeys, begin: Callable[[], None] | None = None) -> "asyncio.Future[None]":
+        """Queue a marker, and return a future that resolves when the flow's earlier messages have left.
+
+        Without `begin`, the later messages wait a loop iteration for the task that awaits that future.
+        """
         # The marker waits only for earlier messages, never for a full receiver.
         marker = WaitingMessage(flow._replace(is_blocked=bool), Envelope(Kind.CALL), NoTicket(), None)
         marker.turn = turn = self._loop.create_future()
+        marker.begin = begin
         self.put(session, marker)
         if not turn.done():
             turn.add_done_callback(functools.partial(self._withdraw, session, self.backlogs[session], marker))
@@ -381,12 +384,9 @@ class FlowQueues:
     async def _send_from(self, session: Session, backlog: _SessionBacklog, message: WaitingMessage) -> None:
         """Send the message at the head of its queues, and then each message that it has blocked."""
         sends_left = _SENDS_PER_PASS_MAX
-        # The released calls begin in the loop's next pass. Only a cast with the key of one waits for that.
-        released: set[Hashable] = set()
         while True:
-            if sends_left <= 0 or (message.turn is None and message.flow.order in released):
+            if sends_left <= 0:
                 sends_left = _SENDS_PER_PASS_MAX
-                released.clear()
                 await yield_to_loop()
             while self.fence.is_shut():
                 await self.fence.opened()
@@ -405,9 +405,7 @@ class FlowQueues:
                 await self._send(backlog, message)
                 if self.backlogs.get(session) is not backlog:
                     return  # dropped meanwhile
-                sends_left -= 1
-                if message.turn is not None and flow.order is not None:
-                    released.add(flow.order)
+                sends_left = 0 if message.turn is not None and message.begin is None else sends_left - 1
                 following = backlog.leave(message)
                 self._forget(backlog, message)
             if not following:
@@ -420,6 +418,8 @@ class FlowQueues:
         # From here on, a newer message must not replace this one.
         if backlog.latest and backlog.latest.get(name := _latest_of(message)) is message:
             del backlog.latest[name]
+        if message.begin is not None:
+            message.begin()
         settle(message.turn)
         if message.send is not None:
             try:

@@ -212,7 +212,8 @@ class Gateway:
             forwarded.ticket = ticket
             if self._must_queue(origin, envelope, forwarded.began):
                 forwarded.node = self._flows.choose(origin, envelope)
-                forwarded.turn = self._queues.turn(origin, self._flows.of(envelope, forwarded.node))
+                flow = self._flows.of(envelope, forwarded.node)
+                forwarded.turn = self._queues.turn(origin, flow, functools.partial(self._begin_at_turn, forwarded))
             self._starting[origin] += 1
             self._loop.call_soon(self._on_started, origin)  # runs in the loop iteration of the task's first step
             self._start(forwarded, None)
@@ -541,11 +542,16 @@ class Gateway:
         def on_done(task: asyncio.Task[None]) -> None:
             # A task that is cancelled before its first step has cleaned nothing up.
             forwarded.release()
+            if forwarded.at_turn is not None:
+                forwarded.at_turn.cancel()
             if call is not None:
                 call.close()
             self._forget(forwarded)
 
-        work = self._forward(forwarded, forwarded.sender, call)
+        if forwarded.turn is None:
+            work = self._forward(forwarded, forwarded.sender, call, forwarded.timeout_s)
+        else:
+            work = self._wait_turn(forwarded, forwarded.turn)
         forwarded.task = start_task(work, self._loop, name="fdn-gateway", context=self._context.copy())
         forwarded.task.add_done_callback(on_done)
         return forwarded.task
@@ -564,9 +570,11 @@ class Gateway:
         if forwarded.watched:
             self._probe.release(origin)
 
-    async def _forward(self, forwarded: ForwardedCall, sender: StreamSender, call: OpenCall | None) -> None:
+    async def _forward(
+        self, forwarded: ForwardedCall, sender: StreamSender, call: OpenCall | None, timeout_s: float
+    ) -> None:
         """Run a call on the general path, and send its reply or error to the client."""
-        envelope, timeout_s = forwarded.envelope, forwarded.timeout_s
+        envelope = forwarded.envelope
         if len(envelope.body) <= _SMALL_CALL_BYTES:
             forwarded.release()
         scope_var.set(forwarded.scope)
@@ -574,8 +582,6 @@ class Gateway:
         if wants_instance := MetaKey.INSTANCE in (envelope.meta or ()):
             options = (options or NO_OPTIONS).reporting(len)  # `relay` tells it; the option only binds the node
         try:
-            if forwarded.turn is not None:
-                timeout_s = await self._wait_turn(forwarded, forwarded.turn)
             if call is None:
                 _check_public(envelope.to)
                 if self.is_starting():
@@ -627,18 +633,31 @@ class Gateway:
                 refusal.facts["stopping"] = True  # the client repeats the call, perhaps after the node's restart
             raise
 
-    async def _wait_turn(self, forwarded: ForwardedCall, turn: "asyncio.Future[None]") -> float:
-        """Wait behind the earlier casts of a call's flow. Return the seconds that are left of its timeout."""
-        deadline_at = forwarded.began + forwarded.timeout_s
-        try:
-            async with asyncio.timeout_at(deadline_at):
+    async def _wait_turn(self, forwarded: ForwardedCall, turn: "asyncio.Future[None]") -> None:
+        """Wait behind the earlier casts of a call's flow, and then for the call's end."""
+        if len(forwarded.envelope.body) <= _SMALL_CALL_BYTES:
+            forwarded.release()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout_at(forwarded.began + forwarded.timeout_s):
                 await turn
-        except TimeoutError:
-            raise DeadlineExceeded(
-                f"the call of {forwarded.envelope.to} has waited behind earlier casts until its deadline",
-                hint="nothing was sent; the receiver's handlers cannot keep up: slow down, or add nodes",
-            ) from None
-        return max(deadline_at - self._now(), 0.001)
+            self._begin_at_turn(forwarded)  # a closed queue begins nothing
+        if forwarded.at_turn is not None:
+            await forwarded.at_turn
+            return
+        late = DeadlineExceeded(
+            f"the call of {forwarded.envelope.to} has waited behind earlier casts until its deadline",
+            hint="nothing was sent; the receiver's handlers cannot keep up: slow down, or add nodes",
+        )
+        self._fail(forwarded.origin, forwarded.envelope.id, late)
+
+    def _begin_at_turn(self, forwarded: ForwardedCall) -> None:
+        """Send a call at once, so that the casts behind it neither overtake it nor wait for the next loop iteration."""
+        task, sender = forwarded.task, forwarded.sender
+        if task is None or sender is None or task.done() or task.cancelling() or forwarded.at_turn is not None:
+            return
+        left_s = max(forwarded.began + forwarded.timeout_s - self._now(), 0.001)
+        work, context = self._forward(forwarded, sender, None, left_s), self._context.copy()
+        forwarded.at_turn = asyncio.Task(work, loop=self._loop, name="fdn-gateway", context=context, eager_start=True)
 
     def _may_forward_as_call(self, forwarded: ForwardedCall) -> bool:
         """Return whether `Caller.call` can forward a call: it has no streams, and its client will not retry it."""

@@ -47,8 +47,7 @@ class CastFlows:
             prefix = name.rpartition(".")[0] or f"{name}."
             return FlowKeys((("to", name, _ANY_INSTANCE), ("to", prefix, _ANY_INSTANCE)))
         service = self._caller.service_of(name)
-        given_key = key_of(envelope.meta)
-        key = None if route.only else given_key
+        key = None if route.only else key_of(envelope.meta)
         node = (chosen or route.only) if key is None else route.node_of_key(key)
         nodes = (node,) if node else route.nodes
         is_pinned = instance or chosen or key is not None
@@ -61,7 +60,6 @@ class CastFlows:
             path=(*path, node) if node else path,
             receivers=receivers,
             is_blocked=lambda: all(blocker(it, route.to) for it in nodes),
-            order=given_key and (service, given_key),
         )
 
     def choose(self, session: Session, envelope: Envelope) -> str:

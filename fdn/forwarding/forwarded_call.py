@@ -32,6 +32,7 @@ class ForwardedCall(SwitchedCall, eq=False):
         task: None while the call is switched.
         ticket: The credit of its batch. It is held until the task begins, or for a large call until it is sent.
         turn: Resolves when the earlier casts of its flow have left. None if no cast was queued.
+        at_turn: The task that runs the call from its turn on, while `task` waits for it. Otherwise None.
         sender: The sender of the streamed reply. None while the call is switched.
         incoming: The request stream, or None.
         watched: Whether the client is probed while this call is in flight.
@@ -52,6 +53,7 @@ class ForwardedCall(SwitchedCall, eq=False):
     task: "asyncio.Task[None] | None" = None
     ticket: Ticket | None = None
     turn: "asyncio.Future[None] | None" = None
+    at_turn: "asyncio.Task[None] | None" = None
     sender: StreamSender | None = None
     incoming: StreamReceiver | None = None
     watched: bool = False

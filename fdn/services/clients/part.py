@@ -11,10 +11,10 @@ from typing import Any, Final
 import msgspec
 
 from fdn.forwarding.client_census import ClientReceiver
-from fdn.forwarding.client_probe import PROBE
 from fdn.runtime.control.cluster_query import gather
 from fdn.runtime.control.request_dispatch import responds_to
 from fdn.runtime.diagnostics.log_ring import clipped
+from fdn.runtime.links.stall_fence import PROBE
 from fdn.runtime.loops.loop_call import run_on
 from fdn.runtime.parts.part import Part
 from fdn.services.clients.requests import ListClients, ListedClient, ListedReceiver

@@ -123,7 +123,7 @@ def test_a_lost_call_is_retried_if_retries_were_requested(world: World, retry: A
 
 def test_a_call_reports_its_remaining_retries_to_its_node(world: World):
     call = begin_call(world, retry=2)
-    for left in (2, 1, None):
+    for left in (2, 1, 0):
         assert call.waits
         sent = world.sent("data")[-1]
         assert sent.meta.get(Meta.RETRIES) == left
