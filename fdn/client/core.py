@@ -628,7 +628,7 @@ class Core(CoreJobs, ConnectionListener):
             return
         if received.kind == Kind.EVENT:
             event = event_of(received, inbox.decodes_on_arrival)
-            is_repeated = Meta.STAMP in received.meta and inbox.is_repeated(received)
+            is_repeated = (Meta.STAMP in received.meta or Meta.TERM in received.meta) and inbox.is_repeated(received)
             if is_repeated or (received.deadline_ms and self._drop_if_expired(link, inbox, received, now)):
                 if event.missed:
                     inbox.skip(event.missed - 1)

@@ -417,6 +417,11 @@ class Inbox:
 
         A queue group gets only one copy.
         """
+        match received.meta.get(Meta.TERM):
+            case [str(publisher), int(number)] if 0 <= number < 2**63:
+                self.has_new_stamps = True
+                if not self._add_stamp(publisher, number):
+                    return True
         if self.queue or type(stamp := received.meta.get(Meta.STAMP)) is not int:
             return False
         origin = str(received.meta.get(Meta.ORIGIN))
@@ -435,10 +440,9 @@ class Inbox:
 
     def _add_stamp(self, origin: str, stamp: int) -> bool:
         """Remember a stamp, and return whether it is new."""
-        if (stamps := self._stamps.get(origin)) is None:
-            if len(self._stamps) >= _ORIGINS_MAX:
-                del self._stamps[next(iter(self._stamps))]
-            stamps = self._stamps[origin] = array.array("q")
+        stamps = self._stamps[origin] = self._stamps.pop(origin, None) or array.array("q")
+        if len(self._stamps) > _ORIGINS_MAX:
+            del self._stamps[next(iter(self._stamps))]  # the origin that has been silent for longest
         place = bisect.bisect_left(stamps, stamp)
         if place < len(stamps) and stamps[place] == stamp:
             return False

@@ -77,11 +77,21 @@ class AckedMessages:
         self._is_closed = False
 
     async def submit(
-        self, session: Session, envelope: Envelope, options: SendOptions, ticket: Ticket, arrived_at: float
+        self,
+        session: Session,
+        envelope: Envelope,
+        options: SendOptions,
+        ticket: Ticket,
+        arrived_at: float,
+        ordered_key: str | bytes = "",
     ) -> None:
-        """Submit a client's CAST or EVENT, and answer with an ACK or an ERROR. A confirmation waits in a task."""
+        """Submit a client's CAST or EVENT, and answer with an ACK or an ERROR. A confirmation waits in a task.
+
+        Args:
+            ordered_key: The value of `ClientTerm.key`.
+        """
         meta = envelope.meta or {}
-        identity = _identity_of(session, meta)
+        identity = _identity_of(session, meta, ordered_key)
         term = identity and identity.term
         if term is not None and self._has_taken(session, term):
             session.reply(Envelope(Kind.ACK, "", envelope.id))
@@ -254,13 +264,13 @@ def is_repeated(meta: dict[int, Any] | None) -> bool:
     return False
 
 
-def _identity_of(session: Session, meta: dict[int, Any]) -> MessageId | None:
+def _identity_of(session: Session, meta: dict[int, Any], ordered_key: str | bytes) -> MessageId | None:
     """Return the identity of a client's message. A client cannot claim that of another origin."""
     own: dict[int, Any] = {}
     if (claimed := read_message_id(meta)) is not None and claimed.origin == session.peer:
         own = {MetaKey.ORIGIN: claimed.origin, MetaKey.SEQUENCE: claimed.sequence}
     if isinstance(term := meta.get(MetaKey.TERM), list):
-        own[MetaKey.TERM] = [session.peer, *term]
+        own[MetaKey.TERM] = [session.peer, *term, ordered_key]
     return read_identity(own)
 
 

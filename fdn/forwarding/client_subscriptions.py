@@ -29,7 +29,7 @@ import blake3
 import msgspec
 
 from fdn.errors import BadRequest, Error, Overloaded, Unreachable, to_wire
-from fdn.events.delivery.wire_format import HANDLED, read_message_id
+from fdn.events.delivery.wire_format import HANDLED, read_message_id, read_term
 from fdn.events.event_runs import CLIENT_RUN_BYTES_MAX, SharedRun
 from fdn.events.pubsub import Events
 from fdn.events.queue import UNKNOWN, Gap, OverflowPolicy, QueuedEvent, UnlimitedTicket, sum_missed
@@ -604,6 +604,9 @@ class ClientSubscriptions:
                     meta[_STAMP] = given[_STAMP]
                 elif _NUMBER in given and plain_receipts is not None:
                     meta[_STAMP] = given[_NUMBER]
+                # A client's event gets another stamp at each node through which the client repeats it.
+                if plain_receipts is not None and (term := read_term(given)) is not None:
+                    meta[int(MetaKey.TERM)] = f"{term.client}/{term.series:x}", term.number
             missed = sum_missed(missed, event.missed)
             if missed:
                 meta[int(MetaKey.MISSED)] = missed

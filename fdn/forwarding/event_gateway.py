@@ -219,7 +219,7 @@ class EventGateway:
             if (id := _id_of(envelope)) is not None:
                 options = options.with_id(valid_event_id(id))
             if envelope.id and envelope.meta is not None and MetaKey.DELIVERY in envelope.meta:
-                await self._publish_acknowledged(session, envelope, options, ticket, self._loop.time())
+                await self._publish_acknowledged(session, envelope, options, ticket, self._loop.time(), is_stored=True)
                 return
             client = ClientSender(self._queues, session, ticket)
             result = await self._publish_with(envelope.to, envelope.body, options, client)
@@ -239,13 +239,32 @@ class EventGateway:
             self._drops.report("event", envelope.to, error)
 
     async def _publish_acknowledged(
-        self, session: Session, envelope: Envelope, options: SendOptions, ticket: Ticket, arrived_at: float
+        self,
+        session: Session,
+        envelope: Envelope,
+        options: SendOptions,
+        ticket: Ticket,
+        arrived_at: float,
+        *,
+        is_stored: bool = False,
     ) -> None:
         """Submit a client's event for acknowledged delivery, behind the client's earlier events for its receivers."""
         for flow in self._flows.of(envelope.to) if session in self._queues.backlogs else ():
             if self._queues.must_wait(session, flow):
                 await self._queues.turn(session, flow)
-        await self._acked.submit(session, envelope, options, ticket, arrived_at)
+        key = "" if options.priority else options.key or ""
+        if key and not is_repeated(envelope.meta) and self._may_overtake(session, envelope, is_stored):
+            key = ""
+        await self._acked.submit(session, envelope, options, ticket, arrived_at, key)
+
+    def _may_overtake(self, session: Session, event: Envelope, is_stored: bool) -> bool:
+        """Return whether an earlier acknowledged event of a client may still wait, for a stream or for a receiver."""
+        backlog = self._queues.backlogs.get(session)
+        for flow in backlog.queues if backlog is not None else ():
+            match flow:
+                case (path, subject) if path == _ACKNOWLEDGED and subject != event.to:
+                    return True
+        return self._storing > is_stored or (is_stored and backlog is not None and _ACKNOWLEDGED in backlog.queues)
 
     # -- subscriptions and sessions
 

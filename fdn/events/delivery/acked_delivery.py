@@ -559,6 +559,8 @@ class AckedDelivery:
             meta[int(MetaKey.ORIGIN)], meta[int(MetaKey.SEQUENCE)] = identity[:2]
         if identity is not None and identity.term is not None:
             meta[int(MetaKey.TERM)] = identity.term
+            if identity.term.is_repeated:  # a receiver may have run it
+                meta[int(MetaKey.ATTEMPT)] = 1
         if guarantees.priority:
             meta[int(MetaKey.PRIORITY)] = guarantees.priority
         message = Message(

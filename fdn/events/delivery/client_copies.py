@@ -32,7 +32,7 @@ __all__ = ("ClientCopies",)
 
 _log = logging.getLogger(__name__)
 # The next node may have seen the event's identity, and its causal predecessors are in other streams.
-_OF_FIRST_SEND: Final = frozenset({MetaKey.ORIGIN, MetaKey.SEQUENCE, MetaKey.TERM, MetaKey.CAUSAL, MetaKey.STAMP})
+_OF_FIRST_SEND: Final = frozenset({MetaKey.ORIGIN, MetaKey.SEQUENCE, MetaKey.CAUSAL, MetaKey.STAMP})
 
 
 class _Copy(NamedTuple):

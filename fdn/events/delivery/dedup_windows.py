@@ -16,6 +16,7 @@ __all__ = ("DedupWindow", "NumberRanges", "SettledNumbers")
 _FIRST: Final = 1
 _SERIES_MAX: Final = 8192  # of clients; the one that has been silent for longest is forgotten first
 _GROUPS_MAX: Final = 64  # of one series
+_KEYS_MAX: Final = 65_536  # of all series together; the key that has been silent for longest is forgotten first
 _SERIES_RANGES_MAX: Final = 128  # of one series and group; older duplicates are left to the fence
 
 
@@ -149,11 +150,17 @@ class DedupWindow:
         self._origins_max = origins_max
         self._seen: collections.OrderedDict[str, collections.OrderedDict[object, None]] = collections.OrderedDict()
         self._clients: collections.OrderedDict[tuple[str, int], _ClientSeries] = collections.OrderedDict()
+        # The number of the newest event for plain subscribers, by the client, its series and the partition key.
+        self._newest: collections.OrderedDict[tuple[str, int, str | bytes], int] = collections.OrderedDict()
 
     def has(self, message: MessageId) -> bool:
-        """Return whether a message is a duplicate."""
-        if (term := message.term) and (series := self._clients.get(term[:2])) and series.has(term, message.group):
-            return True
+        """Return whether a message is a duplicate, or a repeated event that precedes this node's subscriptions."""
+        if (term := message.term) and (series := self._clients.get(term[:2])):
+            if series.has(term, message.group):
+                return True
+            # A key's events arrive in order. So if a newer one is here, the first attempt was not meant for this node.
+            if term.is_repeated and not message.group and term.number < self._newest.get((*term[:2], term.key), 0):
+                return True
         return message[:3] in self._seen.get(message.origin, ())
 
     def add(self, message: MessageId) -> None:
@@ -164,6 +171,11 @@ class DedupWindow:
             series.add(term, message.group)
             if len(self._clients) > _SERIES_MAX:
                 self._clients.popitem(last=False)
+            if term.key and not message.group and not term.is_repeated:
+                key = term.client, term.series, term.key
+                self._newest[key] = max(term.number, self._newest.pop(key, 0))
+                if len(self._newest) > _KEYS_MAX:
+                    self._newest.popitem(last=False)
         if not message.origin:
             return
         seen = self._seen.setdefault(message.origin, collections.OrderedDict())
@@ -178,6 +190,8 @@ class DedupWindow:
         """Forget a message, so that it can be accepted again."""
         if (term := message.term) and (series := self._clients.get(term[:2])) and message.group in series.accepted:
             series.accepted[message.group].discard(term.number)
+            if not message.group:
+                self._newest.pop((term.client, term.series, term.key), None)
         if message.origin in self._seen:
             self._seen[message.origin].pop(message[:3], None)
 

@@ -33,6 +33,7 @@ __all__ = (
     "read_message_id",
     "read_query",
     "read_tag",
+    "read_term",
 )
 
 ACK_RANGES_MAX: Final = 64  # the most ranges in one ACK, and the most refused numbers
@@ -77,6 +78,7 @@ class ClientTerm(NamedTuple):
             None for a redelivery, which the client may not keep any more.
         floor: The client has repeated all undelivered messages of earlier terms above this number.
             None for a message that is itself repeated.
+        key: The partition key of an event that has overtaken no earlier event of its client. Otherwise empty.
     """
 
     client: str
@@ -84,6 +86,12 @@ class ClientTerm(NamedTuple):
     number: int
     term: int | None
     floor: int | None
+    key: str | bytes = ""
+
+    @property
+    def is_repeated(self) -> bool:
+        """Whether the client repeats a message that a former node has taken."""
+        return self.term is not None and self.floor is None
 
 
 class MessageId(NamedTuple):
@@ -161,18 +169,31 @@ def read_message_id(meta: Mapping[int, Any]) -> MessageId | None:
 def read_identity(meta: Mapping[int, Any]) -> MessageId | None:
     """Return all by which a receiver recognises a duplicate: the message id, the client's term, both, or None."""
     identity = read_message_id(meta)
+    # A copy for named subscriptions may reach a node that has had the event. Their clients drop the duplicates.
+    if (term := read_term(meta)) is None or MetaKey.SUBSCRIBERS in meta:
+        return identity
+    if identity is None:
+        match meta.get(MetaKey.GROUPS):
+            case [str(group)]:
+                identity = MessageId("", term.series + term.number, group)
+            case _:
+                identity = MessageId("", term.series + term.number)
+    return MessageId(*identity[:3], term)
+
+
+def read_term(meta: Mapping[int, Any]) -> ClientTerm | None:
+    """Return the value of `MetaKey.TERM` between nodes, or None if it is missing or malformed."""
     match meta.get(MetaKey.TERM):
-        case [str(client), int(series), int(number), int() | None as term, int() | None as floor] if (
-            len(client) <= _NODE_CHARACTERS_MAX
-        ):
-            if identity is None:
-                match meta.get(MetaKey.GROUPS):
-                    case [str(group)]:
-                        identity = MessageId("", series + number, group)
-                    case _:
-                        identity = MessageId("", series + number)
-            return MessageId(*identity[:3], ClientTerm(client, series, number, term, floor))
-    return identity
+        case [
+            str(client),
+            int(series),
+            int(number),
+            int() | None as term,
+            int() | None as floor,
+            str() | bytes() as key,
+        ] if len(client) <= _NODE_CHARACTERS_MAX:
+            return ClientTerm(client, series, number, term, floor, key)
+    return None
 
 
 def pack_causal(label: str, dependencies: Sequence[Dependency]) -> list[Any]:

@@ -238,3 +238,43 @@ async def test_an_event_for_a_client_of_the_same_node_outlives_that_node(fault):
         assert handled == [1, 2]
         if fault == "pause":
             cluster.resume(0)
+
+
+@pytest.mark.parametrize("receiver", ["subscription", "group"])
+@virtual
+async def test_a_repeated_event_does_not_follow_a_newer_one_at_a_later_subscriber(receiver):
+    async with Cluster(3) as cluster, cluster.client(0, timeout=60) as client:
+        await receive(cluster[0], "subscription", [], 1000)  # so the client keeps its events
+        await sender(client, "subscription")(2)
+        events = []
+
+        async def take(number: int, context: fdn.Context) -> None:
+            events.append((number, context.redelivered))
+
+        await cluster[2].subscribe(">", take, queue="billing" if receiver == "group" else "")
+        await client.publish("orders.paid", 3, delivery="at_least_once", key="k")
+        await until(lambda: events)
+        cluster.kill(0)
+        await until(lambda: client.node_name in ("n2", "n3"), timeout_s=30)
+        await sender(client, "subscription")(4)
+        await until(lambda: (4, False) in events, timeout_s=30)
+        # A group cannot know whether another member has finished the event.
+        assert events == [(3, False), *([(2, True)] if receiver == "group" else []), (4, False)]
+
+
+@pytest.mark.parametrize("delivery", ["at_least_once", "effectively_once"])
+@virtual
+async def test_a_subscribing_client_drops_an_event_that_its_publisher_repeats(delivery):
+    async with Cluster(3) as cluster, cluster.client(0, timeout=60) as client, cluster.client(0) as subscriber:
+        handled = []
+        await receive(cluster[0], "subscription", [], 1000)  # so the client keeps its events
+        await subscriber.subscribe("orders", lambda event: handled.append(event.payload))
+        await asyncio.sleep(2)
+        send = sender(client, "subscription", delivery=delivery)
+        await send(1)
+        await until(lambda: handled)
+        cluster.kill(0)
+        await until(lambda: {client.node_name, subscriber.node_name} <= {"n2", "n3"}, timeout_s=30)
+        await send(2)
+        await until(lambda: 2 in handled, timeout_s=30)
+        assert handled == [1, 2]
