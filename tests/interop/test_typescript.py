@@ -304,6 +304,36 @@ assert.equal(getEventListeners(signal, "abort").length, 0);
 const counts = await Promise.all(Array.from({ length: 700 }, () => client.kv.add("burst")));
 assert.deepEqual([new Set(counts).size, Math.max(...counts)], [700, 700]);
 """,
+    "a name, labels and a stream's instance address one client": """
+const twins = [];
+for (const name of ["gpu-1", "gpu 2/ü"]) {
+  const twin = await connect({ name, timeout: "60s" });
+  await twin.serve("twin", async function* () { yield twin.name; }, { labels: { card: "big" }, weight: 3 });
+  twins.push(twin);
+}
+for (const [at, name] of ["gpu-1", "gpu_2__"].entries()) {
+  const stream = client.stream(`twin@${name}`);
+  assert.deepEqual([await Array.fromAsync(stream), stream.instance], [[name], twins[at].id]);
+}
+const rows = (await client.system("fdn.node.services")).filter((it) => it.service === "twin");
+assert.deepEqual(rows.map((it) => [it.labels.card, it.weight]), [["big", 3], ["big", 3]]);
+await Promise.all(twins.map((it) => it.close()));
+""",
+    "a flush rejects once after casts to nobody": """
+let warnings = 0;
+client.on("warning", () => warnings++);
+for (let count = 0; count < 100; count++) await client.cast("nobody");
+await assert.rejects(client.flush(), { code: "not_found" });
+await client.flush();
+assert.equal(warnings, 1);
+""",
+    "the release of a lost lock rejects once": """
+const lock = await client.lock("lapsed", { ttl: "30s" });
+const now = performance.now.bind(performance);
+performance.now = () => now() + 31_000; // stands for a pause
+await assert.rejects(lock.release(), { code: "conflict" });
+await lock.release();
+""",
     "baggage passes a service and a task, and reaches no other call": """
 const trace = `00-${"a".repeat(32)}-${"b".repeat(16)}-01`;
 await client.serve("last", (_, { headers, trace }) => [headers.tenant, headers.own, trace.includes("a".repeat(32))]);
@@ -319,6 +349,173 @@ assert.deepEqual(await Promise.all(both), [["acme", "2", true], [null, "2", fals
 def test_a_program_can_rely_on(rule, project, node):
     (project / "rule.mjs").write_text(f"{PRELUDE}{RULES[rule]}await client.close();")
     run("node", "rule.mjs", cwd=project, env=environment(node))
+
+
+@contextlib.contextmanager
+def started(project, node, code):
+    """Run a program that prints `ready` first. `await told()` waits for a line of input, and `say` prints one."""
+    prelude = """
+const told = () => new Promise((resolve) => process.stdin.once("data", resolve));
+const say = (...words) => console.log(words.join(" "));
+"""
+    (project / "started.mjs").write_text(f"{PRELUDE}{prelude}{code}await client.close(); process.stdin.destroy();")
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "bufsize": 1}
+    with launch(["node", project / "started.mjs"], env=environment(node), **pipes) as program:
+        assert program.stdout.readline() == "ready\n"
+        yield program
+
+
+def said(program, count=1):
+    return [program.stdout.readline().strip() for _ in range(count)]
+
+
+REPORTED = """
+await client.subscribe("unread", { queueMax: 2 });
+const last = await client.subscribe("unread.last");
+for (let number = 0; number < 5; number++) await client.publish("unread", number);
+await client.publish("unread.last");
+for await (const _ of last) break;
+say("ready");
+await told();
+"""
+
+
+def test_the_list_of_clients_shows_the_language_and_the_queues(project, node):
+    with started(project, node, REPORTED), node.client(PATIENCE_S) as script:
+        listed = script.call("fdn.client.ls", {}, channel="coordination")["clients"]
+    [row] = [it for it in listed if any(each["name"] == "unread" for each in it["subscriptions"])]
+    assert re.fullmatch(r"client pid \d+", row["name"])
+    assert (row["language"], row["backlog"], row["dropped"]) == ("typescript", 2, 3)
+
+
+RETRIED = """
+await client.serve("retried", (number, { attempt }) => {
+  say(number, attempt);
+  if (attempt === 1) throw new Error("not yet");
+  return new Set(); // no caller gets the result
+});
+say("ready");
+await told();
+"""
+
+
+def test_an_at_least_once_cast_runs_until_its_handler_returns(project, node):
+    with started(project, node, RETRIED) as program, node.client(PATIENCE_S) as script:
+        script.cast("retried", 7, delivery="at_least_once")
+        assert said(program, 2) == ["7 1", "7 2"]
+        assert program.communicate("\n", PATIENCE_S)[0] == ""
+
+
+GROUP = """
+const events = await client.subscribe("chores", { queue: "staff", queueMax: 1 });
+say("ready");
+for await (const event of events) {
+  if (event.payload < 2) continue;
+  say(event.payload);
+  await told();
+  %s
+}
+"""
+LOOP_ENDS = {
+    "break;": [2, 3, 4],
+    "events.ack(event); break;": [3, 4],
+    "process.kill(process.pid, 'SIGKILL');": [2, 3, 4],
+}
+
+
+@pytest.mark.parametrize("end", LOOP_ENDS)
+def test_a_groups_unhandled_events_go_to_another_member(end, project, node):
+    with started(project, node, GROUP % end) as program, node.client(PATIENCE_S) as script:
+        for number in range(5):
+            script.publish("chores", number, delivery="at_least_once")
+        script.flush()
+        assert said(program) == ["2"]
+        heard = []
+        script.subscribe("chores", lambda event: heard.append(event.payload), queue="staff")
+        program.communicate("\n", PATIENCE_S)
+        eventually("the last event arrives", lambda: 4 in heard, PATIENCE_S)
+        assert heard == LOOP_ENDS[end]
+
+
+STREAMS = """
+const { promise: isOver, resolve: end } = Promise.withResolvers();
+let hasEnded = false;
+await client.serve("numbers", async function* () {
+  for (let number = 0; !hasEnded; number++) {
+    yield number;
+    await new Promise((resolve) => setTimeout(resolve, 2));
+  }
+});
+await client.serve("patient", () => isOver);
+const reader = await connect({ timeout: "60s" });
+const answer = reader.call("patient", null, { timeout: "300s" });
+let count = 0;
+let endsAt;
+for await (const number of reader.stream("numbers")) {
+  assert.equal(number, count++);
+  if (number === 0) void told().then(() => (endsAt = count + 600)); // beyond the stream's window
+  if (number === 0) say("ready");
+  hasEnded ||= count === endsAt;
+}
+end("whole");
+say(await answer);
+await reader.close();
+"""
+
+
+def test_open_calls_and_streams_outlive_the_stops_of_their_nodes(project):
+    with ProcessCluster(environment=PATIENT) as cluster:
+        first, second = cluster.start(2)
+        with started(project, first, STREAMS) as program:
+            first.stop()
+            cluster.start(1)
+            second.stop()
+            assert program.communicate("\n", PATIENCE_S)[0] == "whole\n"
+
+
+FOLLOWED = """
+const events = await client.subscribe("followed");
+say("ready");
+for await (const { payload } of events) {
+  say(payload);
+  if (payload === 19) break;
+}
+"""
+
+
+def test_at_least_once_events_follow_a_client_from_a_killed_node(project):
+    with ProcessCluster() as cluster:
+        first, second = cluster.start(2)
+        with started(project, first, FOLLOWED) as program, second.client(PATIENCE_S) as script:
+            for number in range(20):
+                script.publish("followed", number, delivery="at_least_once")
+                if number == 9:
+                    assert said(program, 10) == [*map(str, range(10))]
+                    first.kill()
+            assert said(program, 10) == [*map(str, range(10, 20))]
+
+
+WEDGED = """
+const caller = await connect({ timeout: "60s" });
+await caller.call("wedge", 0);
+await client.serve("refugee", () => 1);
+const moves = [caller, client].map((it) => new Promise((resolve) => it.on("connect", resolve)));
+say("ready");
+say(...(await Promise.all(moves)).map((it) => it.name));
+await told();
+await caller.close();
+"""
+
+
+def test_a_caller_and_a_server_leave_a_wedged_node(project):
+    with ProcessCluster(environment={"FDN_DATA__STALL_MAX_S": "3"}) as cluster:
+        [first] = cluster.start(1, app="tests.interop.typescript.wedging:app")
+        [second] = cluster.start(1)
+        with started(project, first, WEDGED) as program, second.client(PATIENCE_S) as script:
+            script.cast("wedge", 600)
+            assert said(program) == [f"{second.name} {second.name}"]
+            eventually("the service has moved", lambda: script.call("refugee") == 1, PATIENCE_S)
+            first.kill()
 
 
 def test_a_write_outlasts_a_cluster_that_has_forgotten_its_session(project):

@@ -126,7 +126,7 @@ const commands = {
   },
 };
 
-const client = await connect({ nodes: process.argv.slice(2), timeout: "120s" });
+const client = await connect({ nodes: process.argv.slice(2), name: "typescript", timeout: "120s" });
 let refusedCasts = 0;
 client.on("warning", (error) => {
   console.error(error.message);

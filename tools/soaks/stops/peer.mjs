@@ -51,6 +51,7 @@ class Flow {
     for await (const event of this.handle) {
       this.current = this.take(event.payload);
       await this.current;
+      this.handle.ack?.(event);
       if (this.isEnding) break;
     }
   }
@@ -135,7 +136,7 @@ async function obey(command, ...words) {
   if (command === "offer") await flow.offer();
 }
 
-const client = await connect({ nodes, timeout: "20s" });
+const client = await connect({ nodes, name: program, timeout: "20s" });
 client.on("warning", (error) => console.error(error.message));
 process.once(how === "ctrl_c" ? "SIGINT" : "SIGTERM", stop);
 write("ready");

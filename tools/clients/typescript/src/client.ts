@@ -27,7 +27,7 @@ import type { Call } from "./session.js";
 import { encodeBody } from "./streams.js";
 import { newTaskId, type SubmitOptions, TaskRun, Tasks } from "./tasks.js";
 import { type Duration, deadlineOf, type Limits, milliseconds, sleep, within } from "./time.js";
-import { type Channel, Kind, Meta } from "./wire.js";
+import { type Channel, Kind, Meta, NIL } from "./wire.js";
 import { consumer, type TaskContext, type WorkOptions, worker } from "./workers.js";
 
 const SUBJECT_CHARACTERS_MAX = 256;
@@ -42,7 +42,10 @@ export interface ConnectOptions {
   nodes?: string | readonly string[];
   /** The cluster's name. The default is `FDN_CLUSTER`, or else `fdn`. */
   cluster?: string;
-  /** The beginning of this client's id, unless its key has a name. */
+  /**
+   * The name in `fdn clients`, traces and `TARGET@NAME`. It keeps 64 characters, and `_` replaces each one outside
+   * `A-Za-z0-9._-`. It also begins the client's id, unless the key has a name.
+   */
   name?: string;
   /** A file from `fdn keys issue`, with the file `authorized` beside it. The default is `FDN_KEY_FILE`. */
   keyFile?: string;
@@ -61,6 +64,19 @@ export interface ServeOptions extends Limits {
   parameters?: readonly string[];
   version?: string;
   capabilities?: readonly string[];
+  /** The labels by which callers select instances. */
+  labels?: Readonly<Record<string, string>>;
+  /** This instance's share of the calls, from 1 to 1000. The default is 1. */
+  weight?: number;
+}
+
+/** A name, or `NAME@INSTANCE` for one instance: a node, or a serving client by its id or name. */
+export type Target<Name extends string> = Name | `${Name}@${string}`;
+
+/** A streamed reply. */
+export interface ReplyStream<T> extends AsyncGenerator<T> {
+  /** The text that follows `@` to address the serving instance. It is undefined before the first item or the end. */
+  readonly instance: string | undefined;
 }
 
 export interface PublishOptions extends SendOptions {
@@ -136,7 +152,7 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
     const settings = {
       seeds: seeds.map((it) => (it.includes("://") ? it : `tcp://${it}`)),
       cluster: options.cluster ?? (env.FDN_CLUSTER || "fdn"),
-      name: options.name ?? "node",
+      name: options.name,
       timeoutMs: milliseconds(options.timeout ?? "5s"),
       isTimeoutDefault: options.timeout === undefined,
       discovers: options.discover ?? true,
@@ -168,6 +184,10 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
     return this.#connection.id;
   }
 
+  get name(): string {
+    return this.#connection.name;
+  }
+
   /** The connected node, or undefined during a failover. */
   get node(): { id: string; name: string } | undefined {
     const identity = this.#connection.session?.identity;
@@ -186,7 +206,7 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
 
   /** Calls a service once. A method with one parameter takes its value, and one with several takes an object. */
   async call<Name extends keyof A["services"] & string>(
-    name: Name,
+    name: Target<Name>,
     ...[input, options = {}]: Arguments<A["services"][Name]["input"], SendOptions>
   ): Promise<A["services"][Name]["result"]> {
     checkOptions(options, SEND);
@@ -200,9 +220,9 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
 
   /** Reads a streamed reply, by default without a time limit. Leaving the loop cancels the handler. */
   stream<Name extends keyof A["streams"] & string>(
-    name: Name,
+    name: Target<Name>,
     ...[input, options = {}]: Arguments<A["streams"][Name]["input"], SendOptions>
-  ): AsyncGenerator<A["streams"][Name]["result"]> {
+  ): ReplyStream<A["streams"][Name]["result"]> {
     const encoded = outcomeOf(() => {
       checkOptions(options, SEND);
       return this.#request("data", name, input, options);
@@ -225,15 +245,16 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
         call.close();
       }
     }
-    return interruptible(read(), () => {
+    const items = interruptible(read(), () => {
       isLeft = true;
       call?.close();
     });
+    return Object.defineProperty(items, "instance", { get: () => call?.answer.instance }) as ReplyStream<never>;
   }
 
   /** Sends a one-way message, at most once. It waits only while the connection or the receiver is full. */
   async cast<Name extends keyof A["services"] & string>(
-    name: Name,
+    name: Target<Name>,
     ...[input, options = {}]: Arguments<A["services"][Name]["input"], SendOptions>
   ): Promise<void> {
     checkOptions(options, SEND);
@@ -246,14 +267,14 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
     handler: Handler<A["services"], Name, Context>,
     options: ServeOptions = {},
   ): Promise<Handle> {
-    checkOptions(options, [...LIMITS, "concurrency", "parameters", "version", "capabilities"]);
-    const { version, capabilities, concurrency = 64, parameters = [] } = options;
+    checkOptions(options, [...LIMITS, "concurrency", "parameters", "version", "capabilities", "labels", "weight"]);
+    const { version, capabilities, labels, weight, concurrency = 64, parameters = [] } = options;
     if (name.startsWith("fdn."))
       throw new FdnError("config", `${name} cannot be served`, { hint: "use work or consume" });
     const served = new Served(
       this.#connection,
       checkedTarget(name),
-      { version, capabilities, concurrency },
+      { version, capabilities, labels, weight, concurrency },
       concurrency,
       async (job) => {
         if (job.request) throw new FdnError("bad_request", `${name} takes no request stream`);
@@ -262,7 +283,7 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
           job.context,
         );
         if (Symbol.asyncIterator in Object(result)) await job.stream(result as AsyncIterable<unknown>);
-        else await job.succeed(job.encodeBody(result), false);
+        else await job.succeed(job.isOneWay ? NIL : job.encodeBody(result), false);
       },
     );
     return this.#start(served, options);
@@ -290,7 +311,7 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
     await this.#connection.insist({ ...request, kind: Kind.EVENT }, options);
   }
 
-  /** Resolves when the node has all earlier casts and events. Rejects if a lost connection may have dropped some. */
+  /** Resolves when the node has all earlier casts and events. Rejects once if one was refused, or may be lost. */
   async flush(limits: Limits = {}): Promise<void> {
     checkOptions(limits, LIMITS);
     await this.#connection.flush(deadlineOf(limits.timeout ?? "30s"), limits.signal);
@@ -389,13 +410,16 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
     const connection = this.#connection;
     const offers = [...connection.backlogs];
     await within("closing", Promise.all(offers.map((it) => it.finish())), deadline).catch(() => {});
-    for (const offer of offers) if (offer instanceof Served) offer.abandon("the client has closed");
+    for (const offer of offers) {
+      if (offer instanceof Served) offer.abandon("the client has closed");
+      else offer.giveBack();
+    }
     this.#takesPosts = false;
     // One round trip confirms an idle client. Posts that have waited for room need a further one.
     const [isConfirmed] = await Promise.all([connection.confirm(), connection.posts.settled()]);
     if (isConfirmed) await connection.confirm();
     await connection.writes.close();
-    await Promise.all([...this.#locks].map((it) => it.release()));
+    await Promise.all([...this.#locks].map((it) => it.release().catch(connection.events.onWarning)));
     await connection.close();
   }
 

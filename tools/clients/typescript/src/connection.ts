@@ -14,6 +14,7 @@ import { type Call, type Request, Session } from "./session.js";
 import { openSocket } from "./socket.js";
 import { Changes, deadlineOf, endsWithin, type Limits, sleep, within } from "./time.js";
 import { encode } from "./values.js";
+import { Wedge } from "./wedge.js";
 import { BODY_BYTES_ASSUMED, type Channel, NIL } from "./wire.js";
 import { Writes } from "./writes.js";
 
@@ -24,12 +25,24 @@ const RECEIVERS_RETURN_MS = 500; // for which messages wait at a restarted node,
 const DISCOVERY_MS = 15_000;
 const HANDOVER_MS = 1000; // for which new requests wait before a move from a node that does not drain
 const STOPPING_PAUSE_MS = 200; // after a refusal by the only node, which stops
+const WEDGED_POLL_MS = 1000; // between two requests for the members, while the node is wedged
+const NAME_CHARACTERS_MAX = 64;
 const OUTAGE_MS = 30_000; // for which an idempotent request is repeated by default
+
+interface Member {
+  me?: boolean;
+  status: string;
+  state: string;
+  lag_ms?: number;
+  endpoints: Record<string, string>;
+}
+
+const isWedgedSelf = ({ me, state }: Member): boolean => me === true && state === "wedged";
 
 export interface ConnectionSettings {
   seeds: readonly string[];
   cluster: string;
-  name: string;
+  name: string | undefined;
   timeoutMs: number;
   isTimeoutDefault: boolean;
   discovers: boolean;
@@ -45,6 +58,7 @@ export interface ConnectionEvents {
 
 export class Connection {
   readonly id: string;
+  readonly name: string;
   readonly timeoutMs: number;
   readonly events: ConnectionEvents;
   /** What is subscribed again at each new node. */
@@ -64,13 +78,17 @@ export class Connection {
   #relay: Relay | undefined;
   #isHandingOver = false;
   #members: string[] = [];
-  #drainingMembers: string[] = [];
+  #unusableMembers: string[] = []; // those that drain, or are wedged
+  #wedged: Session | undefined;
   #dialling: Promise<unknown> = Promise.resolve();
   #lastFailure: FdnError | undefined;
   #discovery: NodeJS.Timeout | undefined;
 
   constructor(settings: ConnectionSettings, events: ConnectionEvents) {
-    this.id = `${settings.keys()?.name ?? settings.name}-${randomBytes(8).toString("hex")}`;
+    this.id = `${settings.keys()?.name ?? settings.name ?? "node"}-${randomBytes(8).toString("hex")}`;
+    // The spaces tell the node's metrics that the program has given no name.
+    const given = `${settings.name ?? ""}`.replace(/[^\w.-]/gu, "_").slice(0, NAME_CHARACTERS_MAX);
+    this.name = given || `client pid ${process.pid}`;
     this.timeoutMs = settings.timeoutMs;
     this.events = events;
     this.posts = new Posts(events.onWarning);
@@ -78,6 +96,7 @@ export class Connection {
     this.#greeting = {
       cluster: settings.cluster,
       id: this.id,
+      name: this.name,
       former: new Map(),
       fencedUntil: new Map(),
       store: { id: "" },
@@ -129,11 +148,13 @@ export class Connection {
     return (await Promise.all(this.sessions.map((it) => it.confirm(this.timeoutMs)))).every(Boolean);
   }
 
-  /** Resolves when the nodes have all accepted posts. Rejects if some may be lost. */
+  /** Resolves when the nodes have all accepted posts. Rejects if some were refused, or may be lost. */
   async flush(deadline: number, signal?: AbortSignal): Promise<void> {
     const links = this.sessions.flatMap((it) => it.links).filter((it) => it.hasPosts && !it.isConfirmed);
     try {
-      if (links.length) await within("the flush", Promise.all(links.map((it) => it.ping())), deadline, signal);
+      // With "casts", the node first waits for the members to refuse the casts that do not fit.
+      const pings = links.map((it) => it.ping(it.channel === "data" ? encode("casts") : undefined));
+      if (links.length) await within("the flush", Promise.all(pings), deadline, signal);
     } finally {
       this.posts.throwLoss();
     }
@@ -252,21 +273,77 @@ export class Connection {
     }
     this.bodyBytesMax = session.link("coordination").bodyBytesMax;
     for (const offer of this.offers) offer.moveTo(session);
+    if (this.#retiring.values().some((it) => it.hasCalls)) this.#offerToCalls(session);
     this.#changes.notify();
     if (this.#settings.discovers) void this.#discover();
     this.events.onConnect(session.identity);
   }
 
+  /** Names a session to the former nodes, whose open calls then move to it: section 6.5. */
+  #offerToCalls(next: Session): void {
+    const name = () => {
+      if (next === this.session) for (const former of this.#retiring) former.nameNext(next);
+    };
+    next.link("data").welcomed.then(name, () => {});
+  }
+
   async #discover(): Promise<void> {
-    type Member = { status: string; state: string; endpoints: Record<string, string> };
+    const { session } = this;
+    if ((await this.#listMembers())?.some(isWedgedSelf) && session) void this.#onWedged(session);
+  }
+
+  /** Resolves to undefined if the node does not answer. The members that are known then stay. */
+  async #listMembers(): Promise<Member[] | undefined> {
     try {
       const request = { to: "fdn.node.members", channel: "coordination", body: NIL } as const;
       const members = (await this.request({ ...request, deadline: deadlineOf(this.timeoutMs) })) as Member[];
-      this.#members = members.flatMap((it) => (it.status === "alive" && it.endpoints.coordination) || []);
-      this.#drainingMembers = members.flatMap((it) => (it.state === "draining" && it.endpoints.coordination) || []);
+      const endpoints = (isChosen: (member: Member) => boolean) =>
+        members.flatMap((it) => (isChosen(it) && it.endpoints.coordination) || []);
+      if (this.#settings.discovers) this.#members = endpoints((it) => it.status === "alive");
+      this.#unusableMembers = endpoints((it) => it.state === "draining" || it.state === "wedged");
+      return members;
     } catch {
-      // The members that are known stay.
+      return undefined;
     }
+  }
+
+  /** Follows a wedged node until it recovers, or the client has left it. */
+  async #onWedged(session: Session): Promise<void> {
+    if (session !== this.session || session === this.#wedged) return;
+    this.#wedged = session;
+    for (let wedge: Wedge | undefined; session === this.session;) {
+      const members = await this.#listMembers();
+      const self = members?.find(isWedgedSelf);
+      if (members && !self) break;
+      if (self) wedge ??= new Wedge(session, self.lag_ms ?? 0);
+      const hasRefuge = members?.some((it) => it.status === "alive" && it.state === "serving");
+      const step = wedge?.decide() ?? "stay";
+      if (hasRefuge && step !== "stay") await this.#inTurn(() => this.#leaveWedged(session, step));
+      await sleep(WEDGED_POLL_MS, this.#closing.signal).catch(() => {});
+    }
+    if (this.#wedged === session) this.#wedged = undefined;
+  }
+
+  async #leaveWedged(wedged: Session, step: "move" | "abandon"): Promise<void> {
+    const next = wedged === this.session && (await this.#dialUsable(wedged));
+    if (!next) return;
+    if (wedged === this.session && step === "move" && wedged.hasBacklogs) {
+      // The program has posted or subscribed meanwhile, so the next decision waits for a recovery.
+      return next.leave(new FdnError("cancelled", "it is not needed"));
+    }
+    if (wedged === this.session && step === "abandon") {
+      const error = new FdnError("unreachable", `${wedged.endpoint} is wedged`, { retryable: true });
+      this.session = undefined;
+      void wedged.abandon(error);
+      this.events.onDisconnect(error);
+    }
+    await this.#replace(wedged, next);
+  }
+
+  /** Resolves to a session at another node that serves, or to undefined. */
+  #dialUsable(former: Session): Promise<Session | undefined> {
+    const others = this.#candidates(former.endpoint).filter((it) => !this.#unusableMembers.includes(it));
+    return this.#dialAny(others).catch(() => undefined);
   }
 
   /** Returns the seeds and members in random order, with the node at `last` at the end. */
@@ -290,6 +367,8 @@ export class Connection {
           {
             onLost: (lost, error) => this.#onLost(lost, error),
             onDraining: (draining, isStopping) => this.#onDraining(draining, isStopping),
+            onWedged: (wedged) => void this.#onWedged(wedged),
+            onRefusedPost: (error) => this.posts.onRefused(error),
             onLeftovers: (leftovers, reason) => this.posts.onLeftovers(leftovers, reason),
             barrierFor: (later, channel, target) => this.#barrierFor(later, channel, target),
             onBarrierChange: () => this.#readmit(),
@@ -365,8 +444,7 @@ export class Connection {
     if (this.#settings.discovers) await this.#discover();
     await this.#inTurn(async () => {
       if (draining !== this.session) return;
-      const others = this.#candidates(draining.endpoint).filter((it) => !this.#drainingMembers.includes(it));
-      const next = await this.#dialAny(others).catch(() => undefined);
+      const next = await this.#dialUsable(draining);
       if (next && draining === this.session) void this.#retire(draining, true);
       if (next) await this.#replace(undefined, next);
     });

@@ -71,6 +71,8 @@ const MESSAGE_MAX = 4096;
 const CAUSES_MAX = 8;
 const TRACEBACK_MAX = 16_384;
 const TRANSIENT = new Set(["unreachable", "no_quorum", "not_leader", "deadline_exceeded"]);
+// These details tell a node what has become of one call, so a handler must not pass on those of a nested call.
+const VERDICTS = new Set(["unfit", "unhandled"]);
 
 const text = (value: unknown): string => (typeof value === "string" ? value : "");
 const clipped = (value: string, length: number): string => value.slice(0, length).toWellFormed();
@@ -105,7 +107,7 @@ function describe(thrown: unknown): Record<string, unknown> {
     const type = clipped(text(Object(thrown).name) || "Error", MESSAGE_MAX);
     return { code: type === "AbortError" ? "cancelled" : "remote", message, traceback, details: { type } };
   }
-  const details = Object.entries(thrown.details).filter(([, value]) => isScalar(value));
+  const details = Object.entries(thrown.details).filter(([key, value]) => isScalar(value) && !VERDICTS.has(key));
   const wellFormed = (value: unknown) => (typeof value === "string" ? clipped(value, MESSAGE_MAX) : value);
   return {
     code: clipped(String(thrown.code), MESSAGE_MAX),

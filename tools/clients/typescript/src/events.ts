@@ -1,9 +1,9 @@
 // Subscriptions and durable consumers: sections 4.5 and 4.24.
 
 import type { Connection } from "./connection.js";
+import { SeenIds } from "./deliveries.js";
 import type { FdnError } from "./errors.js";
 import { Fifo } from "./fifo.js";
-import { Stamps } from "./handover.js";
 import { interruptible } from "./iterators.js";
 import { Offer, type Registration } from "./offer.js";
 import type { Context } from "./serving.js";
@@ -18,21 +18,26 @@ export interface Event<T = unknown> {
   headers: Readonly<Record<string, string>>;
   /** The id of the publishing node. */
   origin: string;
-  /** The number of events that were dropped before this one; -1 after a change of node, when it is unknown. */
+  /** The number of events that were lost before this one, or -1 if it is unknown, as after the loss of a node. */
   missed: number;
 }
 
 export interface SubscribeOptions extends Limits {
   /** The queue group. Each event reaches one of its members. */
   queue?: string;
-  /** The number of unread events above which the oldest is dropped. The default is 4096. */
+  /** The number of unread events above which the oldest is dropped, unless it is at-least-once. The default is 4096. */
   queueMax?: number;
 }
 
-/** Iterate over it with `for await`. Leaving the loop stops the subscription. */
+/**
+ * Iterate over it with `for await`. Leaving the loop stops the subscription.
+ * A group's at-least-once event is handled when the loop asks for the next event. Otherwise another member gets it.
+ */
 export interface Subscription<T = unknown> extends AsyncIterable<Event<T>>, AsyncDisposable {
   /** The names of the members that had not learnt of the subscription when `subscribe` resolved. */
   readonly unconfirmed: readonly string[];
+  /** Reports an event as handled at once. Call it before you leave a group's loop. */
+  ack(event: Event<T>): void;
   /** Stops at once. A running loop still gets the queued events. Events that no loop gets cause a `warning`. */
   stop(): Promise<void>;
   /**
@@ -74,15 +79,30 @@ export interface ConsumeOptions extends Limits {
   since?: Date | "now";
 }
 
+/** An event in the queue. */
+interface Unread {
+  envelope: Incoming;
+  from: Registration;
+  missed: number;
+  /** The number to report, 0 for an at-least-once event outside a group, and undefined for an at-most-once event. */
+  sequence: number | undefined;
+}
+
+const sumOfMissed = (one: number, other: number): number => (one < 0 || other < 0 ? -1 : one + other);
+
 export class Inbox<T> extends Offer implements Subscription<T> {
   unconfirmed: readonly string[] = [];
-  readonly #events = new Fifo<Incoming>();
-  readonly #missed = new WeakMap<Incoming, number>();
-  readonly #stamps: Stamps | undefined; // each event reaches one member of a group, so a group has no duplicates
+  readonly #events = new Fifo<Unread>();
+  /** The events that loops are handling, and whose nodes await a report. */
+  readonly #taken = new Map<Event<T>, Unread>();
+  /** The stamps of the events that have arrived, or in a group the ids of the effectively-once events that were read. */
+  readonly #seen = new SeenIds(() => this.#isEnded || (!this.#events.length && !this.#taken.size && !this.isQuiet));
+  readonly #isInGroup: boolean;
   readonly #queueMax: number;
   #excess = 0; // events beyond `queueMax`, which a move has delivered at once
   #dropped = 0; // before the first unread event
   #readers = 0;
+  #hasNumbered = false; // whether an event has come whose node awaits a report
   #isDraining = false;
   #isEnded = false;
   #isCounted = false; // whether the unread events have been reported
@@ -90,7 +110,7 @@ export class Inbox<T> extends Offer implements Subscription<T> {
   constructor(connection: Connection, pattern: string, { queue, queueMax = 4096 }: SubscribeOptions) {
     super(connection, "events", pattern, { queue });
     this.#queueMax = queueMax;
-    this.#stamps = queue ? undefined : new Stamps();
+    this.#isInGroup = Boolean(queue);
     const end = () => {
       this.#isEnded = true;
       this.changes.notify();
@@ -99,23 +119,60 @@ export class Inbox<T> extends Offer implements Subscription<T> {
     this.closed.then(end, end);
   }
 
-  override onPost(event: Incoming, from: Registration, wasKept: boolean): void {
+  override onPost(envelope: Incoming, from: Registration, wasKept: boolean): void {
     // A node that the client has left abruptly may send a copy of what the next node sends. `missed` reports that move.
-    if ((from.isEnded && !wasKept) || this.#stamps?.isDuplicate(event)) return;
+    if (from.isEnded && !wasKept) return;
+    const { meta } = envelope;
+    const missed = from.hasGap ? -1 : Number(meta.get(Meta.MISSED) ?? 0);
+    const sequence = meta.get(Meta.SEQUENCE) as number | undefined;
+    const stamp = this.#isInGroup ? undefined : meta.get(Meta.STAMP);
+    if (stamp !== undefined && this.#seen.isDuplicate(`${stamp} ${meta.get(Meta.ORIGIN)}`)) {
+      from.hasGap = missed !== 0; // the other node may have sent the events that this one has lost
+      return;
+    }
+    if (sequence && (this.#isEnded || !from.unreported.add(sequence))) {
+      from.hasGap = missed !== 0;
+      return; // the node gives it to another member
+    }
     if (this.#isEnded) {
       this.connection.posts.drops.report("event", this.to, "its subscription has stopped");
       return;
     }
-    this.#missed.set(event, from.hasGap ? -1 : Number(event.meta.get(Meta.MISSED) ?? 0));
     from.hasGap = false;
-    this.#events.push(event);
+    if (sequence) this.#hasNumbered = true;
+    this.#events.push({ envelope, from, missed, sequence });
     this.backlog.onQueued();
     if (wasKept || this.#isDraining) this.#excess += 1;
-    if (this.#events.length > this.#queueMax + this.#excess) {
-      this.#drop(this.#events.shift() as Incoming);
+    // The node's window bounds the queue from an at-least-once event on.
+    while (this.#events.length > this.#queueMax + this.#excess && this.#events.oldest?.sequence === undefined) {
+      const oldest = this.#events.shift();
+      if (!oldest) break;
+      this.#skip(oldest, 1);
       this.backlog.onTaken(true);
     }
     this.changes.notify();
+  }
+
+  ack(event: Event<T>): void {
+    const taken = this.#taken.get(event);
+    this.#taken.delete(event);
+    if (taken?.sequence) taken.from.unreported.onHandled(taken.sequence);
+  }
+
+  /** While a group's loop may still report events, the nodes keep the subscription, and `abandon` ends it. */
+  override async stop(): Promise<void> {
+    if (this.#hasNumbered && (this.#taken.size || this.#events.length)) this.stopReceiving();
+    else await super.stop();
+  }
+
+  override giveBack(from?: Registration): void {
+    const isReturned = (it: Unread) => Boolean(it.sequence) && it.from === (from ?? it.from);
+    for (const unread of this.#events.remove(isReturned)) {
+      unread.from.unreported.giveBack(unread.sequence);
+      this.#dropped = sumOfMissed(this.#dropped, unread.missed);
+      this.backlog.onTaken();
+    }
+    from?.unreported.giveBack();
   }
 
   [Symbol.asyncIterator](): AsyncIterator<Event<T>> {
@@ -124,6 +181,7 @@ export class Inbox<T> extends Offer implements Subscription<T> {
 
   async *#read(): AsyncGenerator<Event<T>> {
     this.#readers += 1;
+    let event: Event<T> | undefined;
     try {
       while (true) {
         await this.changes.until(() => this.#events.length || this.#isEnded);
@@ -131,10 +189,16 @@ export class Inbox<T> extends Offer implements Subscription<T> {
         if (!next && this.#isEnded) return await this.closed;
         if (next) this.backlog.onTaken();
         if (!this.#events.length) this.#excess = 0;
-        const event = next && this.#open(next);
-        if (event) yield event;
+        event = next && this.#open(next);
+        if (!event) continue;
+        yield event;
+        if (this.#taken.size) this.ack(event);
       }
     } finally {
+      // A generator cannot tell `break` from an exception, so the event counts as unhandled.
+      const unhandled = event && this.#taken.get(event);
+      if (event) this.#taken.delete(event);
+      unhandled?.from.unreported.giveBack(unhandled.sequence);
       this.#readers -= 1;
       this.changes.notify();
       await this.stop();
@@ -165,6 +229,8 @@ export class Inbox<T> extends Offer implements Subscription<T> {
   }
 
   override abandon(reason: string): void {
+    this.giveBack();
+    void this.withdraw();
     if (!this.#isCounted) this.connection.posts.drops.report("event", this.to, reason, this.#events.length);
     this.#isCounted = true;
     this.connection.backlogs.delete(this);
@@ -179,27 +245,35 @@ export class Inbox<T> extends Offer implements Subscription<T> {
     return this.stop();
   }
 
-  #open(event: Incoming): Event<T> | undefined {
+  #open(unread: Unread): Event<T> | undefined {
+    const { envelope, sequence } = unread;
+    const { meta } = envelope;
+    const id = sequence ? (meta.get(Meta.DEDUP_ID) as Uint8Array | undefined) : undefined;
+    if (id && this.#seen.isDuplicate(Buffer.from(id).toString("latin1"))) {
+      this.#skip(unread, 0);
+      return undefined;
+    }
     try {
-      const payload = event.value() as T;
-      const headers = (event.meta.get(Meta.HEADERS) ?? {}) as Record<string, string>;
-      const missed = this.#missedBefore(event);
+      const event = {
+        subject: envelope.to,
+        payload: envelope.value() as T,
+        headers: (meta.get(Meta.HEADERS) ?? {}) as Record<string, string>,
+        origin: String(meta.get(Meta.ORIGIN) ?? ""),
+        missed: sumOfMissed(this.#dropped, unread.missed),
+      };
       this.#dropped = 0;
-      return { subject: event.to, payload, headers, origin: String(event.meta.get(Meta.ORIGIN) ?? ""), missed };
+      if (sequence) this.#taken.set(event, unread);
+      return event;
     } catch (error) {
-      this.#drop(event);
+      this.#skip(unread, 1);
       this.connection.events.onWarning(error as FdnError);
       return undefined;
     }
   }
 
-  #missedBefore(event: Incoming): number {
-    const missed = this.#missed.get(event) ?? 0;
-    return missed < 0 || this.#dropped < 0 ? -1 : missed + this.#dropped;
-  }
-
-  #drop(event: Incoming): void {
-    const before = this.#missedBefore(event);
-    this.#dropped = before < 0 ? -1 : before + 1;
+  /** Ends an event that no loop gets. The next event's `missed` grows by `lost`. */
+  #skip({ from, missed, sequence }: Unread, lost: number): void {
+    this.#dropped = sumOfMissed(sumOfMissed(this.#dropped, missed), lost);
+    if (sequence) from.unreported.onHandled(sequence);
   }
 }

@@ -12,11 +12,23 @@ export class Fifo<T> {
     this.#incoming.push(item);
   }
 
+  get oldest(): T | undefined {
+    return this.#outgoing.at(-1) ?? this.#incoming[0];
+  }
+
   shift(): T | undefined {
     if (!this.#outgoing.length) {
       this.#outgoing = this.#incoming.reverse();
       this.#incoming = [];
     }
     return this.#outgoing.pop();
+  }
+
+  /** Removes the matching items, in linear time. */
+  remove(matches: (item: T) => boolean): T[] {
+    const all = [...this.#outgoing.reverse(), ...this.#incoming];
+    this.#outgoing = [];
+    this.#incoming = all.filter((it) => !matches(it));
+    return all.filter(matches);
   }
 }

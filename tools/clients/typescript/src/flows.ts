@@ -92,11 +92,17 @@ export class Allowances<Message extends { to?: string; isDropped?: boolean; isHe
 
 /** What the client tells its node about the queue of one subscription or service. */
 export class Backlog {
+  /** The total of messages that a full queue has dropped. */
+  dropped = 0;
   readonly #marks: { position: number; giveBack: () => void }[] = [];
   #isOpen = false;
   #queued = 0; // totals of messages
   #taken = 0;
   #heldSince: number | undefined; // the first question since the handler last took a message
+
+  get waiting(): number {
+    return this.#queued - this.#taken;
+  }
 
   onQueued(): void {
     this.#queued += 1;
@@ -105,7 +111,8 @@ export class Backlog {
   /** Notes that the oldest message has left the queue. A drop is no progress of the handler. */
   onTaken(isDropped = false): void {
     this.#taken += 1;
-    if (!isDropped) this.#heldSince = undefined;
+    if (isDropped) this.dropped += 1;
+    else this.#heldSince = undefined;
     this.#returnMarks();
   }
 
@@ -123,7 +130,7 @@ export class Backlog {
 
   /** Returns the waiting messages, the seconds in which no handler has taken one, and the handler's line. */
   holdup(atNode: number): [waiting: number, heldS: number, line: string] {
-    const waiting = this.#queued - this.#taken + atNode;
+    const waiting = this.waiting + atNode;
     const now = performance.now();
     this.#heldSince = waiting ? (this.#heldSince ?? now) : undefined;
     return [waiting, (now - (this.#heldSince ?? now)) / 1000, ""]; // JavaScript cannot see where a function waits

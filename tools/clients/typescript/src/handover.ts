@@ -3,10 +3,6 @@
 import { matches } from "./flows.js";
 import type { Link } from "./link.js";
 import { encode } from "./values.js";
-import { type Incoming, Meta } from "./wire.js";
-
-const STAMPS_MAX = 65_536;
-const STAMPS_MS = 60_000;
 
 /** The receivers whose messages still wait at a former node. Newer messages must not overtake them. */
 export class Barrier {
@@ -45,28 +41,3 @@ export class Barrier {
 }
 
 const nameOf = (target: string): string | undefined => target.split("@", 1)[0];
-
-/** Recognises the second copy of an event that has reached a subscription through two nodes. */
-export class Stamps {
-  #recent = new Set<string>();
-  #older = new Set<string>();
-  #timer: NodeJS.Timeout | undefined;
-
-  isDuplicate({ meta }: Incoming): boolean {
-    if (!meta.has(Meta.STAMP)) return false;
-    const stamp = `${meta.get(Meta.STAMP)} ${meta.get(Meta.ORIGIN)}`;
-    if (this.#recent.has(stamp) || this.#older.has(stamp)) return true;
-    if (this.#recent.add(stamp).size >= STAMPS_MAX) {
-      this.#older = this.#recent;
-      this.#recent = new Set();
-    }
-    this.#timer ??= setTimeout(() => this.#forget(), STAMPS_MS).unref();
-    this.#timer.refresh();
-    return false;
-  }
-
-  #forget(): void {
-    this.#recent.clear();
-    this.#older.clear();
-  }
-}

@@ -1,7 +1,16 @@
 /// <reference lib="esnext.disposable" preserve="true" />
 
 export type { Api, Signature } from "./api.js";
-export type { Actor, ActorCallOptions, ClientEvents, ConnectOptions, PublishOptions, ServeOptions } from "./client.js";
+export type {
+  Actor,
+  ActorCallOptions,
+  ClientEvents,
+  ConnectOptions,
+  PublishOptions,
+  ReplyStream,
+  ServeOptions,
+  Target,
+} from "./client.js";
 export { Client, connect } from "./client.js";
 export { type ErrorCode, FdnError, type FdnErrorOptions, NoRetryError } from "./errors.js";
 export type { ConsumeOptions, DurableEvent, Event, SubscribeOptions, Subscription } from "./events.js";

@@ -33,7 +33,18 @@ const BATCH_MAX = 512;
 const BATCH_BYTES = 64 * 1024; // a larger body travels as an attachment
 const BACKLOG_MAX = 4096; // envelopes that wait for credit, from which senders wait
 const BACKLOG_BYTES_MAX = 8 * 2 ** 20;
-const FEATURES = ["attachments", "begun", "dtypes", "flows", "handover", "marks", "progress"];
+const FEATURES = [
+  "attachments",
+  "begun",
+  "delivery_reports",
+  "dtypes",
+  "flows",
+  "handled",
+  "handover",
+  "marks",
+  "progress",
+  "reports",
+];
 const ATTACHED_BODY = Uint8Array.of(0xd5, 3, 0, 0);
 // libzmq may abort its process if a socket with heartbeats has a limit on its receive queue.
 const HEARTBEATS = { heartbeatInterval: 1000, heartbeatTimeout: SILENCE_MS, receiveHighWaterMark: 0 };
@@ -43,6 +54,7 @@ let lastEpoch = 0;
 export interface Greeting {
   cluster: string;
   id: string;
+  name: string;
   curve: Curve | undefined;
   /** The node id and the epoch of each channel's lost connection, whose casts or events may still wait at that node. */
   former: Map<Channel, [node: string, epoch: number]>;
@@ -118,6 +130,7 @@ export class Link {
   readonly #receipts = new Receipts((envelope) => this.#queue(envelope));
   readonly #former: Greeting["former"];
   readonly #followsProgress: boolean;
+  readonly #atWelcome: (() => void)[] = [];
   readonly #sendTimes = new SendTimes();
   readonly #cancelHandshake = afterSilence(HANDSHAKE_MS, () => this.#lose("has not answered HELLO"));
   #fence: NodeJS.Timeout | undefined;
@@ -137,7 +150,7 @@ export class Link {
 
   /** With `namesFormerLater`, a lost connection's messages are delivered until a newer message would overtake them. */
   constructor(endpoint: string, channel: Channel, greeting: Greeting, namesFormerLater: boolean, events: LinkEvents) {
-    const { cluster, id, curve } = greeting;
+    const { cluster, id, name, curve } = greeting;
     const former = namesFormerLater ? undefined : greeting.former.get(channel);
     this.#endpoint = endpoint;
     this.#events = events;
@@ -184,7 +197,7 @@ export class Link {
     });
     atExit.add(onExit);
     greeting.links.add(this);
-    const identity = { node: id };
+    const identity = { node: id, name, tags: { language: "typescript" } };
     const store = greeting.store.id;
     this.#store = greeting.store;
     const hello = { versions: [1, 1], cluster, identity, channel, epoch: this.epoch, role: "client" };
@@ -237,6 +250,12 @@ export class Link {
     return this.#isDisconnected || !this.#receipts.hasUnconfirmedPosts
       ? 0
       : this.#sendTimes.givenUpAt(performance.now());
+  }
+
+  /** Calls `onMissing` if the node lacks a feature, before a queued envelope can leave. */
+  require(feature: string, onMissing: () => void): void {
+    if (!this.#welcome) this.#atWelcome.push(() => this.require(feature, onMissing));
+    else if (!this.#welcome.features?.includes(feature)) onMissing();
   }
 
   /** Keeps calls, casts and events in their queue until a time. */
@@ -432,6 +451,7 @@ export class Link {
     const [messages, bytes] = welcome.credit ?? [0, 0];
     this.#cancelHandshake();
     this.#welcome = welcome;
+    for (const check of this.#atWelcome.splice(0)) check();
     this.#grant(messages || Number.POSITIVE_INFINITY, bytes || Number.POSITIVE_INFINITY);
     this.#settle.resolve(welcome.identity);
   }

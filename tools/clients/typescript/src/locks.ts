@@ -22,7 +22,7 @@ export interface Lock extends AsyncDisposable {
   readonly token: number;
   /** Aborts when the lock is lost or released. Reading it checks the lease's clock, also in a blocked loop. */
   readonly signal: AbortSignal;
-  /** Frees the lock. If the lock was lost, it causes a `warning`, and still resolves. */
+  /** Frees the lock. The first call rejects with `conflict` if the lock was lost. */
   release(): Promise<void>;
 }
 
@@ -84,9 +84,10 @@ export async function acquire(
   const signal = checkedSignal(lost.signal, () => {
     if (!lost.signal.aborted && hasExpired()) lose(EXPIRED);
   });
-  const release = (): Promise<void> => {
-    if (signal.reason?.code === "conflict" && !closing) connection.events.onWarning(signal.reason);
-    return giveUp();
+  const release = async (): Promise<void> => {
+    const wasLost = signal.reason?.code === "conflict" && !closing;
+    await giveUp();
+    if (wasLost) throw signal.reason;
   };
   const lock: Lock = { name, token: claim.token, signal, release, [Symbol.asyncDispose]: release };
   held.add(lock);

@@ -1,6 +1,7 @@
 // What a client asks of each node that it meets: a subscription, a service, a worker or a durable consumer.
 
 import type { Connection } from "./connection.js";
+import { Unreported } from "./deliveries.js";
 import { FdnError } from "./errors.js";
 import { Backlog } from "./flows.js";
 import type { Job } from "./serving.js";
@@ -22,8 +23,14 @@ export class Registration {
   isWithdrawn = false;
   /** Whether the node sends no further message. */
   isEnded = false;
+  /** Whether the node has asked to be left before the next node has confirmed the offer. */
+  isHurried = false;
   /** Whether events may be missing before this registration's next event. */
   hasGap = false;
+  readonly unreported = new Unreported((upTo) => {
+    this.session.link("events").send({ kind: Kind.HANDLED, id: this.offer.id, body: encode(upTo) });
+    this.session.onSettled();
+  });
   #isDraining = false;
   #kept: ((wasKept: boolean) => void)[] | undefined = []; // the node's window bounds them
 
@@ -31,6 +38,11 @@ export class Registration {
     readonly offer: Offer,
     readonly session: Session,
   ) {}
+
+  /** Whether the node may still await the report of an event. */
+  get owesReports(): boolean {
+    return !this.isWithdrawn && (this.unreported.size > 0 || Boolean(this.#kept?.length));
+  }
 
   inTurn(deliver: (wasKept: boolean) => void): void {
     if (this.#kept) this.#kept.push(deliver);
@@ -41,6 +53,7 @@ export class Registration {
     const kept = this.#kept ?? [];
     this.#kept = undefined;
     for (const deliver of kept) deliver(true);
+    this.session.onSettled();
   }
 
   drain(): void {
@@ -70,6 +83,7 @@ export class Offer {
   #end!: (error?: FdnError) => void;
   #confirm: ((answer: unknown) => void) | undefined;
   #refusals = 0; // in a row
+  #wasConfirmed = false;
   #retry: NodeJS.Timeout | undefined;
 
   constructor(
@@ -90,6 +104,11 @@ export class Offer {
   /** Whether the node fails the open calls at UNSUBSCRIBE, as it does for a service. */
   get failsOnUnsubscribe(): boolean {
     return false;
+  }
+
+  /** Whether the offer has options that only a node with the feature `instances` reads. */
+  get needsInstances(): boolean {
+    return this.failsOnUnsubscribe && (this.#options.labels ?? this.#options.weight) !== undefined;
   }
 
   /** Subscribes, and resolves to the node's answer. */
@@ -132,6 +151,15 @@ export class Offer {
   /** Ends the offer at once, and counts its backlog. */
   abandon(_reason: string): void {}
 
+  /** Leaves a group's unread at-least-once events to one node, or to all, which give them to another member. */
+  giveBack(_from?: Registration): void {}
+
+  /** Gives a stopping node's events back, if the next node has confirmed the offer. */
+  hurry(registration: Registration): void {
+    if (registration !== this.#latest && this.#latest?.isConfirmed) this.giveBack(registration);
+    else registration.isHurried = true;
+  }
+
   moveTo(session: Session): void {
     clearTimeout(this.#retry);
     const former = this.#latest;
@@ -143,15 +171,21 @@ export class Offer {
     const isHandedOver = !this.isQuiet && this.channel === "events";
     registration.hasGap = former !== undefined && this.isQuiet;
     if (this.#registrations.push(registration) === 1) registration.release();
-    session.subscribe(registration, encode({ ...this.#options, ...(isHandedOver && { moved: true }) }));
+    // A node takes a confirmed offer beyond its limits. It refuses such a key among a worker's options.
+    const moved = isHandedOver || (this.#wasConfirmed && this.failsOnUnsubscribe);
+    const resumed = this.#wasConfirmed && this.channel === "events";
+    session.subscribe(registration, encode({ ...this.#options, ...(moved && { moved }), ...(resumed && { resumed }) }));
   }
 
   onConfirmed(registration: Registration, answer: unknown): void {
     registration.isConfirmed = true;
+    this.#wasConfirmed = true;
     this.#refusals = 0;
     this.#confirm?.(answer);
     for (const former of this.#registrations.slice(0, this.#registrations.indexOf(registration) + 1)) {
-      if (former !== registration) former.drain();
+      if (former === registration) continue;
+      former.drain();
+      if (former.isHurried) this.giveBack(former);
     }
   }
 
@@ -205,9 +239,19 @@ export class Offer {
   /** Asks the nodes for their remaining messages. Resolves after the last one. */
   protected async drainNodes(): Promise<void> {
     await this.connection.confirm(); // UNSUBSCRIBE would overtake this client's own messages
+    this.#beginDrain();
+    await this.changes.until(() => this.isQuiet);
+  }
+
+  /** Stops the offer, but keeps its registrations for reports, until `withdraw`. */
+  protected stopReceiving(): void {
+    this.#beginDrain();
+    this.#end();
+  }
+
+  #beginDrain(): void {
     this.#forget();
     for (const registration of this.#registrations) registration.drain();
-    await this.changes.until(() => this.isQuiet);
   }
 
   protected async withdraw(): Promise<void> {

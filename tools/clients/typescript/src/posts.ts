@@ -6,10 +6,14 @@ import { FdnError } from "./errors.js";
 import type { Leftovers } from "./link.js";
 import { Kind } from "./wire.js";
 
+const QUIET_MS = 10_000; // for which an equal refusal causes no further warning
+const REFUSALS_MAX = 32; // warnings in that time
+
 export class Posts {
   readonly drops: DropLog;
   readonly #warn: (error: FdnError) => void;
   readonly #pending = new Set<Promise<unknown>>();
+  readonly #refusals = new Set<string>(); // the messages of the recent warnings
   #loss: FdnError | undefined; // since the last flush
 
   constructor(warn: (error: FdnError) => void) {
@@ -41,7 +45,16 @@ export class Posts {
     if (unsent.length || unconfirmed) this.#loss = lost(unsent.length + unconfirmed);
   }
 
-  /** Throws if a post may have been lost since the last call. */
+  /** Notes that the node has refused a post, or has found no instance for a cast. */
+  onRefused(error: FdnError): void {
+    this.#loss ??= error;
+    if (this.#refusals.has(error.message) || this.#refusals.size >= REFUSALS_MAX) return;
+    this.#refusals.add(error.message);
+    setTimeout(() => this.#refusals.delete(error.message), QUIET_MS).unref();
+    this.#warn(error);
+  }
+
+  /** Throws if a post was refused, or may have been lost, since the last call. */
   throwLoss(): void {
     const loss = this.#loss;
     this.#loss = undefined;

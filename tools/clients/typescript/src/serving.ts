@@ -6,9 +6,8 @@ import type { Connection } from "./connection.js";
 import { isExiting } from "./drops.js";
 import { FdnError, toWire } from "./errors.js";
 import { Fifo } from "./fifo.js";
-import type { Link } from "./link.js";
 import { Offer, type Registration } from "./offer.js";
-import type { Session } from "./session.js";
+import type { CallRoute, Session } from "./session.js";
 import { encodeBody, Inflow, Outflow, WHOLE_BYTES_MAX } from "./streams.js";
 import { endsWithin } from "./time.js";
 import { encode } from "./values.js";
@@ -24,6 +23,8 @@ export interface Context {
   readonly headers: Readonly<Record<string, string>>;
   /** The trace as a W3C `traceparent`, or empty. The handler's messages carry the trace and the headers on. */
   readonly trace: string;
+  /** The number of this run, from 1. An at-least-once cast runs again after an error. */
+  readonly attempt: number;
 }
 
 /** A running service, worker or consumer. */
@@ -38,11 +39,10 @@ export interface Handle extends AsyncDisposable {
 
 /** One CALL or CAST to this client. */
 export class Job {
-  readonly session: Session;
+  readonly route: CallRoute;
   readonly envelope: Incoming;
   readonly request: Inflow | undefined;
   readonly reply: Outflow;
-  readonly #link: Link;
   readonly #warn: (error: FdnError) => void;
   readonly #aborter = new AbortController();
   #progress: Uint8Array | undefined;
@@ -51,17 +51,25 @@ export class Job {
 
   constructor(session: Session, envelope: Incoming, warn: (error: FdnError) => void) {
     const { id, meta } = envelope;
-    const link = session.link("data");
-    this.session = session;
+    const route = { session, link: session.link("data") };
+    this.route = route;
     this.envelope = envelope;
-    this.request = meta.get(Meta.REQUEST_STREAM) ? new Inflow(link, id, "request") : undefined;
-    this.reply = new Outflow(link, id, "reply", meta.get(Meta.WINDOW));
-    this.#link = link;
+    this.request = meta.get(Meta.REQUEST_STREAM) ? new Inflow(route, id, "request") : undefined;
+    this.reply = new Outflow(route, id, "reply", meta.get(Meta.WINDOW));
     this.#warn = warn;
   }
 
   get isCast(): boolean {
     return this.envelope.kind === Kind.CAST;
+  }
+
+  /** Whether no caller reads the result. An at-least-once cast is a CALL, whose answer says that it is handled. */
+  get isOneWay(): boolean {
+    return this.isCast || this.envelope.meta.has(Meta.DELIVERY);
+  }
+
+  get isAnswered(): boolean {
+    return this.#isAnswered;
   }
 
   get context(): Context {
@@ -72,6 +80,7 @@ export class Job {
       signal: this.#aborter.signal,
       headers: (meta.get(Meta.HEADERS) ?? {}) as Record<string, string>,
       trace: parts.map((it) => Buffer.from(it).toString("hex")).join("-"),
+      attempt: Number(meta.get(Meta.ATTEMPT) ?? 0) + 1,
     };
   }
 
@@ -83,7 +92,7 @@ export class Job {
 
   /** Tells the node that the handler begins, and resolves when a blocking handler can no longer hold that back. */
   announce(): Promise<void> {
-    return this.#link.sendNow({ kind: Kind.ACK, to: "begun", id: this.envelope.id });
+    return this.route.link.sendNow({ kind: Kind.ACK, to: "begun", id: this.envelope.id });
   }
 
   cancel(error: FdnError): void {
@@ -100,7 +109,7 @@ export class Job {
 
   /** Returns the MessagePack of a reply or item, which must fit into one of the node's frames. */
   encodeBody(value: unknown): Uint8Array {
-    return encodeBody(value, this.#link.bodyBytesMax);
+    return encodeBody(value, this.route.link.bodyBytesMax);
   }
 
   /** Answers with a value's MessagePack. Only a worker may answer in pieces. */
@@ -117,8 +126,9 @@ export class Job {
     this.#answer(Kind.END);
   }
 
+  /** Answers with an error. With `details` in `fields`, the client itself has failed, and no handler. */
   fail(error: unknown, fields: Record<string, unknown> = {}): void {
-    if (this.isCast) {
+    if (this.isOneWay && !("details" in fields)) {
       this.#warn(
         new FdnError("remote", `a cast to ${this.envelope.to} has failed: ${toWire(error).message}`, { cause: error }),
       );
@@ -131,15 +141,15 @@ export class Job {
     if (this.#isAnswered || this.isCast) return;
     this.#isAnswered = true;
     clearTimeout(this.#progressTimer);
-    this.#link.send({ kind, id: this.envelope.id, body });
+    this.route.link.send({ kind, id: this.envelope.id, body });
   }
 
   #sendProgress(): void {
     const body = this.#progress;
     this.#progress = undefined;
     this.#progressTimer = undefined;
-    if (!body || this.#isAnswered || !this.#link.hasRoom) return;
-    this.#link.send({ kind: Kind.ITEM, to: "progress", id: this.envelope.id, body });
+    if (!body || this.#isAnswered || !this.route.link.hasRoom) return;
+    this.route.link.send({ kind: Kind.ITEM, to: "progress", id: this.envelope.id, body });
     this.#progressTimer = setTimeout(() => this.#sendProgress(), PROGRESS_MS);
   }
 }
@@ -237,7 +247,7 @@ export class Served extends Offer implements Handle {
   }
 
   #refuse(job: Job, refusal: FdnError): void {
-    job.fail(refusal, { retryable: true, details: { not_begun: true } });
+    job.fail(refusal, { retryable: true, details: { not_begun: true, ...(job.isOneWay && { unhandled: true }) } });
   }
 
   #refusal(): FdnError | undefined {
@@ -273,7 +283,7 @@ export class Served extends Offer implements Handle {
     } catch (error) {
       const { signal } = job.context;
       if (job.isCast && signal.aborted) this.connection.posts.drops.report("cast", this.to, signal.reason.message);
-      else job.fail(error);
+      else job.fail(error, job.isOneWay && signal.aborted ? { details: { unhandled: true } } : {});
     } finally {
       this.#running.delete(job);
       if ("job" in next) next.onEnd();
@@ -294,8 +304,8 @@ export class Starter {
   /** Calls `handler`, unless the node has taken the run back. A node that wants to know has set `announces`. */
   async run<T>(job: Job, announces: boolean | undefined, handler: () => T): Promise<T> {
     const begun = this.#last.then(async () => {
-      await job.session.heardRecently();
-      await job.session.heardRecently(); // the loop may have been blocked during the first request
+      await job.route.session.heardRecently();
+      await job.route.session.heardRecently(); // the loop may have been blocked during the first request
       job.context.signal.throwIfAborted();
       if (announces) await job.announce();
       return { outcome: handler() }; // the next run waits only for the synchronous part

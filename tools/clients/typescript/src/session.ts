@@ -5,7 +5,7 @@ import { Barrier } from "./handover.js";
 import { type Greeting, Link, type LinkEvents, type NodeIdentity, type Queued } from "./link.js";
 import type { Offer, Registration } from "./offer.js";
 import { Job } from "./serving.js";
-import { Inflow, Outflow, WINDOW } from "./streams.js";
+import { Inflow, Outflow, type Route, WINDOW } from "./streams.js";
 import { Changes, endsWithin, watch } from "./time.js";
 import { timeUntilYield } from "./timers.js";
 import { encode } from "./values.js";
@@ -39,7 +39,13 @@ export interface Call {
   close(error?: FdnError): void;
 }
 
+export interface CallRoute extends Route {
+  session: Session;
+}
+
 interface OpenCall extends Call {
+  route: CallRoute;
+  readsStream: boolean;
   envelope: Queued;
   pieces: Outflow | undefined;
   isPoll: boolean;
@@ -48,6 +54,9 @@ interface OpenCall extends Call {
 export interface SessionEvents extends Pick<LinkEvents, "onLeftovers" | "onWarning"> {
   onLost(session: Session, error: FdnError): void;
   onDraining(session: Session, isStopping: boolean): void;
+  onWedged(session: Session): void;
+  /** The node has refused a cast or an event. */
+  onRefusedPost(error: FdnError): void;
   barrierFor(session: Session, channel: Channel, target: string): Barrier | undefined;
   onBarrierChange(): void;
 }
@@ -69,6 +78,10 @@ export class Session {
   readonly #jobs = new Map<Id, Job>();
   readonly #registrations = new Map<Id, Registration>();
   readonly #changes = new Changes();
+  /** The sessions that were named to this node for its open calls, by the epoch of their `data` connection. */
+  readonly #successors = new Map<number, Session>();
+  /** The sessions from which calls may still move to this one. */
+  readonly #predecessors = new Set<Session>();
   #isOver = false;
   #askedAt = Number.NEGATIVE_INFINITY;
 
@@ -85,6 +98,26 @@ export class Session {
 
   get links(): Link[] {
     return [...this.#links.values()];
+  }
+
+  /** Whether the `data` connection has an open call, or may still bring one. */
+  get hasCalls(): boolean {
+    return (
+      this.#jobs.size > 0 ||
+      this.#calls.values().some((it) => it.route.link.channel === "data") ||
+      this.#registrations.values().some((it) => it.offer.channel === "data" && !it.isEnded)
+    );
+  }
+
+  /** Whether the node may hold casts or events from this client or for it. */
+  get hasBacklogs(): boolean {
+    return this.#registrations.size > 0 || this.links.some((it) => it.hasPosts);
+  }
+
+  /** Returns the targets of a channel's sent calls by their ids, without streams. */
+  openCalls(channel: Channel): Map<Id, string> {
+    const isOpen = (it: OpenCall) => it.route.link.channel === channel && it.envelope.isSent && !it.readsStream;
+    return new Map(this.#calls.entries().flatMap(([id, it]) => (isOpen(it) ? [[id, it.envelope.to ?? ""]] : [])));
   }
 
   /** Returns whether an address leads to this session's node. */
@@ -113,25 +146,26 @@ export class Session {
   }
 
   open(request: Request): Call {
-    const { to, body, kind = Kind.CALL } = request;
+    const { to, body, kind = Kind.CALL, readsStream = false, isPoll = false } = request;
     const link = this.link(request.channel);
+    const route: CallRoute = { session: this, link };
     const id = newId();
     const meta = new Map(request.meta);
-    if (request.readsStream) meta.set(Meta.WINDOW, WINDOW);
+    if (readsStream) meta.set(Meta.WINDOW, WINDOW);
     if (request.isInPieces) meta.set(Meta.REQUEST_STREAM, true);
     const blockedMs = timeUntilYield(); // the request cannot leave in this time, so its timeout does not run
     const deadline = () => Math.min(request.deadline + blockedMs(), performance.now() + YEAR_MS);
     const envelope: Queued = { kind, to, id, meta, deadline, body: request.isInPieces ? undefined : body };
-    const pieces = request.isInPieces ? new Outflow(link, id, "request", [0, 0]) : undefined;
-    const answer = new Inflow(link, id, "reply");
+    const pieces = request.isInPieces ? new Outflow(route, id, "request", [0, 0]) : undefined;
+    const answer = new Inflow(route, id, "reply");
     const close = (error?: FdnError): void => {
-      if (!this.#calls.delete(id)) return;
-      if (!answer.isEnded && envelope.isSent && kind === Kind.CALL) link.send({ kind: Kind.CANCEL, id });
+      if (!route.session.#calls.delete(id)) return;
+      if (!answer.isEnded && envelope.isSent && kind === Kind.CALL) route.link.send({ kind: Kind.CANCEL, id });
       envelope.isDropped = true;
       answer.abort(error);
       pieces?.stop();
       stopWatching();
-      this.#changes.notify();
+      route.session.#changes.notify();
     };
     const onLimit = (error: FdnError): void => {
       stopWatching();
@@ -139,7 +173,7 @@ export class Session {
       else stopWatching = watch(to, deadline(), request.signal, onLimit);
     };
     let stopWatching = watch(to, request.deadline, request.signal, onLimit);
-    this.#calls.set(id, { answer, close, envelope, pieces, isPoll: request.isPoll === true });
+    this.#calls.set(id, { answer, close, route, envelope, pieces, readsStream, isPoll });
     link.send(envelope);
     void pieces?.sendPieces(body).then((isComplete) => isComplete && pieces.end());
     return { answer, close };
@@ -148,16 +182,42 @@ export class Session {
   subscribe(registration: Registration, body: Uint8Array): void {
     const { id, to, channel } = registration.offer;
     this.#registrations.set(id, registration);
-    this.link(channel).send({ kind: Kind.SUBSCRIBE, to, id, body });
+    const link = this.link(channel);
+    const envelope: Queued = { kind: Kind.SUBSCRIBE, to, id, body };
+    if (registration.offer.needsInstances) {
+      link.require("instances", () => {
+        envelope.isDropped = true;
+        const message = `the node at ${this.endpoint} would ignore the labels and the weight of ${to}`;
+        const error = new FdnError("version_mismatch", message, { hint: "upgrade the node to fdn 0.7.0 or later" });
+        queueMicrotask(() => this.#refuse(registration, error));
+      });
+    }
+    link.send(envelope);
+  }
+
+  /** Tells the node where its open calls can go on. The `data` connection of `next` must have had its WELCOME. */
+  nameNext(next: Session): void {
+    const link = this.#links.get("data");
+    if (!link || this.#isOver) return;
+    const { epoch } = next.link("data");
+    this.#successors.set(epoch, next);
+    next.#predecessors.add(this);
+    link.send({ kind: Kind.CORE, to: "fdn.next", body: encode([next.identity.node, epoch]) });
+    void this.#changes.until(() => this.#isOver).then(() => next.#predecessors.delete(this));
+  }
+
+  /** Notes that a registration may owe no further report. */
+  onSettled(): void {
+    this.#changes.notify();
   }
 
   /** Sends UNSUBSCRIBE. The registration still gets the messages that precede the reply to a ping behind it. */
-  async unsubscribe({ id, channel }: Offer): Promise<void> {
+  async unsubscribe({ id, channel }: Offer, how: "" | "moved" = ""): Promise<void> {
     const registration = this.#registrations.get(id);
     if (!registration || registration.isWithdrawn) return;
     registration.isWithdrawn = true;
     const link = this.link(channel);
-    await link.afterItems(() => link.send({ kind: Kind.UNSUBSCRIBE, id }));
+    await link.afterItems(() => link.send({ kind: Kind.UNSUBSCRIBE, to: how, id }));
     void link.ping().then(() => this.#end(registration));
   }
 
@@ -195,13 +255,21 @@ export class Session {
   /** Leaves a node when the work under way has ended. With `isHandingOver`, the node first sends each END. */
   async retire(): Promise<void> {
     const registrations = () => [...this.#registrations.values()];
-    const isIdle = () => !this.#jobs.size && [...this.#calls.values()].every((it) => it.isPoll);
+    const isIdle = () =>
+      !this.#jobs.size &&
+      this.#calls.values().every((it) => it.isPoll) &&
+      !this.#registrations.values().some((it) => it.owesReports);
     if (this.isHandingOver) {
       await Promise.all(this.links.slice(1).map((link) => this.#keepOrder(link)));
       await this.#changes.until(() => registrations().every((it) => it.isEnded));
     } else {
-      for (const { offer } of registrations()) if (!offer.failsOnUnsubscribe) void this.unsubscribe(offer);
+      for (const registration of registrations()) {
+        const { offer } = registration;
+        offer.giveBack(registration);
+        if (!offer.failsOnUnsubscribe) void this.unsubscribe(offer, offer.channel === "events" ? "moved" : "");
+      }
     }
+    for (const former of this.#predecessors) await former.#changes.until(() => !former.hasCalls);
     do {
       await this.#changes.until(isIdle);
       await Promise.all(registrations().map(({ offer }) => this.unsubscribe(offer)));
@@ -233,12 +301,25 @@ export class Session {
     await coordination?.leave(hasMoved);
   }
 
+  /** Leaves the node as if it were lost. It drops the casts and events that it has not passed on. */
+  abandon(error: FdnError): Promise<void> {
+    this.failure = error;
+    this.#noteFormer();
+    return this.leave(error, true);
+  }
+
+  #noteFormer(): void {
+    for (const [channel, link] of this.#links) {
+      if (link.hasPosts) this.#greeting.former.set(channel, [this.identity.node, link.epoch]);
+    }
+  }
+
   #lose(error: FdnError): void {
     if (this.#isOver) return;
     this.#isOver = true;
     this.failure = error;
+    this.#noteFormer();
     for (const [channel, link] of this.#links) {
-      if (link.hasPosts) this.#greeting.former.set(channel, [this.identity.node, link.epoch]);
       const { retransmitsUntil } = link;
       if (retransmitsUntil && error.details.is_closed) this.#greeting.fencedUntil.set(channel, retransmitsUntil);
       link.close();
@@ -272,9 +353,56 @@ export class Session {
       (to === "request" ? this.#calls.get(id)?.pieces : this.#jobs.get(id)?.reply)?.grant(envelope.value());
     else if (kind === Kind.CORE && to === "fdn.draining")
       this.#events.onDraining(this, Object(envelope.value()).stopping === true);
+    else if (kind === Kind.CORE && to === "fdn.wedged") this.#events.onWedged(this);
+    else if (kind === Kind.CORE && to === "fdn.hurry") this.#hurry(link);
+    else if (kind === Kind.CORE && to === "fdn.report") this.#report(link);
     else if (kind === Kind.CORE) this.#answerQuestion(link, envelope);
+    else if (kind === Kind.END && envelope.meta.has(Meta.NEXT)) this.#moveCall(link, envelope);
     else if (kind === Kind.ITEM || kind === Kind.END) this.#takeItem(envelope);
     else if (kind === Kind.REPLY || kind === Kind.ERROR || kind === Kind.ACK) this.#takeAnswer(envelope);
+  }
+
+  /** Echoes a marker, and goes on with its call on the connection that the marker names: section 6.5. */
+  #moveCall(link: Link, { to, id, meta }: Incoming): void {
+    const job = to === "request" ? this.#jobs.get(id) : undefined;
+    const call = to === "request" ? undefined : this.#calls.get(id);
+    const route = (job ?? call)?.route;
+    if (!route || job?.isAnswered) return; // the call's last frame replaces the echo
+    const next = this.#successors.get(meta.get(Meta.NEXT) as number);
+    if (!next || next.#isOver) {
+      const error = new FdnError("unreachable", "the client has lost the node to which the call moves", {
+        hint: "the request may have been carried out",
+      });
+      call?.close(error);
+      job?.fail(error, { details: job.isOneWay ? { unhandled: true } : {} });
+      job?.cancel(error);
+      return;
+    }
+    link.send({ kind: Kind.END, to: job ? "" : "request", id, meta: new Map([[Meta.NEXT, ""]]) });
+    route.session = next;
+    route.link = next.link("data");
+    if (job) next.#jobs.set(id, job);
+    if (call) next.#calls.set(id, call);
+    (job ? this.#jobs : this.#calls).delete(id);
+    this.#changes.notify();
+  }
+
+  #registrationsAt({ channel }: Link): Registration[] {
+    return [...this.#registrations.values().filter(({ offer }) => offer.channel === channel)];
+  }
+
+  #hurry(link: Link): void {
+    for (const registration of this.#registrationsAt(link)) registration.offer.hurry(registration);
+  }
+
+  /** Tells the node each queue's length and drops, for `fdn clients`. */
+  #report(link: Link): void {
+    const rows = this.#registrationsAt(link).map(({ offer }) => [
+      offer.id,
+      offer.backlog.waiting,
+      offer.backlog.dropped,
+    ]);
+    link.send({ kind: Kind.CORE, to: "fdn.report", body: encode(rows) });
   }
 
   /** Answers a mark, or the question for a holdup. */
@@ -305,12 +433,16 @@ export class Session {
     } else if (registration && envelope.kind === Kind.END) {
       this.#end(registration);
     } else if (registration && envelope.kind === Kind.ERROR) {
-      this.#registrations.delete(envelope.id);
-      registration.offer.onRefused(registration, fromWire(envelope.value()));
-      this.#end(registration);
+      this.#refuse(registration, fromWire(envelope.value()));
     } else if (envelope.id === 0 && envelope.kind === Kind.ERROR) {
-      this.#events.onWarning(fromWire(envelope.value()));
+      this.#events.onRefusedPost(fromWire(envelope.value()));
     }
+  }
+
+  #refuse(registration: Registration, error: FdnError): void {
+    if (!this.#registrations.delete(registration.offer.id)) return;
+    registration.offer.onRefused(registration, error);
+    this.#end(registration);
   }
 
   #serve(link: Link, envelope: Incoming): void {
@@ -328,8 +460,8 @@ export class Session {
     this.#jobs.set(envelope.id, job);
     registration.inTurn(async () => {
       await registration.offer.onCall(job);
-      this.#jobs.delete(envelope.id);
-      this.#changes.notify();
+      job.route.session.#jobs.delete(envelope.id);
+      job.route.session.#changes.notify();
     });
   }
 

@@ -4,7 +4,7 @@ import { FdnError, fromWire } from "./errors.js";
 import type { Link } from "./link.js";
 import { Changes } from "./time.js";
 import { decode, encode } from "./values.js";
-import { type Id, type Incoming, Kind } from "./wire.js";
+import { type Id, type Incoming, Kind, Meta } from "./wire.js";
 
 export const WINDOW = [256, 4 * 2 ** 20] as const;
 export const WHOLE_BYTES_MAX = 4 * 2 ** 20; // a larger value of a task leaves in pieces
@@ -12,11 +12,18 @@ const PIECE_BYTES = 500_000;
 
 type Direction = "request" | "reply";
 
+/** The connection that carries a call's frames. It changes when the call moves: section 6.5. */
+export interface Route {
+  link: Link;
+}
+
 /** The receiving end. A REPLY counts as a stream of one item. */
 export class Inflow {
   /** Whether the answer was a REPLY. */
   isSingle = false;
   isEnded = false;
+  /** The address of the instance that answers, if the node has named it. */
+  instance: string | undefined;
   readonly #items: Incoming[] = [];
   readonly #changes = new Changes();
   readonly #grant: (totals: Uint8Array) => void;
@@ -24,14 +31,15 @@ export class Inflow {
   #granted = { items: 0, bytes: 0 }; // what had been read at the last grant
   #error: unknown;
 
-  constructor(link: Link, id: Id, direction: Direction) {
-    this.#grant = (body) => link.send({ kind: Kind.CREDIT, to: direction, id, body });
+  constructor(route: Route, id: Id, direction: Direction) {
+    this.#grant = (body) => route.link.send({ kind: Kind.CREDIT, to: direction, id, body });
   }
 
   /** Takes a REPLY, ACK, ITEM, END or ERROR. */
   put(envelope: Incoming): void {
     if (this.isEnded) return;
     const { kind } = envelope;
+    this.instance ??= envelope.meta.get(Meta.INSTANCE) as string | undefined;
     if (kind === Kind.END || kind === Kind.ERROR) {
       try {
         const body = envelope.value();
@@ -98,7 +106,7 @@ export class Inflow {
 
 /** The sending end. */
 export class Outflow {
-  readonly #link: Link;
+  readonly #route: Route;
   readonly #id: Id;
   readonly #to: string;
   readonly #changes = new Changes();
@@ -106,8 +114,8 @@ export class Outflow {
   readonly #sent = { items: 0, bytes: 0 };
   #isStopped = false;
 
-  constructor(link: Link, id: Id, direction: Direction, window: unknown) {
-    this.#link = link;
+  constructor(route: Route, id: Id, direction: Direction, window: unknown) {
+    this.#route = route;
     this.#id = id;
     this.#to = direction === "request" ? direction : "";
     this.grant(window ?? [Number.POSITIVE_INFINITY, Number.POSITIVE_INFINITY]);
@@ -134,11 +142,12 @@ export class Outflow {
   async send(body: Uint8Array): Promise<boolean> {
     const hasRoom = () => this.#sent.items < this.#limit.items && this.#sent.bytes < this.#limit.bytes;
     await this.#changes.until(() => this.#isStopped || hasRoom());
-    await this.#link.changes.until(() => this.#link.hasRoom);
+    const { link } = this.#route;
+    await link.changes.until(() => link.hasRoom);
     if (this.#isStopped) return false;
     this.#sent.items += 1;
     this.#sent.bytes += body.length;
-    this.#link.send({ kind: Kind.ITEM, to: this.#to, id: this.#id, body });
+    this.#route.link.send({ kind: Kind.ITEM, to: this.#to, id: this.#id, body });
     return true;
   }
 
@@ -151,7 +160,7 @@ export class Outflow {
   }
 
   end(error?: Uint8Array): void {
-    this.#link.send({ kind: Kind.END, to: this.#to, id: this.#id, body: error });
+    this.#route.link.send({ kind: Kind.END, to: this.#to, id: this.#id, body: error });
   }
 }
 

@@ -20,6 +20,7 @@ export const Kind = {
   ACK: 15,
   CREDIT: 16,
   CORE: 18,
+  HANDLED: 22,
 } as const;
 
 export const Meta = {
@@ -28,11 +29,16 @@ export const Meta = {
   DEDUP_ID: 4,
   ATTACHMENTS: 6,
   ORIGIN: 7,
+  SEQUENCE: 10,
   HEADERS: 11,
+  ATTEMPT: 14,
   MISSED: 17,
   WINDOW: 18,
   REQUEST_STREAM: 19,
+  DELIVERY: 20,
   STAMP: 31,
+  INSTANCE: 36,
+  NEXT: 44,
 } as const;
 
 export type Channel = "coordination" | "data" | "events";

@@ -122,7 +122,10 @@ export function consumer(
   return new Served(connection, `fdn.durable.${group ?? ""}`, fields, options.concurrency ?? 1, async (job) => {
     type Delivery = Omit<DurableEvent<never>, "at"> & { at: number; announce?: boolean };
     const { announce, ...event } = (await job.body()) as Delivery;
-    await starter.run(job, announce, () => handler({ ...event, ...job.context, at: new Date(event.at * 1000) }));
+    const { headers, trace } = job.context;
+    await starter.run(job, announce, () =>
+      handler({ ...job.context, ...event, headers, trace, at: new Date(event.at * 1000) }),
+    );
     await job.succeed(NIL, false);
   });
 }
