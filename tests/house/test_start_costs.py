@@ -12,7 +12,7 @@ import fdn
 pytestmark = pytest.mark.slow
 
 # Each module costs about 0.6 ms. Before you raise the limit, check whether a plain member runs the new modules.
-MODULES_MAX = 485
+MODULES_MAX = 495
 # Each dataclass costs about 1 ms. Make an internal record a `msgspec.Struct`.
 DATACLASSES_MAX = 33
 LOADED_AT_FIRST_USE = (

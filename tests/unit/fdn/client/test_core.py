@@ -189,7 +189,7 @@ def test_subscriptions_and_services_are_made_again(world: World):
     assert [each.id for each in again] == [box.number]
     [offered] = [each for each in world.sent("data") if each.kind == Kind.SUBSCRIBE]
     assert offered.to == "x"
-    assert offered.body == {"version": "2", "capabilities": ["cpu", "gpu"], "concurrency": 64}
+    assert offered.body == {"version": "2", "capabilities": ["cpu", "gpu"], "concurrency": 64, "moved": True}
     world.hear("events", (Kind.EVENT, "a.b", box.number, 0, {7: "n2-1"}, 5))
     assert box.take() == ("a.b", encode(5), "n2-1", -1, {}, False)
 
@@ -505,7 +505,8 @@ def test_a_client_that_serves_finishes_its_jobs_before_it_leaves(world: World):
     for channel in ("coordination", "data"):
         world.hear(channel, welcome(node="n2-1"))
     world.hear("data", (Kind.REPLY, "", service.number, 0, None, None))
-    assert [(each.kind, each.to) for each in serve_as_former(world)] == [(Kind.UNSUBSCRIBE, "drain")]
+    sent = [(each.kind, each.to) for each in serve_as_former(world)]
+    assert sent == [(Kind.UNSUBSCRIBE, "drain"), (Kind.CORE, "fdn.next")]
     serve_as_former(world, (Kind.END, "", service.number, 0, None, None))
     assert not world.hung()
     world.core.reply(job, 5, world.now)
