@@ -8,7 +8,7 @@ BUILD ?= build
 CFLAGS ?= -O2 -g
 override CFLAGS += -std=c11 -D_GNU_SOURCE -Wall -Wextra -Wpedantic -Wconversion -Werror
 CLIENT := fdn.o sessions.o stopping.o calls.o posts.o receipts.o drops.o flows.o registrations.o stamps.o connection.o \
-	attached.o checks.o values.o wire.o msgpack.o
+	moves.o wedges.o attached.o checks.o values.o wire.o msgpack.o
 OBJECTS := $(addprefix $(BUILD)/,$(CLIENT) say.o handlers.o peer.o)
 
 $(BUILD)/peer: $(OBJECTS)

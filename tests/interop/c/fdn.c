@@ -23,6 +23,7 @@ static void on_call(connection *from, const registration *made, const envelope *
     call_state *call = new_call(from, true, heard->id, heard->to);
     fdn_call *served = &call->call;
     served->wants_answer = heard->kind == CALL;
+    call->is_cast = is_at_least_once(heard);
     served->body = mp_copy(heard->body);
     served->headers = mp_copy(mp_find_integer(heard->meta, META_HEADERS));
     served->origin = mp_copy(mp_find_integer(heard->meta, META_ORIGIN));
@@ -43,19 +44,27 @@ static void on_call(connection *from, const registration *made, const envelope *
         client->handlers.called(client->user, made->id, served);
 }
 
-static void on_event(fdn *client, const envelope *heard)
+static void on_event(fdn *client, registration *made, const envelope *heard)
 {
+    mp_span missed = mp_find_integer(heard->meta, META_MISSED);
+    if (is_second_copy(made, heard)) {
+        made->has_gap |= mp_peek(missed).integer != 0; /* the events that it counts may have come with the first copy */
+        return;
+    }
     fdn_event event = {.subject = heard->to, .body = heard->body};
     event.headers = mp_find_integer(heard->meta, META_HEADERS);
     event.origin = mp_find_integer(heard->meta, META_ORIGIN);
-    event.missed = mp_number(mp_find_integer(heard->meta, META_MISSED), 0);
+    event.missed = mp_number(missed, 0);
+    event.has_gap = made->has_gap || mp_peek(missed).negative;
+    made->has_gap = false;
     client->handlers.event(client->user, heard->id, &event);
 }
 
-/* An ERROR would cost the run of a task or a durable event an attempt. After BYE, it goes to another worker. */
-static bool is_left_to_bye(const fdn *client, const envelope *call)
+/* An ERROR would cost a task, a durable event or an at-least-once cast an attempt. Without an answer, it goes to another
+ * instance after the UNSUBSCRIBE or the BYE. */
+static bool is_left_to_node(const fdn *client, const registration *made, const envelope *call)
 {
-    return client->is_closing && call->to.size > strlen("fdn.") && memcmp(call->to.at, "fdn.", strlen("fdn.")) == 0;
+    return (client->is_closing && is_systems(call->to)) || (made == NULL && is_at_least_once(call));
 }
 
 void deliver(connection *from, registration *made, const envelope *heard)
@@ -67,13 +76,17 @@ void deliver(connection *from, registration *made, const envelope *heard)
     client->running = &run;
     if (made && heard->kind != CORE && client->is_draining)
         from->progress_at = run.began_at;
-    if (heard->kind == CORE)
+    if (heard->kind == CORE && made && equals(heard->to, text_span(GAP)))
+        made->has_gap = true;
+    else if (heard->kind == CORE)
         on_flow_notice(from, heard);
+    else if (heard->kind == END)
+        on_envelope(from, heard);
     else if (made == NULL && heard->kind != CALL)
         drop_unreceived(from, heard);
-    else if (heard->kind == EVENT && !is_second_copy(made, heard))
-        on_event(from->client, heard);
-    else if (heard->kind != EVENT && !is_left_to_bye(from->client, heard))
+    else if (heard->kind == EVENT)
+        on_event(client, made, heard);
+    else if (!is_left_to_node(client, made, heard))
         on_call(from, made, heard);
     client->running = run.outer;
 }
@@ -81,15 +94,20 @@ void deliver(connection *from, registration *made, const envelope *heard)
 static void deliver_in_turn(connection *from, const envelope *heard)
 {
     registration *made = find_receiver(from->client, heard);
-    if (made == NULL || !keep(from, made, heard))
-        deliver(from, made, heard);
+    if (made && keep(from, made, heard))
+        return;
+    if (made)
+        note_begun(from, made, heard);
+    deliver(from, made, heard);
 }
 
 static void on_notice(connection *from, const envelope *heard)
 {
     if (equals(heard->to, text_span("fdn.draining")))
         on_draining(from, heard->body);
-    else if (equals(heard->to, text_span("fdn.mark")))
+    else if (equals(heard->to, text_span("fdn.wedged")))
+        from->session->wedge.asks_at = now_ms();
+    else if (equals(heard->to, text_span("fdn.mark")) || equals(heard->to, text_span(GAP)))
         deliver_in_turn(from, heard);
     else
         on_flow_notice(from, heard);
@@ -136,6 +154,8 @@ static void on_reply(connection *from, call_state *call, const envelope *heard)
         on_registration_reply(from, made);
     if (heard->id == from->client->members_call)
         on_members(from, heard->body);
+    if (heard->id != 0 && heard->id == from->session->wedge.members_call)
+        on_wedge_members(from, heard->body);
     if (call) {
         call->over = true;
         came(call, heard->body, false);
@@ -160,6 +180,8 @@ void on_envelope(connection *from, const envelope *heard)
     case CANCEL:
         if (served)
             leave(served, true);
+        else
+            keep_behind_call(from, heard);
         break;
     case REPLY:
         on_reply(from, ours, heard);
@@ -171,15 +193,18 @@ void on_envelope(connection *from, const envelope *heard)
         if (reader == NULL)
             break;
         if (ours == reader && !ours->windowed) { /* one answer was wanted */
-            cancel(ours);
-            fail_with(ours, "bad_request", "it answers with a stream", false);
+            abort_call(ours, "bad_request", "it answers with a stream");
             break;
         }
         reader->call.streamed = true;
         came(reader, heard->body, true);
         break;
     case END:
-        if (!of_request && find_registration(client, heard->id))
+        if (of_request && served == NULL)
+            keep_behind_call(from, heard);
+        else if (mp_find_integer(heard->meta, META_NEXT).size > 0)
+            on_marker(from, reader, heard);
+        else if (!of_request && find_registration(client, heard->id))
             on_registration_end(from, find_registration(client, heard->id));
         else
             on_end(reader, heard->body);
@@ -305,6 +330,7 @@ static long until_next(fdn *client, long timeout_ms)
     }
     for (const registration *made = client->registrations; made && current(client)->up; made = made->next)
         next = earlier(next, made->is_inherited ? NEVER : made->due_at);
+    next = earlier(next, wedge_due_at(client));
     if (next_to_dial(client))
         next = earlier(next, client->redial_at);
     return next == NEVER ? -1 : next <= now ? 0 : (long)(next - now);
@@ -336,6 +362,8 @@ static void settle(fdn *client)
     do {
         see_to_former_sessions(client);
         see_to_connections(client);
+        name_next_connection(client);
+        see_to_wedge(client);
         EACH_CONNECTION (each, client)
             pump(each);
     } while (see_to_calls(client));

@@ -8,6 +8,7 @@
 #define CALL_MS 5000
 #define STALL_MS 30000 /* the longest wait for a node that makes no progress */
 #define PING "fdn.node.ping"
+#define GAP "fdn.gap"
 #define SLICE_MS 100 /* of a wait whose condition may come true just before the poll blocks */
 #define TURN_MS 20 /* for which handlers run before the other connections are read */
 #define QUEUE_MAX 64 /* items waiting for the connection's credit, until `fdn_item` says no */
@@ -30,6 +31,7 @@ typedef struct outgoing {
     struct outgoing *next;
     fdn_call *call; /* that it goes with: cancelled means dropped */
     bool dropped;
+    bool is_stale; /* a kept event whose connection has ended, so that no HANDLED can name it */
     int64_t deadline_at;
     envelope envelope;
 } outgoing;
@@ -82,6 +84,7 @@ typedef struct {
     queue unread;          /* the rest of a batch whose turn has ended */
     queue exempt, waiting; /* what does not need credit goes ahead */
     uint64_t posted, transmitted, settled; /* totals of casts and events, over all nodes: see posts.c */
+    uint64_t flushed;                      /* `posted` at the last answered ping of a flush */
     queue held;                            /* for an allowance: see flows.c */
     bool is_held_mixed;                    /* `held` has more than the posts for one target */
     allowance *allowances;
@@ -93,10 +96,20 @@ typedef struct {
     uint64_t awaited_ping;        /* the id of the open ping of a client that leaves, or 0 */
     bool has_unconfirmed_answers; /* or an UNSUBSCRIBE */
     uint64_t drains_after;        /* `posted` when `fdn_drain` began */
+    uint64_t next_epoch;          /* at a former node: of the last connection that was named for its calls, or 0 */
     /* At a former node: newer messages must not overtake those that still wait here. */
     bool is_barrier, blocks_all;
     mp_writer blocked, held_receivers; /* names as MessagePack: of the last report, and for the next one */
 } connection;
+
+/* The client's view of a current node that may be wedged: see wedges.c. */
+typedef struct {
+    uint64_t members_call; /* the id of the open request for the members, or 0 */
+    int64_t asks_at;       /* the time of the next request, or 0 */
+    int64_t ungreeted_at;  /* the time of the request that an unanswered HELLO causes, or 0 */
+    int64_t abandons_at;   /* the end of the wait for a recovery; 0 unless the node is wedged */
+    uint64_t last_id;      /* the calls that began after the wedge have greater ids */
+} wedge;
 
 /* The connections to one node: see sessions.c. */
 struct session {
@@ -106,6 +119,7 @@ struct session {
     int64_t paused_until; /* for the receivers that return to a restarted node; 0 once messages may leave */
     bool has_gap;     /* the node has ended a subscription before the next node confirmed it */
     mp_span identity; /* of the node */
+    wedge wedge;
 };
 
 /* A connection whose casts or events may still wait at its node. */
@@ -135,6 +149,7 @@ struct fdn_call_state {
     bool limits_silence; /* each message of its streams renews the deadline */
     bool is_orphan;    /* its session has ended */
     bool windowed;
+    bool is_cast; /* an at-least-once cast, whose answer only reports that it is handled */
     /* What comes in: a reply's items, or a request's. */
     item *first, **last;
     uint64_t window[2], granted[2], received[2], read[2];
@@ -150,6 +165,7 @@ typedef struct fdn_call_state call_state;
 typedef struct {
     enum { ABSENT, SUBSCRIBED, CONFIRMED, DRAINING, ENDED } state;
     queue kept; /* incoming messages that wait for the end of the older legs, or of a handler */
+    uint64_t unreported; /* the sequence number of the last begun event of a group, until its HANDLED is queued */
 } leg;
 
 typedef struct {
@@ -172,11 +188,12 @@ typedef struct registration {
     int channel;
     char *to;
     mp_span body;
-    bool service, takes_stream;
+    bool service, takes_stream, is_in_group;
     int64_t due_at;    /* of the next SUBSCRIBE; NEVER once it is queued */
     bool was_accepted; /* by any node */
     bool is_inherited; /* from the parent process, and not yet repeated in this one */
     bool has_cycle;    /* a call has passed the casts that are kept now */
+    bool has_gap;      /* before the next event */
     leg legs[SESSIONS_MAX];
     stamps stamps;
 } registration;
@@ -233,6 +250,9 @@ uint64_t chance(void);
 char *text_copy(const char *text, size_t size);
 mp_span text_span(const char *text);
 bool equals(mp_span one, mp_span other);
+bool is_systems(mp_span name); /* whether it begins with "fdn." */
+bool is_at_least_once(const envelope *heard);
+uint64_t sequence_of(const envelope *event); /* 0 unless the node waits for its HANDLED */
 void release(mp_span *span);
 int channel_of(const char *name);
 /* The body of an ERROR; ends with `release`. */
@@ -249,13 +269,13 @@ bool within(const uint64_t used[2], const uint64_t allowed[2]);
 /* connection.c: one connection, its handshake, its credit and what waits to be sent on it */
 void dial(connection *to, const char *endpoint, size_t size);
 void shut(connection *gone); /* keeps the unsent calls, casts and events for the next node */
-void say_bye(session *to);
+void say_bye(session *to, const char *code); /* `code` may be NULL */
 outgoing *copy_of(envelope original);
 void forget(outgoing *entry);
 void push(queue *behind, outgoing *entry);
 outgoing *shift(queue *from);
 void prepend(queue *to, queue *from);
-void discard(fdn *client, queue *line, const char *reason); /* empties the queue, and counts its casts and events */
+void discard(fdn *client, queue *line, const char *reason); /* empties the queue, and counts the lost casts and events */
 bool is_post(const outgoing *entry);
 void enqueue(connection *to, envelope sent, fdn_call *call, int64_t deadline_at);
 bool transmit(connection *to, const outgoing *entry); /* false when ZeroMQ does not take it now */
@@ -303,9 +323,21 @@ void cancel(call_state *call);
 void leave(call_state *call, bool tell);
 void renew(call_state *call); /* restarts the limit on a stream's silence */
 void late(call_state *call);
+void abort_call(call_state *call, const char *code, const char *message); /* tells both the node and the program */
 void came(call_state *call, mp_span body, bool counted);
 void sweep(fdn *client);
 mp_span request_meta(const fdn_request *request, mp_writer *writer);
+
+/* moves.c: open calls follow the client to its next node */
+bool awaits_moving_calls(const connection *of); /* whether a former node's calls need this connection */
+void name_next_connection(fdn *client);
+bool may_get_calls(const session *of); /* whether a former node may still move a call to this session */
+void on_marker(connection *from, call_state *call, const envelope *marker);
+
+/* wedges.c: a node whose event loop is blocked */
+void see_to_wedge(fdn *client);
+int64_t wedge_due_at(fdn *client);
+void on_wedge_members(connection *from, mp_span members);
 
 /* posts.c: casts and events */
 void report_unconfirmed(connection *of, const char *why);
@@ -322,7 +354,7 @@ void count_drop(fdn *client, const envelope *dropped, const char *reason);
 void flush_drops(fdn *client);
 
 /* stamps.c: duplicates of events */
-bool is_duplicate(stamps *seen, const envelope *event);
+bool is_duplicate(stamps *seen, const envelope *event, bool is_in_group);
 void forget_stamps(stamps *seen);
 
 /* registrations.c: subscriptions and services */
@@ -330,7 +362,7 @@ registration *find_registration(fdn *client, uint64_t id);
 registration *find_receiver(fdn *client, const envelope *heard);
 void send_registrations(fdn *client); /* queues each SUBSCRIBE and UNSUBSCRIBE that is due */
 void repeat_registrations(fdn *client);
-bool has_registrations(fdn *client, const session *at);
+bool has_registrations(const connection *at);
 void end_registrations(fdn *client, session *at);
 void inherit_registrations(fdn *client);
 void adopt_registrations(fdn *client);
@@ -339,7 +371,9 @@ void on_registration_end(connection *from, registration *made);
 /* With `is_awaited`, the registration's call tells the program of the failure. */
 void on_registration_error(connection *from, registration *made, mp_span failure, bool is_awaited);
 bool keep(connection *from, registration *made, const envelope *heard); /* false if its turn has come */
+void keep_behind_call(connection *from, const envelope *heard); /* an END or CANCEL, whose CALL may be kept */
 void deliver_kept(fdn *client);
+void note_begun(connection *from, registration *made, const envelope *heard); /* precedes `deliver` */
 bool is_second_copy(registration *made, const envelope *heard);
 void drop_unreceived(connection *from, const envelope *heard);
 
@@ -355,6 +389,9 @@ connection *next_to_dial(fdn *client);
 void see_to_connections(fdn *client); /* dials what is wanted and not yet there */
 void see_to_former_sessions(fdn *client);
 void on_connected(session *reached);
+bool may_move(fdn *client, const connection *from);
+void move_on(fdn *client);
+size_t learn_successors(fdn *client, mp_span members); /* returns their number, and turns to the way of one */
 void on_draining(connection *from, mp_span body);
 void on_members(connection *from, mp_span members);
 bool is_leaving(session *of); /* whether only the confirmation and the BYE remain */
@@ -368,6 +405,6 @@ fdn_handlers with_all(fdn_handlers given);
 void see_to_fork(fdn *client); /* gives a forked child its own context and id; precedes each use of a socket or queue */
 bool poll_inside(fdn *client, int fd, long timeout_ms, int64_t patience_ms); /* `fdn_poll` for the library */
 void on_envelope(connection *from, const envelope *heard);
-void deliver(connection *from, registration *made, const envelope *heard); /* a CALL, CAST, EVENT or mark */
+void deliver(connection *from, registration *made, const envelope *heard); /* a message that `keep` has let pass */
 
 #endif

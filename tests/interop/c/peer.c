@@ -75,7 +75,7 @@ static void on_event(void *user, uint64_t subscription, const fdn_event *event)
     (void)user;
     if (heard)
         say("re", re(heard->id), "event", event->body, "to", text_of(event->subject), "origin", event->origin, "missed",
-            number((int64_t)event->missed), "headers", event->headers, NULL);
+            number(event->has_gap ? -1 : (int64_t)event->missed), "headers", event->headers, NULL);
 }
 
 static void on_withdrawn(void *user, uint64_t id, mp_span failure)

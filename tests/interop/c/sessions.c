@@ -107,7 +107,9 @@ void see_to_connections(fdn *client)
     EACH_CONNECTION (each, client) {
         if (now_ms() >= each->session->paused_until)
             each->session->paused_until = 0;
-        if (!each->session->up || each->state != CLOSED || (!each->exempt.first && !each->waiting.first))
+        if (!each->session->up || each->state != CLOSED)
+            continue;
+        if (!each->exempt.first && !each->waiting.first && !awaits_moving_calls(each))
             continue;
         mp_span endpoints = mp_find(each->session->identity, "endpoints");
         mp_span endpoint = mp_peek(mp_find(endpoints, CHANNEL_NAMES[each->channel])).octets;
@@ -118,8 +120,8 @@ void see_to_connections(fdn *client)
 
 /* --- moving ----------------------------------------------------------------------------------------------------- */
 
-/* Makes the candidate the current session. Queued messages and open calls stay with the former one. */
-static void move_on(fdn *client)
+/* Makes the candidate the current session. Queued messages stay with the former one. For open calls, see moves.c. */
+void move_on(fdn *client)
 {
     session *former = current(client);
     client->newest++;
@@ -149,7 +151,7 @@ void on_connected(session *reached)
     client->handlers.connected(client->user, reached->identity);
 }
 
-static bool may_move(fdn *client, const connection *from)
+bool may_move(fdn *client, const connection *from)
 {
     return from->session == current(client) && client->newest - client->oldest < SESSIONS_MAX - 2;
 }
@@ -169,13 +171,16 @@ void on_draining(connection *from, mp_span body)
     }
 }
 
-static void learn_endpoint(fdn *client, mp_span text)
+/* Returns the endpoint's index, or SIZE_MAX if the client cannot keep it. */
+static size_t learn_endpoint(fdn *client, mp_span text)
 {
     for (size_t i = 0; i < client->endpoint_count; i++)
         if (equals(text_span(client->endpoints[i]), text))
-            return;
-    if (text.size > 0 && client->endpoint_count < client->seed_count + LEARNT_ENDPOINTS_MAX)
-        client->endpoints[client->endpoint_count++] = text_copy((const char *)text.at, text.size);
+            return i;
+    if (text.size == 0 || client->endpoint_count == client->seed_count + LEARNT_ENDPOINTS_MAX)
+        return SIZE_MAX;
+    client->endpoints[client->endpoint_count] = text_copy((const char *)text.at, text.size);
+    return client->endpoint_count++;
 }
 
 void use_endpoints(fdn *client, const char *const *endpoints)
@@ -188,26 +193,45 @@ void use_endpoints(fdn *client, const char *const *endpoints)
     count_ways(client);
 }
 
-/* Learns the members that stay, and seeks the next node among them and the program's endpoints. */
-void on_members(connection *from, mp_span members)
+static bool is_successor(mp_span member)
 {
-    fdn *client = from->client;
+    mp_span state = mp_find(member, "state");
+    return mp_is(mp_find(member, "status"), "alive") && !mp_is(state, "draining") && !mp_is(state, "wedged");
+}
+
+size_t learn_successors(fdn *client, mp_span members)
+{
     mp_reader reader = mp_read(members);
     mp_head array = {0};
     mp_span member;
-    bool has_successor = false;
-    if (!may_move(client, from) || client->seeks_candidate || !mp_next(&reader, &array) || array.type != MP_ARRAY)
-        return;
+    size_t count = 0, reachable = 0, chosen = 0;
+    if (!mp_next(&reader, &array) || array.type != MP_ARRAY)
+        return 0;
     while (client->endpoint_count > client->seed_count)
         free(client->endpoints[--client->endpoint_count]);
-    while (array.count-- > 0 && mp_skip(&reader, &member))
-        if (mp_is(mp_find(member, "status"), "alive") && !mp_is(mp_find(member, "state"), "draining")) {
-            has_successor = true;
-            learn_endpoint(client, mp_peek(mp_find(mp_find(member, "endpoints"), "coordination")).octets);
-        }
+    while (array.count-- > 0 && mp_skip(&reader, &member)) {
+        if (!is_successor(member))
+            continue;
+        count++;
+        size_t index = learn_endpoint(client, mp_peek(mp_find(mp_find(member, "endpoints"), "coordination")).octets);
+        /* Reservoir sampling, so that the clients of one node spread. */
+        if (index < client->endpoint_count && mp_peek(mp_find(member, "reachable")).truth && chance() % ++reachable == 0)
+            chosen = index;
+    }
     count_ways(client);
-    client->way = client->tried = 0;
-    client->seeks_candidate = has_successor;
+    client->way = chosen * (client->ways / client->endpoint_count);
+    client->tried = 0;
+    return count;
+}
+
+/* Seeks the next node among the program's endpoints first, and then among the members that stay. */
+void on_members(connection *from, mp_span members)
+{
+    fdn *client = from->client;
+    if (!may_move(client, from) || client->seeks_candidate)
+        return;
+    client->seeks_candidate = learn_successors(client, members) > 0;
+    client->way = 0;
 }
 
 static bool has_open_calls(fdn *client, const session *at)
@@ -221,7 +245,10 @@ static bool has_open_calls(fdn *client, const session *at)
 bool is_leaving(session *of)
 {
     fdn *client = of->connections[COORDINATION].client;
-    return client->is_closing || (of != current(client) && !has_open_calls(client, of) && !has_registrations(client, of));
+    if (client->is_closing || of == current(client))
+        return client->is_closing;
+    bool has_receivers = has_registrations(&of->connections[DATA]) || has_registrations(&of->connections[EVENTS]);
+    return !has_receivers && !has_open_calls(client, of) && !may_get_calls(of);
 }
 
 /* --- the end of a session --------------------------------------------------------------------------------------- */
@@ -244,6 +271,7 @@ void end_session(session *ended, const char *why)
 {
     fdn *client = ended->connections[COORDINATION].client;
     ended->up = false;
+    ended->wedge = (wedge){0};
     for (int i = 0; i < CHANNELS; i++) {
         connection *each = &ended->connections[i];
         shut(each);
@@ -352,7 +380,7 @@ void see_to_former_sessions(fdn *client)
     for (uint64_t number = client->oldest; number < client->newest; number++) {
         session *former = session_at(client, number);
         if (former->up && is_leaving(former) && is_session_confirmed(former)) {
-            say_bye(former);
+            say_bye(former, NULL);
             end_session(former, "the node stops");
             end_calls(client, former, false, "the node stops");
         }

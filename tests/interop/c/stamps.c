@@ -1,14 +1,14 @@
-/* Recognises the second copy of an event that has reached a subscription through two nodes: section 6.4 of
+/* Recognises the second copy of an event that has reached a subscription twice: sections 4.8 and 6.4 of
  * docs/spec/0001-wire.md. Two hash tables hold the fingerprints of the recent events, and of those before. */
 #include "inside.h"
 
 #include <stdlib.h>
 
-#define STAMPS_MAX 65536 /* in each table */
+#define STAMPS_MAX (2 * 65536) /* in each table; an event has up to two */
 #define SLOTS (2 * STAMPS_MAX)
 #define STAMPS_MS 60000
 
-/* FNV-1a of the origin, plus the stamp. 0 marks a free slot. */
+/* FNV-1a of the origin or the dedup id, plus the stamp. 0 marks a free slot. */
 static uint64_t fingerprint(mp_span origin, uint64_t stamp)
 {
     uint64_t hash = UINT64_C(0xcbf29ce484222325);
@@ -33,15 +33,9 @@ void forget_stamps(stamps *seen)
     *seen = (stamps){0};
 }
 
-bool is_duplicate(stamps *seen, const envelope *event)
+/* Remembers a fingerprint, and returns whether it was known. */
+static bool has_seen(stamps *seen, uint64_t wanted)
 {
-    mp_span stamp = mp_find_integer(event->meta, META_STAMP);
-    if (stamp.size == 0) {
-        if (seen->recent && now_ms() >= seen->stamped_at + STAMPS_MS)
-            forget_stamps(seen);
-        return false;
-    }
-    uint64_t wanted = fingerprint(mp_find_integer(event->meta, META_ORIGIN), mp_number(stamp, 0));
     seen->stamped_at = now_ms();
     if (seen->recent == NULL || seen->count == STAMPS_MAX) {
         free(seen->older);
@@ -55,4 +49,30 @@ bool is_duplicate(stamps *seen, const envelope *event)
     *slot = wanted;
     seen->count++;
     return false;
+}
+
+/* An event that a client has published has that client's origin and stamp too. */
+static bool has_seen_term(stamps *seen, mp_span term)
+{
+    mp_reader reader = mp_read(term);
+    mp_head array;
+    mp_span origin, stamp;
+    if (!mp_next(&reader, &array) || array.type != MP_ARRAY || !mp_skip(&reader, &origin) || !mp_skip(&reader, &stamp))
+        return false;
+    return has_seen(seen, fingerprint(origin, mp_number(stamp, 0)));
+}
+
+/* Each event reaches one member of a group. So a group gets an event twice only if that event was given back. */
+bool is_duplicate(stamps *seen, const envelope *event, bool is_in_group)
+{
+    mp_span stamp = mp_find_integer(event->meta, is_in_group ? META_DEDUP_ID : META_STAMP);
+    mp_span term = is_in_group ? (mp_span){0} : mp_find_integer(event->meta, META_TERM);
+    if (stamp.size == 0 && term.size == 0 && seen->recent && now_ms() >= seen->stamped_at + STAMPS_MS)
+        forget_stamps(seen);
+    if (term.size > 0 && has_seen_term(seen, term))
+        return true;
+    if (stamp.size == 0)
+        return false;
+    mp_span origin = mp_find_integer(event->meta, META_ORIGIN);
+    return has_seen(seen, is_in_group ? fingerprint(stamp, 0) : fingerprint(origin, mp_number(stamp, 0)));
 }

@@ -289,7 +289,7 @@ int main(int word_count, char **words)
     setvbuf(stdout, NULL, _IOLBF, 0);
     for (size_t index = 0; index < sizeof pattern; index++)
         pattern[index] = (uint8_t)(index % PERIOD);
-    client = fdn_open("fdn", "peer", (const char *const *)words + 1, &handlers, NULL);
+    client = fdn_open("fdn", "c", (const char *const *)words + 1, &handlers, NULL);
     puts("ready");
     for (bool has_moved = false;;) {
         if (fdn_poll(client, STDIN_FILENO, has_moved ? 0 : 10))

@@ -7,10 +7,8 @@
 #define EXPIRED_BYTES_MAX ((size_t)64 << 20) /* bounds a program that never answers */
 #define YEAR_MS (INT64_C(365) * 86400000) /* the deadline that the node gets for a stream without one */
 
-/* What still waits to be sent for this call: dropped, or sent without it. */
-static void disown(call_state *call, bool drop)
+static void disown_at(connection *through, call_state *call, bool drop)
 {
-    connection *through = call->through;
     queue *lines[] = {&through->exempt, &through->waiting, &through->held};
     for (size_t i = 0; i < sizeof lines / sizeof *lines; i++)
         for (outgoing *entry = lines[i]->first; entry; entry = entry->next)
@@ -18,6 +16,14 @@ static void disown(call_state *call, bool drop)
                 entry->call = NULL;
                 entry->dropped = drop;
             }
+}
+
+/* What still waits to be sent for this call: dropped, or sent without it. A moved call may have items at a former node. */
+static void disown(call_state *call, bool drop)
+{
+    fdn *client = call->call.client;
+    for (uint64_t number = client->oldest; number <= client->newest; number++)
+        disown_at(&session_at(client, number)->connections[call->through->channel], call, drop);
 }
 
 static void send_for(call_state *call, int64_t kind, const char *to, mp_span body)
@@ -177,6 +183,18 @@ static void answer_with_failure(call_state *call, const char *code, const char *
     leave(call, false);
 }
 
+void abort_call(call_state *call, const char *code, const char *message)
+{
+    if (!call->call.served) {
+        cancel(call);
+        fail_with(call, code, message, false);
+        return;
+    }
+    call->call.client->handlers.over(&call->call);
+    if (!call->dead)
+        answer_with_failure(call, code, message, NULL);
+}
+
 void renew(call_state *call)
 {
     if (call->limits_silence && !call->flaw)
@@ -189,11 +207,7 @@ void late(call_state *call)
     if (call->over)
         return;
     if (call->call.served) {
-        fdn_call *served = &call->call;
-        const fdn_handlers handlers = served->client->handlers;
-        handlers.over(served);
-        if (!call->dead)
-            answer_with_failure(call, "deadline_exceeded", "the deadline of the call has passed", NULL);
+        abort_call(call, "deadline_exceeded", "the deadline of the call has passed");
         return;
     }
     if (call->limits_silence && call->first && !call->flaw) { /* the sender may wait for this program */
@@ -224,15 +238,12 @@ void came(call_state *call, mp_span body, bool counted)
     call->received[1] += fresh->value.size;
     *call->last = fresh;
     call->last = &fresh->next;
-    if (good) {
+    if (good)
         arrived(call);
-    } else if (call->call.served) {
-        call->call.client->handlers.over(&call->call);
-        answer_with_failure(call, "bad_request", "an item of the request beyond the window", NULL);
-    } else {
-        cancel(call);
-        fail_with(call, "bad_request", "an item of the reply beyond the window", false);
-    }
+    else if (call->call.served)
+        abort_call(call, "bad_request", "an item of the request beyond the window");
+    else
+        abort_call(call, "bad_request", "an item of the reply beyond the window");
 }
 
 /* Grant more once half the window has been read. */
@@ -388,6 +399,6 @@ void fdn_reply(fdn_call *call, mp_span body)
 {
     call->state->is_held = false;
     if (call->wants_answer && !call->state->over)
-        send_for(call->state, REPLY, "", body);
+        send_for(call->state, REPLY, "", call->state->is_cast ? (mp_span){0} : body);
     leave(call->state, false);
 }

@@ -18,6 +18,10 @@
 #define LAST_FRAMES_MAX (1 << 20)               /* that are read after the end of a connection */
 #define LINGER_MS 1000                          /* for BYE */
 
+static const char *const FEATURES[] = {
+    "attachments", "delivery_reports", "dtypes", "flows", "handled", "handover", "marks",
+};
+
 void forget(outgoing *entry)
 {
     release(&entry->envelope.to);
@@ -73,7 +77,7 @@ void prepend(queue *to, queue *from)
 void discard(fdn *client, queue *line, const char *reason)
 {
     while (line->first) {
-        if (is_post(line->first) && !line->first->dropped)
+        if (is_post(line->first) && !line->first->dropped && !sequence_of(&line->first->envelope))
             count_drop(client, &line->first->envelope, reason);
         forget(shift(line));
     }
@@ -116,7 +120,7 @@ static bool is_ping(const outgoing *entry)
 static bool needs_confirmation(const envelope *sent)
 {
     return sent->kind == REPLY || sent->kind == ERROR || sent->kind == ITEM || sent->kind == END ||
-           sent->kind == UNSUBSCRIBE;
+           sent->kind == UNSUBSCRIBE || sent->kind == HANDLED;
 }
 
 /* Hand one envelope to ZeroMQ; false when it does not take it now. */
@@ -283,13 +287,17 @@ void pump(connection *to)
 }
 
 /* Coordination is last, because its end fails a worker's open runs. */
-void say_bye(session *to)
+void say_bye(session *to, const char *code)
 {
     mp_writer body = {0};
     int linger = LINGER_MS;
-    mp_map(&body, 1);
+    mp_map(&body, code ? 2 : 1);
     mp_str(&body, "reason");
     mp_str(&body, "done");
+    if (code) {
+        mp_str(&body, "code");
+        mp_str(&body, code);
+    }
     outgoing bye = {.deadline_at = NEVER, .envelope = {.kind = BYE, .body = mp_written(&body)}};
     for (int i = CHANNELS - 1; i >= 0; i--)
         if (to->connections[i].state == OPEN) {
@@ -319,22 +327,23 @@ static void greet(connection *to)
     mp_str(&body, "cluster");
     mp_str(&body, client->cluster);
     mp_str(&body, "identity");
-    mp_map(&body, 2);
+    mp_map(&body, 3);
     mp_str(&body, "node");
     mp_str(&body, client->node);
     mp_str(&body, "name");
     mp_str(&body, client->name);
+    mp_str(&body, "tags");
+    mp_map(&body, 1);
+    mp_str(&body, "language");
+    mp_str(&body, "c");
     mp_str(&body, "channel");
     mp_str(&body, CHANNEL_NAMES[to->channel]);
     mp_str(&body, "epoch");
     mp_uint(&body, to->epoch);
     mp_str(&body, "features");
-    mp_array(&body, 5);
-    mp_str(&body, "attachments");
-    mp_str(&body, "dtypes");
-    mp_str(&body, "flows");
-    mp_str(&body, "handover");
-    mp_str(&body, "marks");
+    mp_array(&body, sizeof FEATURES / sizeof *FEATURES);
+    for (size_t i = 0; i < sizeof FEATURES / sizeof *FEATURES; i++)
+        mp_str(&body, FEATURES[i]);
     mp_str(&body, "role");
     mp_str(&body, "client");
     enqueue(to, (envelope){.kind = HELLO, .body = mp_written(&body)}, NULL, NEVER);
@@ -405,7 +414,7 @@ void shut(connection *gone)
     mp_free(&gone->blocked);
     mp_free(&gone->held_receivers);
     gone->is_barrier = gone->has_unconfirmed_answers = false;
-    gone->awaited_ping = 0;
+    gone->awaited_ping = gone->next_epoch = 0;
     gone->posted_before = gone->transmitted;
     for (size_t left = gone->waiting.size; left > 0; left--) {
         outgoing *entry = shift(&gone->waiting);

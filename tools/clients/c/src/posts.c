@@ -112,14 +112,19 @@ static bool confirm(connection *of, uint64_t timeout_ms)
 {
     uint64_t posted = of->posted;
     mp_span answer;
-    if (of->settled == posted)
+    /* Only the answer to the payload "casts" follows the ERRORs of refused casts. A receipt does not. */
+    mp_span body = of->channel == DATA ? text_span("\xa5" "casts") : (mp_span){0};
+    bool may_be_refused = of->channel == DATA && of->state == OPEN && posted > of->flushed && posted > of->posted_before;
+    if (of->settled == posted && !may_be_refused)
         return true;
-    fdn_call *ping = begin_call(of, &(fdn_request){.to = PING, .timeout_ms = timeout_ms});
+    fdn_call *ping = begin_call(of, &(fdn_request){.to = PING, .body = body, .timeout_ms = timeout_ms});
     ping->state->is_internal = true;
     bool is_answered = fdn_wait(ping, &answer) == FDN_ITEM;
     fdn_done(ping);
     if (posted > of->posted) /* a lost former session has passed its unsent posts to the current one */
         posted = of->posted;
+    if (is_answered)
+        of->flushed = posted;
     if (is_answered && of->settled < posted && posted <= of->transmitted)
         of->settled = posted;
     return of->settled >= posted;

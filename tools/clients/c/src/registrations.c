@@ -37,6 +37,61 @@ static bool is_behind(fdn *client, registration *made, const session *at)
     return false;
 }
 
+/* Returns the innermost running handler of a registration, or NULL. */
+static const handler_run *run_of(const fdn *client, const registration *made)
+{
+    const handler_run *run = client->running;
+    while (run && run->registration_id != made->id)
+        run = run->outer;
+    return run;
+}
+
+void note_begun(connection *from, registration *made, const envelope *heard)
+{
+    uint64_t sequence = sequence_of(heard);
+    if (sequence > 0)
+        leg_at(from->client, made, from->session)->unreported = sequence;
+}
+
+/* Reports the begun events of a group as handled. Each node gives the later events back when its leg ends. */
+static void report_handled(fdn *client, registration *made)
+{
+    for (uint64_t number = client->oldest; number <= client->newest; number++) {
+        session *at = session_at(client, number);
+        leg *reported = leg_at(client, made, at);
+        mp_writer body = {0};
+        if (reported->unreported == 0)
+            continue;
+        mp_uint(&body, reported->unreported);
+        envelope sent = {.kind = HANDLED, .id = made->id, .body = mp_written(&body)};
+        enqueue(&at->connections[made->channel], sent, NULL, NEVER);
+        reported->unreported = 0;
+        mp_free(&body);
+    }
+}
+
+/* Flags the first event that follows the kept messages of a leg. */
+static void keep_gap(fdn *client, registration *made, leg *after)
+{
+    if (made->service || !made->was_accepted)
+        return;
+    push(&after->kept, copy_of((envelope){.kind = CORE, .to = text_span(GAP), .id = made->id}));
+    client->has_kept = true;
+}
+
+/* Forgets a leg whose session has ended. Its node takes no answer to the kept messages. */
+static void end_leg(fdn *client, registration *made, leg *ended)
+{
+    for (outgoing *entry = ended->kept.first; entry; entry = entry->next) {
+        entry->dropped = !is_post(entry) && !equals(entry->envelope.to, text_span(GAP));
+        entry->is_stale = true;
+    }
+    if (is_open(ended))
+        keep_gap(client, made, ended);
+    ended->state = ABSENT;
+    ended->unreported = 0;
+}
+
 static void drain_leg(fdn *client, registration *made, session *at)
 {
     connection *through = &at->connections[made->channel];
@@ -53,28 +108,43 @@ static void drain_legs_before(fdn *client, registration *made, const session *la
         drain_leg(client, made, session_at(client, number));
 }
 
+/* Returns the options with further keys whose value is true. The result lives in the writer. */
+static mp_span with_flags(mp_span options, const char *const *flags, size_t count, mp_writer *writer)
+{
+    mp_reader reader = mp_read(options);
+    mp_head map = {0};
+    if (count == 0)
+        return options;
+    mp_next(&reader, &map);
+    mp_map(writer, map.count + count);
+    if (map.count > 0)
+        mp_raw(writer, (mp_span){reader.at, (size_t)(reader.end - reader.at)});
+    for (size_t i = 0; i < count; i++) {
+        mp_str(writer, flags[i]);
+        mp_bool(writer, true);
+    }
+    return mp_written(writer);
+}
+
 static void subscribe(fdn *client, registration *made)
 {
-    mp_writer moved = {0};
-    envelope sent = {.kind = SUBSCRIBE, .to = text_span(made->to), .id = made->id, .body = made->body};
-    if (!made->service && is_behind(client, made, current(client))) {
-        mp_reader reader = mp_read(made->body);
-        mp_head map = {0};
-        mp_next(&reader, &map);
-        mp_map(&moved, map.count + 1);
-        if (map.count > 0)
-            mp_raw(&moved, (mp_span){reader.at, (size_t)(reader.end - reader.at)});
-        mp_str(&moved, "moved");
-        mp_bool(&moved, true);
-        sent.body = mp_written(&moved);
-    }
+    mp_writer body = {0};
+    const char *flags[2];
+    size_t count = 0;
+    envelope sent = {.kind = SUBSCRIBE, .to = text_span(made->to), .id = made->id};
+    /* With these flags, a node takes the registration beyond its limits. It refuses a worker's unknown options. */
+    if (made->service ? made->was_accepted && !is_systems(sent.to) : is_behind(client, made, current(client)))
+        flags[count++] = "moved";
+    if (!made->service && made->was_accepted)
+        flags[count++] = "resumed";
+    sent.body = with_flags(made->body, flags, count, &body);
     /* A stream keeps a consumer's events, and two members of its group would take them out of order. */
     if (strncmp(made->to, CONSUMER_PREFIX, strlen(CONSUMER_PREFIX)) == 0)
         drain_legs_before(client, made, current(client));
     made->due_at = NEVER;
     leg_at(client, made, current(client))->state = SUBSCRIBED;
     enqueue(&current(client)->connections[made->channel], sent, NULL, NEVER);
-    mp_free(&moved);
+    mp_free(&body);
 }
 
 static bool has_unanswered_calls(const fdn *client, const registration *made)
@@ -98,6 +168,8 @@ void send_registrations(fdn *client)
 {
     for (registration *made = client->registrations, *next; made; made = next) {
         next = made->next;
+        if (!made->service && run_of(client, made) == NULL)
+            report_handled(client, made);
         if (client->is_draining)
             drain_registration(client, made);
         else if (current(client)->up && !made->is_inherited && made->due_at <= now_ms())
@@ -132,7 +204,9 @@ static fdn_call *add_registration(fdn *client, registration fresh)
 fdn_call *fdn_subscribe(fdn *client, const char *pattern, mp_span options)
 {
     char *to = text_copy(pattern, strlen(pattern));
-    return add_registration(client, (registration){.channel = EVENTS, .to = to, .body = mp_copy(options)});
+    registration fresh = {.channel = EVENTS, .to = to, .body = mp_copy(options)};
+    fresh.is_in_group = mp_peek(mp_find(options, "queue")).octets.size > 0;
+    return add_registration(client, fresh);
 }
 
 fdn_call *fdn_serve(fdn *client, const char *name, bool takes_stream, mp_span options)
@@ -163,15 +237,14 @@ registration *find_receiver(fdn *client, const envelope *heard)
 
 bool is_second_copy(registration *made, const envelope *heard)
 {
-    /* Each event reaches one member of a group, so a group has no duplicates. */
-    return heard->kind == EVENT && is_duplicate(&made->stamps, heard) &&
-           mp_peek(mp_find(made->body, "queue")).octets.size == 0;
+    return heard->kind == EVENT && is_duplicate(&made->stamps, heard, made->is_in_group);
 }
 
 void drop_unreceived(connection *from, const envelope *heard)
 {
     from->progress_at = now_ms();
-    count_drop(from->client, heard, STOPPED);
+    if (sequence_of(heard) == 0) /* otherwise the node gives the event back */
+        count_drop(from->client, heard, STOPPED);
 }
 
 void fdn_withdraw(fdn *client, uint64_t id)
@@ -182,6 +255,7 @@ void fdn_withdraw(fdn *client, uint64_t id)
     registration *gone = *at;
     if (gone == NULL)
         return;
+    report_handled(client, gone);
     for (uint64_t number = client->oldest; number <= client->newest; number++) {
         connection *through = &session_at(client, number)->connections[gone->channel];
         leg *ended = leg_at(client, gone, through->session);
@@ -212,6 +286,8 @@ void on_registration_end(connection *from, registration *made)
 {
     leg *ended = leg_at(from->client, made, from->session);
     from->session->has_gap |= ended->state != DRAINING && !made->service;
+    if (ended->state != DRAINING)
+        keep_gap(from->client, made, ended);
     ended->state = ENDED;
 }
 
@@ -222,6 +298,8 @@ void on_registration_error(connection *from, registration *made, mp_span failure
     leg *refused = leg_at(client, made, from->session);
     /* A node may lack a quorum for a while, or still hold this client's earlier registration. */
     bool may_pass = made->was_accepted && refused->state == SUBSCRIBED && !mp_is(mp_find(failure, "code"), "denied");
+    if (refused->state == CONFIRMED || refused->state == DRAINING)
+        keep_gap(client, made, refused);
     refused->state = ABSENT;
     if (from->session != current(client) && !is_awaited)
         return;
@@ -254,50 +332,48 @@ void adopt_registrations(fdn *client)
         made->is_inherited = false;
 }
 
-bool has_registrations(fdn *client, const session *at)
+bool has_registrations(const connection *at)
 {
-    for (registration *made = client->registrations; made; made = made->next)
-        if (is_open(leg_at(client, made, at)) || leg_at(client, made, at)->kept.first)
+    for (registration *made = at->client->registrations; made; made = made->next) {
+        const leg *there = leg_at(at->client, made, at->session);
+        if (made->channel == at->channel && (is_open(there) || there->kept.first || there->unreported > 0))
             return true;
+    }
     return false;
 }
 
 void end_registrations(fdn *client, session *at)
 {
     for (registration *made = client->registrations; made; made = made->next) {
-        leg *ended = leg_at(client, made, at);
-        ended->state = ABSENT;
-        for (outgoing *entry = ended->kept.first; entry; entry = entry->next)
-            entry->dropped = !is_post(entry); /* no answer can reach that node */
+        end_leg(client, made, leg_at(client, made, at));
         /* The former nodes need not wait for a confirmation that will not come. The client may have to return to one. */
         if (at == current(client))
             drain_legs_before(client, made, at);
     }
 }
 
-/* Returns the innermost running handler of a registration, or NULL. */
-static const handler_run *run_of(const fdn *client, const registration *made)
+/* An at-least-once cast arrives as a CALL. A mark behind at-least-once events reports them, so it waits as they do. */
+static int64_t kind_for_order(const envelope *heard)
 {
-    const handler_run *run = client->running;
-    while (run && run->registration_id != made->id)
-        run = run->outer;
-    return run;
+    if ((heard->kind != CALL && heard->kind != CORE) || !is_at_least_once(heard))
+        return heard->kind;
+    return heard->kind == CALL ? CAST : EVENT;
 }
 
 /* A call re-enters its handler, because that handler may wait for it. The frames of a request stream cannot be kept. */
 static bool waits_for_handler(const fdn *client, const registration *made, int64_t kind)
 {
-    if (kind == CORE || made->takes_stream || run_of(client, made) == NULL)
+    if (kind == CORE || kind == END || made->takes_stream || run_of(client, made) == NULL)
         return false;
     return client->running->depth >= NESTING_MAX || (kind != CALL && now_ms() < client->keeps_order_until);
 }
 
 /* Reports once that a cast or event re-enters a handler which waits for a call. */
-static void report_reentry(fdn *client, const registration *made, int64_t kind)
+static void report_reentry(fdn *client, const registration *made, const envelope *heard)
 {
     if (client->has_reported_reentry || client->keeps_order_until == 0)
         return;
-    if ((kind != CAST && kind != EVENT) || made->takes_stream || run_of(client, made) == NULL)
+    if ((kind_for_order(heard) != CAST && heard->kind != EVENT) || made->takes_stream || run_of(client, made) == NULL)
         return;
     client->has_reported_reentry = true;
     report(client, made->to, text_span("a handler has waited for half of its call's timeout, so later messages re-enter it"));
@@ -309,7 +385,7 @@ static outgoing *take_call(queue *from)
     outgoing *call = NULL;
     for (size_t left = from->size; left > 0; left--) {
         outgoing *entry = shift(from);
-        if (call == NULL && entry->envelope.kind == CALL)
+        if (call == NULL && kind_for_order(&entry->envelope) == CALL)
             call = entry;
         else
             push(from, entry);
@@ -320,8 +396,8 @@ static outgoing *take_call(queue *from)
 /* Removes the kept message whose handler may run. Returns NULL if there is none. */
 static outgoing *take_due(fdn *client, registration *made, queue *kept)
 {
-    if (!waits_for_handler(client, made, kept->first->envelope.kind)) {
-        report_reentry(client, made, kept->first->envelope.kind);
+    if (!waits_for_handler(client, made, kind_for_order(&kept->first->envelope))) {
+        report_reentry(client, made, &kept->first->envelope);
         made->has_cycle &= kept->size > 1;
         return shift(kept);
     }
@@ -335,13 +411,30 @@ bool keep(connection *from, registration *made, const envelope *heard)
 {
     fdn *client = from->client;
     leg *later = leg_at(client, made, from->session);
-    if (!later->kept.first && !is_behind(client, made, from->session) && !waits_for_handler(client, made, heard->kind)) {
-        report_reentry(client, made, heard->kind);
+    bool is_first = !later->kept.first && !is_behind(client, made, from->session);
+    if (is_first && !waits_for_handler(client, made, kind_for_order(heard))) {
+        report_reentry(client, made, heard);
         return false;
     }
     push(&later->kept, copy_of(*heard)); /* the node's window bounds this queue */
     client->has_kept = true;
     return true;
+}
+
+void keep_behind_call(connection *from, const envelope *heard)
+{
+    for (registration *made = from->client->registrations; made; made = made->next) {
+        queue *kept = &leg_at(from->client, made, from->session)->kept;
+        for (outgoing *entry = kept->first; entry; entry = entry->next) {
+            if (entry->envelope.kind != CALL || entry->envelope.id != heard->id)
+                continue;
+            if (heard->kind == CANCEL)
+                entry->dropped = true;
+            else
+                push(kept, copy_of(*heard));
+            return;
+        }
+    }
 }
 
 /* Delivers one kept message whose turn has come. Returns false if there is none. */
@@ -359,6 +452,8 @@ static bool deliver_next(fdn *client)
             if (entry == NULL)
                 continue;
             client->kept_delivered++;
+            if (!entry->is_stale)
+                note_begun(&at->connections[made->channel], made, &entry->envelope);
             if (!entry->dropped)
                 deliver(&at->connections[made->channel], made, &entry->envelope);
             forget(entry);

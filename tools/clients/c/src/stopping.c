@@ -101,7 +101,7 @@ void fdn_close(fdn *client)
         fdn_withdraw(client, client->registrations->id);
     poll_until(client, has_said_everything);
     for (uint64_t number = client->oldest; number <= client->newest + 1; number++) {
-        say_bye(session_at(client, number));
+        say_bye(session_at(client, number), NULL);
         end_session(session_at(client, number), why);
     }
     flush_drops(client); /* their reasons differ */

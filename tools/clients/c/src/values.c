@@ -41,6 +41,21 @@ bool equals(mp_span one, mp_span other)
     return one.size == other.size && (one.size == 0 || memcmp(one.at, other.at, one.size) == 0);
 }
 
+bool is_systems(mp_span name)
+{
+    return name.size > strlen("fdn.") && memcmp(name.at, "fdn.", strlen("fdn.")) == 0;
+}
+
+bool is_at_least_once(const envelope *heard)
+{
+    return mp_find_integer(heard->meta, META_DELIVERY).size > 0;
+}
+
+uint64_t sequence_of(const envelope *event)
+{
+    return event->kind == EVENT ? mp_number(mp_find_integer(event->meta, META_SEQUENCE), 0) : 0;
+}
+
 void release(mp_span *span)
 {
     free((void *)span->at);

@@ -129,6 +129,7 @@ bool needs_credit(int64_t kind)
     case ACK:
     case CREDIT:
     case CORE:
+    case HANDLED:
         return false;
     }
     return true;

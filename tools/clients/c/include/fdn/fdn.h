@@ -1,5 +1,5 @@
-/* A client of fdn: calls and is called, streams, publishes and subscribes, and finds another node when its own is lost
- * or stops.
+/* A client of fdn: calls and is called, streams, publishes and subscribes, and finds another node when its own is lost,
+ * is wedged or stops.
  *
  *     const char *nodes[] = {"tcp://127.0.0.1:7400", NULL};
  *     fdn *client = fdn_open("fdn", "shop", nodes, &(fdn_handlers){0}, NULL);
@@ -29,7 +29,8 @@ typedef struct fdn_call fdn_call;
 
 typedef struct {
     mp_span subject, body, headers, origin; /* subject: text; origin: a str, or empty */
-    uint64_t missed;                        /* dropped before this one, because we read too slowly */
+    uint64_t missed;                        /* the number of events that are known to be lost before this one */
+    bool has_gap;                           /* an unknown number of further events may be lost before this one */
 } fdn_event;
 
 /* Those that are not needed may be left out. */
@@ -73,7 +74,9 @@ typedef struct {
 
 typedef enum { FDN_NOTHING, FDN_ITEM, FDN_END, FDN_FAILED } fdn_taken;
 
-/* `endpoints` ends with NULL. Returns NULL without an endpoint. The handlers may be NULL. The first use dials. */
+/* `name` is the client's name in `fdn clients`, and callers address its services as `SERVICE@NAME`. Metrics count the
+ * client under that name if it matches [A-Za-z0-9._-]{1,64}. Names need not be unique.
+ * `endpoints` ends with NULL. Returns NULL without an endpoint. The handlers may be NULL. The first use dials. */
 fdn *fdn_open(const char *cluster, const char *name, const char *const *endpoints, const fdn_handlers *, void *user);
 
 /* Ends all services and subscriptions without losing a message. It polls until the nodes have sent their last calls,
@@ -114,7 +117,8 @@ void fdn_cast(fdn *client, const char *to, mp_span body, mp_span headers);
 void fdn_publish(fdn *client, const char *subject, mp_span body, mp_span headers);
 
 /* Polls until the node has all earlier casts and events, for at most `timeout_ms` on each channel (0: 30 s).
- * Returns false after that time, or if a message since the last flush was refused or may be lost. */
+ * Returns false after that time, or if a message since the last flush was refused or may be lost. A node refuses a cast
+ * to a name that no instance serves. */
 bool fdn_flush(fdn *client, uint64_t timeout_ms);
 
 /* Both are answered like a call, whose id is then the subscription's. `options`: a map of section 4.5, 4.7 or 4.24.
