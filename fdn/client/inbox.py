@@ -418,10 +418,14 @@ class Inbox:
         A queue group gets only one copy.
         """
         match received.meta.get(Meta.TERM):
-            case [str(publisher), int(number)] if 0 <= number < 2**63:
+            case [str(publisher), int(number), str() | bytes() as key, is_repetition] if 0 <= number < 2**63:
                 self.has_new_stamps = True
-                if not self._add_stamp(publisher, number):
+                # A repetition that is older than an event of its key was published before this subscription began.
+                is_newest = number > self._series_stamps.get((publisher, key), -1)
+                if not self._add_stamp(publisher, number) or (is_repetition and not is_newest):
                     return True
+                if key and is_newest and not is_repetition:
+                    self._set_newest((publisher, key), number)
         if self.queue or type(stamp := received.meta.get(Meta.STAMP)) is not int:
             return False
         origin = str(received.meta.get(Meta.ORIGIN))
@@ -430,13 +434,16 @@ class Inbox:
         if series is None:
             return 0 <= stamp < 2**63 and not self._add_stamp(origin, stamp)
         # each node numbers the series of `latest=True` by itself
-        key = origin, received.to if self.is_latest else series
-        if stamp <= self._series_stamps.get(key, -1):
+        name = origin, received.to if self.is_latest else series
+        if stamp <= self._series_stamps.get(name, -1):
             return True
-        self._series_stamps[key] = stamp
+        self._set_newest(name, stamp)
+        return False
+
+    def _set_newest(self, series: tuple[str, object], stamp: int) -> None:
+        self._series_stamps[series] = stamp
         if len(self._series_stamps) > _STAMPS_MAX:
             self._series_stamps.popitem(last=False)
-        return False
 
     def _add_stamp(self, origin: str, stamp: int) -> bool:
         """Remember a stamp, and return whether it is new."""
@@ -452,8 +459,8 @@ class Inbox:
         return True
 
     def forget_old_stamps(self) -> None:
-        """Forget the stamps, unless one has arrived since the previous call."""
-        if not self.has_new_stamps:
+        """Forget the stamps, unless one has arrived since the previous call, or a copy may wait behind a backlog."""
+        if not (self.has_new_stamps or self.queued):
             self._stamps.clear()
             self._series_stamps.clear()
         self.has_new_stamps = False

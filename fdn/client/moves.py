@@ -26,6 +26,7 @@ __all__ = ("ClientMoves",)
 
 _MEMBERS: Final = "fdn.node.members"
 _MEMBERS_EVERY_S: Final = 30.0
+_STAMPS_S: Final = 600.0  # an idle subscription remembers its stamps for at least this time
 _MEMBERS_TIMEOUT_S: Final = 5.0
 _ALONE_EVERY_S: Final = 0.5  # the first interval between two polls for the members, while the node has no peers
 _ALONE_GROWTH: Final = 1.1  # the factor by which that interval grows
@@ -62,6 +63,7 @@ class ClientMoves:
         self._must_move = False  # whether the node stops, so that the client leaves it even without another node
         self._left_node = ""  # the id of the node that the client has left last
         self._left_at = 0.0
+        self._forgets_at = 0.0  # the earliest time for `Inbox.forget_old_stamps`
         self._usable: dict[str, str] = {}  # the endpoints in the last member list, by node id
         self._newcomer = ""  # the id of the member that has become usable last
         self._tried_at: dict[str, float] = {}  # by endpoint, when a newcomer has ended the backoff
@@ -80,7 +82,8 @@ class ClientMoves:
         """Request the members. Long after a move, also forget the stamps that reveal repeated events."""
         self._request_members(now)
         receivers = self._core.receivers
-        if not receivers.held and now >= self._left_at + _MEMBERS_EVERY_S:
+        if not receivers.held and now >= self._forgets_at:
+            self._forgets_at = now + _STAMPS_S
             for inbox in receivers.inboxes.values():
                 inbox.forget_old_stamps()
 
@@ -91,6 +94,7 @@ class ClientMoves:
     def on_connected(self, now: float) -> None:
         """Forget the previous node, and ask the new one for the members."""
         self._wedge = None
+        self._forgets_at = now + _STAMPS_S
         if self._core.reconnects:
             self._request_members(now)
         self._cancel_move()

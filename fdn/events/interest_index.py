@@ -26,12 +26,14 @@ class InterestIndex:
     Attributes:
         patterns: Each valid interest, with its node's id.
         places: The place of each client's subscription, by its `Subscriber.id`.
+        moved: The `Subscriber.id` and the epoch of each subscription that has `Subscriber.moved`.
         lost: The node id and the `Subscriber.id` of each lost subscription, also if it has a newer place.
     """
 
     def __init__(self) -> None:
         self.patterns: PatternTrie[tuple[str, Interest]] = PatternTrie()
         self.places: dict[str, Place] = {}
+        self.moved: set[tuple[str, int]] = set()
         self.lost: set[tuple[str, str]] = set()
         self._by_node: Mapping[str, Mapping[Interest, None]] = {}
 
@@ -55,6 +57,8 @@ class InterestIndex:
                 self.places[client.id] = Place(node, client.epoch, interest.lost)
             if interest.lost:
                 self.lost.add((node, client.id))
+            elif client.moved:
+                self.moved.add((client.id, client.epoch))
 
     def _remove(self, node: str, interest: Interest) -> None:
         self.patterns.discard(interest.pattern, (node, interest))
@@ -63,3 +67,5 @@ class InterestIndex:
                 del self.places[client.id]
             if interest.lost:
                 self.lost.discard((node, client.id))
+            else:
+                self.moved.discard((client.id, client.epoch))

@@ -256,10 +256,13 @@ class Interests:
         return node == self._me or (member is not None and member.status in ("alive", "suspect"))
 
     def hands_over(self, node: str, subscriber: str) -> bool:
-        """Return whether a node drains, and so sends a client's subscription its backlog by itself."""
+        """Return whether a node drains, and a client that has moved away still reads its backlog there."""
         member = self._view.members.get(node)
         drains = member is not None and member.status == "alive" and member.state is NodeState.DRAINING
-        return drains and (node, subscriber) not in self._current().lost
+        index = self._current()
+        place = index.places.get(subscriber)
+        is_read = place is not None and (subscriber, place.epoch) in index.moved
+        return drains and is_read and (node, subscriber) not in index.lost
 
     def patterns_of(self, subject: str) -> dict[str, list[str]]:
         """Return the subscribed patterns that match a subject, by node."""

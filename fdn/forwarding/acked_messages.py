@@ -96,7 +96,7 @@ class AckedMessages:
         if term is not None and self._has_taken(session, term):
             session.reply(Envelope(Kind.ACK, "", envelope.id))
             return
-        message = ClientMessage(identity, is_stored=is_repeated(meta))
+        message = ClientMessage(identity, is_repeated=is_repeated(meta))
         guarantees = DeliveryGuarantees(
             key=options.key or "",
             confirm=meta.get(MetaKey.DELIVERY) == _CONFIRM,

@@ -256,7 +256,7 @@ class ClientSubscriptions:
                 concurrency=1,
                 latest=request.latest,
                 decoder=_raw,
-                subscriber=_subscriber_of(origin, envelope.id) if follows or request.queue else None,
+                subscriber=_subscriber_of(origin, envelope.id, request.moved) if follows or request.queue else None,
                 is_moving=is_moving,
             )
         except Error as error:
@@ -606,7 +606,7 @@ class ClientSubscriptions:
                     meta[_STAMP] = given[_NUMBER]
                 # A client's event gets another stamp at each node through which the client repeats it.
                 if plain_receipts is not None and (term := read_term(given)) is not None:
-                    meta[int(MetaKey.TERM)] = f"{term.client}/{term.series:x}", term.number
+                    meta[int(MetaKey.TERM)] = f"{term.client}/{term.series:x}", term.number, term.key, term.is_repeated
             missed = sum_missed(missed, event.missed)
             if missed:
                 meta[int(MetaKey.MISSED)] = missed
@@ -678,10 +678,10 @@ class ClientSubscriptions:
         session.reply(Envelope(Kind.ERROR, "", number, 0, None, encode(to_wire(error, node=self._node))))
 
 
-def _subscriber_of(session: Session, number: int) -> Subscriber:
+def _subscriber_of(session: Session, number: int, is_moved: bool) -> Subscriber:
     """Return how the node's record lists a client's subscription. A client cannot claim the id of another key's."""
     identity = b"%b/%b/%d" % (session.key or b"", session.peer.encode(), number)
-    return Subscriber(blake3.blake3(identity).hexdigest(length=_ID_BYTES), max(1, session.hello.epoch))
+    return Subscriber(blake3.blake3(identity).hexdigest(length=_ID_BYTES), max(1, session.hello.epoch), moved=is_moved)
 
 
 def _skip(deliver: _Deliver, delivery: QueuedEvent, ticket: Ticket) -> None:

@@ -154,11 +154,13 @@ class Subscriber(msgspec.Struct, frozen=True, array_like=True):
         id: For a client, a name that is the same at every node. For the node itself, it is empty or `#NUMBER`.
         epoch: The epoch of the client's connection, so that its newest one counts. It is 0 for the node itself.
         blocked: Whether the client of a group member is blocked, so that other members go first.
+        moved: Whether the client still reads its former node's backlog, so that publishers need not send it again.
     """
 
     id: str = ""
     epoch: int = 0
     blocked: bool = False
+    moved: bool = False
 
 
 class Interest(msgspec.Struct, frozen=True, omit_defaults=True):

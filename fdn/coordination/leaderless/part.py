@@ -136,17 +136,23 @@ class LeaderlessPart(Part):
 
         Raises:
             ConfigError: The storage cannot be read.
+            Unreachable: The disk fails at the first use, when the storage is created.
         """
         folder = self._identity.folder
         wall_ms = int(self.kernel.wall() * 1000)
-        if folder is None or (self._is_stateless and not self._identity.has_copies):
+        has_copies = self._identity.has_copies
+        if folder is None or (self._is_stateless and not has_copies):
             return
         storage = CopyStorage(folder / COPIES_FILE, add_checksums)
         self._thread = StorageThread(storage, f"fdn-copies-{self._identity.name}", self._loop, self._on_failure)
         try:
             found = await self._thread.open()
         except StorageError as error:
-            raise ConfigError(str(error)) from error
+            if has_copies:
+                raise ConfigError(str(error)) from error
+            self._on_failure(error)
+            failed = f"the disk of node {self._identity.name} has failed: {error.__cause__ or error}"
+            raise Unreachable(failed, hint="use another node, or repair the disk and restart this one") from error
         for copy in found:
             if copy.space != ROLLBACK_SPACE:
                 (self.eventual if copy.space == SPACE else self.registers).restore(copy)

@@ -244,7 +244,7 @@ class AckedDelivery:
         is_new = None
         # an invalid subject raises first
         is_stored = self._events.publisher.route(subject).is_stored
-        if (is_stored or guarantees.id is not None) and not (client and client.is_stored):
+        if (is_stored or guarantees.id is not None) and not (client and client.is_repeated):
             is_new = await self._events.gate.store(
                 subject, payload := encode_value(payload, self._may_note), guarantees.key or None, guarantees.id
             )
@@ -256,7 +256,11 @@ class AckedDelivery:
         copies: list[tuple[Destination, str]] = []
         route = self._events.publisher.route(subject)  # look up again: the subscribers may have changed during the wait
         for vacant in sorted(self._events.vacancies.of(subject, route)):
-            self._events.recorder.drops.report("event", subject, f"the consumer group {vacant} has no member any more")
+            if client and client.is_repeated:
+                self._redelivery.await_member(vacant, message)
+            else:
+                reason = f"the consumer group {vacant} has no member any more"
+                self._events.recorder.drops.report("event", subject, reason)
         if route.is_stamped:
             message.meta |= self._events.publisher.new_stamp()
         # A plain subscriber is one outside any queue group.
@@ -303,7 +307,7 @@ class AckedDelivery:
         groups_here = [group for group in groups_here if self._local.is_new(message, group.name)]
         try:
             if plain_here:
-                await self._for_clients.deliver_here(message, _event(message))
+                await self._for_clients.deliver_here(message, message.as_event())
             passed_on = [await self._deliver_to_local_group(message, group, guarantees) for group in groups_here]
         except BaseException:
             self._forget_identity(message, "", *(group.name for group in groups_here))  # a client sends it again
@@ -326,16 +330,25 @@ class AckedDelivery:
             raise BadRequest(
                 f"causal={guarantees.label!r} for a cast", hint="only events have a causal order: publish it"
             )
-        self._directory.route(target)
+        if not (is_repeated := client is not None and client.is_repeated):
+            self._directory.route(target)
         # The look-up above raises `NotFound` early. It is repeated below, because this line may wait.
         message, ends_at = await self._build_message(Kind.CAST, target, payload, guarantees, client)
+        if is_repeated and not self._members(Kind.CAST, target, target):
+            message.to = target.partition("@")[0]
+            self._redelivery.await_member(target, message)
+            return
         route = self._directory.route(target)
         message.to = route.to
+        if guarantees.key and self._redelivery.must_follow(target, message):
+            follower = self._redelivery.follow(target, message)
+            if guarantees.confirm:
+                await self._confirm((follower,), ends_at, client)
+            return
         if route.is_exact:  # a later holder of the name is another instance
             target = f"{route.to}@{route.instances[0]}"
             message.meta = route.mark(message.meta, route.instances[0])
-        # As in `publish`: the node with the key's unhandled messages, or else the key's hash, or else the route's next
-        # node.
+        # As in `publish`: the node with the key's unhandled messages, or else the key's hash, or else the next node.
         pinned = self._redelivery.pinned_destination(target, guarantees.key) if guarantees.key else None
         node = pinned[0] if pinned else route.node_of_key(guarantees.key) if guarantees.key else route.next()
         if self._allowances.by_node:
@@ -733,7 +746,7 @@ class AckedDelivery:
         publisher = self._events.publisher
         for _ in range(self._receivers_max):
             if await publisher.local.send_acknowledged(
-                _event(message), False, (group,), message.deadline_at, self._receipts.issue_local
+                message.as_event(), False, (group,), message.deadline_at, self._receipts.issue_local
             ):
                 return None
             left = next((each for each in publisher.route(message.to).groups if each.name == group.name), None)
@@ -785,7 +798,3 @@ class AckedDelivery:
             self._transmitter.forget((node, channel))
         self._redelivery.on_gone(node, reason)
         self.intake.on_gone(node)
-
-
-def _event(message: Message) -> Envelope:
-    return Envelope(Kind.EVENT, message.to, 0, 0, message.meta or None, message.body)

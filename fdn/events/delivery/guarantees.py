@@ -45,12 +45,12 @@ class ClientMessage(msgspec.Struct):
 
     Attributes:
         identity: The id that the client has given it, or None.
-        is_stored: Whether a former node has passed it to its durable stream.
+        is_repeated: Whether a former node has taken it, and so has passed it to its durable stream.
         confirm: Set by the submission, in place of its own wait for the confirmation.
     """
 
     identity: MessageId | None
-    is_stored: bool = False
+    is_repeated: bool = False
     confirm: Callable[[], Awaitable[None]] | None = None
 
 

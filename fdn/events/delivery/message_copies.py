@@ -8,7 +8,7 @@ from msgspec import Raw
 from fdn.events.delivery.wire_format import MessageId
 from fdn.messages.delivery_receipt import Receipt
 from fdn.transports.channel import Channel
-from fdn.transports.wire.envelope import Kind, MetaKey
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
 __all__ = ("CHANNELS", "Destination", "Message", "MessageCopy", "OpenCopies", "destination_of")
 
@@ -98,6 +98,10 @@ class Message:
         message.serial = self.serial
         message.followed_at = self.followed_at
         return message
+
+    def as_event(self) -> Envelope:
+        """Return the envelope for this node's own subscriptions."""
+        return Envelope(Kind.EVENT, self.to, 0, 0, self.meta or None, self.body)
 
     def for_redelivery(self) -> "Message":
         """Return a `copy` that no fence drops. Its client may have forgotten it, because a receiver had it."""

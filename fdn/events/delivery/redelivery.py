@@ -159,6 +159,11 @@ class Redelivery:
         self._followers.setdefault((group, message.key), []).append(copy)
         return copy.message
 
+    def await_member(self, group: str, message: Message) -> None:
+        """Park a message that a client repeats. Its receiver may have ended with the client's former node."""
+        copy = self._sender.admit(message.copy(), destination_of(self._node, message.kind), group)
+        self.carry_out([Reroute((copy,), "its receiver has ended")])
+
     def on_ack(self, destination: Destination, ack: DeliveryAck, generation: int) -> None:
         """Process an ACK. `generation` is the receiver's boot generation."""
         self.on_restart(destination[0], generation)
@@ -354,6 +359,8 @@ class Redelivery:
         if is_behind and not copy.was_queued:
             self._followers.setdefault((copy.group, message.key), []).append(copy)
             return []
+        if message.kind == Kind.CAST and "@" in copy.group and MetaKey.PINNED not in message.meta:
+            self._pin(copy)
         last = copy.tried[-1] if copy.tried else ""
         for node in () if is_behind else self._candidates(copy, "" if copy.parked_until else last):
             if node != self._node:
@@ -371,13 +378,22 @@ class Redelivery:
             self._redirect(copy, node_of_key(message.key, absent))
             return self._keep(copy, reason)
         if not copy.parked_until:
-            # Only a copy that a receiver has acknowledged before, or a kept copy, is parked.
-            copy.parked_until = now + self._settings.member_wait_s if copy.was_queued else copy.kept_until
+            # Only a copy that a receiver may have acknowledged before, or a kept copy, is parked.
+            term = message.identity and message.identity.term
+            may_wait = copy.was_queued or (term is not None and term.is_repeated)
+            copy.parked_until = now + self._settings.member_wait_s if may_wait else copy.kept_until
         if now >= copy.parked_until:
             return self._sender.give_up(copy, reason)
         self._copies.park(copy)
         # A parked copy counts against the limits of `_copies`, not against the sender's buffer.
         return self._sender.release(copy)
+
+    def _pin(self, copy: MessageCopy) -> None:
+        """Bind a cast to the one instance that its target names, as soon as that instance exists."""
+        message = copy.message
+        if self._members(message.kind, message.to, copy.group) and (route := self._route_of(copy.group)).is_exact:
+            copy.group = f"{route.to}@{route.instances[0]}"
+            message.meta = route.mark(message.meta, route.instances[0])
 
     def _take_followers(self) -> tuple[MessageCopy, ...]:
         followers, self._followers = self._followers, {}

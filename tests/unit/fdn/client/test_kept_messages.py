@@ -278,3 +278,67 @@ async def test_a_subscribing_client_drops_an_event_that_its_publisher_repeats(de
         await send(2)
         await until(lambda: 2 in handled, timeout_s=30)
         assert handled == [1, 2]
+
+
+@pytest.mark.parametrize(("receiver", "target"), [("service", "orders"), ("service", "orders@n1"), ("group", "orders")])
+@virtual
+async def test_a_repeated_message_waits_for_a_receiver_that_has_ended_with_the_node(receiver, target):
+    async with Cluster(3) as cluster, cluster.client(0, timeout=60) as client:
+        await receive(cluster[0], receiver, handled := [], 1000)
+        await asyncio.sleep(2)
+        send = client.cast if receiver == "service" else client.publish
+        for number in 1, 2:
+            await send(target, number, delivery="at_least_once", key="k")
+        cluster.kill(0)
+        await asyncio.sleep(3)
+        client._core.connection.addresses.next_round = lambda: [cluster[1].endpoint]
+        cluster.disconnect(client.node_name, client)
+        await asyncio.sleep(10)
+        await receive(await cluster.start(0), receiver, handled)
+        await until(lambda: handled, timeout_s=30)
+        await send(target, 3, delivery="at_least_once", key="k")
+        await asyncio.sleep(10)
+        assert list(dict.fromkeys(handled)) == [1, 2, 3]
+        assert await client.flush() == 0
+
+
+@virtual
+async def test_a_repeated_cast_waits_for_its_named_client():
+    async with Cluster(3) as cluster, cluster.client(0, timeout=60) as client:
+        handled = []
+
+        async def serve(name, node, seconds=0.0):
+            async def take(number: int) -> None:
+                await asyncio.sleep(seconds)
+                handled.append((name, number))
+
+            await cluster.client(node, name=name, reconnect=False).serve("orders", take)
+
+        await serve("printer", 0, 30)
+        for number in range(4):
+            await client.cast("orders@printer", number, delivery="at_least_once", key=str(number))
+        await serve("other", 2)
+        cluster.kill(0)
+        await asyncio.sleep(10)
+        cluster._machines.pop("printer")
+        await serve("printer", 2)
+        await asyncio.sleep(10)
+        assert sorted(handled) == [("printer", number) for number in range(4)]
+
+
+@virtual
+async def test_a_repeated_event_does_not_follow_a_newer_one_at_a_later_client():
+    async with Cluster(3) as cluster, cluster.client(0, timeout=60) as client, cluster.client(0) as subscriber:
+        handled = []
+        await receive(cluster[0], "subscription", [], 1000)  # so the client keeps its events
+        await asyncio.sleep(2)
+        send = sender(client, "subscription")
+        await send(1)
+        await subscriber.subscribe("orders", lambda event: handled.append(event.payload))
+        await send(2)
+        await until(lambda: handled)
+        cluster.kill(0)
+        await until(lambda: {client.node_name, subscriber.node_name} <= {"n2", "n3"}, timeout_s=30)
+        await send(3)
+        await until(lambda: 3 in handled, timeout_s=30)
+        assert handled == [2, 3]

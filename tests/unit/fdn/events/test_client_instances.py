@@ -261,3 +261,36 @@ async def test_a_client_refuses_an_invalid_queue(options):
     async with Cluster(1) as cluster:
         with pytest.raises(fdn.ConfigError):
             await cluster.client().subscribe("orders", **options)
+
+
+@virtual
+async def test_events_follow_a_client_that_has_lost_a_draining_node():
+    async with Cluster(3, drain_timeout_s=20) as cluster:
+        seen, client = [], await client_at(cluster, "n1")
+        client._core.connection.addresses.next_round = lambda: [cluster["n2"].endpoint]
+        await client.subscribe("orders", recorder(seen))
+        await cluster["n1"].subscribe("orders", recorder([], run_s=1000))  # prolongs the drain
+        await cluster["n2"].subscribe("orders", recorder([]))
+        publishing = asyncio.create_task(publish_for(30, cluster["n3"], **ONCE))
+        await cluster.advance(1)
+        cluster.cut("n1", client)
+        await cluster.advance(0.5)
+        await cluster.stop("n1")
+        count = await publishing
+        await cluster.advance(5)
+        assert seen == list(range(count))
+
+
+@virtual
+async def test_quick_polls_for_the_members_forget_no_stamp():
+    async with Cluster(2) as cluster:
+        client = await client_at(cluster, "n1")
+        await client.subscribe("orders", recorder([]))
+        await cluster["n2"].publish("orders", 1, **ONCE)
+        await cluster.advance(1)
+        cluster.kill("n2")  # a node without peers is polled often
+        await cluster.advance(200)
+        (inbox,) = client._core.receivers.inboxes.values()
+        assert inbox._stamps
+        await cluster.advance(1300)
+        assert not inbox._stamps

@@ -1,7 +1,7 @@
 import pytest
 
 from fdn.consensus.storage import CopyStorage
-from fdn.errors import BadRequest, ConfigError, Error
+from fdn.errors import BadRequest, ConfigError, Error, Unreachable
 from fdn.runtime.membership.identity import COPIES_FILE
 from fdn.testing import Cluster, virtual
 
@@ -40,6 +40,17 @@ async def test_a_disk_that_fails_promises_nothing():
         for _ in range(2):
             with pytest.raises(Error, match="disk has failed"):
                 await cluster[0].eventual.counter("c").add()
+
+
+@virtual
+async def test_a_disk_that_fails_before_the_first_use_is_no_fault_of_the_caller(monkeypatch):
+    def fail(storage):
+        raise OSError("disk I/O error")
+
+    monkeypatch.setattr(CopyStorage, "_open", fail)
+    async with Cluster(1) as cluster:
+        with pytest.raises(Unreachable, match="the disk of node n1 has failed: disk I/O error"):
+            await cluster[0].eventual.counter("c").add()
 
 
 @virtual
