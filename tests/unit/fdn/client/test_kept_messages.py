@@ -318,8 +318,13 @@ async def test_a_repeated_cast_waits_for_its_named_client():
         for number in range(4):
             await client.cast("orders@printer", number, delivery="at_least_once", key=str(number))
         await serve("other", 2)
+        for node in 1, 2:
+            cluster.cut(node, client)  # until they have forgotten the first printer
         cluster.kill(0)
-        await asyncio.sleep(10)
+        await asyncio.sleep(3)
+        cluster.heal()
+        await until(lambda: client.node_name in ("n2", "n3"), timeout_s=30)
+        await asyncio.sleep(3)
         cluster._machines.pop("printer")
         await serve("printer", 2)
         await asyncio.sleep(10)
