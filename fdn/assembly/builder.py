@@ -562,7 +562,9 @@ class Assembly:
         clients.calls.is_last_to_stop = lambda: self._stopping is not None and not self._hands_over
         clients.calls.is_starting = lambda: not self._announcer.is_offering
         clients.calls.is_joining = lambda: not self._has_joined.is_set()
-        clients.calls.policies = ClientPolicies(self._resilient.get, are_configured=bool(self.settings.services))
+        clients.calls.policies = ClientPolicies(
+            self._resilient.get, lambda: self._stopping is not None, are_configured=bool(self.settings.services)
+        )
         return clients
 
     def _build_acked_delivery(self) -> "AckedDelivery":

@@ -128,7 +128,7 @@ class Gateway:
         self._cast_with = observed(caller.observer, "cast.out", caller.cast_with)
         self._streams = streams
         self._queues = queues
-        self._flows = CastFlows(caller, queues)
+        self._flows = CastFlows(caller, queues, lambda target: self.policies.has_rate(target))
         self.unsent = self._flows.unsent
         self._handover = handover
         self._backlogs = queues.backlogs

@@ -12,7 +12,7 @@ last one, whose drain waits for it.
 
 import contextlib
 import functools
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from fdn.calls.caller import Caller
 from fdn.calls.flow_queues import FlowKeys, FlowQueues, WaitingMessage
@@ -34,7 +34,8 @@ _ROUTES_MAX = 4096
 class CastFlows:
     """Computes the `FlowKeys` of casts and calls. All methods belong to the data plane's loop."""
 
-    def __init__(self, caller: Caller, queues: FlowQueues) -> None:
+    def __init__(self, caller: Caller, queues: FlowQueues, has_rate: Callable[[str], bool]) -> None:
+        self._has_rate = has_rate
         self._caller = caller
         self._queues = queues
         self._last_routes: dict[tuple[str, str], Route] = {}  # by the target and the match of waiting casts
@@ -55,11 +56,11 @@ class CastFlows:
         receivers = tuple((service, each) for each in (nodes if is_pinned else (_ANY_INSTANCE, *nodes)))
         path = tuple(("to", *receiver) for receiver in receivers)
         blocker = self._caller.allowances.blocker
-        # The flow is blocked only while every node that could take the message is full.
+        # The flow is blocked while every node that could take the message is full, and always under a rate limit.
         return FlowKeys(
             path=(*path, node) if node else path,
             receivers=receivers,
-            is_blocked=lambda: all(blocker(it, route.to) for it in nodes),
+            is_blocked=lambda: self._has_rate(name) or all(blocker(it, route.to) for it in nodes),
         )
 
     def choose(self, session: Session, envelope: Envelope) -> str:

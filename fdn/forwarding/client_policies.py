@@ -24,13 +24,17 @@ class ClientPolicies:
 
     Args:
         resilient: Returns the node's resilient caller, which is built at its first use.
+        is_stopping: Returns whether the node stops.
 
     Attributes:
         are_configured: Whether the node's settings have a policy.
     """
 
-    def __init__(self, resilient: "Callable[[], ResilientCaller]", *, are_configured: bool) -> None:
+    def __init__(
+        self, resilient: "Callable[[], ResilientCaller]", is_stopping: Callable[[], bool], *, are_configured: bool
+    ) -> None:
         self._resilient = resilient
+        self._is_stopping = is_stopping
         self.are_configured = are_configured
 
     def apply_to(self, envelope: Envelope) -> bool:
@@ -50,9 +54,14 @@ class ClientPolicies:
         """Open a streaming call; see `ResilientCaller.open`."""
         return self._resilient().open(call.to, send, options, _policy_of(call))
 
+    def has_rate(self, target: str) -> bool:
+        """Return whether casts to a target may have to wait in `pace`."""
+        return self.are_configured and self._resilient().has_rate(target)
+
     async def pace(self, cast: Envelope) -> None:
-        """Wait until the rate of its service admits a cast."""
-        if self.are_configured and (turn := self._resilient().pace(cast.to, False)) is not None:
+        """Wait until the rate of its service admits a cast. A stopping node admits those that no client has kept."""
+        is_urgent = bool if MetaKey.TERM in (cast.meta or ()) else self._is_stopping
+        if self.are_configured and (turn := self._resilient().pace(cast.to, False, is_urgent)) is not None:
             await turn
 
 

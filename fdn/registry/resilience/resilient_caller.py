@@ -255,26 +255,31 @@ class ResilientCaller:
             opened.first_reply.add_done_callback(lambda it: None if it.cancelled() else report(it.exception()))
         return opened
 
-    def pace(self, target: str, refuses: bool) -> Awaitable[None] | None:
+    def has_rate(self, target: str) -> bool:
+        """Return whether casts to a target may have to wait for a rate limit."""
+        return (guarded := self._guard_of(target, None)) is not None and bool(guarded.safeguard.policy.rate_max)
+
+    def pace(self, target: str, refuses: bool, is_urgent: Callable[[], bool] = bool) -> Awaitable[None] | None:
         """Count a cast against its service's rate. Return None, or a wait for the cast's turn, which counts it.
 
-        The wait raises `Overloaded` if `refuses`, and `DeadlineExceeded` at the current scope's deadline.
+        The wait raises `Overloaded` if `refuses`, and `DeadlineExceeded` at the current scope's deadline. It ends
+        early once `is_urgent` returns True.
         """
         if (guarded := self._guard_of(target, None)) is None or target.startswith("fdn."):
             return None
         rate = guarded.safeguard.rate
         if not rate.waiting and rate.take(self._count_members(), self._now()):
             return None
-        return self._wait_for_rate(guarded.safeguard, refuses)
+        return self._wait_for_rate(guarded.safeguard, refuses, is_urgent)
 
-    async def _wait_for_rate(self, safeguard: PolicyState, refuses: bool) -> None:
+    async def _wait_for_rate(self, safeguard: PolicyState, refuses: bool, is_urgent: Callable[[], bool]) -> None:
         if refuses:
             raise safeguard.above_rate(self._count_members())
         rate, scope = safeguard.rate, scope_var.get()
         rate.waiting += 1
         try:
             async with asyncio.timeout_at(scope.deadline_at or None if scope else None), rate.turn:
-                while not rate.take(self._count_members(), self._now()):
+                while not rate.take(self._count_members(), self._now()) and not is_urgent():
                     await self._caller.sleep(min(rate.interval_s(self._count_members()) / 4, _PACE_S_MAX))
         except TimeoutError:
             raise DeadlineExceeded(

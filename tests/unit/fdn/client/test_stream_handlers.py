@@ -88,14 +88,14 @@ async def test_a_refused_call_leaves_its_items_unread():
 
 
 @virtual
-async def test_a_stream_that_ends_with_the_node_of_its_client_names_that_node():
+async def test_a_stream_that_ends_with_the_node_of_a_client_that_cannot_move_names_that_node():
     async def endless():
         while True:
             yield 1
             await asyncio.sleep(0.1)
 
     async with Cluster(2, drain_timeout_s=1) as cluster:
-        await cluster.client("n2").serve("endless", endless)
+        await cluster.client("n2", reconnect=False).serve("endless", endless)
         stream = cluster[0].stream("endless")
         await anext(stream)
         await cluster[1].stop()

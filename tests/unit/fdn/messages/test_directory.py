@@ -41,5 +41,5 @@ class Backwards:
 
 def test_a_custom_chooser_may_select_the_node():
     route = Route("math.add", ["a", "b", "c"], 0, Backwards("a", "b", "c"))
-    assert (route.next(), route.next_but(["c"]), route.of_key("first")) == ("c", "b", "a")
-    assert route.of_key("other") == node_of_key("other", ["a", "b", "c"])
+    assert (route.next(), route.next_but(["c"]), route.pick(key="first")) == ("c", "b", "a")
+    assert route.pick(key="other") == node_of_key("other", ["a", "b", "c"])

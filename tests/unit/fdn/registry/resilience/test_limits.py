@@ -23,6 +23,10 @@ async def shop(kind, policy=None):
     """Yield a sender at n1, that node, and the log of the service, which runs on n2 and n3."""
     app, log = fdn.App(), []
 
+    @app.service("clock")
+    async def clock() -> float:
+        return asyncio.get_running_loop().time()
+
     @app.service("shop")
     class Shop:
         def __init__(self, node: fdn.Node):
@@ -158,6 +162,20 @@ async def test_casts_wait_for_the_rate_in_order(sender, options):
         await asyncio.sleep(12)
         assert [number for number, _ in log] == list(range(22))
         assert 9.9 < log[-1][1] - log[0][1] < 10.5
+
+
+@pytest.mark.parametrize("delivery", [None, "at_least_once"])
+@virtual
+async def test_waiting_casts_delay_no_other_service_and_outlive_the_stop_of_their_node(delivery):
+    async with shop("client", fdn.Policy(rate_max=2)) as (client, node, log):
+        await client.call("shop.wait")
+        await client.members()
+        for number in range(200):
+            await client.cast("shop.note@n2", number, delivery=delivery)
+        assert await client.call("clock@n2", timeout=0.5)
+        await node.stop()
+        await asyncio.sleep(120)
+        assert list(dict.fromkeys(number for number, _ in log[1:])) == list(range(200))
 
 
 @virtual
