@@ -443,7 +443,7 @@ class AckedDelivery:
             elif node not in self._silent:
                 self._on_gone(node, verdict_on(node, view))
         self._absences.on_view(view)
-        self._for_clients.follow()
+        self._for_clients.follow(is_forced=bool(ended))
         if self._drains_in(view) and not self._drains_in(former):
             for subscription in self._events.subscriptions():
                 if subscription.queue and not subscription._is_for_client:

@@ -91,8 +91,7 @@ class ClientCopies:
         for node, audience in route.clients.items():
             self._add(node, message, audience)
         if route is not self._interests.route(message.to):  # a client may have moved while the caller waited
-            self._followed = -1
-            self.follow()
+            self.follow(is_forced=True)
         self._trim()
 
     async def deliver_here(self, message: Message, event: Envelope) -> None:
@@ -117,9 +116,13 @@ class ClientCopies:
         for message in messages:
             self._pop((node, message.serial))
 
-    def follow(self) -> None:
-        """Send the events of each subscription that has a newer connection, and forget those of ended subscriptions."""
-        if self._followed == self._interests.changes:
+    def follow(self, *, is_forced: bool = False) -> None:
+        """Send the events of each subscription that has a newer connection, and forget those of ended subscriptions.
+
+        Args:
+            is_forced: Do so also if the routing table is unchanged, as after the end of a node without interests.
+        """
+        if self._followed == self._interests.changes and not is_forced:
             return
         self._followed = self._interests.changes
         fates = {it: fate for it in self._audiences if (fate := self._fate_of(*it)).staying != it[1]}

@@ -294,3 +294,17 @@ async def test_quick_polls_for_the_members_forget_no_stamp():
         assert inbox._stamps
         await cluster.advance(1300)
         assert not inbox._stamps
+
+
+@virtual
+async def test_a_backlog_outlives_a_node_that_dies_during_the_handover():
+    async with Cluster(3) as cluster:
+        seen, client = [], await client_at(cluster, "n1")
+        await client.subscribe("orders", recorder(seen, run_s=0.2), queue_max=4)
+        count = await publish_for(0.3, cluster["n3"], **ONCE)
+        stopping = asyncio.create_task(cluster.stop("n1"))
+        await cluster.advance(0.5)
+        cluster.kill("n1")
+        await cluster.advance(15)
+        await asyncio.gather(stopping, return_exceptions=True)
+        assert seen == list(range(count))
