@@ -211,7 +211,7 @@ class SendQueueDrain(abc.ABC):
         self._batches_sealed = self._sealed_departed = 0  # totals, by which a transfer or a sender waits for a batch
 
         # What waits for the queues to drain.
-        self._waiters: dict[asyncio.Future[None], None] = {}  # senders that wait for capacity; they wake in FIFO order
+        self._waiters: dict[object, asyncio.Future[None]] = {}  # senders that wait for capacity, in FIFO order
         self._departures: dict[asyncio.Future[None], Callable[[], bool]] = {}  # see `_track_departure`
         self._on_idle: Callable[[], None] | None = None  # see `when_idle`
         self._pace_timer: asyncio.TimerHandle | None = None  # fires when the next chunk may leave
@@ -368,13 +368,13 @@ class SendQueueDrain(abc.ABC):
 
     async def wait_capacity(self, size: int = 0) -> None:
         """See `Connection.wait_capacity`. The capacity remains for a `send` before the next `await`."""
-        while not self.has_capacity(size) and not self._ended:
-            waiter = self._loop.create_future()
-            self._waiters[waiter] = None
-            try:
+        place = object()  # a sender keeps its place if an earlier one has used up the capacity
+        try:
+            while not self.has_capacity(size) and not self._ended:
+                waiter = self._waiters[place] = self._loop.create_future()
                 await waiter
-            finally:
-                self._waiters.pop(waiter, None)
+        finally:
+            self._waiters.pop(place, None)
 
     def when_idle(self, callback: Callable[[], None]) -> None:
         """See `Connection.when_idle`."""
@@ -783,6 +783,6 @@ class SendQueueDrain(abc.ABC):
             self._wake()
 
     def _wake(self) -> None:
-        for waiter in self._waiters:
+        for waiter in self._waiters.values():
             if not waiter.done():
                 waiter.set_result(None)

@@ -255,6 +255,22 @@ async def test_waiters_go_on_in_the_order_of_waiting():
     assert order == list(range(50))
 
 
+@on_loop
+async def test_a_flood_does_not_starve_another_sender():
+    wire = Wire(Limits(outbox_messages_max=2, batch_messages_max=1))
+
+    async def send(numbers: range) -> None:
+        for number in numbers:
+            await wire.wait_capacity()
+            wire.send(cast(number))
+
+    tasks = [asyncio.create_task(send(numbers)) for numbers in (range(1, 41), range(100, 101))]
+    while not all(it.done() for it in tasks):
+        await turn(3)
+        wire.open(room=1)
+    assert wire.ids.index([100]) < 10
+
+
 def chunked(room: int = 1000, **limits: Any) -> Wire:
     wire = Wire(Limits(chunk_bytes=100_000, frame_bytes_max=600_000, **limits), room)
     wire.use_payload_forms()
