@@ -115,6 +115,7 @@ PUBLIC_API = {
     "QuorumRow": "fdn.coordination.quorum",
     "Registry": "fdn.registry.service",
     "RemoteError": "fdn.errors",
+    "Reply": "fdn.values.replies",
     "RetireReport": "fdn.runtime.parts.hand_over",
     "Retry": "fdn.calls.retry",
     "RwLock": "fdn.coordination.locks.lock",
