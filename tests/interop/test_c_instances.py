@@ -174,14 +174,16 @@ def test_a_second_copy_has_the_stamp_of_its_node_or_of_its_publisher(start, list
     heard = peer.tell("subscribe", to="news")
     number = listener.read()[2]
     metas = (
-        {ORIGIN: "a", STAMP: 1, TERM: ["publisher", 1]},
+        {ORIGIN: "a", STAMP: 1, TERM: ["publisher", 1, "", False]},
         {ORIGIN: "a", STAMP: 1},
-        {ORIGIN: "b", STAMP: 1, TERM: ["publisher", 1]},
-        {TERM: ["publisher", 1]},
-        {TERM: ["publisher", 2]},
+        {ORIGIN: "b", STAMP: 1, TERM: ["publisher", 1, "", True]},
+        {TERM: ["publisher", 1, "", True]},
+        {TERM: ["publisher", 4, "key", False]},
+        {TERM: ["publisher", 2, "key", True]},
+        {TERM: ["publisher", 3, "other", True]},
     )
     listener.send("events", [REPLY, "", number], *([EVENT, "news", number, 0, it, n] for n, it in enumerate(metas)))
-    assert [peer.next(heard, "event") for _ in range(2)] == [0, 4]
+    assert [peer.next(heard, "event") for _ in range(3)] == [0, 4, 6]
 
 
 def test_a_group_reports_the_second_copy_of_an_effectively_once_event_without_a_run(start, listener):

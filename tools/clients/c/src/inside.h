@@ -168,10 +168,15 @@ typedef struct {
     uint64_t unreported; /* the sequence number of the last begun event of a group, until its HANDLED is queued */
 } leg;
 
+/* The highest stamp among the first attempts of one publisher and partition key. */
+typedef struct {
+    uint64_t key, stamp;
+} newest_stamp;
+
 typedef struct {
     uint64_t *recent, *older;
+    newest_stamp *newest;
     size_t count; /* in `recent` */
-    int64_t stamped_at;
 } stamps;
 
 /* The unlogged drops for one target. */

@@ -6,7 +6,7 @@
 
 #define STAMPS_MAX (2 * 65536) /* in each table; an event has up to two */
 #define SLOTS (2 * STAMPS_MAX)
-#define STAMPS_MS 60000
+#define KEYS_MAX 65536 /* a key replaces another one in its slot, which then forgets its order */
 
 /* FNV-1a of the origin or the dedup id, plus the stamp. 0 marks a free slot. */
 static uint64_t fingerprint(mp_span origin, uint64_t stamp)
@@ -30,13 +30,13 @@ void forget_stamps(stamps *seen)
 {
     free(seen->recent);
     free(seen->older);
+    free(seen->newest);
     *seen = (stamps){0};
 }
 
 /* Remembers a fingerprint, and returns whether it was known. */
 static bool has_seen(stamps *seen, uint64_t wanted)
 {
-    seen->stamped_at = now_ms();
     if (seen->recent == NULL || seen->count == STAMPS_MAX) {
         free(seen->older);
         seen->older = seen->recent;
@@ -51,15 +51,32 @@ static bool has_seen(stamps *seen, uint64_t wanted)
     return false;
 }
 
+/* Returns whether a newer event of the key precedes a repetition, which is then older than the subscription. */
+static bool is_outdated(stamps *seen, uint64_t key, uint64_t stamp, bool is_repetition)
+{
+    if (seen->newest == NULL)
+        seen->newest = mp_room(KEYS_MAX * sizeof *seen->newest);
+    newest_stamp *slot = &seen->newest[(key >> 32) % KEYS_MAX];
+    bool is_older = slot->key == key && stamp <= slot->stamp;
+    if (!is_older && !is_repetition)
+        *slot = (newest_stamp){key, stamp};
+    return is_older && is_repetition;
+}
+
 /* An event that a client has published has that client's origin and stamp too. */
 static bool has_seen_term(stamps *seen, mp_span term)
 {
     mp_reader reader = mp_read(term);
     mp_head array;
-    mp_span origin, stamp;
+    mp_span origin, stamp, key, repetition;
     if (!mp_next(&reader, &array) || array.type != MP_ARRAY || !mp_skip(&reader, &origin) || !mp_skip(&reader, &stamp))
         return false;
-    return has_seen(seen, fingerprint(origin, mp_number(stamp, 0)));
+    if (has_seen(seen, fingerprint(origin, mp_number(stamp, 0))))
+        return true;
+    if (!mp_skip(&reader, &key) || !mp_skip(&reader, &repetition) || mp_peek(key).octets.size == 0)
+        return false;
+    uint64_t series = fingerprint(key, fingerprint(origin, 0)) * UINT64_C(0x9e3779b97f4a7c15);
+    return is_outdated(seen, series, mp_number(stamp, 0), mp_peek(repetition).truth);
 }
 
 /* Each event reaches one member of a group. So a group gets an event twice only if that event was given back. */
@@ -67,8 +84,6 @@ bool is_duplicate(stamps *seen, const envelope *event, bool is_in_group)
 {
     mp_span stamp = mp_find_integer(event->meta, is_in_group ? META_DEDUP_ID : META_STAMP);
     mp_span term = is_in_group ? (mp_span){0} : mp_find_integer(event->meta, META_TERM);
-    if (stamp.size == 0 && term.size == 0 && seen->recent && now_ms() >= seen->stamped_at + STAMPS_MS)
-        forget_stamps(seen);
     if (term.size > 0 && has_seen_term(seen, term))
         return true;
     if (stamp.size == 0)
