@@ -6,6 +6,7 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
+import msgpack
 import pytest
 
 import fdn.sync
@@ -19,7 +20,7 @@ from tests.interop.test_stops import cluster, program, run  # noqa: F401
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 BYE, CALL, REPLY, ERROR, END, CANCEL, EVENT, CORE, HANDLED = 4, 5, 6, 7, 9, 10, 14, 18, 22
-DEDUP_ID, ORIGIN, SEQUENCE, MISSED, STAMP, TERM, NEXT = 4, 7, 10, 17, 31, 42, 44
+DEDUP_ID, ATTACHMENTS, ORIGIN, SEQUENCE, MISSED, STAMP, TERM, NEXT = 4, 6, 7, 10, 17, 31, 42, 44
 ITEMS = 2000  # several windows
 WEDGING = {"FDN_DATA__BEAT_INTERVAL_S": "0.1", "FDN_DATA__STALL_WARN_S": "1", "FDN_DATA__STALL_MAX_S": "3"}
 
@@ -184,6 +185,19 @@ def test_a_second_copy_has_the_stamp_of_its_node_or_of_its_publisher(start, list
     )
     listener.send("events", [REPLY, "", number], *([EVENT, "news", number, 0, it, n] for n, it in enumerate(metas)))
     assert [peer.next(heard, "event") for _ in range(3)] == [0, 4, 6]
+
+
+def test_an_array_gets_its_data_from_an_attachment(start, listener):
+    def array(data):
+        return msgpack.ExtType(2, msgpack.packb(["|u1", [3], "C", data]))
+
+    peer = start()
+    peer.tell("connect", endpoints=[listener.endpoint], cluster="bytes")
+    listener.read()
+    asked = peer.tell("call", to="frame")
+    reply = [REPLY, "", listener.read()[2], 0, {ATTACHMENTS: [0]}, [array(0), array(b"xyz")]]
+    listener.send_bytes("data", b"\x01" + msgpack.packb([reply]), b"abc")
+    assert peer.result(asked) == [array(b"abc"), array(b"xyz")]
 
 
 def test_a_group_reports_the_second_copy_of_an_effectively_once_event_without_a_run(start, listener):

@@ -47,11 +47,13 @@ static bool has_inside(mp_span data)
 {
     mp_reader reader = mp_read(data);
     mp_head head;
-    mp_span ignored;
+    mp_span field;
+    if (!mp_next(&reader, &head))
+        return true;
     for (int i = 0; i < 4; i++)
-        if (i == 0 ? !mp_next(&reader, &head) : !mp_skip(&reader, &ignored))
+        if (!mp_skip(&reader, &field))
             return true; /* no array that we know: it stays as it is */
-    return mp_peek(ignored).type != MP_INT;
+    return mp_peek(field).type != MP_INT;
 }
 
 static bool put_back(mp_reader *reader, attachments *held, mp_writer *writer)
