@@ -34,6 +34,7 @@ def install_access_checks(
     )
     guard.check_forwarding = functools.partial(_check_forwarding, access, kernel)
     clients.moves.check_access = access.permissions.denial
+    clients.moves.explicit_denial = access.permissions.explicit_denial
     acked.intake.check_permission = guard.check_acked_message
     kernel.events.check_permission = access.permissions.denial
     kernel.dispatcher.check_access = functools.partial(access.permissions.denial, kernel.identity.node, "serve")

@@ -99,6 +99,7 @@ class ClientGateways:
             self.fence.sessions,
             self.probe,
             self.services.occupy,
+            self.services.service_of,
             settings.calls.in_flight_max,
             loop,
         )

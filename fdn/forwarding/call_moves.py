@@ -96,6 +96,7 @@ class _Entry:
     """A relay at this node.
 
     Attributes:
+        service: The name under which its serving client has registered the target.
         keys: Its places in the table of legs.
         cleanups: Called when it leaves this node.
         source: The former node and the move's id, while the relay is only reserved.
@@ -107,8 +108,10 @@ class _Entry:
         changed: Set after each frame, for that task.
     """
 
-    def __init__(self, relay: CallRelay) -> None:
+    def __init__(self, relay: CallRelay, service_of: Callable[[str, str], str]) -> None:
         self.relay = relay
+        callee = relay.callee.origin
+        self.service = relay.target if callee is None else service_of(callee.peer, relay.target)
         self.keys: list[_Key] = []
         self.cleanups: list[Callable[[], object]] = []
         self.source: tuple[str, int] | None = None
@@ -130,10 +133,12 @@ class CallMoves:
     Args:
         sessions: The open sessions of clients.
         occupy: Counts a running call of a serving client, and returns the function that ends the count.
+        service_of: Takes a client's id and one of its targets. Returns the name of the target's service.
         relays_max: The number of relays above which this node reserves none.
 
     Attributes:
         check_access: Takes a peer's id, an action and a name. Returns the denial, or None.
+        explicit_denial: As `check_access`, but only a deny rule counts, and not a missing allow rule.
     """
 
     def __init__(
@@ -144,16 +149,19 @@ class CallMoves:
         sessions: Collection[Session],
         probe: ClientProbe,
         occupy: Callable[[Session, str], Callable[[], None]],
+        service_of: Callable[[str, str], str],
         relays_max: int,
         loop: asyncio.AbstractEventLoop,
     ) -> None:
         self.check_access: Callable[[str, str, str], Error | None] = lambda peer, act, name: None
+        self.explicit_denial = self.check_access
         self._node = node
         self._ends = ends
         self._streams = streams
         self._sessions = sessions
         self._probe = probe
         self._occupy = occupy
+        self._service_of = service_of
         self._relays_max = relays_max
         self._loop = loop
         self._entries: dict[_Entry, None] = {}
@@ -319,7 +327,8 @@ class CallMoves:
                 return False
             legs.append(Leg(state, self._ends.member(state.node) if state.node else session))
         ends_at = self._loop.time() + request.left_s
-        entry = _Entry(self._ends.make_relay(request.target, legs[0], legs[1], ends_at, self._tasks))
+        relay = self._ends.make_relay(request.target, legs[0], legs[1], ends_at, self._tasks)
+        entry = _Entry(relay, self._service_of)
         is_taken = source in self._reserved or any(key in self._legs for key in _keys_of(entry.relay))
         if is_taken or len(self._entries) >= self._relays_max or self._denial(entry) is not None:
             return False
@@ -365,7 +374,9 @@ class CallMoves:
             return None
         if leg is entry.relay.caller:
             return self.check_access(leg.origin.peer, "call", target)
-        return self.check_access(leg.origin.peer, "serve", target) or self.check_access(self._node, "serve", target)
+        client, service = leg.origin.peer, entry.service
+        denied = self.check_access(client, "serve", service) or self.explicit_denial(client, "serve", target)
+        return denied or self.check_access(self._node, "serve", service)
 
     # -- as the former node
 
@@ -387,7 +398,7 @@ class CallMoves:
     def _adopt(self, relays: list[CallRelay]) -> None:
         for relay in relays:
             self._streams.moves = self
-            self._add(_Entry(relay))
+            self._add(_Entry(relay, self._service_of))
         for relay in relays:
             relay.grant_all()
             relay.flush()

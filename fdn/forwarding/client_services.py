@@ -115,6 +115,12 @@ class ClientServices:
         registered = self._switches[target].registered if target in self._switches else ()
         return next((it.occupy() for it in registered if it.session is session), lambda: None)
 
+    def service_of(self, client: str, target: str) -> str:
+        """Return the name under which a client serves a target, here or at another node."""
+        index = self._kernel.directory.index
+        instance = index.serving_by_id(target).get(client)
+        return index.service_of(target) if instance is None else instance.service
+
     def working_sessions(self) -> list[Session]:
         """Return the sessions of the clients that run tasks or handle durable events."""
         return [worker.session for worker in self._workers.all] if self._workers else []

@@ -300,14 +300,14 @@ async def test_a_call_under_a_policy_moves():
 
 
 @contextlib.asynccontextmanager
-async def guarded(tmp_path):
+async def guarded(tmp_path, served=">"):
     """Yield a cluster with keys, its key folder, and each key's file."""
     folder, files = KeyFolder(tmp_path), {}
     folder.init()
     for role, name in (("node", "n1"), ("node", "n2"), ("client", "front"), ("client", "engine"), ("client", "other")):
         public, secret = new_keypair()
         files[name] = str(folder.issue(AuthorizedKey(role, name, public), secret))
-    for rule in ("front call >", "engine serve >", "other call >"):
+    for rule in ("front call >", f"engine serve {served}", "other call >"):
         folder.set_rule(Rule.parse(f"allow {rule}"))
     async with Cluster() as cluster:
         for name in ("n1", "n2"):
@@ -332,6 +332,27 @@ async def test_a_call_moves_with_keys_and_ends_with_its_permission(tmp_path):
             await long
         await asyncio.sleep(1)
         assert engine.cancelled == ["b"]
+
+
+@pytest.mark.parametrize("denied", ["model", "model.count"])
+@virtual
+async def test_a_methods_stream_moves_and_ends_by_the_rules_of_its_registration(tmp_path, denied):
+    class Model:
+        async def count(self) -> AsyncIterator[int]:
+            for number in range(HOUR_S):
+                yield number
+                await asyncio.sleep(1)
+
+    async with guarded(tmp_path, "model") as (cluster, folder, files):
+        await cluster.client("n1", name="engine", key_file=files["engine"]).serve("model", Model)
+        async with cluster["n2"].stream("model.count") as stream:
+            assert await anext(stream) == 0
+            await stop_promptly(cluster, "n1")
+            assert [await anext(stream) for _ in range(30)] == list(range(1, 31))
+            folder.set_rule(Rule.parse(f"deny engine serve {denied}"))
+            with pytest.raises(fdn.Denied):
+                async for _ in stream:
+                    pass
 
 
 @virtual
