@@ -79,12 +79,12 @@ class MetaKey(enum.IntEnum):
     REFUSED_BY = 34
     REASON = 35
     INSTANCE = 36
+    PINNED = 37
     NUMBER = 40
     SUBSCRIBERS = 41
-    EXPORTED = 47
-    PINNED = 37
     TERM = 42
     NEXT = 44
+    EXPORTED = 47
     POLICY = 48
     CALLER = 49
 

@@ -1,13 +1,14 @@
 // What a subscription remembers of its at-least-once events: sections 4.5 and 4.8.
 
 const IDS_MAX = 65_536;
-const GENERATION_MS = 60_000;
+const GENERATION_MS = 600_000;
 
 /** Recognises the second copy of an event. It keeps two generations of ids. */
 export class SeenIds {
   readonly #mayForget: () => boolean;
   #recent = new Set<string>();
   #older = new Set<string>();
+  readonly #newest = new Map<string, number>(); // by publishing client and key, the least recent first
   #timer: NodeJS.Timeout | undefined;
 
   /** @param mayForget Whether the node has had the reports of all events so far, so that none is sent again. */
@@ -23,11 +24,28 @@ export class SeenIds {
     return false;
   }
 
+  /** Returns whether a publishing client has repeated an event that is known, or that a newer one has overtaken. */
+  isRepeated(term: unknown): boolean {
+    if (!Array.isArray(term)) return false;
+    const [origin, stamp, key, isRepetition] = term as [string, number, (string | Uint8Array)?, boolean?];
+    if (this.isDuplicate(`${stamp} ${origin}`)) return true;
+    if (!key?.length) return false;
+    const series = `${origin} ${Buffer.from(key).toString("base64")}`;
+    const newest = this.#newest.get(series) ?? 0;
+    if (isRepetition) return stamp < newest;
+    this.#newest.delete(series);
+    this.#newest.set(series, Math.max(stamp, newest));
+    const [oldest = series] = this.#newest.keys();
+    if (this.#newest.size > IDS_MAX) this.#newest.delete(oldest);
+    return false;
+  }
+
   #onInterval(): void {
     if (this.#mayForget()) this.#age();
     if (this.#recent.size || this.#older.size) return;
     clearInterval(this.#timer);
     this.#timer = undefined;
+    this.#newest.clear();
   }
 
   #age(): void {

@@ -126,7 +126,8 @@ export class Inbox<T> extends Offer implements Subscription<T> {
     const missed = from.hasGap ? -1 : Number(meta.get(Meta.MISSED) ?? 0);
     const sequence = meta.get(Meta.SEQUENCE) as number | undefined;
     const stamp = this.#isInGroup ? undefined : meta.get(Meta.STAMP);
-    if (stamp !== undefined && this.#seen.isDuplicate(`${stamp} ${meta.get(Meta.ORIGIN)}`)) {
+    const isCopy = stamp !== undefined && this.#seen.isDuplicate(`${stamp} ${meta.get(Meta.ORIGIN)}`);
+    if (isCopy || (!this.#isInGroup && this.#seen.isRepeated(meta.get(Meta.TERM)))) {
       from.hasGap = missed !== 0; // the other node may have sent the events that this one has lost
       return;
     }

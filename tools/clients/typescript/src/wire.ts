@@ -37,6 +37,7 @@ export const Meta = {
   REQUEST_STREAM: 19,
   DELIVERY: 20,
   STAMP: 31,
+  TERM: 42,
   INSTANCE: 36,
   NEXT: 44,
 } as const;
