@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 import fdn
+from fdn.forwarding.event_gateway import EventGateway
 from fdn.testing import Cluster, until, virtual
 
 RECEIVERS = ["service", "subscription", "group"]
@@ -347,3 +348,36 @@ async def test_a_repeated_event_does_not_follow_a_newer_one_at_a_later_client():
         await send(3)
         await until(lambda: 3 in handled, timeout_s=30)
         assert handled == [2, 3]
+
+
+@virtual
+async def test_a_repeated_event_that_another_task_has_overtaken_is_not_dropped(monkeypatch):
+    async with Cluster(3) as cluster, cluster.client(0, timeout=60) as client:
+        handled = []
+
+        async def take(number: int) -> None:
+            handled.append(number)
+
+        await cluster[2].subscribe("orders.*", take)
+        await asyncio.sleep(2)
+        # The flow of the first subject stays full until the second event has arrived.
+        acked, has_arrived = cluster[0]._acked_delivery, asyncio.Event()
+        build = acked._build_message
+
+        async def build_late(kind, to, *rest):
+            if to == "orders.created":
+                await has_arrived.wait()
+            return await build(kind, to, *rest)
+
+        monkeypatch.setattr(acked, "_build_message", build_late)
+        monkeypatch.setattr(EventGateway, "_must_wait", lambda _, session, to: to == "orders.created")
+        first = asyncio.create_task(client.publish("orders.created", 1, delivery="at_least_once", key="k"))
+        await asyncio.sleep(0.1)
+        await client.publish("orders.paid", 2, delivery="at_least_once", key="k")
+        await until(lambda: handled)
+        cluster.cut(0, 2)
+        has_arrived.set()
+        await first
+        cluster.kill(0)
+        await asyncio.sleep(10)
+        assert handled == [2, 1]
