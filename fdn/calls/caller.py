@@ -3,8 +3,9 @@
 A node that cannot be dialled has certainly not received the request, so the next node is tried at once.
 `fdn.calls.pending_calls` matches replies to calls, and `fdn.calls.stream_calls` has the streaming calls.
 
-A failed attempt of a call is retried in four cases:
+A failed attempt of a call is retried in five cases:
 
+- A node has returned the call, because its client is full and another node has a free one. This uses up no retry.
 - An instance has refused the arguments, and another instance remains. This uses up no retry.
 - A stopping instance has not begun the call, and has moved, or an untried one remains. This retry is immediate.
 - `OpenAttempts` has abandoned the attempt, which needs a `Retry` with a retry left. This retry is immediate too.
@@ -47,7 +48,7 @@ from fdn.messages.borrowed_sends import send_borrowed, send_with_options
 from fdn.messages.completed_future import completed_future
 from fdn.messages.observers import begin, end, report_fault
 from fdn.messages.payloads import DECODE_ERRORS, encode, encode_value, open_parcel, validation_error
-from fdn.messages.route_directory import Directory, Route
+from fdn.messages.route_directory import RETURNS_MAX, Directory, Route
 from fdn.messages.send_deadline import send_deadline
 from fdn.messages.timing_wheel import TICKS_PER_S
 from fdn.runtime.data.data_links import DataLinks
@@ -368,6 +369,7 @@ class Caller(PendingCalls):
             if (callees := get_callees()) is not None and target not in callees:
                 note_callee(target)
             tried: Sequence[str] = ()
+            full: Sequence[str] = ()  # the instances whose nodes have returned the call
             while True:
                 route = (self._routes.get(target) if options is None else None) or self.route(target, options)
                 if scope is None:
@@ -387,9 +389,10 @@ class Caller(PendingCalls):
                         self._last_span, self._last_headers = scope.span_id, scope.headers
                 # `tried` holds the instance of each failed attempt, so its length is the number of failures.
                 if tried or options is not None or route.hosts:
-                    chosen = route.pick(tried, None if options is None else options.key)
+                    chosen = route.pick(tried or full, None if options is None else options.key)
                     node = route.node_of(chosen)
-                    meta = route.mark(meta, chosen) if route.marks_calls else meta
+                    if route.marks_calls:
+                        route.allow_return(meta := route.mark(meta, chosen), full)
                 else:
                     node = chosen = route.only or route.next()
                 # Only an attempt with a retry left is registered. `OpenAttempts` may abandon it by cancelling this
@@ -419,7 +422,7 @@ class Caller(PendingCalls):
                     else:
                         if connection is None or options is not None:
                             reach = self._connector.reach_free
-                            chosen, node, connection = await reach(route, chosen, tried, deadline_at, options)
+                            chosen, node, connection = await reach(route, chosen, tried or full, deadline_at, options)
                             is_exact = options is not None and options.on_reply is not None
                             if route.marks_calls or is_exact:
                                 meta = route.mark(meta, chosen, is_exact=is_exact)
@@ -457,6 +460,8 @@ class Caller(PendingCalls):
                     backoff_s: float | None = 0.0
                     if (elsewhere := self.after_refusal(error, target, chosen, options)) is not None:
                         options = elsewhere
+                    elif error.facts.get("returned") and error.node == node and len(full) < RETURNS_MAX:
+                        full = (*full, chosen)
                     else:
                         tried = (*tried, chosen)
                         if self.is_replaced(error, target, node, tried, options):

@@ -250,6 +250,8 @@ class StreamCaller:
         tried: Sequence[str] = (),
         options: SendOptions | None = None,
         first: str = "",
+        *,
+        fails_over: bool = False,
     ) -> OpenCall:
         """Send the CALL to one of the instances of `target`, and return the open call.
 
@@ -259,12 +261,13 @@ class StreamCaller:
             tried: The instances to choose only if there is no other.
             options: As for `Caller.cast_with`. The items of both directions use the same lane.
             first: As for `Caller.open_path`.
+            fails_over: Whether the caller opens the call again if an instance has not begun it.
 
         Raises:
             Error: As `Caller.cast` raises.
         """
         if self._observer is None:
-            return await self._send_call(target, payload, items, timeout_s, tried, options, first)
+            return await self._send_call(target, payload, items, timeout_s, tried, options, first, fails_over)
         observer, recorder = self._caller.observer, self._caller.recorder
         token = None if observer is None else begin(observer, "call.out", target)
         recorded = recorder.begin("call.out", target, None)
@@ -275,7 +278,7 @@ class StreamCaller:
                 end(observer, token, node, error)
 
         try:
-            call = await self._send_call(target, payload, items, timeout_s, tried, options, first)
+            call = await self._send_call(target, payload, items, timeout_s, tried, options, first, fails_over)
         except BaseException as error:
             on_end("", 0, error)
             raise
@@ -293,6 +296,7 @@ class StreamCaller:
         tried: Sequence[str],
         options: SendOptions | None,
         first: str,
+        fails_over: bool,
     ) -> OpenCall:
         body = self._caller.checked_body(target, payload)
         scope = scope_var.get()
@@ -314,6 +318,8 @@ class StreamCaller:
             meta = {} if options is None else options.add_to({})
             if path.route.hosts or path.route.marks_calls:
                 meta = path.route.mark(meta, path.instance, is_exact=bool(options and options.on_reply))
+                if fails_over and items is None and path.instance not in tried:
+                    path.route.allow_return(meta, tried)
             path.send(self._envelope(call, body, items is not None, meta or {}), call.ends_at)
         except BaseException:
             call.close()

@@ -415,7 +415,7 @@ class Gateway:
         # True is `is_call`.
         meta = None if forwarded.scope is None else inherited_meta(forwarded.scope, True)
         if route.marks_calls:
-            meta = route.mark(meta, chosen)
+            route.allow_return(meta := route.mark(meta, chosen), ())
         call = Envelope(_CALL, route.to, call_id, envelope.deadline_ms or self._default_timeout_ms, meta, envelope.body)
         if (
             connection is None
@@ -719,7 +719,14 @@ class Gateway:
                 items = None if incoming is None else RequestItems(incoming, _raw)
                 if call is None:
                     send = functools.partial(
-                        self._streams.open, envelope.to, envelope.body, items, timeout_s, tried, options
+                        self._streams.open,
+                        envelope.to,
+                        envelope.body,
+                        items,
+                        timeout_s,
+                        tried,
+                        options,
+                        fails_over=True,
                     )
                     is_guarded = self.policies.apply_to(envelope)
                     call = await (
@@ -746,7 +753,7 @@ class Gateway:
                 call = None
                 self._caller.on_forward_failed(error, node, envelope.to, timeout_s)
                 if error.facts.get("not_begun") and incoming is None and len(tried) < _ATTEMPTS_MAX:
-                    continue  # that node is going away, and has not run the call
+                    continue  # that node is going away or is full, and has not run the call
                 backoff_s = None
                 if incoming is None:
                     calls, now = self._n_calls, self._loop.time()

@@ -24,6 +24,7 @@ import asyncio
 import collections
 import contextlib
 import contextvars
+import itertools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
@@ -69,6 +70,7 @@ _REFILL_CALLS_MIN: Final = 32  # a smaller batch costs both processes more than 
 # A client without a window gets this many casts in each such interval, because its queue would drop a faster burst.
 _ROUND_CASTS: Final = 256
 _ROUND_S: Final = _ROUND_CASTS * 50e-6
+_SEARCHED_JOBS_MAX: Final = 256
 _UNFIT_CASTS_MAX: Final = 4096
 # The size of one RUN to a client. It is that of a batch of single casts, on which a client's read pauses rely.
 _RUN_CASTS_MAX: Final = 128
@@ -172,6 +174,8 @@ class ClientJobs(WorkerTasks):
         is_draining: Whether it gets only the jobs that no other instance here may take.
         is_drained: Whether it gets no further job. It may still reply.
         loses_keys: Whether it has been blocked for so long that other instances take its keys.
+        on_full: Called when a call has taken its last slot.
+        filled_at: When a job has last taken its last slot, with no other job waiting.
     """
 
     def __init__(
@@ -197,6 +201,8 @@ class ClientJobs(WorkerTasks):
         self.joined_at = loop.time()
         self.switches: dict[str, TargetSwitch] = {}
         self.shared = 0
+        self.on_full: Callable[[], None] = lambda: None
+        self.filled_at = 0.0
         self.is_draining = self.is_drained = self.loses_keys = False
         self._jobs: collections.deque[ForwardedJob] = collections.deque()  # type: ignore[assignment]
         self._running: dict[object, ForwardedJob] = {}  # type: ignore[assignment]  # by its job, or else by itself
@@ -295,6 +301,7 @@ class ClientJobs(WorkerTasks):
             self._wake_one()
 
         self._occupied += 1
+        self.on_full()
         return free
 
     # -- waiting jobs
@@ -340,6 +347,17 @@ class ClientJobs(WorkerTasks):
         """Empty the mailbox, and return its jobs."""
         taken = list(self._jobs)
         self._jobs.clear()
+        return taken
+
+    def take_oldest(self, is_wanted: Callable[[ForwardedJob], bool]) -> list[ForwardedJob]:
+        """Remove the wanted ones of the oldest jobs that wait for this client, and return them."""
+        taken: list[ForwardedJob] = []
+        for queue in (self._jobs, *(it.waiting for it in self.switches.values())):
+            oldest = itertools.islice(queue, _SEARCHED_JOBS_MAX)
+            for forwarded in [it for it in oldest if it.jobs is self and is_wanted(it)]:
+                queue.remove(forwarded)
+                self.shared -= queue is not self._jobs
+                taken.append(forwarded)
         return taken
 
     def waiting(self) -> Iterable[object]:
@@ -435,6 +453,10 @@ class ClientJobs(WorkerTasks):
             self._name_instance(job)
             if job.deadline_at:
                 forwarded.bucket = self._switch.deadlines.add(forwarded, job.deadline_at + GRACE_S)
+        if len(self._running) + self._occupied >= self._concurrency and (job is None or job.is_call or job.receipt):
+            if not self.queued:
+                self.filled_at = now
+            self.on_full()
         if self._dispatcher.wraps_handlers:
             self.promote(forwarded)
         elif not self._send(forwarded, now):

@@ -26,6 +26,7 @@ from fdn.forwarding.client_probe import ClientProbe
 from fdn.forwarding.client_service_options import ClientServiceOptions, read_options
 from fdn.forwarding.client_switch import TargetSwitch, choose_again
 from fdn.forwarding.client_window import ClientWindow, warn_of_unconfirmed
+from fdn.forwarding.full_clients import FullClients
 from fdn.handlers.client_instances import PINNED
 from fdn.handlers.holdup_watch import WatchedReceiver
 from fdn.messages.holdups import Holdup
@@ -48,6 +49,7 @@ __all__ = ("ClientServices",)
 _log = logging.getLogger(__name__)
 _HEALTH_CHECK_S: Final = 0.25  # between two checks for other instances of a name whose client is blocked
 _DRAIN_POLL_S: Final = 0.005
+_FULL_LOAD: Final = 10
 _MOVED_FACTOR: Final = 2  # a moving client's service may exceed the limits by this factor
 _BLOCKED: Final = "the event loop or the handler of its client is blocked"
 
@@ -85,6 +87,9 @@ class ClientServices:
         self._count = 0
         self._switches: dict[str, TargetSwitch] = {}  # by target
         self._loads: dict[ClientJobs, QuantisedLoad] = {}
+        self._full = FullClients(
+            self._node, kernel.directory.index, self._dispatcher, kernel.streams.next_id, self._describe, self._loop
+        )
         self._blocked: dict[ClientJobs, None] = {}
         self._unconfirmed: dict[ClientJobs, None] = {}  # the registrations whose SUBSCRIBE awaits its reply
         self._announcing: asyncio.Task[None] | None = None  # the announcement that has yet to compose its record
@@ -207,6 +212,8 @@ class ClientServices:
                 yield WatchedReceiver(client, client.service.name, True, client.id, client.session.client.name), holdup
             if client.queued and not _makes_progress(client) and any(map(is_backlogged, client.switches)):
                 client.window.waive_count()
+            if client in self._loads and not client.is_free:  # also one whose window casts have closed
+                self._full.watch(client)
             if client in self._loads and self._loads[client].update(client.load):
                 self._describe(client)
 
@@ -240,6 +247,7 @@ class ClientServices:
         for client in self._all():
             client.window.close()
         cancel(self._health_timer)
+        self._full.close()
         await cancel_all(*self._tasks)
         if self._workers is not None:
             await self._workers.close()
@@ -292,6 +300,7 @@ class ClientServices:
         # A window that only its count has closed opens again, by the client's progress or by a waiver.
         client.service.clients_make_progress = functools.partial(_makes_progress, client, or_may_open=True)
         window.on_stuck = lambda: self._on_change([client])
+        client.on_full = functools.partial(self._full.watch, client)
         self._by_session.setdefault(session, {})[number] = client
         self._by_owner[session.owner] += 1
         self._count += 1
@@ -320,6 +329,7 @@ class ClientServices:
                 del self._by_owner[session.owner]
             self._count -= 1
             self._blocked.pop(client, None)
+            self._full.forget(client)
             self._unconfirmed.pop(client, None)
             self._probe.release(session)
             client.window.close()
@@ -383,7 +393,7 @@ class ClientServices:
             health="critical" if is_avoided else options.health,
             note=_BLOCKED if is_avoided else options.note,
             endpoint=options.endpoint,
-            load=self._loads[client].published,
+            load=self._load_of(client),
             keeps_keys=is_avoided and options.health != "critical" and not client.loses_keys,
         )
         if offer == service.client_offer:
@@ -391,6 +401,12 @@ class ClientServices:
         service.client_offer = offer
         self._announce_soon()
         return True
+
+    def _load_of(self, client: ClientJobs) -> int:
+        """Return the load to announce. The average lags, so it does not make a client with a free slot look full."""
+        if client in self._full.announced:
+            return _FULL_LOAD
+        return min(self._loads[client].published, _FULL_LOAD - client.is_free)
 
     def _announce_soon(self) -> "asyncio.Task[None]":
         """Return the task of the next announcement. Changes that arrive together share one."""

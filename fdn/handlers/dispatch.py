@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from msgspec import Raw
 from msgspec.structs import force_setattr
 
-from fdn.errors import BadRequest, NotFound
+from fdn.errors import BadRequest, Error, NotFound
 from fdn.handlers.client_instances import INSTANCE, PINNED, NamingOrigin, is_misrouted
 from fdn.handlers.inline_runs import run_inline, run_observed
 from fdn.handlers.job_runner import JobRunner
@@ -411,8 +411,12 @@ class Dispatcher(ServiceTable):
             return switch.choose(meta)
         return None if meta and PINNED in meta and meta.get(INSTANCE) else self._methods.get(envelope.to)
 
-    def pass_on(self, job: Job, own: Method | None) -> None:
-        """Give a job that has waited for a client to the node's own handler, or else back to its sender."""
+    def pass_on(self, job: Job, own: Method | None, reason: Error | None = None) -> None:
+        """Give a job that has waited for a client to the node's own handler, or else back to its sender.
+
+        Args:
+            reason: The error for a caller, if it is not that the client has gone.
+        """
         origin, envelope = job.origin, job.envelope
         self._finish(job)
         if job.series is not None:
@@ -428,7 +432,7 @@ class Dispatcher(ServiceTable):
             envelope.meta = {**(envelope.meta or {}), INSTANCE: "", PINNED: True}
             (self.on_call if job.is_call else self.on_cast)(origin, envelope, job.ticket)
         elif job.is_call:
-            self._reply_error(origin, envelope.id, _no_instance(envelope.to))
+            self._reply_error(origin, envelope.id, reason or _no_instance(envelope.to))
         else:
             if (client := job.method.service.client_offer) is not None:  # the sender's table may still list it
                 envelope.meta = {**(envelope.meta or {}), REFUSED_BY: (*refusers_of(envelope.meta), client.id)}

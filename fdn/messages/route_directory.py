@@ -15,11 +15,13 @@ from fdn.errors import NotFound
 from fdn.runtime.data.send_options import Key, node_of_key
 from fdn.transports.wire.envelope import MetaKey
 
-__all__ = ("CHOSEN", "BalancingPolicy", "Directory", "Route")
+__all__ = ("CHOSEN", "RETURNS_MAX", "BalancingPolicy", "Directory", "Route")
 
 CHOSEN: Final = "@@"
 _INSTANCE: Final = int(MetaKey.INSTANCE)
 _PINNED: Final = int(MetaKey.PINNED)
+_RETURNABLE: Final = int(MetaKey.RETURNABLE)
+RETURNS_MAX: Final = 2  # after these, a call waits where it is
 _NO_HOSTS: Final[Mapping[str, str]] = {}
 
 
@@ -39,6 +41,10 @@ class BalancingPolicy(Protocol):
     @property
     def is_selective(self) -> bool:
         """Whether the instances get unequal shares of the casts."""
+
+    @property
+    def has_preference(self) -> bool:
+        """Whether some instances get the calls even while others are idle."""
 
     @property
     def watch(self) -> "Callable[[str, asyncio.Future[Any]], None] | None":
@@ -171,6 +177,17 @@ class Route:
         if is_exact or self.is_exact:
             marked[_PINNED] = True
         return marked
+
+    def allow_return(self, marked: dict[int, Any], earlier: Collection[str]) -> None:
+        """Let the receiving node return a call that waits for a full client. The caller must then choose again.
+
+        Args:
+            marked: The result of `mark`.
+            earlier: The instances of the call's earlier attempts.
+        """
+        has_preference = self._balance is not None and self._balance.has_preference
+        if not (self.only or has_preference) and len(earlier) < RETURNS_MAX:
+            marked[_RETURNABLE] = True
 
     def node_of_key(self, key: Key, among: Sequence[str] = ()) -> str:
         """Return the node of a key's owner, among some or all nodes. That node finds the same owner."""

@@ -521,7 +521,9 @@ class NodeCallMethods(Assembly):
         self._check_running()
 
         def open_one(target: str, payload: Any, options: SendOptions | None) -> Awaitable[OpenCall]:
-            send = functools.partial(self._streams.open, target, payload, items, timeout_s, tried, options)
+            send = functools.partial(
+                self._streams.open, target, payload, items, timeout_s, tried, options, fails_over=True
+            )
             if policy is None and not self.settings.services:
                 return send()
             return self._resilient.get().open(target, send, options, policy)

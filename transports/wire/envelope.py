@@ -87,6 +87,7 @@ class MetaKey(enum.IntEnum):
     EXPORTED = 47
     POLICY = 48
     CALLER = 49
+    RETURNABLE = 50
 
 
 class Envelope(msgspec.Struct, array_like=True, gc=False):

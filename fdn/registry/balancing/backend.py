@@ -22,7 +22,7 @@ class Backend:
     Attributes:
         tags: The tags of the instance's node, with the instance's labels.
         concurrency: The number of calls that the instance runs at once; 0 if it states none.
-        has_backlog: Whether the instance reports that calls wait for it, which may be those of other nodes.
+        has_backlog: Whether the instance reports that it is full, perhaps with the calls of other nodes.
         calls: This node's calls in flight to the instance.
         streams: This node's open reply streams from the instance. Before its first item, a stream counts in `calls`.
         latency: The estimate of the instance's latency.

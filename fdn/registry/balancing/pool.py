@@ -218,7 +218,8 @@ class InstancePicker:
         self._seen = -1  # the value of `BackendPool.changes` for which `_usable` was computed
         # Start the round robin at a random position after each change, so that the first instance is not favoured.
         self._usable = Backends(backends, clock(), int(rng.random() * len(backends)))
-        self.is_selective = bool(self._prefer) or not self._usable.even
+        self.has_preference = bool(self._prefer)
+        self.is_selective = self.has_preference or not self._usable.even
 
     @property
     def watch(self) -> Callable[[str, Any], None] | None:

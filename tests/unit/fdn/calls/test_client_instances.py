@@ -221,3 +221,35 @@ async def test_watches_and_queries_list_each_client():
         assert sorted([(await anext(watch)).instance.client for _ in ids]) == ids
         await workers[0].close()
         await until(lambda: [it.client for it in cluster[1].registry.find("gpu")] == [workers[1].id])
+
+
+@pytest.mark.parametrize("pause_s", [0.01, 1])
+@pytest.mark.parametrize("is_stream", [False, True])
+@on_node_and_client
+@virtual
+async def test_no_call_waits_behind_another_nodes_call_while_a_worker_is_idle(is_client, is_stream, pause_s):
+    def make_handler(name):
+        async def work(seconds: float) -> str:
+            await asyncio.sleep(seconds)
+            return name
+
+        async def stream(seconds: float):
+            yield await work(seconds)
+
+        return stream if is_stream else work
+
+    async def use(caller, target, seconds):
+        if not is_stream:
+            return await caller.call(target, seconds, timeout=seconds + 3)
+        [name] = [it async for it in caller.stream(target, seconds, timeout=seconds + 3)]
+        return name
+
+    async with Cluster(3) as cluster:
+        workers = await start_workers(cluster, [0, 1], make_handler, concurrency=1)
+        for node, (busy, idle) in enumerate([workers, workers[::-1], workers]):
+            caller = cluster.client(node) if is_client else cluster[node]
+            await use(caller, "work", 0)
+            long = asyncio.create_task(use(cluster[(node + 1) % 3], f"work@{busy.id}", 30))
+            await asyncio.sleep(pause_s)
+            assert [await use(caller, "work", seconds) for seconds in (0, 0, 1, 1, 1, 0)] == [idle.id] * 6
+            assert await long == busy.id
