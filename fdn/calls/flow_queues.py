@@ -20,7 +20,7 @@ import functools
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from fdn.errors import Error, NotFound, to_wire
+from fdn.errors import Error, NotFound, Unreachable, to_wire
 from fdn.handlers.worker_tasks import yield_to_loop
 from fdn.messages.conflation import series_of
 from fdn.messages.message_metrics import Recorder
@@ -428,7 +428,8 @@ class FlowQueues:
                 self._report(message, error)
                 sender, number = backlog.sessions[-1], message.envelope.id
                 # Without an id, the error makes the client's next flush raise.
-                if number or (isinstance(error, NotFound) and not sender.is_client_without(DELIVERY_REPORTS)):
+                is_refused = isinstance(error, NotFound | Unreachable)
+                if number or (is_refused and not sender.is_client_without(DELIVERY_REPORTS)):
                     sender.reply(Envelope(Kind.ERROR, "", number, 0, None, encode(to_wire(error))))
             except Exception as fault:  # a bug in fdn must cost one message, not the whole flow
                 self._report(message, repr(fault))

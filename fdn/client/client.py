@@ -232,9 +232,9 @@ class Client(ClientServingMethods):
     async def close(self) -> None:
         """Drain the handlers, wait until the node has all messages, and disconnect. Repeated calls are harmless.
 
-        The handlers get 10 s, and then the app's lifespans get 5 s. The wait for the node lasts while it makes
-        progress, and for at most the client's timeout without any. The client logs the number of messages that remain.
-        A later request reconnects.
+        The handlers get 10 s, and are then cancelled. The app's lifespans get 5 s. The wait for the node lasts while it
+        makes progress, and for at most the client's timeout without any. The client logs the number of messages that
+        remain. A later request reconnects.
 
         A handler's call only waits for the node, and the close goes on in the background.
         """
@@ -281,6 +281,7 @@ class Client(ClientServingMethods):
         self._closing = False
         for task in tasks:
             task.cancel()
+        await self._cancel_event_handlers()  # of a close that was cancelled during its drain
         import asyncio
 
         await asyncio.gather(*tasks, return_exceptions=True)

@@ -297,7 +297,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         Raises:
             DeadlineExceeded: The node or a receiver has not answered in time.
             NotFound: No instance has offered the target of a cast since the last flush.
-            Unreachable: The connection was lost since the last flush, so events may be missing.
+            Unreachable: Since the last flush, no instance was ready for a cast, or the connection was lost.
             Denied: The node has refused an event or cast since the last flush.
             BadRequest: No instance has accepted the arguments of a cast since the last flush.
         """

@@ -642,7 +642,12 @@ def _explain(channel_socket: _ChannelSocket, event: int) -> Error | None:
             keys_differ=True,
             may_want_key=True,
         )
-    if _lacks_keys(channel_socket):
+    if is_simulated := channel_socket.endpoint.startswith("memory://"):
+        from fdn.client.memory_socket import lacks_keys
+
+        if not lacks_keys(channel_socket.endpoint):
+            return None  # an in-memory node has no key to prove, so it has stopped or is cut off
+    if is_simulated or _lacks_keys(channel_socket):
         hint = "this client has a key, and the cluster uses none: omit key_file and FDN_KEY_FILE"
         return Unreachable(f"{channel_socket.endpoint} runs without keys", hint=hint, keys_differ=True)
     return Unreachable(

@@ -61,6 +61,7 @@ LOOP_CLIENT: Final = "fdn.sync.loop_client:LoopClient"  # resolved by name, beca
 _clients: "weakref.WeakSet[Driver]" = weakref.WeakSet()
 
 _DEFAULT_TIMEOUT_S = 5.0
+_CLEANUP_S: Final = 5.0  # how long a close waits for the event handlers that it has cancelled
 
 
 class Driver:
@@ -157,6 +158,7 @@ class Driver:
         self._publishing = PublishOperations(self._operations, self._clock)
         self._is_direct = direct
         self._group_readers: weakref.WeakSet[Any] = weakref.WeakSet()  # the subscriptions with a `queue`
+        self._handling_subscriptions: weakref.WeakSet[Any] = weakref.WeakSet()  # those whose handlers run in tasks
         self._reference: ClientReference[Any] = ClientReference(self)
         self._app = app
         self._set_up()
@@ -267,7 +269,17 @@ class Driver:
         for subscription in durables:
             self._in_background(functools.partial(_drain_durable, subscription))
         steps = self._stops.drain_handlers(lambda: not durables.isdisjoint(self._durable_subscriptions))
-        return await self._await_steps(steps)
+        has_replied = await self._await_steps(steps)
+        await self._cancel_event_handlers()
+        return has_replied
+
+    async def _cancel_event_handlers(self) -> None:
+        """Cancel the subscriptions' tasks, and wait for their end. The goodbye gives their events to other clients."""
+        subscriptions = sorted(self._handling_subscriptions, key=lambda it: it._inbox.number)
+        if tasks := [task for it in subscriptions if not it._loop.is_closed() for task in it._cancel_handlers()]:
+            import asyncio  # imported late, because a blocking client has no such tasks
+
+            await asyncio.wait(tasks, timeout=_CLEANUP_S)
 
     async def _close_after_handler(self) -> None:
         """Close in the background, because the caller is a handler. Wait until the node has the earlier messages."""

@@ -170,6 +170,12 @@ class MemoryClientSocket:
                 self._is_readable = bool(os.write(self._writer, b"\0"))
 
 
+def lacks_keys(endpoint: str) -> bool:
+    """Return whether a node without keys listens at `endpoint`."""
+    listener = find_listener(endpoint)
+    return listener is not None and listener.transport.keys is None
+
+
 def cluster_wall(endpoints: Sequence[str], client: str) -> float:
     """Return a client's wall clock on the network on which one of `endpoints` listens."""
     listener = next(filter(None, map(find_listener, endpoints)), None)

@@ -1,16 +1,17 @@
 """Moves a client away from a node that a network partition has cut off.
 
 A *side* is the set of members that one node can still reach. The node notifies the client that it is cut off. Once a
-request fails or hangs, or the client publishes, it starts a *search*: on a second connection, it requests the side of
-each lost member and seed.
+request fails or hangs, or the client publishes or serves, it starts a *search*: on a second connection, it requests the
+side of each lost member and seed.
 
 The client moves only under these conditions:
 
 - The other side is larger, in voters and then in members. So the side grows with each move, and a client cannot move in
   circles.
-- The other side offers every target of the current side, so no service becomes unreachable.
+- The other side offers every target of the current side, so no service becomes unreachable. A serving client disregards
+  the targets that only clients offer, because those clients move too.
 - The callers retry every request in flight, because a move fails those requests.
-- The client offers no service, because the current side may depend on it.
+- No handler of its services runs, because a move cancels the calls.
 
 Wire format: `docs/spec/0001-wire.md`, section 5, "Partitions".
 """
@@ -50,6 +51,7 @@ class _Side(NamedTuple):
     size: tuple[int, int]  # voters, members
     lost: dict[str, str]  # the coordination endpoints of the unreachable members, by node id
     targets: frozenset[int]
+    client_targets: frozenset[int]  # the `targets` that only clients offer
 
 
 class PartitionFailover(ConnectionListener):
@@ -176,18 +178,29 @@ class PartitionFailover(ConnectionListener):
         # A member that has lost the client's node belongs to its cluster, and confirms the partition.
         if other is None or self._core.connection.node.get("node") not in other.lost:
             self._try_next(now)
-        elif other.size > own.size and own.targets <= other.targets:
+        elif other.size > own.size and self._staying_targets(own) <= other.targets:
             self._decide(self.probe_connection.endpoint, now)
         else:
             self._try_next(now)
 
     def _can_move(self) -> bool:
-        return bool(self.found) and not any(map(self._pins_client, self._calls.values())) and not self._core.serves
+        if not self.found or any(map(self._pins_client, self._calls.values())):
+            return False
+        services = self._core.receivers.services.values()
+        return not (self._core.connection.links["data"].jobs or any(it.running or it.queued for it in services))
+
+    def _staying_targets(self, own: _Side) -> frozenset[int]:
+        """Return the targets that a move would leave behind."""
+        if not (services := self._core.receivers.services.values()):
+            return own.targets
+        import zlib  # a script that meets no partition need not load it
+
+        return own.targets - own.client_targets - {zlib.crc32(name.encode()) for it in services for name in it.targets}
 
     def _check(self, now: float) -> None:
         """Detect hanging requests, and start a search if one is needed and the backoff has passed."""
         in_flight = {number for number, each in self._calls.items() if each.sent and not self._pins_client(each)}
-        self._is_needed = self._is_needed or not in_flight.isdisjoint(self._in_flight)
+        self._is_needed = self._is_needed or self._core.serves or not in_flight.isdisjoint(self._in_flight)
         self._in_flight = in_flight
         if self._is_needed and not self._reply_deadline_at and now >= self._search_at:
             self._request_own_side(now)
@@ -224,8 +237,6 @@ class PartitionFailover(ConnectionListener):
         self._own_side = _side_of(plain_or_none(request.result()))
         if self._own_side is None or not self._own_side.is_cut_off:
             self.reset()
-        elif self._core.serves:  # the node's side may depend on this client
-            self._decide("", now)
         elif self._is_needed:
             # Sorting by a random key shuffles the endpoints.
             self._untried = sorted(filter(None, self._own_side.lost.values()), key=lambda _: self._rand())
@@ -260,6 +271,15 @@ def _side_of(reply: Any) -> _Side | None:
     match reply:
         case {"voters": int(voters), "members": int(members), "lost": dict(lost), "targets": list(targets)}:
             endpoints = {node: each for node, each in lost.items() if isinstance(each, str)}
-            checksums = frozenset(each for each in targets if isinstance(each, int))
-            return _Side(reply.get("cut_off") is True, (voters, members), endpoints, checksums)
+            return _Side(
+                is_cut_off=reply.get("cut_off") is True,
+                size=(voters, members),
+                lost=endpoints,
+                targets=_checksums_of(targets),
+                client_targets=_checksums_of(reply.get("client_targets")),
+            )
     return None
+
+
+def _checksums_of(listed: object) -> frozenset[int]:
+    return frozenset(each for each in listed if isinstance(each, int)) if isinstance(listed, list) else frozenset()

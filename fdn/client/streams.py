@@ -446,7 +446,8 @@ class BaseSubscription(EventSource[ClientEvent[Decoded]]):
             self._call(self._client._core.drops.report, "event", self.pattern, _ABANDONED, count)
 
     def _on_consumer_ended(self) -> None:
-        if self._inbox.is_drained:
+        # After a cancellation, other runs may still be ending. The code that has cancelled them unsubscribes.
+        if self._inbox.is_drained and not self._is_shut:
             self._unsubscribe()
 
 
@@ -471,15 +472,22 @@ class ClientSubscription(BaseSubscription[Decoded], OnLoop[ClientEvent[Decoded]]
         """End the subscription, as `fdn.Subscription.close` does. Running handlers are cancelled."""
         if self.queue and not self._has_handler:
             await finish_readers(self)
+        cancelled = self._cancel_handlers()
+        self._unsubscribe()
+        if cancelled:
+            await load_asyncio().wait(cancelled)
+
+    def _cancel_handlers(self) -> "list[asyncio.Task[None]]":
+        """Begin no further event, and cancel the consumer's tasks but the current one. Return those tasks."""
         self._posted.flush()
         self._shut()
-        self._unsubscribe()
+        self._client._handling_subscriptions.discard(self)
         if others := [task for task in self._tasks if task is not load_asyncio().current_task()]:
             for task in others:
                 task.cancel()
             assert self._consumer is not None
             self._consumer.ended.set()  # a task that is cancelled before its first step cannot set the flag itself
-            await load_asyncio().wait(others)
+        return others
 
     async def drain(self) -> None:
         """End the subscription without losing events. Return when the members have stopped sending.
@@ -493,6 +501,8 @@ class ClientSubscription(BaseSubscription[Decoded], OnLoop[ClientEvent[Decoded]]
         OnLoop._call(self, self._client._run_soon, function, *arguments)
 
     def _start_run(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        if not self._tasks:
+            self._client._handling_subscriptions.add(self)
         task = _load_starter()(work(), name=f"fdn-client-{self.pattern}", context=contextvars.copy_context())
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)

@@ -44,10 +44,12 @@ from fdn.handlers.request_stream import RequestItems
 from fdn.handlers.services import Service
 from fdn.handlers.worker_tasks import GRACE_S, WorkerTasks
 from fdn.messages.conflation import LATEST
+from fdn.messages.delivery_receipt import attempt_of
 from fdn.messages.payloads import encode
 from fdn.messages.preferred_client import NAMED_CLIENT
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.outlets import send_to_client
+from fdn.runtime.data.send_options import key_of
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import cancel, start_task
 from fdn.scopes.context import Scope, current_scope, inherited_meta
@@ -104,6 +106,9 @@ class ForwardedJob(SwitchedCall, eq=False):
         may_move: Whether another instance could take it.
         is_sent: Whether it has left for the client.
         is_declined: Whether the client will not handle it, so that another instance may.
+        repetition: The job that replaces this one, a keyed at-least-once cast whose client has gone.
+        is_repetition: Whether it replaces such a job. It keeps that job's place in the order of its key.
+        is_held: Whether it waits for the task of the job that it replaces.
     """
 
     jobs: "ClientJobs"
@@ -120,6 +125,9 @@ class ForwardedJob(SwitchedCall, eq=False):
     is_sent: bool = False
     is_declined: bool = False
     is_expired: bool = False
+    repetition: "ForwardedJob | None" = None
+    is_repetition: bool = False
+    is_held: bool = False
 
     @property
     def message(self) -> Envelope:
@@ -405,7 +413,7 @@ class ClientJobs(WorkerTasks):
                     oldest = switch
             if oldest is not None and oldest.send_oldest(self):
                 continue
-            if not jobs:
+            if not jobs or jobs[0].is_held:
                 return
             if jobs[0].may_move and self.is_silent:
                 self.ping()
@@ -509,7 +517,12 @@ class ClientJobs(WorkerTasks):
             if forwarded.call is not None:
                 forwarded.call.close()  # a task that is cancelled before its first step has not closed the call
             error = asyncio.CancelledError() if task.cancelled() else task.exception()
-            if not (forwarded.is_declined and self._pass_on(forwarded, job)):
+            if (repetition := forwarded.repetition) is not None:
+                self._switch.remove(forwarded)
+                del self._running[job]
+                repetition.is_held = False
+                repetition.jobs._wake_all()
+            elif not (forwarded.is_declined and self._pass_on(forwarded, job)):
                 if job.receipt is not None and not forwarded.is_expired and (task.cancelled() or forwarded.is_declined):
                     job.receipt.give_back()
                 self._finish(forwarded, task.result() if error is None else None, error)
@@ -556,9 +569,25 @@ class ClientJobs(WorkerTasks):
             job, task = forwarded.ensure_job(), forwarded.task or self.promote(forwarded)
             if not forwarded.is_sent or job.receipt is not None:
                 forwarded.is_declined |= not forwarded.is_sent
-                task.cancel()
+                if task.cancel() and job.receipt is not None and job.receipt.open > 0:
+                    self._keep_place(forwarded, job)
             elif forwarded.call is not None:
                 self._streams.fail(forwarded.call, error)
+
+    def _keep_place(self, forwarded: ForwardedJob, job: Job) -> None:
+        """Return a keyed at-least-once cast to the mailbox, so that it moves ahead of its key's waiting casts."""
+        meta = job.envelope.meta or {}
+        # The sender limits the receivers of a cast that ends each client, so a second loss goes back to it.
+        if key_of(meta) is None or forwarded.is_expired or (forwarded.is_repetition and forwarded.is_sent):
+            return
+        if forwarded.is_sent:
+            job.envelope.meta = {**meta, MetaKey.ATTEMPT: attempt_of(meta)}
+        job.release_kept()
+        job.ticket, job.series = NoTicket(), None
+        again = ForwardedJob(self, forwarded.origin, job.envelope, 0.0, job.deadline_at, job, call_id=forwarded.call_id)
+        again.is_repetition = again.is_held = True
+        forwarded.repetition = again
+        self._jobs.append(again)
 
     async def close(self, *, awaits_tasks: bool = False) -> None:
         """See `WorkerTasks.close`. If it `awaits_tasks`, the tasks first pass on what the client has replied."""

@@ -190,19 +190,20 @@ class Cluster(Hardware):
         Args:
             *nodes: The client's seeds. The default is all running nodes, and all nodes under `under_faults`.
             name: The name of the client, and of its machine for faults. The default is the next of c1, c2 and so on.
+                The name of a closed client starts a successor on that client's machine.
             **options: The keyword arguments of `fdn.Client`. `strict` and `warnings_off` default to the nodes' values.
         """
         seeds = [*map(self._find, nodes)] or (self._running() if self._trial is None else self.nodes)
         assert seeds, "no node runs"
-        if name in self._machines:
-            raise BadRequest(f"a node or client is named {name!r} already", hint="pass another name")
+        namesakes = [it for it in self._clients if it.name == name]
+        if name in self._machines and not (namesakes and all(it._operations.closed for it in namesakes)):
+            raise BadRequest(f"a node or an open client is named {name!r} already", hint="pass another name")
         defaults: dict[str, Any] = {"cluster": seeds[0].settings.cluster, "key_file": ""}
         defaults |= {name: getattr(seeds[0].settings, name) for name in ("strict", "warnings_off")}
         name = name or f"c{len(self.network.clients) + 1}"
         client = Client(*map(self._address, seeds), name=name, **defaults | options)
         self._clients.append(client)
-        machine = SimulatedMachine(name)
-        self._machines[machine.name] = self.network.clients[client.id] = machine
+        self.network.clients[client.id] = self._machines.setdefault(name, SimulatedMachine(name))
         return client
 
     async def recover(self) -> None:

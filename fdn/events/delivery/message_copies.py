@@ -161,6 +161,11 @@ class MessageCopy:
         self.was_queued = False
         self.parked_until = self.kept_until = 0.0
 
+    @property
+    def follows_clients(self) -> bool:
+        """Whether the copy is only for clients, which get the event at their next node if this copy is given up."""
+        return not self.group and self.destination[0] in self.message.followed_at
+
     def detach(self) -> None:
         """Give the copy a message of its own, so that a caller with `confirm` does not wait for the copy."""
         shared = self.message

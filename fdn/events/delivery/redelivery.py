@@ -22,7 +22,6 @@ Between two inputs, a copy is in one of four places:
 import asyncio
 import collections
 import functools
-import itertools
 import logging
 import math
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -232,7 +231,7 @@ class Redelivery:
                 case Reroute(copies, reason):
                     for copy in copies:
                         queue.extend(self._reroute(copy, reason))
-                case GaveUp(copy, reason) if self._closed or not _follows_clients(copy):
+                case GaveUp(copy, reason) if self._closed or not copy.follows_clients:
                     node = copy.tried[-1] if copy.tried else copy.destination[0]
                     given_up.setdefault((node, reason, copy.was_queued), []).append(copy.message.to)
         for (node, reason, was_queued), targets in given_up.items():
@@ -299,7 +298,7 @@ class Redelivery:
     def expire_unhandled(self, node: str) -> None:
         """Give up the copies that a silent node has acknowledged."""
         for channel in CHANNELS:
-            if copies := [it for it in self._copies.take_older((node, channel), math.inf) if not _follows_clients(it)]:
+            if copies := [it for it in self._copies.take_older((node, channel), math.inf) if not it.follows_clients]:
                 self._report_given_up(node, copies[-1].message.to, len(copies), self._overdue, was_queued=True)
 
     def report_expired(self) -> None:
@@ -326,7 +325,7 @@ class Redelivery:
 
     def _note_expired(self, copies: Iterable[MessageCopy], reason: str) -> None:
         """Report kept copies as given up. A long absence costs copies all the time, so later ones share a report."""
-        for copy in itertools.filterfalse(_follows_clients, copies):
+        for copy in (it for it in copies if not it.follows_clients):
             key = copy.destination[0], reason, copy.was_queued
             _, count = self._expired.get(key, ("", 0))
             self._expired[key] = copy.message.to, count + 1
@@ -495,11 +494,6 @@ class Redelivery:
             reason,
             extra={"peer": node, "target": to, "given_up": count},
         )
-
-
-def _follows_clients(copy: MessageCopy) -> bool:
-    """Return whether a copy is only for clients, which get the event at their next node if this copy is given up."""
-    return not copy.group and copy.destination[0] in copy.message.followed_at
 
 
 def _message_of(receipt: Receipt) -> Message:

@@ -609,7 +609,7 @@ class Sender:
         return effects
 
     def _report_abandoned(self, copy: MessageCopy) -> None:
-        if not copy.was_queued and copy.message.identity is not None:
+        if not (copy.was_queued or copy.follows_clients) and copy.message.identity is not None:
             self.on_abandoned(copy.message.identity)
 
     def _set_deadline(self, copy: MessageCopy) -> None:

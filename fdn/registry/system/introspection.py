@@ -90,9 +90,15 @@ def _side(view: View) -> dict[str, Any]:
     Targets are given as checksums, because a peer with any key may send this request.
     """
     records = {record for node, record in view.offers.items() if view.members[node].reachable}
-    offers = (offer for record in records for offer in decode_offers(record).services)
-    targets = {f"{it.name}.{method}" if method else it.name for it in offers for method in it.methods or ("",)}
-    return describe_side(view) | {"targets": sorted(zlib.crc32(target.encode()) for target in targets)}
+    targets: set[int] = set()
+    own_targets: set[int] = set()  # those with a handler on a node
+    for offer in (offer for record in records for offer in decode_offers(record).services):
+        names = [f"{offer.name}.{method}" for method in offer.methods] or [offer.name]
+        checksums = {zlib.crc32(name.encode()) for name in names}
+        targets |= checksums
+        if not (offer.clients and all(it.id for it in offer.clients)):
+            own_targets |= checksums
+    return describe_side(view) | {"targets": sorted(targets), "client_targets": sorted(targets - own_targets)}
 
 
 def _describe(view: View, settings: Settings, version: str, endpoints: Mapping[str, str]) -> dict[str, Any]:

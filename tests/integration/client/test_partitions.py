@@ -125,7 +125,7 @@ async def test_a_new_client_moves_when_the_refusal_overtakes_the_list_of_members
 
 @pytest.mark.long(keep_one_in=5)
 @virtual
-@pytest.mark.parametrize("reason", ["own service", "serves", "two nodes", "majority died", "voters"])
+@pytest.mark.parametrize("reason", ["own service", "two nodes", "majority died", "voters"])
 async def test_a_client_stays_where_a_move_would_lose_something(reason: str):
     async with Cluster() as cluster:
         await start(cluster, [local] if reason == "own service" else [])
@@ -135,9 +135,6 @@ async def test_a_client_stays_where_a_move_would_lose_something(reason: str):
         await cluster.advance(5)
         client = cluster.client(0, timeout=60)
         await client.kv.put("key", "value")
-        if reason == "serves":
-            await client.serve("mine", echo)
-            await cluster.client(1).serve("mine", echo)
         if reason == "majority died":
             cluster.kill(1)
             cluster.kill(2)
