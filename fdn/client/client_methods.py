@@ -299,7 +299,8 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             NotFound: No instance has offered the target of a cast since the last flush.
             Unreachable: Since the last flush, no instance was ready for a cast, or the connection was lost.
             Denied: The node has refused an event or cast since the last flush.
-            BadRequest: No instance has accepted the arguments of a cast since the last flush.
+            BadRequest: Since the last flush, no instance has accepted the arguments of a cast, or a named node has
+                lacked its target.
         """
         # `_run_steps` returns a coroutine on `fdn.Client`, and the result on `fdn.sync.Client`. `resolved` accepts
         # both, so this equals `_await_steps`.

@@ -65,7 +65,7 @@ PING = "fdn.node.ping"  # the node itself replies to this target, on every chann
 
 
 def _no_instance(target: str) -> NotFound:
-    return no_longer_served(f"no client that may take the message serves {target!r} here any more")
+    return no_longer_served(f"no instance that may take the message serves {target!r} here")
 
 
 class ClientForwarder(Protocol):

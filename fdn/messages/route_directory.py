@@ -173,6 +173,8 @@ class Route:
 
     def mark(self, meta: Mapping[int, Any] | None, instance: str, *, is_exact: bool = False) -> dict[int, Any]:
         """Return a copy of `meta` that names an instance to its node."""
+        if self.marks_casts and not (self.marks_calls or is_exact):  # the table knows no instance on a named node
+            return {**(meta or {}), _PINNED: True}
         marked = {**(meta or {}), _INSTANCE: "" if self.node_of(instance) == instance else instance}
         if is_exact or self.is_exact:
             marked[_PINNED] = True

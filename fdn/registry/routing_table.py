@@ -338,6 +338,7 @@ class RegistryDirectory:
         else:
             route = Route(target, [self._living(member, target, name)])
             route.is_pinned = not is_chosen
+            route.marks_casts = route.is_pinned and not target.startswith("fdn.")  # so that a cast comes back
             return route  # that node replies with the error; caching such routes would be unbounded
         route = self.routes[pinned] = self._make(target, found)
         self._pinned.setdefault(target, set()).add(pinned)

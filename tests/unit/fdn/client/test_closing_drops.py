@@ -10,7 +10,14 @@ from fdn.testing import Cluster, virtual
 @pytest.mark.parametrize(
     ("has_handler", "delivery", "expected"),
     [
-        (True, None, ["dropped 4 event(s) for 'news': the client was closed"]),
+        (
+            True,
+            None,
+            [
+                "dropped 1 event(s) for 'news': the subscription has ended before its handler had finished",
+                "dropped 4 event(s) for 'news': the client was closed",
+            ],
+        ),
         (True, "at_least_once", []),
         (False, None, []),
     ],

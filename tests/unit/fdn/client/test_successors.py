@@ -90,6 +90,19 @@ async def test_flush_raises_once_after_a_cast_to_an_unready_service():
         assert await client.flush() == 0
 
 
+@pytest.mark.parametrize("node", ["n1", "n2"])
+@virtual
+async def test_flush_shows_a_cast_to_a_node_that_lacks_the_name(node):
+    async with Cluster(2) as cluster:
+        client = cluster.client(0)
+        await client.cast(f"orders@{node}", 1)
+        with pytest.raises(fdn.BadRequest, match="no instance has taken a cast to orders"):
+            await client.flush()
+        await cluster[0].cast(f"orders@{node}", 2)
+        await asyncio.sleep(1)
+        assert (await client.flush(), await cluster[0].flush()) == (0, 1)
+
+
 @virtual
 async def test_flush_counts_no_event_that_has_followed_its_subscriber():
     handled = []

@@ -219,6 +219,17 @@ async def test_nodes_with_keys_keep_the_rules(tmp_path: Path):
         assert await cluster["n3"].call("who@n1") == "n1"
 
 
+@virtual
+async def test_a_client_with_a_key_learns_that_the_nodes_have_none(tmp_path: Path):
+    keys = KeyFolder(tmp_path)
+    keys.init()
+    keys.issue(AuthorizedKey("node", "n1", b"n1".ljust(32)), bytes(32))
+    keys.issue(AuthorizedKey("client", "shop", b"shop".ljust(32)), bytes(32))
+    async with Cluster(1) as cluster:
+        with pytest.raises(fdn.Unreachable, match="runs without keys"):
+            await cluster.client(key_file=str(tmp_path / "shop.key"), reconnect=False).connect()
+
+
 @pytest.mark.long
 @virtual
 async def test_a_week_is_skipped_with_every_timer_and_expiry_at_its_time():
