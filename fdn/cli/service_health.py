@@ -123,7 +123,14 @@ def _request_at_instance(invocation: Invocation, name: str, request: str) -> Non
     """Send `request` to the node of one instance, named as SERVICE@NODE, or as SERVICE if it is on one node only."""
     service, _, node = name.partition("@")
     with connected(invocation) as client:
-        nodes = {row["node"] for row in send_request(client, "fdn.node.services") if row["service"] == service}
+        rows = [row for row in send_request(client, "fdn.node.services") if row["service"] == service]
+    nodes = {row["node"] for row in rows}
+    for row in rows if node and node not in nodes else ():
+        if node in (row.get("client"), row.get("client_name")):
+            raise BadRequest(
+                f"{node} is a client of {row['node']}, and this command acts on a whole node",
+                hint=f"call `drain()` in that client, or name {service}@{row['node']} for all instances on that node",
+            )
     if not nodes:
         raise NotFound(f'no node offers a service "{service}"', hint="`fdn service ls` shows what is offered")
     if not node and len(nodes) > 1:

@@ -94,6 +94,14 @@ def test_the_request_goes_to_the_node_that_has_the_service(
     assert serving.asked[-1] == asked
 
 
+@pytest.mark.parametrize("name", ["w0", "w0-1a2b"])
+def test_draining_one_client_is_refused_with_the_remedy(serving, capsys, name):
+    rows = [row("llm", "n2") | {"client": "w0-1a2b", "client_name": "w0"}]
+    serving.answers["fdn.node.services"] = lambda me, payload: rows
+    assert run(["service", "drain", f"llm@{name}"]) == 2
+    assert "llm@n2" in capsys.readouterr().err
+
+
 def test_draining_a_service_on_several_nodes_requires_naming_one(
     serving: FakeCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
