@@ -284,6 +284,11 @@ class ClientJobs(WorkerTasks):
         is_sending = any(not it.is_sent for it in self._running.values())
         return is_sending or bool(self._jobs) or any(it.may_get_jobs(self) for it in self.switches.values())
 
+    def watch_running(self) -> Callable[[], bool]:
+        """Return a function that says whether any of the calls that run now is still running."""
+        last_id = self._streams.next_id()
+        return lambda: bool(self._occupied) or any(it.call_id < last_id for it in self._running.values())
+
     def may_take(self, forwarded: ForwardedJob) -> bool:
         """Return whether a job of a shared queue can leave for the client now, and overtakes no job of its mailbox."""
         return self.can_send and not (self._jobs and self._jobs[0] < forwarded)

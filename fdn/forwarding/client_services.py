@@ -49,6 +49,7 @@ __all__ = ("ClientServices",)
 _log = logging.getLogger(__name__)
 _HEALTH_CHECK_S: Final = 0.25  # between two checks for other instances of a name whose client is blocked
 _DRAIN_POLL_S: Final = 0.005
+_RUNNING_POLL_S: Final = 0.02
 _FULL_LOAD: Final = 10
 _MOVED_FACTOR: Final = 2  # a moving client's service may exceed the limits by this factor
 _BLOCKED: Final = "the event loop or the handler of its client is blocked"
@@ -85,6 +86,7 @@ class ClientServices:
         self._by_session: dict[Session, dict[int, ClientJobs]] = {}  # and by the id of the SUBSCRIBE
         self._by_owner: collections.Counter[object] = collections.Counter()
         self._count = 0
+        self._is_stopping = False
         self._switches: dict[str, TargetSwitch] = {}  # by target
         self._loads: dict[ClientJobs, QuantisedLoad] = {}
         self._full = FullClients(
@@ -132,6 +134,7 @@ class ClientServices:
 
     def drain_all(self) -> None:
         """Drain the services and workers of the clients with `handover`, because this node stops."""
+        self._is_stopping = True
         workers = sorted(self._workers.all if self._workers else (), key=lambda it: (it.peer, it.number))
         self._drain([it for it in self._all() if it.session.has_handover])
         for worker in workers:
@@ -463,14 +466,31 @@ class ClientServices:
             is_busy = progress is None or progress != client.window.progress
             if not is_busy or not 0 < self._settings.drain_timeout_s / 2 <= self._loop.time() - began:
                 break
-        while self._is_registered(client) and client.expects_jobs:  # noqa: ASYNC110  # no one event ends that
-            await asyncio.sleep(_DRAIN_POLL_S)
+        await self._wait_sent(client)
+        # A caller may still address the client about a running call, for example to abort it.
+        is_running = client.watch_running()
+        while is_running() and self._is_registered(client) and not self._may_be_moving(client):  # noqa: ASYNC110
+            await asyncio.sleep(_RUNNING_POLL_S)
+        await self._wait_sent(client)
         client.is_drained = True
         self._on_change([client])
         outlet = client.session.outlet()
         with contextlib.suppress(Unreachable):
             while self._is_registered(client) and not outlet.try_send(Envelope(Kind.END, "", client.number)):
                 await outlet.wait_capacity()
+
+    async def _wait_sent(self, client: ClientJobs) -> None:
+        while self._is_registered(client) and client.expects_jobs:  # noqa: ASYNC110  # no one event ends that
+            await asyncio.sleep(_DRAIN_POLL_S)
+
+    def _may_be_moving(self, client: ClientJobs) -> bool:
+        """Return whether a client may serve on over another connection, whose messages wait for the END of this one."""
+        if self._is_stopping or self._kernel.directory.is_draining(self._node):
+            return True
+        if any(it.id == client.id and it is not client for it in _siblings_of(client)):
+            return True
+        known = (self._kernel.directory.index.serving_by_id(it).get(client.id) for it in client.switches)
+        return any(it is not None and it.node != self._node for it in known)
 
 
 def _switches_of(clients: Iterable[ClientJobs]) -> Collection[TargetSwitch]:

@@ -232,6 +232,11 @@ class RegistryDirectory:
 
             warn_of_misread_labels(match, tested, self._view.members, self._warn)
 
+    def is_draining(self, node: str) -> bool:
+        """Return whether a member drains."""
+        member = self._view.members.get(node)
+        return member is not None and member.state is NodeState.DRAINING
+
     def is_last_resort(self, instance: Instance) -> bool:
         """Return whether an instance on a draining node takes calls: this node's own, or that of a moving client."""
         return (instance.node, instance.service) in self._last_resorts or self._is_moving(instance)

@@ -253,3 +253,30 @@ async def test_no_call_waits_behind_another_nodes_call_while_a_worker_is_idle(is
             await asyncio.sleep(pause_s)
             assert [await use(caller, "work", seconds) for seconds in (0, 0, 1, 1, 1, 0)] == [idle.id] * 6
             assert await long == busy.id
+
+
+@on_node_and_client
+@virtual
+async def test_an_address_reaches_a_draining_client_while_its_stream_is_open(is_client):
+    aborted = asyncio.Event()
+
+    class Model:
+        async def generate(self):
+            yield 0
+            await aborted.wait()
+
+        async def abort(self) -> None:
+            aborted.set()
+
+    async with Cluster(2) as cluster:
+        worker, caller = cluster.client(0), cluster.client(1) if is_client else cluster[1]
+        await worker.serve("model", Model)
+        async with caller.stream("model.generate") as stream:
+            await anext(stream)
+            draining = asyncio.create_task(worker.drain())
+            await asyncio.sleep(3)
+            with pytest.raises(fdn.Unreachable):
+                await caller.call("model.abort")
+            await caller.call(f"model.abort@{stream.instance}")
+            assert [it async for it in stream] == []
+        await asyncio.wait_for(draining, 1)
