@@ -71,9 +71,18 @@ class ClientOffer(msgspec.Struct, frozen=True, array_like=True):
         id: The client's id. It is empty for the node's own handler, if that serves beside clients.
         name: The client's name.
         concurrency: The number of calls that it runs at once; 0 if it sets no bound.
+        version: The version of its service.
+        capabilities: Capabilities that callers can select with `match`.
+        methods: The method names; empty for a function.
+        idempotent: The names of the idempotent handlers.
+        labels: Labels that callers can select with `match`.
+        weight: The load balancing weight, from 1 to 1000.
+        ready: Whether it accepts work.
+        health: `passing`, `warning` or `critical`.
+        note: A human-readable reason for the health.
+        endpoint: Its own `host:port` for consumers outside fdn, or empty.
+        load: 0 idle to 10 full.
         keeps_keys: Whether it is critical only for the moment, so that the messages of its keys wait for it.
-
-    The other attributes are those of `Offer`, for this instance alone.
     """
 
     id: str

@@ -70,7 +70,7 @@ def test_every_method_and_field_has_a_described_entry(sections):
     [
         ("fdn.Node", "### `async fdn.Node.call(target, payload=..."),
         ("fdn.Node", "### `fdn.Node.kv: Kv`"),
-        ("fdn.Client", "`fdn.Client(*seeds, cluster='fdn', timeout=5.0"),
+        ("fdn.Client", "`fdn.Client(*seeds, name='', app=None, cluster='fdn', timeout=5.0"),
         ("fdn.sync.Node", "semaphore(name, permits, *, take=1"),
         ("fdn.Retry", "| `pause_s` | `float` | `0.02` |"),
         ("fdn.Lock", "- `timeout`:"),

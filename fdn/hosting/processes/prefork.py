@@ -33,6 +33,7 @@ MODULES: Final = (
     "fdn.hosting.app_loader",
     "fdn.hosting.node_main",
     "fdn.metrics.settings",
+    "fdn.messages.record_acks",
     "fdn.node",
     "fdn.registry.resilience.resilient_caller",
     "fdn.services.blackbox.part",

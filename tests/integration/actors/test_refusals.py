@@ -45,7 +45,7 @@ async def test_only_a_failure_uses_the_error_budget(error: type[Exception], coun
 
 
 @virtual
-async def test_client_calls_are_relayed_as_plain_calls_and_leave_capacity_for_the_node():
+async def test_client_calls_are_relayed_as_movable_calls_and_leave_the_capacity_of_the_nodes_own():
     app, opened = fdn.App(), asyncio.Event()
 
     @app.actor("gate")
@@ -66,6 +66,6 @@ async def test_client_calls_are_relayed_as_plain_calls_and_leave_capacity_for_th
         calls = [asyncio.create_task(client.actor(Gate, key).wait()) for key in range(30)]
         await asyncio.sleep(1)
         stats = cluster[0]._parts.get("actors").kernel.caller.stats()
-        assert (stats.in_flight, stats.streams) == (10, 20)
+        assert (stats.in_flight, stats.streams) == (0, 30)
         opened.set()
         await asyncio.gather(*calls)
