@@ -103,7 +103,7 @@ async def test_a_client_keeps_its_watch_and_its_place_in_line_when_a_long_call_h
             await cluster[0].stop()
             await cluster.advance(5)
             await cluster[1].kv.put("k", b"v")
-        assert ((await change).key, await turn, await call) == ("k", True, 3)
+        assert ((await change).key, bool(await turn), await call) == ("k", True, 3)
 
 
 @virtual
