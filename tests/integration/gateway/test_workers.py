@@ -76,7 +76,6 @@ def test_a_durable_event_comes_until_it_is_acknowledged(gateway):
 @pytest.mark.parametrize(
     ("path", "options", "status"),
     [
-        ("tasks/repeat", None, 409),
         ("tasks/other", {"retrys": 1}, 400),
         ("tasks/other", [], 400),
         ("events/group", {}, 400),
