@@ -447,7 +447,7 @@ class Inbox:
 
     def _add_stamp(self, origin: str, stamp: int) -> bool:
         """Remember a stamp, and return whether it is new."""
-        stamps = self._stamps[origin] = self._stamps.pop(origin, None) or array.array("q")
+        stamps = self._stamps[origin] = self._stamps.pop(origin) if origin in self._stamps else array.array("q")
         if len(self._stamps) > _ORIGINS_MAX:
             del self._stamps[next(iter(self._stamps))]  # the origin that has been silent for longest
         place = bisect.bisect_left(stamps, stamp)

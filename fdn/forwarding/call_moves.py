@@ -154,7 +154,7 @@ class CallMoves:
         loop: asyncio.AbstractEventLoop,
     ) -> None:
         self.check_access: Callable[[str, str, str], Error | None] = lambda peer, act, name: None
-        self.explicit_denial = self.check_access
+        self.explicit_denial: Callable[[str, str, str], Error | None] = self.check_access
         self._node = node
         self._ends = ends
         self._streams = streams

@@ -106,8 +106,8 @@ class ForwardedJob(SwitchedCall, eq=False):
         may_move: Whether another instance could take it.
         is_sent: Whether it has left for the client.
         is_declined: Whether the client will not handle it, so that another instance may.
-        repetition: The job that replaces this one, a keyed at-least-once cast whose client has gone.
-        is_repetition: Whether it replaces such a job. It keeps that job's place in the order of its key.
+        retry: The job that replaces this one, a keyed at-least-once cast whose client has gone.
+        is_retry: Whether it replaces such a job. It keeps that job's place in the order of its key.
         is_held: Whether it waits for the task of the job that it replaces.
     """
 
@@ -125,8 +125,8 @@ class ForwardedJob(SwitchedCall, eq=False):
     is_sent: bool = False
     is_declined: bool = False
     is_expired: bool = False
-    repetition: "ForwardedJob | None" = None
-    is_repetition: bool = False
+    retry: "ForwardedJob | None" = None
+    is_retry: bool = False
     is_held: bool = False
 
     @property
@@ -522,11 +522,11 @@ class ClientJobs(WorkerTasks):
             if forwarded.call is not None:
                 forwarded.call.close()  # a task that is cancelled before its first step has not closed the call
             error = asyncio.CancelledError() if task.cancelled() else task.exception()
-            if (repetition := forwarded.repetition) is not None:
+            if (retry := forwarded.retry) is not None:
                 self._switch.remove(forwarded)
                 del self._running[job]
-                repetition.is_held = False
-                repetition.jobs._wake_all()
+                retry.is_held = False
+                retry.jobs._wake_all()
             elif not (forwarded.is_declined and self._pass_on(forwarded, job)):
                 if job.receipt is not None and not forwarded.is_expired and (task.cancelled() or forwarded.is_declined):
                     job.receipt.give_back()
@@ -583,15 +583,15 @@ class ClientJobs(WorkerTasks):
         """Return a keyed at-least-once cast to the mailbox, so that it moves ahead of its key's waiting casts."""
         meta = job.envelope.meta or {}
         # The sender limits the receivers of a cast that ends each client, so a second loss goes back to it.
-        if key_of(meta) is None or forwarded.is_expired or (forwarded.is_repetition and forwarded.is_sent):
+        if key_of(meta) is None or forwarded.is_expired or (forwarded.is_retry and forwarded.is_sent):
             return
         if forwarded.is_sent:
             job.envelope.meta = {**meta, MetaKey.ATTEMPT: attempt_of(meta)}
         job.release_kept()
         job.ticket, job.series = NoTicket(), None
         again = ForwardedJob(self, forwarded.origin, job.envelope, 0.0, job.deadline_at, job, call_id=forwarded.call_id)
-        again.is_repetition = again.is_held = True
-        forwarded.repetition = again
+        again.is_retry = again.is_held = True
+        forwarded.retry = again
         self._jobs.append(again)
 
     async def close(self, *, awaits_tasks: bool = False) -> None:
