@@ -35,6 +35,7 @@ class InterestIndex:
         self.places: dict[str, Place] = {}
         self.moved: set[tuple[str, int]] = set()
         self.lost: set[tuple[str, str]] = set()
+        self._lost_at: dict[tuple[str, int], str] = {}  # the node of each lost subscription, by its id and epoch
         self._by_node: Mapping[str, Mapping[Interest, None]] = {}
 
     def update(self, by_node: Mapping[str, Mapping[Interest, None]]) -> None:
@@ -57,6 +58,7 @@ class InterestIndex:
                 self.places[client.id] = Place(node, client.epoch, interest.lost)
             if interest.lost:
                 self.lost.add((node, client.id))
+                self._lost_at[client.id, client.epoch] = node
             elif client.moved:
                 self.moved.add((client.id, client.epoch))
 
@@ -65,7 +67,12 @@ class InterestIndex:
         for client in interest.members:
             if self.places.get(client.id) == (node, client.epoch, interest.lost):
                 del self.places[client.id]
+                # A restarted node's record may list the clients of its former process for a moment.
+                if not interest.lost and (former := self._lost_at.get((client.id, client.epoch))) is not None:
+                    self.places[client.id] = Place(former, client.epoch, is_lost=True)
             if interest.lost:
                 self.lost.discard((node, client.id))
+                if self._lost_at.get((client.id, client.epoch)) == node:
+                    del self._lost_at[client.id, client.epoch]
             else:
                 self.moved.discard((client.id, client.epoch))

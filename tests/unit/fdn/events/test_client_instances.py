@@ -6,6 +6,8 @@ import collections
 import pytest
 
 import fdn
+from fdn.events.interest_index import InterestIndex, Place
+from fdn.messages.offers import Interest, Subscriber
 from fdn.settings import DeliverySettings, EventSettings
 from fdn.testing import Cluster, virtual
 
@@ -308,3 +310,13 @@ async def test_a_backlog_outlives_a_node_that_dies_during_the_handover():
         await cluster.advance(15)
         await asyncio.gather(stopping, return_exceptions=True)
         assert seen == list(range(count))
+
+
+def test_a_lost_subscription_outlasts_the_stale_record_of_its_restarted_node():
+    members = (Subscriber("c1", 7),)
+    index, departed = InterestIndex(), {"n1/1": {Interest("orders", members=members, lost=True): None}}
+    index.update(departed | {"n1": {Interest("orders", members=members): None}})
+    index.update(departed)
+    assert index.places == {"c1": Place("n1/1", 7, is_lost=True)}
+    index.update({})
+    assert not index.places
