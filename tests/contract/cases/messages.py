@@ -21,7 +21,6 @@ async def case_members_are_listed(api, scene):
     assert (api.node_name, api.node_id) in [(member.name, member.node_id) for member in members]
     assert "<td>n2</td>" in members._repr_html_()
     assert "://" in api.endpoint
-    assert api.name
     scene.differs("`id` is the `node_id`", api.id == api.node_id)
     member = () if scene.is_client else ("n1",)
     assert await api.ping(*member, timeout=PATIENCE_S) >= 0
@@ -96,7 +95,7 @@ async def case_a_subscription_yields_events_of_its_type(api, scene):
             "A plain send knows its receivers, so `publish` counts them, and a `cast` to none raises before `flush`",
             {1: True, None: False}[receivers],
         )
-        assert await api.flush() == 0
+        assert not await api.flush()
         event = await anext(events)
         assert (event.subject, event.payload, event.headers) == (f"{scene.name}.b", "text", {"c": "d"})
         assert await events.next(0.001) is None
@@ -122,9 +121,9 @@ async def case_a_served_function_answers(api, scene):
     async def twice(cents: int):
         return [2 * cents, (await api.call("shapes.about"))[1]]
 
-    async with await api.serve(scene.name, twice) as service:
-        cents, _ = await api.call(service.name, 50)
-        assert cents == 100
+    await resolved(api.serve(scene.name, twice))
+    cents, _ = await api.call(scene.name, 50)
+    assert cents == 100
 
 
 async def case_many_casts_arrive(api, scene):

@@ -249,3 +249,22 @@ async def case_a_subscription_runs_on_threads(api, scene):
             await sleep(0.01)
     value, thread = values.get()
     assert (value, thread.startswith("fdn-")) == (7, True)
+
+
+async def case_acquire_returns_a_hold_and_readers_share_a_lock(api, scene):
+    lock = api.lock(scene.name)
+    first = await lock.acquire(5)
+    token = first.token
+    await first.release()
+    async with await lock.acquire() as last:
+        assert last.token > token
+    await lock.end(await lock.acquire())
+    async with api.lock(scene.name, shared=True), api.lock(scene.name, shared=True):
+        assert await lock.try_acquire() is None
+
+
+async def case_serve_returns_a_service_and_flush_a_count(api, scene):
+    assert api.name
+    async with await api.serve(scene.name, lambda: 1) as service:
+        assert await api.call(service.name) == 1
+    assert await api.flush() == 0
