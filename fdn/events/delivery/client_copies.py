@@ -16,7 +16,7 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
-from fdn.events.delivery.message_copies import Destination, Message, destination_of
+from fdn.events.delivery.message_copies import Destination, Message, MessageCopy, destination_of
 from fdn.events.delivery.sender import Sender
 from fdn.events.interests import AWAY, Audience, SubjectRoute
 from fdn.events.pubsub import Events
@@ -80,6 +80,7 @@ class ClientCopies:
         self._size = 0
         self._followed = -1  # the routing table's `changes` at the last `follow`
         self._interests.on_change = self._on_change
+        sender.on_refused = self._on_refused
 
     def keep(self, message: Message, route: SubjectRoute) -> None:
         """Number a new event, and keep it for the clients of its route. Call it just before the event is submitted."""
@@ -155,6 +156,13 @@ class ClientCopies:
                 next(reversed(given_up)),
                 extra={"given_up": given_up.total()},
             )
+
+    def _on_refused(self, refused: MessageCopy) -> None:
+        """Let an event count as given up if a client that stays at the refusing node misses it."""
+        node, message = refused.destination[0], refused.message
+        copy = self._copies.get((node, message.serial)) if refused.follows_clients else None
+        if copy is not None and self._fate_of(node, copy.audience).staying:
+            message.followed_at = [it for it in message.followed_at if it != node]
 
     def _on_change(self) -> None:
         if self._copies and self._followed + 1 == self._interests.changes:

@@ -116,6 +116,7 @@ class Sender:
         full: Whether the buffer is full, so that submitters must wait.
         absent: The ids of the nodes for whose kept copies no caller waits. The driver maintains it.
         kept_acked_at: When a kept copy was last acknowledged. That frees no buffer space, but it is progress.
+        on_refused: Takes each copy that its node has refused, before it is rerouted or given up.
         on_abandoned: Takes the identity of each copy that is given up without any ACK, if it has one.
     """
 
@@ -140,6 +141,7 @@ class Sender:
         self.full = False
         self.absent: set[str] = set()
         self.kept_acked_at = 0.0
+        self.on_refused: Callable[[MessageCopy], None] = lambda copy: None
         self.on_abandoned: Callable[[MessageId], None] = lambda identity: None
 
     # -- messages
@@ -453,6 +455,8 @@ class Sender:
             copy = outbound.open.get(number)
             if copy is not None and copy not in displaced:
                 displaced |= dict.fromkeys((copy, *outbound.successors(copy)))
+        for copy in displaced:
+            self.on_refused(copy)
         effects += self._reroute(displaced, "the node has no recipient for it")
         newest: MessageCopy | None = None
         for first, end in ((outbound.floor, last), *ack.ranges):

@@ -23,4 +23,4 @@ async def test_the_death_of_a_member_is_a_gap_for_the_subscribers_of_stored_subj
         if end == "restart":
             await cluster.start(2)
         await asyncio.sleep(30)
-        assert gaps == (set() if end == "stop" else {"room.a", "*.b"})
+        assert gaps == (set() if end == "stop" else {"room.a", "*.b", "news.a"})  # its last events have any subject
