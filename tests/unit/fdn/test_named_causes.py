@@ -91,5 +91,5 @@ async def test_a_time_span_never_arrives_as_an_integer():
 @virtual
 async def test_a_leaderless_side_with_the_majority_delays_no_event(voters, lost):
     async with Cluster(1) as cluster, cluster.client() as client:
-        client._core.failover._own_side = _Side(True, (voters, 2), {"n3": ""}, frozenset())
+        client._core.failover._own_side = _Side(True, (voters, 2), {"n3": ""}, frozenset(), frozenset())
         assert bool(client._core.failover.on_one_way(1.0, 1.0)) == bool(lost)
