@@ -14,6 +14,7 @@ from fdn.scopes.background import TaskSet, cancel_all, done_within
 __all__ = ("Arrivals",)
 
 _GATHER_S: Final = 0.002  # how long a round takes further receivers on
+_GATHER_S_MAX: Final = 0.25  # that time doubles with each running round, because members answer few at once
 
 
 class _Round:
@@ -74,7 +75,7 @@ class Arrivals:
         return self._round
 
     async def _run(self, joined: _Round) -> None:
-        await asyncio.sleep(_GATHER_S)
+        await asyncio.sleep(min(_GATHER_S * 2 ** min(len(self._tasks) - 1, 16), _GATHER_S_MAX))
         self._round = None
         here = self._barrier.flush_to(self._node, joined.services, joined.patterns)
         await asyncio.gather(

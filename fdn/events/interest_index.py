@@ -1,9 +1,9 @@
 """The interests of all members, indexed by pattern, and the place of each client's subscription. Pure.
 
-An update costs a comparison for each interest of a changed member, and further work only for the changed interests.
+An update costs time only for the changed interests.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from fdn.messages.offers import Interest
@@ -36,19 +36,14 @@ class InterestIndex:
         self.moved: set[tuple[str, int]] = set()
         self.lost: set[tuple[str, str]] = set()
         self._lost_at: dict[tuple[str, int], str] = {}  # the node of each lost subscription, by its id and epoch
-        self._by_node: Mapping[str, Mapping[Interest, None]] = {}
 
-    def update(self, by_node: Mapping[str, Mapping[Interest, None]]) -> None:
-        """Replace all interests. Each node has an ordered set, which is the same object if it has not changed."""
-        former, self._by_node = self._by_node, by_node
-        for node, interests in former.items():
-            if (kept := by_node.get(node, {})) is not interests:
-                for interest in [it for it in interests if it not in kept]:
-                    self._remove(node, interest)
-        for node, interests in by_node.items():
-            if (known := former.get(node, {})) is not interests:
-                for interest in [it for it in interests if it not in known and is_pattern(it.pattern)]:
-                    self._add(node, interest)
+    def update(self, removed: Iterable[tuple[str, Interest]], added: Iterable[tuple[str, Interest]]) -> None:
+        """Remove and then add some interests, each with its node's id."""
+        for node, interest in removed:
+            self._remove(node, interest)
+        for node, interest in added:
+            if is_pattern(interest.pattern):
+                self._add(node, interest)
 
     def _add(self, node: str, interest: Interest) -> None:
         self.patterns.add(interest.pattern, (node, interest))

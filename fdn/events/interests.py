@@ -11,6 +11,7 @@ A client's subscription is *lost* if its connection or its node has ended. It ge
 """
 
 import collections
+import itertools
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
@@ -20,7 +21,7 @@ from fdn.errors import Error
 from fdn.events.interest_index import InterestIndex, Place
 from fdn.events.queue_groups import QueueGroup, member_name
 from fdn.events.silent_members import Silence
-from fdn.messages.offers import FULL_GROUP_SUFFIX, Interest, Subscriber, decode_interests, sections
+from fdn.messages.offers import FULL_GROUP_SUFFIX, Interest, Subscriber, decode_interest, sections, split_interests
 from fdn.messages.route_directory import BalancingPolicy
 from fdn.messages.subject_matching import PatternTrie, is_pattern
 from fdn.runtime.data.send_options import rank_by
@@ -44,6 +45,30 @@ class _MemberInterests(NamedTuple):
     drains: bool
     is_wedged: bool
     generation: int
+
+
+class _Record(NamedTuple):
+    """The encoded interests of a living or ended member, and how to read them."""
+
+    encoded: bytes = b""
+    drains: bool = False
+    has_ended: bool = False
+
+    def without(self, other: "_Record") -> list[Interest]:
+        """Return the interests that another record lacks. Only those are decoded."""
+        if self == other:
+            return []
+        parts: Iterable[bytes] = dict.fromkeys(split_interests(self.encoded))
+        if self[1:] == other[1:]:
+            parts = itertools.filterfalse(frozenset(split_interests(other.encoded)).__contains__, parts)
+        interests = []
+        for interest in filter(None, map(decode_interest, parts)):
+            # A draining node gets events only for the clients that have yet to move. Other clients remain, as lost.
+            if not self.has_ended and (interest.moving or not self.drains):
+                interests.append(interest)
+            elif interest.members and not interest.queue:
+                interests.append(msgspec.structs.replace(interest, lost=True))
+        return interests
 
 
 class _GroupMember(NamedTuple):
@@ -139,7 +164,8 @@ class Interests:
 
     Args:
         me: This node's id.
-        own: Returns this node's interests. Call `own_changed` when they change.
+        own: Returns the changes of this node's interests since its last call: True for a new interest, and False for a
+            removed one. Call `own_changed` after a change.
 
     Attributes:
         balance: Returns the load balancer for a queue group's name and its members by node, or None for round robin.
@@ -154,7 +180,7 @@ class Interests:
         on_departed: Called with a function that forgets the clients of an ended node, to schedule it.
     """
 
-    def __init__(self, me: str, own: Callable[[], Iterable[Interest]] = tuple) -> None:
+    def __init__(self, me: str, own: Callable[[], Mapping[Interest, bool]] = dict) -> None:
         self._me = me
         self._own = own
         self.balance: Callable[[str, Mapping[str, int]], BalancingPolicy | None] = lambda group, nodes: None
@@ -163,8 +189,7 @@ class Interests:
         self._view = EMPTY_VIEW
         self._index = InterestIndex()
         self._indexed = -1  # `changes` at the index's last update, which only a publishing node makes
-        self._own_interests: dict[Interest, None] | None = None
-        self._decoded: dict[tuple[bytes, bool, bool], dict[Interest, None]] = {}  # by the arguments of `_decode`
+        self._records: dict[str, _Record] = {}  # in the index, by the name of their member
         self._departed: dict[str, bytes] = {}  # the last interests of ended nodes with clients, by id and generation
         self._remote_interests: dict[str, _MemberInterests] = {}  # by node id
         self._silent: Mapping[str, Silence] = {}
@@ -200,7 +225,7 @@ class Interests:
             ):
                 remote[node] = _interests_of(member, encoded_interests)
             if (before := self._remote_interests.get(node)) is not None and before != remote.get(node):
-                for pattern, group in sorted(_groups_of(before) - _groups_of(remote.get(node))):
+                for pattern, group in sorted(_left_groups(before, remote.get(node))):
                     if is_pattern(pattern):
                         self.vacancies.on_left(pattern, group)
                 self._depart_if_ended(node, before)
@@ -220,7 +245,6 @@ class Interests:
 
     def own_changed(self) -> None:
         """Clear the cached routes, because this node's interests have changed."""
-        self._own_interests = None
         self._invalidate()
 
     def route(self, subject: str) -> SubjectRoute:
@@ -307,14 +331,14 @@ class Interests:
         """Return the index, with all changes."""
         if self._indexed != self.changes:
             self._indexed = self.changes
-            if self._own_interests is None:
-                self._own_interests = dict.fromkeys(self._own())
             silent = {node: _interests_of_silent(it) for node, it in self._silent.items()}
-            records = {name: (encoded, False, True) for name, encoded in self._departed.items()}
-            records |= {node: (it.encoded, it.drains, False) for node, it in (self._remote_interests | silent).items()}
-            self._decoded = {it: self._decoded.get(it) or _decode(*it) for it in records.values()}
-            others = {node: self._decoded[record] for node, record in records.items()}
-            self._index.update({self._me: self._own_interests} | others)
+            records = {name: _Record(encoded, has_ended=True) for name, encoded in self._departed.items()}
+            records |= {node: _Record(it.encoded, it.drains) for node, it in (self._remote_interests | silent).items()}
+            former, self._records, own = self._records, records, self._own()
+            self._index.update(
+                removed=[*((self._me, it) for it in own if not own[it]), *_lacking(former, records)],
+                added=[*((self._me, it) for it in own if own[it]), *_lacking(records, former)],
+            )
         return self._index
 
     def _matching(self, subject: str) -> list[tuple[str, Interest]]:
@@ -420,24 +444,19 @@ class Interests:
         return self._own_drains if node == self._me else self._remote_interests[node].drains
 
 
-def _decode(encoded: bytes, drains: bool, has_ended: bool) -> dict[Interest, None]:
-    """Return the ordered set of a member's interests. Of those that get no events, only the clients remain, as lost."""
-    interests: dict[Interest, None] = {}
-    for interest in decode_interests(encoded):
-        # A draining node gets events only for the clients that have yet to move.
-        if not has_ended and (interest.moving or not drains):
-            interests[interest] = None
-        elif interest.members and not interest.queue:
-            interests[msgspec.structs.replace(interest, lost=True)] = None
-    return interests
+def _lacking(records: Mapping[str, _Record], others: Mapping[str, _Record]) -> list[tuple[str, Interest]]:
+    """Return the interests that the other records lack, each with the name of its member."""
+    return [(name, it) for name, record in records.items() for it in record.without(others.get(name, _Record()))]
 
 
-def _groups_of(member: _MemberInterests | None) -> set[tuple[str, str]]:
-    """Return the pattern and the name of each queue group for which a member gets events."""
-    if member is None or b"queue" not in member.encoded:  # an interest without a group omits that key
+def _left_groups(before: _MemberInterests, after: _MemberInterests | None) -> set[tuple[str, str]]:
+    """Return the pattern and the name of each queue group for which a member has ceased to get events."""
+    if b"queue" not in before.encoded:  # an interest without a group omits that key
         return set()
-    groups = (it for it in decode_interests(member.encoded) if it.queue and (it.moving or not member.drains))
-    return {(it.pattern, it.queue) for it in groups}
+    old, new = (_Record() if it is None else _Record(it.encoded, it.drains) for it in (before, after))
+    if not (left := {(it.pattern, it.queue) for it in old.without(new) if it.queue}):
+        return left
+    return left.difference((it.pattern, it.queue) for it in new.without(old))
 
 
 def _interests_of(member: Member, encoded: bytes) -> _MemberInterests:

@@ -134,7 +134,9 @@ class LocalSubscriptions:
         self.pins = KeyPins()
         # The announced subscriptions, by pattern and queue group.
         self._announced: dict[tuple[str, str], dict[Subscription[Any], None]] = {}
-        self._interests: dict[tuple[str, str], Interest] = {}  # of `_announced`; sorted, unless any key is outdated
+        self._interests: dict[tuple[str, str], Interest] = {}  # of `_announced`, apart from the outdated keys
+        self._is_sorted = True  # of `_interests`
+        self._untaken: dict[Interest, bool] = {}  # see `take_changes`
         self._outdated: set[tuple[str, str]] = set()
         self._lost: dict[str, Interest] = {}  # the clients' lost subscriptions, by `Subscriber.id`
         self._own_members: set[tuple[str, str]] = set()  # the group and the `Subscriber.id` of this node's own members
@@ -189,14 +191,17 @@ class LocalSubscriptions:
         """Announce a client's subscription as lost, until `discard_lost`. Beyond `count_max`, forget the oldest one."""
         self.withdraw(subscription)
         lost = Interest(subscription.pattern, members=(subscription._subscriber,), lost=True)
+        self._replace(self._lost.get(subscription._subscriber.id), lost)
         self._lost[subscription._subscriber.id] = lost
         if len(self._lost) > count_max:
-            del self._lost[next(iter(self._lost))]
+            self.discard_lost(next(iter(self._lost.values())))
         return lost
 
     def discard_lost(self, lost: Interest) -> bool:
         """Forget a result of `add_lost`. Return whether the interests have changed."""
-        return self._lost.get(lost.members[0].id) is lost and bool(self._lost.pop(lost.members[0].id))
+        if is_listed := self._lost.get(lost.members[0].id) is lost:
+            self._replace(self._lost.pop(lost.members[0].id), None)
+        return is_listed
 
     def set_draining(self, drains: bool) -> None:
         """Set whether the node drains. Of its group members, only clients then own keys, as publishers assume."""
@@ -230,15 +235,16 @@ class LocalSubscriptions:
 
     def interests(self) -> tuple[Interest, ...]:
         """Return the interests that this node announces to the cluster: the sorted ones, and then the lost ones."""
-        if self._outdated:
-            for key in self._outdated:
-                if key in self._announced:
-                    self._interests[key] = self._interest_of(*key)
-                else:
-                    self._interests.pop(key, None)
-            self._outdated.clear()
-            self._interests = dict(sorted(self._interests.items()))
+        self._refresh()
+        if not self._is_sorted:
+            self._interests, self._is_sorted = {key: self._interests[key] for key in sorted(self._interests)}, True
         return (*self._interests.values(), *self._lost.values())
+
+    def take_changes(self) -> dict[Interest, bool]:
+        """Return the changes of `interests` since the last call: True for a new one, and False for a removed one."""
+        self._refresh()
+        changes, self._untaken = self._untaken, {}
+        return changes
 
     def groups_of(self, pattern: str) -> list[str]:
         """Return the queue group of each announced subscription to exactly this pattern. Empty text is no group."""
@@ -284,6 +290,23 @@ class LocalSubscriptions:
             return False
         self._outdated.add((subscription.pattern, subscription.queue))
         return True
+
+    def _refresh(self) -> None:
+        for key in sorted(self._outdated):
+            before = self._interests.get(key)
+            if key in self._announced:
+                self._interests[key] = self._interest_of(*key)
+                self._is_sorted &= before is not None
+            else:
+                self._interests.pop(key, None)
+            self._replace(before, self._interests.get(key))
+        self._outdated.clear()
+
+    def _replace(self, before: Interest | None, after: Interest | None) -> None:
+        for interest, is_new in ((before, False), (after, True)):
+            # A change cancels the opposite one, which bounds the changes on a node that never takes them.
+            if interest is not None and self._untaken.pop(interest, None) is None:
+                self._untaken[interest] = is_new
 
     def _interest_of(self, pattern: str, queue: str) -> Interest:
         subscriptions = self._announced[pattern, queue]

@@ -124,7 +124,7 @@ class Events:
         self.intercept = compose_dispatch(interceptors, _invoke) if interceptors else None
         self._local = LocalSubscriptions(node)
         self._trees = EventTrees(node, generation, plane, settings.events, loop, self._on_tree_event, self._on_gap)
-        self._interests = self.routing = Interests(node, self.interests)
+        self._interests = self.routing = Interests(node, self._local.take_changes)
         self._member_wait_s = settings.delivery.member_wait_s
         self._timers: set[asyncio.TimerHandle] = set()
         self._interests.on_departed = self._after_member_wait

@@ -20,11 +20,13 @@ __all__ = (
     "Subscriber",
     "Variant",
     "cut_marker",
-    "decode_interests",
+    "decode_interest",
     "decode_offer",
     "decode_offers",
+    "decode_services",
     "encode_offers",
     "sections",
+    "split_interests",
     "split_offers",
 )
 
@@ -156,7 +158,7 @@ class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
 INSTANCE_FIELDS: Final = tuple(it for it in ClientOffer.__struct_fields__[2:] if it in Offer.__struct_fields__)
 
 
-class Subscriber(msgspec.Struct, frozen=True, array_like=True):
+class Subscriber(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One subscription behind an `Interest`.
 
     Attributes:
@@ -172,7 +174,7 @@ class Subscriber(msgspec.Struct, frozen=True, array_like=True):
     moved: bool = False
 
 
-class Interest(msgspec.Struct, frozen=True, omit_defaults=True):
+class Interest(msgspec.Struct, frozen=True, omit_defaults=True, gc=False, cache_hash=True):
     """One subscription on the node, as the node gossips it.
 
     Attributes:
@@ -220,6 +222,14 @@ class _Sections(msgspec.Struct):
     aside: msgspec.Raw = msgspec.Raw()
 
 
+class _Services(msgspec.Struct):
+    """The record without its interests."""
+
+    services: tuple[Offer, ...] = ()
+    aside: tuple[Offer, ...] = ()
+    moving: tuple[str, ...] = ()
+
+
 class _EncodedServices(msgspec.Struct):
     """The record with each service still encoded."""
 
@@ -230,7 +240,9 @@ class _EncodedServices(msgspec.Struct):
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Offers)
 _sections_decoder = msgspec.msgpack.Decoder(_Sections)
-_interests_decoder = msgspec.msgpack.Decoder(tuple[Interest, ...])
+_without_interests_decoder = msgspec.msgpack.Decoder(_Services)
+_list_decoder = msgspec.msgpack.Decoder(list[msgspec.Raw])
+_interest_decoder = msgspec.msgpack.Decoder(Interest)
 _services_decoder = msgspec.msgpack.Decoder(_EncodedServices)
 _offer_decoder = msgspec.msgpack.Decoder(Offer)
 _NOTHING = Offers()
@@ -256,6 +268,16 @@ def decode_offers(encoded: bytes) -> Offers:
         return _NOTHING
 
 
+@functools.lru_cache(_DECODED_MAX)
+def decode_services(encoded: bytes) -> Offers:
+    """Do `decode_offers`, but skip the interests, of which a record may have thousands."""
+    try:
+        found = _without_interests_decoder.decode(encoded)
+    except ValueError, RecursionError:
+        return _NOTHING
+    return Offers(found.services, aside=found.aside, moving=found.moving)
+
+
 @functools.lru_cache(16)  # the registry and events both call this, for a record and for its predecessor
 def sections(encoded: bytes) -> tuple[bytes, bytes]:
     """Return the encoded services and the encoded interests of a record, to see cheaply which of the two changed."""
@@ -266,12 +288,21 @@ def sections(encoded: bytes) -> tuple[bytes, bytes]:
     return bytes(found.services) + bytes(found.aside), bytes(found.interests)
 
 
-def decode_interests(encoded: bytes) -> tuple[Interest, ...]:
-    """Decode the second result of `sections`. Return no interests if it is unreadable."""
+@functools.lru_cache(8)  # a record is compared with its predecessor
+def split_interests(encoded: bytes) -> tuple[bytes, ...]:
+    """Return each interest in the second result of `sections`, still encoded, so that a reader skips the known ones."""
     try:
-        return _interests_decoder.decode(encoded)
+        return tuple(map(bytes, _list_decoder.decode(encoded)))
     except ValueError, RecursionError:
         return ()
+
+
+def decode_interest(encoded: bytes) -> Interest | None:
+    """Decode one result of `split_interests`. Return None if it is unreadable."""
+    try:
+        return _interest_decoder.decode(encoded)
+    except ValueError, RecursionError:
+        return None
 
 
 def split_offers(encoded: bytes) -> list[bytes]:

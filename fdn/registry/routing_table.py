@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from fdn.errors import BadRequest, Error, NotFound, Unreachable
-from fdn.messages.offers import Offer, Offers, cut_marker, decode_offer, decode_offers, sections, split_offers
+from fdn.messages.offers import Offer, Offers, cut_marker, decode_offer, decode_services, sections, split_offers
 from fdn.messages.route_directory import BalancingPolicy, Route
 from fdn.registry.index import Change, InstanceIndex
 from fdn.registry.instance import Instance, instances_of, targets_of, unavailable_reason, with_variant
@@ -105,7 +105,7 @@ class RegistryDirectory:
 
     def _note_drain(self, member: Member, encoded: bytes | None) -> None:
         """Note which services of a draining member are a last resort."""
-        offers = decode_offers(encoded) if encoded and member.state is NodeState.DRAINING else Offers()
+        offers = decode_services(encoded) if encoded and member.state is NodeState.DRAINING else Offers()
         if member.me:
             self._last_resorts = {(member.node, offer.name) for offer in offers.services}
         moving = set(offers.moving)
@@ -259,7 +259,7 @@ class RegistryDirectory:
 
     def offers(self) -> Mapping[str, tuple[Offer, ...]]:
         """Return the callable services of each live member, by node id."""
-        offers = {node: decode_offers(encoded).services for node, encoded in self._view.offers.items()}
+        offers = {node: decode_services(encoded).services for node, encoded in self._view.offers.items()}
         for node, newer in self._unpublished.items():
             merged = sorted(({offer.name: offer for offer in offers[node]} | newer).items())
             offers[node] = tuple(offer for _, offer in merged if offer and offer.ready and not offer.external)

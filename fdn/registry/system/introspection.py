@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from fdn.errors import BadRequest, ConfigError
-from fdn.messages.offers import decode_offers
+from fdn.messages.offers import decode_services
 from fdn.runtime.control.control_plane import ControlPlane
 from fdn.runtime.control.control_requests import SystemRequestHandler
 from fdn.runtime.membership.network_partition import describe_side
@@ -92,7 +92,7 @@ def _side(view: View) -> dict[str, Any]:
     records = {record for node, record in view.offers.items() if view.members[node].reachable}
     targets: set[int] = set()
     own_targets: set[int] = set()  # those with a handler on a node
-    for offer in (offer for record in records for offer in decode_offers(record).services):
+    for offer in (offer for record in records for offer in decode_services(record).services):
         names = [f"{offer.name}.{method}" for method in offer.methods] or [offer.name]
         checksums = {zlib.crc32(name.encode()) for name in names}
         targets |= checksums

@@ -12,7 +12,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from fdn.messages.offers import decode_offers
+from fdn.messages.offers import decode_services
 from fdn.registry.instance import Health, Instance, instances_of, unavailable_reason
 from fdn.runtime.membership.network_partition import has_crashed
 from fdn.runtime.membership.view import Member, NodeState, View
@@ -56,7 +56,7 @@ def instances_in(view: View) -> dict[str, list[Instance]]:
     """Return the instances on living members, by service."""
     found: dict[str, list[Instance]] = collections.defaultdict(list)
     for node, encoded in view.offers.items():
-        offers = decode_offers(encoded)
+        offers = decode_services(encoded)
         for offer in (*offers.services, *offers.aside):
             found[offer.name] += instances_of(view.members[node], offer)
     return dict(found)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from fdn.errors import BadRequest, ConfigError, Denied, Error, NotFound
-from fdn.messages.offers import Offer, decode_offers
+from fdn.messages.offers import Offer, decode_services
 from fdn.parts import PartOf
 from fdn.runtime.loops.loop_call import run_on
 from fdn.runtime.membership.view import NodeState, View
@@ -261,5 +261,5 @@ def _offers(view: View) -> Iterator[Offer]:
     for node, encoded in view.offers.items():
         member = view.members.get(node)
         if member is not None and member.status in ("alive", "suspect") and member.state is NodeState.SERVING:
-            for offer in decode_offers(encoded).services:
+            for offer in decode_services(encoded).services:
                 yield from [offer.of(it) for it in offer.clients if it.ready] or [offer]

@@ -31,7 +31,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from fdn.errors import Conflict, Error
-from fdn.messages.offers import decode_offers
+from fdn.messages.offers import decode_services
 from fdn.runtime.parts.trends import rough_duration
 from fdn.services.config.healer_trial import HealerTrial
 from fdn.services.config.model import StoredRelease, path_of
@@ -255,7 +255,7 @@ class EjectRemedy(ExperimentRemedy):
         """Return the number of instances that take calls, by the name of their node, and the number of all."""
         view, ready, total = self.kernel.control.last_view, Counter[str](), 0
         for node, encoded in view.offers.items():
-            offers = decode_offers(encoded)
+            offers = decode_services(encoded)
             # `aside` lists the services that the node has, but that take no calls now.
             total += sum(len(it.clients) or 1 for it in (*offers.services, *offers.aside) if it.name == service)
             for offer in offers.services if view.members[node].reachable else ():

@@ -314,9 +314,13 @@ async def test_a_backlog_outlives_a_node_that_dies_during_the_handover():
 
 def test_a_lost_subscription_outlasts_the_stale_record_of_its_restarted_node():
     members = (Subscriber("c1", 7),)
-    index, departed = InterestIndex(), {"n1/1": {Interest("orders", members=members, lost=True): None}}
-    index.update(departed | {"n1": {Interest("orders", members=members): None}})
-    index.update(departed)
+    departed, stale = (
+        ("n1/1", Interest("orders", members=members, lost=True)),
+        ("n1", Interest("orders", members=members)),
+    )
+    index = InterestIndex()
+    index.update(removed=[], added=[departed, stale])
+    index.update(removed=[stale], added=[])
     assert index.places == {"c1": Place("n1/1", 7, is_lost=True)}
-    index.update({})
+    index.update(removed=[departed], added=[])
     assert not index.places

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from fdn.events.interests import Interests
-from fdn.messages.offers import Interest, Offers, encode_offers
+from fdn.messages.offers import Interest, Offers, decode_interest, encode_offers
 from fdn.runtime.data.send_options import Key
 from fdn.runtime.membership.view import Member, NodeState, View
 
@@ -29,7 +29,7 @@ def view(wants: dict[str, list[str]], **changes: dict[str, Any]) -> View:
 
 
 def interests(wants: dict[str, list[str]], own: list[Interest] = [], **changes: dict[str, Any]) -> Interests:  # noqa: B006
-    table = Interests(ME, lambda: own)
+    table = Interests(ME, lambda: {own.pop(0): True for _ in range(len(own))})
     table.on_view(view(wants, **changes))
     return table
 
@@ -111,9 +111,19 @@ def test_local_interests_count_at_once_and_as_declared():
     assert groups(table, "a") == {"q": (ME, "n2")}
 
 
+def test_a_changed_record_decodes_only_its_changed_interests(monkeypatch):
+    wishes = [f"s{number} q" for number in range(1000)]
+    table = interests({"n2": wishes})
+    assert groups(table, "s0") == {"q": ("n2",)}
+    decoded = []
+    monkeypatch.setattr("fdn.events.interests.decode_interest", lambda it: decoded.append(it) or decode_interest(it))
+    table.on_view(view({"n2": [*wishes[1:], "t"]}))
+    assert (groups(table, "s0"), groups(table, "s1"), table.route("t").nodes) == ({}, {"q": ("n2",)}, ("n2",))
+    assert len(set(decoded)) == 2
+
+
 def test_draining_we_pick_others():
-    table = Interests(ME, lambda: [Interest("a", "q"), Interest("a")])
-    table.on_view(view({ME: [], "n2": ["a q"]}, n1={"state": NodeState.DRAINING}))
+    table = interests({ME: [], "n2": ["a q"]}, [Interest("a", "q"), Interest("a")], n1={"state": NodeState.DRAINING})
     assert groups(table, "a") == {"q": ("n2",)}
     assert table.route("a").nodes == (ME,)
 

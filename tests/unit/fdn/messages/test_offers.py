@@ -7,11 +7,12 @@ from fdn.messages.offers import (
     Interest,
     Offer,
     Offers,
-    decode_interests,
+    decode_interest,
     decode_offer,
     decode_offers,
     encode_offers,
     sections,
+    split_interests,
     split_offers,
 )
 
@@ -53,13 +54,13 @@ def test_each_service_by_itself():
     offers = Offers((Offer("math", ("add",)), Offer("who")), (Interest("a"),), (Offer("db", external=True),))
     encoded = encode_offers(offers)
     assert [decode_offer(part) for part in split_offers(encoded)] == [*offers.services, *offers.aside]
-    assert decode_interests(sections(encoded)[1]) == offers.interests
+    assert tuple(map(decode_interest, split_interests(sections(encoded)[1]))) == offers.interests
 
 
 @pytest.mark.parametrize("encoded", NONSENSE, ids=lambda encoded: encoded[:12].hex())
 def test_nonsense_has_no_parts(encoded: bytes):
     assert [decode_offer(part) for part in split_offers(encoded)] in ([], [None])
-    assert decode_interests(sections(encoded)[1]) == ()
+    assert not any(map(decode_interest, split_interests(sections(encoded)[1])))
     assert decode_offer(encoded) is None
 
 
