@@ -19,6 +19,7 @@ __all__ = ("SILENCE_S", "ClientGoodbyes")
 
 SILENCE_S: Final = 1.0
 _POLL_S: Final = 0.005
+_PAUSE_FACTOR: Final = 20  # the least pause between two polls, as a multiple of the time that one takes
 _PROBE_S: Final = 0.1
 
 
@@ -76,7 +77,7 @@ class ClientGoodbyes:
             if now >= probes_at:
                 probes_at = now + _PROBE_S
                 self._end_dead(awaited)
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(max(_POLL_S, _PAUSE_FACTOR * (self._loop.time() - now)))
 
     def _end_dead(self, sessions: list[Session]) -> None:
         """End the sessions whose connection has ended. Only a failed send shows that."""

@@ -31,6 +31,7 @@ _AT_ONCE_SERVICES_MAX: Final = 16
 _BATCH_S: Final = 0.05
 _AT_ONCE_BYTES_MAX: Final = 16 * 1024
 _PAUSE_FACTOR: Final = 3  # the pause after a large record, as a multiple of the time that it took
+_BURST_BYTES_PER_S: Final = 500_000  # of records that several changes share, because every member reads each one
 _FRAMING_BYTES: Final = 32  # the names and lengths of the record's lists
 
 
@@ -106,7 +107,8 @@ class RecordAnnouncer:
         self._published, self.encoded, self.gossiped, self._unpublished_bytes = offers, encoded, gossiped, 0
         self._confirmations = {}
         self._send()
-        self._pause_ends_at = loop.time() + _PAUSE_FACTOR * (loop.time() - began)
+        burst_s = len(encoded) / _BURST_BYTES_PER_S if len(self._waiters) > 1 else 0.0
+        self._pause_ends_at = loop.time() + max(_PAUSE_FACTOR * (loop.time() - began), burst_s)
         self._wake(None)
 
     async def publish_soon(self, *, only_interests: bool = False) -> None:

@@ -55,11 +55,11 @@ _FRAME_LARGE: Final = 12_000_000  # a body has at most 16 MiB for a bridge, Type
 _SLOW_LARGE: Final = 3_000_000  # the whole path must carry it within a node's time for a drain
 
 _CROWD_SUBSCRIPTIONS: Final = 18  # of each client
-_CROWD_EVENTS_PER_S: Final = 300
+_CROWD_EVENTS_PER_S: Final = 100
 _CROWD_EVENT_MS_MIN: Final = 5000  # between two events for one subscription
 _CROWD_CLIENTS_PER_STREAM: Final = 10
-_CROWD_ITEM_MS: Final = 500
-_CROWD_CALL_MS: Final = 1000
+_CROWD_ITEM_MS: Final = 1000
+_CROWD_CALL_MS: Final = 5000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
