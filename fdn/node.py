@@ -298,6 +298,7 @@ class Node(
         - `jobs`: workers finish their queue items, and get no more. Only a node that uses queues has this stage.
         - `calls`: the messages that members have routed here arrive. Running calls, casts and streams finish.
         - `clients`: clients move to other members, with their running calls and streams. Other requests finish.
+          Beyond 1,000 subscriptions and services, the clients take turns, and `drain_timeout_s` begins with the last.
         - `events`: subscription handlers finish.
         - `deliveries`: receivers acknowledge this node's messages.
         - `blobs`: running transfers from this node finish. Only a node that holds blobs has this stage.
@@ -581,20 +582,18 @@ class Node(
         """Drain, exit the lifespans, leave the cluster, and close all components."""
         close_s = self.settings.stop_timeout_s
         if self._state == "running" and self._conflict is None:  # a duplicate must not announce that the member leaves
-            drain_ends_at = self._loop.time() + self.settings.drain_timeout_s
+            left_s = self._remaining.start_clock()
             # Each of the two last waits gets the rest of the drain's time, or else a share of `stop_timeout_s`.
             least_s = _GOODBYE_SHARE * self.settings.stop_timeout_s
             peers = self._data.links.connected_peers()
             await self.drain()
-            await done_within(max(drain_ends_at - self._loop.time(), least_s), self._remaining.take_last_messages())
+            await done_within(max(left_s(), least_s), self._remaining.take_last_messages())
             if not await done_within(self.settings.stop_timeout_s, self._lifespans.leave()):
                 _log.error("a lifespan did not exit within stop_timeout_s=%g", self.settings.stop_timeout_s)
             if self._runner.submissions:
                 await asyncio.wait(self._runner.submissions, timeout=self.settings.stop_timeout_s)
             late: set[str] = set()
-            if not await done_within(
-                max(drain_ends_at - self._loop.time(), least_s), self._remaining.confirm_goodbye()
-            ):
+            if not await done_within(max(left_s(), least_s), self._remaining.confirm_goodbye()):
                 began = self._loop.time()
                 late = await self._remaining.give_up_sends(_SOCKETS_SHARE * close_s)
                 close_s -= self._loop.time() - began

@@ -87,7 +87,6 @@ if TYPE_CHECKING:
     from fdn.assembly.client_gateways import ClientGateways
     from fdn.assembly.kernel import KernelNode
     from fdn.events.delivery.acked_delivery import AckedDelivery
-    from fdn.messages.offers import Interest
     from fdn.messages.record_acks import Receivers
     from fdn.registry.resilience.resilient_caller import ResilientCaller
     from fdn.warnings.problems import Problem
@@ -610,12 +609,12 @@ class Assembly:
 
     # -- the clients of this node
 
-    def _offers_of_clients(self) -> "tuple[Collection[str], Collection[Interest]]":
+    def _offers_of_clients(self) -> "tuple[Collection[str], Collection[tuple[str, str]]]":
         """Return the names that this node's clients serve, and the events that they subscribe to."""
         clients = self._clients.built
         return ((), ()) if clients is None else (clients.services.names(), clients.events.subscriptions.interests())
 
-    def _moving_offers(self) -> "tuple[Collection[str], Collection[Interest]]":
+    def _moving_offers(self) -> "tuple[Collection[str], Collection[tuple[str, str]]]":
         """Return the names and the interests of the clients that have yet to move from this draining node."""
         clients = self._clients.built
         if clients is None or not self._hands_over:

@@ -1,5 +1,6 @@
 """Builds the components with which a node serves thin clients. A node imports them when its first client connects."""
 
+import collections
 import functools
 from collections.abc import Awaitable, Callable, Collection
 from typing import TYPE_CHECKING
@@ -18,6 +19,7 @@ from fdn.forwarding.client_goodbyes import SILENCE_S, ClientGoodbyes
 from fdn.forwarding.client_handover import ClientHandover
 from fdn.forwarding.client_probe import ClientProbe
 from fdn.forwarding.client_services import ClientServices
+from fdn.forwarding.client_waves import ClientWaves
 from fdn.forwarding.event_gateway import EventGateway
 from fdn.forwarding.late_subscribers import LateSubscribers
 from fdn.handlers.holdup_watch import HoldupWatch
@@ -106,13 +108,15 @@ class ClientGateways:
         self.events = EventGateway(kernel.events, acked, self.queues, self.probe, node, settings, loop)
         self.events.subscriptions.on_resubscribed = self.handover.on_resubscribed
         self.handover.end_subscription = self.events.subscriptions.end_lost
+        notify_of_drain = functools.partial(kernel.host.post, kernel.control.notify_clients_of_drain)
         self.late_subscribers = LateSubscribers(
             by_channel(self.services.on_subscribe, self.events.on_subscribe),
             by_channel(self.services.on_unsubscribe, self.events.on_unsubscribe),
             has_successor,
-            functools.partial(kernel.host.post, kernel.control.notify_clients_of_drain),
+            lambda client: notify_of_drain([client]),
             loop,
         )
+        self.waves = ClientWaves(self._count_receivers, notify_of_drain, loop)
         kernel.dispatcher.client_forwarder = self.calls
         kernel.caller.returned.from_client = self.services.on_returned
         kernel.events.for_clients = self.events
@@ -177,6 +181,12 @@ class ClientGateways:
         from fdn.assembly.client_fan_out import call_all_for_client
 
         await call_all_for_client(self._kernel, session, envelope, sender, timeout_s)
+
+    def _count_receivers(self) -> collections.Counter[str]:
+        """Return the number of subscriptions and services of each client that can move, by its id."""
+        counts = collections.Counter(it.peer for it, _ in self.services.windows() if it.has_handover)
+        counts.update({it.peer: count for it, count in self.events.subscriptions.counts() if it.has_handover})
+        return counts
 
     def _sent_to(self) -> dict[Session, int | None]:
         """See `ClientGoodbyes`."""

@@ -14,6 +14,7 @@ from fdn.calls.arrivals import Arrivals
 from fdn.calls.send_barrier import SendBarrier
 from fdn.handlers.draining import DrainReport, DrainStage, Stage, drain
 from fdn.runtime.diagnostics.facts import DrainStageEnded
+from fdn.scopes.background import TaskSet, cancel
 
 if TYPE_CHECKING:
     from fdn.assembly.client_gateways import ClientGateways
@@ -62,19 +63,29 @@ class RemainingWork:
         self._busy_readers = busy_readers
 
     async def drain(self, unaware: list[str], consumers: "QueueConsumers | None") -> DrainReport:
-        """Run the stages of a drain within `drain_timeout_s`.
+        """Run the stages of a drain within the time of `start_clock`.
 
         Args:
             unaware: The names of the members that must learn of the drain. The first stage updates the list.
             consumers: The node's consumers of job queues, if it has any.
         """
-        stages = self._drain_stages(unaware, consumers)
-        timeout_s = self._kernel.settings.drain_timeout_s
-        half_time = self._kernel.loop.call_later(timeout_s / 2, self._hurry_clients)
+        left_s, tasks = self.start_clock(), TaskSet("fdn-drain")
+        tasks.spawn(self._hurry_clients(left_s))
         try:
-            return await drain(stages, timeout_s, self._kernel.loop, self._on_stage_ended)
+            stages = self._drain_stages(unaware, consumers, tasks)
+            return await drain(stages, left_s, self._kernel.loop, self._on_stage_ended)
         finally:
-            half_time.cancel()
+            cancel(*tasks)
+
+    def start_clock(self) -> Callable[[], float]:
+        """Return a function that tells what is left of `drain_timeout_s`. It stands still while clients take turns."""
+
+        def now() -> float:
+            clients = self._clients.built
+            return self._kernel.loop.time() - (0.0 if clients is None else clients.waves.spent_s())
+
+        ends_at = now() + self._kernel.settings.drain_timeout_s
+        return lambda: ends_at - now()
 
     async def wait_for_stop(self, stopping: "asyncio.Task[None]") -> None:
         """Wait for the node's stop. A timer or an at-most-once event that waits here is exempt from the drain."""
@@ -133,15 +144,21 @@ class RemainingWork:
                     extra={"node": self._kernel.identity.node, "peer": node},
                 )
 
-    def _drain_stages(self, unaware: list[str], consumers: "QueueConsumers | None") -> tuple[Stage, ...]:
+    def _drain_stages(
+        self, unaware: list[str], consumers: "QueueConsumers | None", tasks: TaskSet
+    ) -> tuple[Stage, ...]:
         """Return the drain stages in order: those of the kernel, each preceded by the parts that drain before it."""
         clients, acked = self._clients, self._acked
+        waves: list[asyncio.Task[None]] = []
 
         async def notify_members() -> None:
             unaware[:] = await self._announce(min(_DRAIN_ANNOUNCE_TIMEOUT_S, self._kernel.settings.drain_timeout_s / 2))
             if clients.built is not None:
                 await clients.built.events.subscriptions.send_backlogs()
-            self._kernel.host.post(self._kernel.control.notify_clients_of_drain)
+            if clients.built is None or not self._hands_over() or clients.built.waves.fits_one_wave():
+                self._kernel.host.post(self._kernel.control.notify_clients_of_drain)
+            else:
+                waves.append(tasks.spawn(clients.built.waves.run()))
 
         async def drain_calls() -> None:
             await self._arrivals.of_all()
@@ -153,6 +170,8 @@ class RemainingWork:
         async def drain_clients() -> None:
             if clients.built is None:
                 return
+            if waves:
+                await asyncio.wait(waves)
             if self._hands_over():
                 await clients.built.goodbyes.wait_gone(self._kernel.settings.drain_timeout_s / 2)
                 # The members have sent further messages for those clients, which a handler here may share.
@@ -184,7 +203,10 @@ class RemainingWork:
             stages.append(stage)
         return tuple(stages)
 
-    def _hurry_clients(self) -> None:
+    async def _hurry_clients(self, left_s: Callable[[], float]) -> None:
+        half_s = self._kernel.settings.drain_timeout_s / 2
+        while (wait_s := left_s() - half_s) > _FLUSH_POLL_S:
+            await self._kernel.caller.sleep(wait_s)
         if self._clients.built is not None:
             self._clients.built.goodbyes.hurry(drains_all=False)
 

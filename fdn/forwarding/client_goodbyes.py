@@ -77,7 +77,7 @@ class ClientGoodbyes:
             if now >= probes_at:
                 probes_at = now + _PROBE_S
                 self._end_dead(awaited)
-            await asyncio.sleep(max(_POLL_S, _PAUSE_FACTOR * (self._loop.time() - now)))
+            await asyncio.sleep(max(_POLL_S, min(_PAUSE_FACTOR * (self._loop.time() - now), _PROBE_S)))
 
     def _end_dead(self, sessions: list[Session]) -> None:
         """End the sessions whose connection has ended. Only a failed send shows that."""

@@ -43,7 +43,7 @@ from fdn.forwarding.unconfirmed_events import LostSubscriptions, SentEvents, Unc
 from fdn.handlers.holdup_watch import Bottleneck, WatchedReceiver
 from fdn.messages.conflation import LATEST
 from fdn.messages.holdups import MARKS, Holdup
-from fdn.messages.offers import Interest, Subscriber
+from fdn.messages.offers import Subscriber
 from fdn.messages.payloads import encode
 from fdn.receiving.delivery import current_runner
 from fdn.runtime.data.data_plane import Origin, Ticket
@@ -191,19 +191,23 @@ class ClientSubscriptions:
         self._lost.close()
         await cancel_all(*self._tasks)
 
-    def interests(self) -> set[Interest]:
+    def interests(self) -> set[tuple[str, str]]:
         """Return the patterns and queue groups that the clients have subscribed to."""
-        return {Interest(it.pattern, it.queue) for it in self._subscriptions.values()}
+        return {(it.pattern, it.queue) for it in self._subscriptions.values()}
 
     def receivers(self) -> Iterator[ClientReceiver]:
         """Yield each subscription, with the events that wait at this node, and those that this node has dropped."""
         for key, it in self._subscriptions.items():
             yield ClientReceiver(*key, it.pattern, it.queue, backlog=it.pending, dropped=self._queues[key].dropped)
 
-    def moving_interests(self) -> set[Interest]:
+    def moving_interests(self) -> set[tuple[str, str]]:
         """Return the interests of the clients that can move to another node without a gap."""
         subscriptions = (it for key, it in self._subscriptions.items() if key[0].has_handover)
-        return {Interest(it.pattern, it.queue) for it in subscriptions}
+        return {(it.pattern, it.queue) for it in subscriptions}
+
+    def counts(self) -> Iterator[tuple[Session, int]]:
+        """Yield each session with the number of its subscriptions."""
+        return ((session, len(numbers)) for session, numbers in self._numbers.items())
 
     def windows(self) -> Iterator[tuple[Session, ClientWindow]]:
         """Yield the session and the send window of each subscription."""

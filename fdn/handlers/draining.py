@@ -16,6 +16,7 @@ from fdn.scopes.background import as_future
 __all__ = ("DrainReport", "DrainStage", "Stage", "drain")
 
 _log = logging.getLogger(__name__)
+_TICK_S: Final = 0.001  # a timer may fire this early
 _CANCEL_S: Final = 0.5  # how long a timed-out stage may take to handle its cancellation
 
 
@@ -68,7 +69,7 @@ class DrainReport(msgspec.Struct, frozen=True):
 
 async def drain(
     stages: tuple[Stage, ...],
-    timeout_s: float,
+    left_s: Callable[[], float],
     loop: asyncio.AbstractEventLoop,
     on_stage_end: Callable[[DrainStage], None],
 ) -> DrainReport:
@@ -76,16 +77,17 @@ async def drain(
 
     Args:
         stages: The stages in execution order.
-        timeout_s: The timeout of all stages together.
+        left_s: Returns the time that is left for all stages together.
         on_stage_end: Called with the result of each stage when it ends.
     """
-    ends_at = loop.time() + timeout_s
     done: list[DrainStage] = []
     for stage in stages:
         began, before = loop.time(), stage.left()
         waiting = as_future(stage.wait())
         try:
-            await asyncio.wait([waiting], timeout=max(0.0, ends_at - began))
+            await asyncio.wait([waiting], timeout=max(0.0, left_s()))
+            while not waiting.done() and left_s() > _TICK_S:
+                await asyncio.wait([waiting], timeout=left_s())
         finally:
             if not waiting.done():
                 waiting.cancel()

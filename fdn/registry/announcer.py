@@ -58,8 +58,8 @@ class RecordAnnouncer:
         compose: Callable[[], Offers],
         compose_one: Callable[[str], Offer | None],
         interests: Callable[[], tuple[Interest, ...]],
-        of_clients: Callable[[], tuple[Collection[str], Collection[Interest]]],
-        moving: Callable[[], tuple[Collection[str], Collection[Interest]]],
+        of_clients: Callable[[], tuple[Collection[str], Collection[tuple[str, str]]]],
+        moving: Callable[[], tuple[Collection[str], Collection[tuple[str, str]]]],
         send: Callable[[], None],
         apply_here: Callable[[str, Offer | None], None],
     ) -> None:
@@ -186,10 +186,10 @@ class RecordAnnouncer:
         interests = self._interests()
         if not self.is_offering:
             wanted = self._of_clients()[1]
-            interests = tuple(it for it in interests if Interest(it.pattern, it.queue) in wanted)
+            interests = tuple(it for it in interests if (it.pattern, it.queue) in wanted)
         names, patterns = self._moving()
         if patterns:
-            interests = tuple(replace(it, moving=Interest(it.pattern, it.queue) in patterns) for it in interests)
+            interests = tuple(replace(it, moving=(it.pattern, it.queue) in patterns) for it in interests)
         moving = tuple(it.name for it in offers.services if it.name in names) if names else ()
         return replace(offers, interests=interests, moving=moving)
 

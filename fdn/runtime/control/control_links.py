@@ -459,13 +459,17 @@ class ControlLinks:
         if link is not None and link.connection is not None:
             link.connection.when_idle(callback)
 
-    def send_clients(self, envelope: Envelope, only: str = "", feature: str = "") -> None:
-        """Send to every connected client, to the client `only`, or to the clients with `feature`.
+    def send_clients(self, envelope: Envelope, only: Collection[str] | None = None, feature: str = "") -> None:
+        """Send to every connected client, to the clients `only`, or to the clients with `feature`.
 
         At a full queue, the envelope is dropped and counted.
         """
         for session in self._sessions.open_sessions():
-            if session.is_client and only in ("", session.peer) and feature in ("", *session.hello.features):
+            if (
+                session.is_client
+                and (only is None or session.peer in only)
+                and feature in ("", *session.hello.features)
+            ):
                 session.reply(envelope)
 
     def probe_clients(self, clients: Collection[str], probe: Envelope) -> set[str]:

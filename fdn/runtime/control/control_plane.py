@@ -304,8 +304,8 @@ class ControlPlane:
         """The latest stalls of the user's loop, oldest first."""
         return list(self._own.watch.stalls)
 
-    def notify_clients_of_drain(self, only: str = "") -> None:
-        """Notify all clients, or the client `only`, that this node will stop. Wire specification: section 5."""
+    def notify_clients_of_drain(self, only: Collection[str] | None = None) -> None:
+        """Notify all clients, or the clients `only`, that this node will stop. Wire specification: section 5."""
         self.links.send_clients(_DRAINING, only)
 
     def notify_clients_of_stop(self) -> None:

@@ -222,6 +222,8 @@ class _Stage:
         joins = [word for node in NODES for word in ("--join", self._endpoints[node])]
         own = ["--name", name, "--bind", self._endpoints[name]]
         own += ["--data-dir", name, "--expect", str(len(NODES))] if name in NODES else ["--stateless"]
+        if self._plan.crowd:  # the failure detector of separate hosts; that of loopback takes a starved node for dead
+            own += ["--preset", "lan"]
         self._launch(name, [*self._python, "-m", "fdn", "node", "run", *own, *joins], writes_record=False)
 
     def _start_programs(self) -> None:

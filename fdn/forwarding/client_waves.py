@@ -1,0 +1,67 @@
+"""Sends a draining node's clients away in waves. Wire format: spec 0001, section 6.4.
+
+Each subscription and service costs both nodes some work when it moves. If thousands moved at once, none would finish
+before all do, and the members would be too busy to answer each other. So only some move at a time.
+"""
+
+import asyncio
+import collections
+from collections.abc import Callable, Collection, Mapping
+from typing import Final
+
+__all__ = ("ClientWaves",)
+
+_WAVE_MAX: Final = 1000  # the subscriptions and services that move at once, unless one client has more
+_TURN_S: Final = 4.0  # after this time, a client that is blocked or busy holds no other one up
+_POLL_S: Final = 0.05
+
+
+class ClientWaves:
+    """The waves of one node.
+
+    Args:
+        receivers: Returns the number of subscriptions and services at this node, by client id.
+        notify: Sends the drain notice to some clients, or with None to all.
+    """
+
+    def __init__(
+        self,
+        receivers: Callable[[], Mapping[str, int]],
+        notify: Callable[[Collection[str] | None], object],
+        loop: asyncio.AbstractEventLoop,
+    ) -> None:
+        self._receivers = receivers
+        self._notify = notify
+        self._loop = loop
+        self._began_at: float | None = None  # of the waves that run now
+        self._spent_s = 0.0
+
+    def spent_s(self) -> float:
+        """Return the time for which clients have waited for their turn, in all drains so far."""
+        return self._spent_s + (0.0 if self._began_at is None else self._loop.time() - self._began_at)
+
+    def fits_one_wave(self) -> bool:
+        """Return whether all clients may move at once."""
+        return sum(self._receivers().values()) <= _WAVE_MAX
+
+    async def run(self) -> None:
+        """Return when every client has been notified."""
+        self._began_at = self._loop.time()
+        waiting = collections.deque(self._receivers())
+        moving: dict[str, float] = {}  # the end of each notified client's turn
+        try:
+            while waiting:
+                counts, now = self._receivers(), self._loop.time()
+                moving = {it: ends_at for it, ends_at in moving.items() if it in counts and now < ends_at}
+                size, wave = sum(counts[it] for it in moving), []
+                while waiting and (not size or size + counts.get(waiting[0], 0) <= _WAVE_MAX):
+                    size += counts.get(waiting[0], 0)
+                    wave.append(waiting.popleft())
+                moving |= dict.fromkeys(wave, now + _TURN_S)
+                if wave:
+                    self._notify(wave)
+                if waiting:
+                    await asyncio.sleep(_POLL_S)
+        finally:
+            self._spent_s, self._began_at = self.spent_s(), None
+            self._notify(None)
