@@ -298,7 +298,7 @@ class Node(
         - `jobs`: workers finish their queue items, and get no more. Only a node that uses queues has this stage.
         - `calls`: the messages that members have routed here arrive. Running calls, casts and streams finish.
         - `clients`: clients move to other members, with their running calls and streams. Other requests finish.
-          Beyond 1,000 subscriptions and services, the clients take turns, and `drain_timeout_s` begins with the last.
+          Beyond 1,000 subscriptions and services, the clients take turns, for which `drain_timeout_s` pauses.
         - `events`: subscription handlers finish.
         - `deliveries`: receivers acknowledge this node's messages.
         - `blobs`: running transfers from this node finish. Only a node that holds blobs has this stage.

@@ -11,7 +11,8 @@ import asyncio
 import collections
 import contextlib
 import functools
-from collections.abc import Callable, Iterator, Sequence
+import itertools
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -21,7 +22,7 @@ from fdn.calls.send_barrier import SendBarrier
 from fdn.errors import Error
 from fdn.forwarding.client_notices import CLIENT_MOVED, RESUBSCRIBED
 from fdn.forwarding.overtaken_messages import LostConnection, OvertakenMessages
-from fdn.messages.offers import decode_offers
+from fdn.messages.offers import decode_interest, decode_services, sections, split_interests
 from fdn.messages.payloads import encode
 from fdn.runtime.data.data_plane import DataPlane, Origin, Ticket
 from fdn.runtime.links.link import Link
@@ -254,19 +255,30 @@ class ClientHandover:
             receivers.update(dict.fromkeys(sorted(names), count))
         for link in late:
             if link.channel is session.channel:
-                receivers.update(self._receivers_on(link))
+                receivers.update(itertools.islice(self._receivers_on(link), _REPORTED_RECEIVERS_MAX + 1))
         if unfinished := self.acked.unfinished(session):
             receivers[_KEPT_BY_CLIENT] = unfinished
         body = dict(receivers) if len(receivers) <= _REPORTED_RECEIVERS_MAX else None
         session.reply(Envelope(Kind.REPLY, "", self._reports.pop(session), 0, None, encode(body)))
 
-    def _receivers_on(self, link: Link) -> list[str]:
-        """Return the targets or patterns that a link's node offers."""
+    def _receivers_on(self, link: Link) -> Iterable[str]:
+        """Return the distinct targets or patterns that a link's node offers."""
         encoded = self._links.view.offers.get(link.peer)
         if not encoded:
-            return []
-        offers = decode_offers(encoded)
+            return ()
         if link.channel is Channel.EVENTS:
-            return [interest.pattern for interest in offers.interests]
+            return _patterns_in(sections(encoded)[1])
+        offers = decode_services(encoded)
         services = (*offers.services, *offers.aside)
-        return [f"{it.name}.{method}" if method else it.name for it in services for method in it.methods or ("",)]
+        return (f"{it.name}.{method}" if method else it.name for it in services for method in it.methods or ("",))
+
+
+@functools.lru_cache(8)
+def _patterns_in(interests: bytes) -> tuple[str, ...]:
+    """Return the distinct patterns of encoded interests, or enough of them to exceed a report."""
+    patterns: dict[str, None] = {}
+    for interest in filter(None, map(decode_interest, split_interests(interests))):
+        patterns[interest.pattern] = None
+        if len(patterns) > _REPORTED_RECEIVERS_MAX:
+            break
+    return tuple(patterns)

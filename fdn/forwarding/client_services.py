@@ -96,6 +96,7 @@ class ClientServices:
         self._unconfirmed: dict[ClientJobs, None] = {}  # the registrations whose SUBSCRIBE awaits its reply
         self._announcing: asyncio.Task[None] | None = None  # the announcement that has yet to compose its record
         self._tasks = TaskSet("fdn-client-services")
+        self._is_closed = False
         self._health_timer: asyncio.TimerHandle | None = None
 
     def names(self) -> Collection[str]:
@@ -245,6 +246,7 @@ class ClientServices:
 
     async def close(self) -> None:
         """Stop all timers and tasks, and close the workers."""
+        self._is_closed = True
         for liveness in self._liveness.values():
             liveness.close()
         for client in self._all():
@@ -421,7 +423,7 @@ class ClientServices:
         """Announce the offers, and confirm the new registrations. While the record is too large, refuse the newest."""
         self._announcing = None
         added, self._unconfirmed = list(self._unconfirmed), {}
-        while True:
+        while not self._is_closed:  # the last sessions end after that, when the control plane may be gone
             try:
                 await self._announce(self._settings.events.subscribe_timeout_s)
                 break

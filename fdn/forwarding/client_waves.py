@@ -2,6 +2,9 @@
 
 Each subscription and service costs both nodes some work when it moves. If thousands moved at once, none would finish
 before all do, and the members would be too busy to answer each other. So only some move at a time.
+
+A client's *turn* ends when it has left. A client that is blocked or has a backlog must not hold the others up, so all
+turns also end when nothing has moved for a while. A mere slowdown ends none, because more clients would add to it.
 """
 
 import asyncio
@@ -12,7 +15,8 @@ from typing import Final
 __all__ = ("ClientWaves",)
 
 _WAVE_MAX: Final = 1000  # the subscriptions and services that move at once, unless one client has more
-_TURN_S: Final = 4.0  # after this time, a client that is blocked or busy holds no other one up
+_STALL_S: Final = 5.0
+_TURN_S_MAX: Final = 30.0
 _POLL_S: Final = 0.05
 
 
@@ -37,7 +41,7 @@ class ClientWaves:
         self._spent_s = 0.0
 
     def spent_s(self) -> float:
-        """Return the time for which clients have waited for their turn, in all drains so far."""
+        """Return the time for which clients have taken turns, in all drains so far."""
         return self._spent_s + (0.0 if self._began_at is None else self._loop.time() - self._began_at)
 
     def fits_one_wave(self) -> bool:
@@ -45,23 +49,25 @@ class ClientWaves:
         return sum(self._receivers().values()) <= _WAVE_MAX
 
     async def run(self) -> None:
-        """Return when every client has been notified."""
-        self._began_at = self._loop.time()
-        waiting = collections.deque(self._receivers())
-        moving: dict[str, float] = {}  # the end of each notified client's turn
+        """Return when every client has had its turn."""
+        self._began_at = moved_at = self._loop.time()
+        waiting, size = collections.deque(self._receivers()), 0
+        moving: dict[str, float] = {}  # the latest end of each turn
         try:
-            while waiting:
+            while waiting or moving:
                 counts, now = self._receivers(), self._loop.time()
+                if sum(counts.get(it, 0) for it in moving) < size:
+                    moved_at = now
+                elif now >= moved_at + _STALL_S:
+                    moving, moved_at = {}, now
                 moving = {it: ends_at for it, ends_at in moving.items() if it in counts and now < ends_at}
                 size, wave = sum(counts[it] for it in moving), []
                 while waiting and (not size or size + counts.get(waiting[0], 0) <= _WAVE_MAX):
                     size += counts.get(waiting[0], 0)
                     wave.append(waiting.popleft())
-                moving |= dict.fromkeys(wave, now + _TURN_S)
                 if wave:
-                    self._notify(wave)
-                if waiting:
-                    await asyncio.sleep(_POLL_S)
+                    moving |= dict.fromkeys(wave, now + _TURN_S_MAX)
+                    self._notify(wave if waiting else None)
+                await asyncio.sleep(_POLL_S)
         finally:
             self._spent_s, self._began_at = self.spent_s(), None
-            self._notify(None)
