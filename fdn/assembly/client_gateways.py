@@ -108,6 +108,7 @@ class ClientGateways:
         self.events = EventGateway(kernel.events, acked, self.queues, self.probe, node, settings, loop)
         self.events.subscriptions.on_resubscribed = self.handover.on_resubscribed
         self.handover.end_subscription = self.events.subscriptions.end_lost
+        self.handover.on_events_lost = lambda it: kernel.events.publisher.get_backlogs().missed.on_client_returned(it)
         notify_of_drain = functools.partial(kernel.host.post, kernel.control.notify_clients_of_drain)
         self.late_subscribers = LateSubscribers(
             by_channel(self.services.on_subscribe, self.events.on_subscribe),

@@ -1,8 +1,10 @@
 """Counts the at-most-once events that a publisher has dropped for an absent member, and tells that member later.
 
+It also tells the receivers of a client whose connection was lost, because nobody can count the events that were on it.
 The counts are by pattern and queue group, so the member's subscriptions bound them. Spec 0002 defines the notice.
 """
 
+import asyncio
 import collections
 import contextlib
 from collections.abc import Collection
@@ -10,14 +12,16 @@ from typing import Annotated, Final
 
 import msgspec
 
-from fdn.errors import Unreachable
+from fdn.errors import BadRequest, Unreachable
 from fdn.events.interests import MISSED_EVENTS, Interests, SubjectRoute
 from fdn.events.local_subscriptions import LocalSubscriptions
 from fdn.events.queue import UNKNOWN
 from fdn.messages.drop_log import DropLog
 from fdn.messages.payloads import encode
+from fdn.messages.subject_matching import valid_subject
 from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.data.data_plane import Origin, Ticket
+from fdn.runtime.links.sessions import Session
 from fdn.runtime.membership.view import NodeState
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope, Kind
@@ -25,13 +29,17 @@ from fdn.transports.wire.envelope import Envelope, Kind
 __all__ = ("MissedEvents",)
 
 _UNCOUNTED: Final = ("", "")  # stands for all interests, after a link has broken with events that may be in flight
-_notices = msgspec.msgpack.Decoder(list[tuple[str, str, Annotated[int, msgspec.Meta(ge=1, le=2**48)]]])
+_RETURNED_S: Final = 60.0  # for so long, a client's subjects count as those of its lost connection
+_notices = msgspec.msgpack.Decoder(list[tuple[str, str, Annotated[int, msgspec.Meta(ge=UNKNOWN, le=2**48)]]])
 
 
 class MissedEvents:
     """Both ends of the notice. All methods belong to the data plane's loop."""
 
-    def __init__(self, links: DataLinks, interests: Interests, here: LocalSubscriptions, drops: DropLog) -> None:
+    def __init__(
+        self, node: str, links: DataLinks, interests: Interests, here: LocalSubscriptions, drops: DropLog
+    ) -> None:
+        self._node = node
         self._links = links
         self._interests = interests
         self._here = here
@@ -63,6 +71,25 @@ class MissedEvents:
             self._counts.setdefault(node, collections.Counter())[_UNCOUNTED] = 1
             self._generations[node] = member.generation
 
+    def on_client_returned(self, session: Session) -> None:
+        """Report a gap to each interest ahead of its first event from a client that has lost its former connection."""
+        loop = asyncio.get_running_loop()
+        ends_at = loop.time() + _RETURNED_S
+        told: set[tuple[str, str, str]] = set()
+
+        def tell(envelopes: list[Envelope]) -> None:
+            if loop.time() >= ends_at:
+                session.filter = None
+                return
+            for subject in {it.to: None for it in envelopes if it.kind in (Kind.EVENT, Kind.RUN)}:
+                with contextlib.suppress(BadRequest):  # the event itself reports an invalid subject
+                    new = [it for it in self._interests.matching(valid_subject(subject)) if it not in told]
+                    told.update(new)
+                    for node in {node: None for _, node, _ in new}:
+                        self._send(node, [(subject, "", UNKNOWN)])
+
+        session.filter = tell
+
     def on_view(self) -> None:
         """Notify the members that have recovered, and forget the members that are gone."""
         for node in list(self._counts):
@@ -87,15 +114,30 @@ class MissedEvents:
             if self._generations.pop(node, None) != (member and member.generation):
                 del counts[_UNCOUNTED]  # a new process has missed nothing on the former one's link
             if rows := [(pattern, group, count) for (pattern, group), count in counts.items()]:
-                link.send_exempt(Envelope(Kind.CORE, MISSED_EVENTS, body=encode(rows)))
+                self._send(node, rows)
 
     def on_notice(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Pass a member's counts to the subscriptions. Ignore a client's notice, and a malformed one."""
         try:
-            rows = () if origin.is_client else _notices.decode(envelope.body)
+            rows = [] if origin.is_client else _notices.decode(envelope.body)
         except ValueError, TypeError, RecursionError:
             return
-        counts = {(pattern, group): count for pattern, group, count in rows}
+        self._apply(rows)
+
+    def _send(self, node: str, rows: list[tuple[str, str, int]]) -> None:
+        if node == self._node:
+            self._apply(rows)
+        else:
+            with contextlib.suppress(Unreachable):
+                self._links.link(node, Channel.EVENTS).send_exempt(
+                    Envelope(Kind.CORE, MISSED_EVENTS, body=encode(rows))
+                )
+
+    def _apply(self, rows: list[tuple[str, str, int]]) -> None:
+        for subject in (subject for subject, _, count in rows if count == UNKNOWN):
+            for subscription in self._here.matching(subject):
+                subscription._note_missed(UNKNOWN)
+        counts = {(pattern, group): count for pattern, group, count in rows if count > 0}
         for subscription in self._here if counts else ():
             interest = subscription.pattern, subscription.queue
             if count := counts.pop(interest, 0) if subscription.queue else counts.get(interest):

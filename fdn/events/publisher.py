@@ -335,7 +335,7 @@ class Publisher:
             from fdn.events.handshake_backlogs import HandshakeBacklogs
             from fdn.events.missed_events import MissedEvents
 
-            missed = MissedEvents(self._data_links, self._interests, self._here, self._drops)
+            missed = MissedEvents(self._node, self._data_links, self._interests, self._here, self._drops)
             self.backlogs = HandshakeBacklogs(
                 self._data_links, missed, lambda node: self.earlier_events(node), self._settings, self._loop
             )

@@ -338,8 +338,7 @@ class Events:
         self._report_gaps(view, silent)
         former, self._view = self._view, view
         lost = _lost_members(former, view)
-        # A publisher's last events may have died with it. A silent one is reported when its silence ends.
-        if any(it in self._publishers and it not in self.silent.by_node for it in lost):
+        if not self._publishers.isdisjoint(lost):  # a publisher's last events may have died with it
             self._on_gap()
         elif lost and self.gate.sink is not None:
             self._report_stored_gaps(self.gate.sink.subjects())

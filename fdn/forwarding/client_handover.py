@@ -60,9 +60,11 @@ class ClientHandover:
         acked: Submits the messages with acknowledged delivery.
         overtaken: Drops the messages that a silent former node has in flight.
         end_subscription: Ends a subscription at this node, given the client's id, the connection's epoch and its id.
+        on_events_lost: Called with the new session of a client that has published on a lost connection.
     """
 
     end_subscription: Callable[[str, int, int], None]
+    on_events_lost: Callable[[Session], None]
 
     def __init__(
         self,
@@ -176,6 +178,8 @@ class ClientHandover:
 
     def _on_former_named(self, session: Session, node: str, epoch: int, welcome: Callable[[], object]) -> None:
         """Handle the node of a client's lost connection, and the epoch that identifies that connection."""
+        if session.channel is Channel.EVENTS:
+            self.on_events_lost(session)
         if node == self._node:
             self._queues.on_reconnected(session, epoch)
             self._let_go_on(session, welcome, 0)

@@ -73,8 +73,11 @@ class OvertakenMessages:
     async def announce_targets(self, session: Session, lost: LostConnection, reply: Awaitable[object]) -> None:
         """Announce each target of a client's new session ahead of its first message, until the former node replies."""
         announced: set[str] = set()
+        other_filter = session.filter
 
         def announce(envelopes: list[Envelope]) -> None:
+            if other_filter is not None:
+                other_filter(envelopes)
             for envelope in envelopes:
                 if envelope.kind in _ORDERED and envelope.to not in announced and len(announced) < _TARGETS_MAX:
                     announced.add(envelope.to)
@@ -87,7 +90,7 @@ class OvertakenMessages:
                 async with asyncio.timeout(_IN_FLIGHT_S_MAX):
                     await reply
         finally:
-            session.filter = None
+            session.filter = other_filter
 
     def on_notice(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Handle a member's announcement of a target."""

@@ -2,6 +2,7 @@
 
 import asyncio
 import collections
+import itertools
 
 import pytest
 
@@ -214,6 +215,38 @@ async def test_missed_is_unknown_after_the_death_of_a_publishers_node():
         await cluster.advance(15)
         await cluster["n3"].publish("orders", 1)
         assert (await subscription.next(1)).missed == -1
+
+
+@virtual
+async def test_a_publishers_node_that_stays_silent_is_a_gap():
+    async with Cluster(3) as cluster:
+        gaps = []
+        await cluster.client("n1").subscribe("orders", recorder([]), on_gap=lambda: gaps.append(1))
+        await cluster["n2"].publish("orders", 0)
+        cluster.pause("n2")
+        await cluster.advance(15)
+        assert gaps
+
+
+@pytest.mark.parametrize("reader", ["n2", "n3", "client of n2", "client of n3"])
+@pytest.mark.parametrize("fault", ["kill", "pause"])
+@virtual
+async def test_the_first_event_after_a_publishers_lost_connection_has_an_unknown_missed(fault, reader):
+    async with Cluster(3, preset="wan") as cluster:  # the client moves before the members notice the fault
+        rows, publisher = [], await client_at(cluster, "n1")
+
+        async def note(number: int, context: fdn.Context) -> None:
+            rows.append((number, context.missed))
+
+        await publisher_of(cluster, reader).subscribe("orders.*", note)
+        for number in range(1500):
+            await publisher.publish(f"orders.{number}", number)
+            if number == 100:
+                getattr(cluster, fault)("n1")
+            await asyncio.sleep(0.02)
+        after_holes = [missed for (before, _), (number, missed) in itertools.pairwise(rows) if number > before + 1]
+        assert after_holes == [-1]
+        assert [missed for _, missed in rows].count(-1) <= 2  # also for the death, but not for each subject
 
 
 @pytest.mark.parametrize("fault", ["kill", "freeze and kill"])
