@@ -64,7 +64,7 @@ class Instance(msgspec.Struct, frozen=True):
         client: The id of the serving client; empty for a node's own handler.
         client_name: The name of the serving client.
         concurrency: The number of calls that a serving client runs at once; 0 for a node's own handler.
-        keeps_keys: Whether the instance is critical only for the moment, so that the messages of its keys wait for it.
+        keeps_keys: Whether the instance is critical or moves only for the moment, so that it still gets its keys.
     """
 
     service: str
@@ -137,6 +137,8 @@ def _instance_of(member: Member, offer: Offer, own: Offer | ClientOffer) -> Inst
         trouble = "its event loop is blocked"
     elif offer.beyond is not None and offer.beyond.cut:
         trouble = f"the link to cluster {offer.beyond.clusters[0]} is cut"
+    health = Health.CRITICAL if trouble else health_of(own.health)
+    is_moving = member.state is NodeState.DRAINING and bool(client.id) and health is not Health.CRITICAL
     return Instance(
         service=offer.name,
         node=member.node,
@@ -146,7 +148,7 @@ def _instance_of(member: Member, offer: Offer, own: Offer | ClientOffer) -> Inst
         capabilities=frozenset(own.capabilities),
         labels=own.labels,
         weight=min(max(own.weight, 1), 1000),
-        health=Health.CRITICAL if trouble else health_of(own.health),
+        health=health,
         load=min(max(own.load, 0), 10) / 10,
         endpoint=own.endpoint,
         # A stalled node's instance stays ready, but is critical, so it gets calls only as a fallback.
@@ -161,7 +163,7 @@ def _instance_of(member: Member, offer: Offer, own: Offer | ClientOffer) -> Inst
         client=client.id,
         client_name=client.name,
         concurrency=max(client.concurrency, 0),
-        keeps_keys=client.keeps_keys and not trouble and member.status == "alive",
+        keeps_keys=(client.keeps_keys or is_moving) and own.ready and not trouble and member.status == "alive",
     )
 
 

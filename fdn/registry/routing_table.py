@@ -307,7 +307,8 @@ class RegistryDirectory:
         nearest = [it for it in ready if _distance(it) == distance]
         if not (best := _best(nearest, match) or list(filter(self.is_last_resort, offered))):
             return None
-        route = self._make(target, best, _best(nearest, match, for_keys=True))
+        moving = [it for it in offered if not it.ready and not distance and self._is_moving(it)]
+        route = self._make(target, best, _best(nearest + moving, match, for_keys=True))
         farther = tuple(it for it in ready if _distance(it) > distance and it.is_well)
         if not farther or any("actor" in it.capabilities for it in nearest):
             return route
@@ -453,7 +454,7 @@ def _pairs(instance: Instance) -> list[str]:
 
 def _best(instances: Sequence[Instance], match: "Match | None" = None, *, for_keys: bool = False) -> list[Instance]:
     """Return the best ready instances: the healthy ones, if any, and then by `match`'s preferences."""
-    ready = [instance for instance in instances if instance.ready]
+    ready = [instance for instance in instances if instance.ready or (for_keys and instance.keeps_keys)]
     found = [instance for instance in ready if instance.is_well or (for_keys and instance.keeps_keys)] or ready
     if match is not None and match.has_preferences and found:
         most = max(map(match.score, found))

@@ -128,6 +128,31 @@ async def test_a_key_and_an_address_stay_with_a_client_that_moves(is_client):
         assert await owners() == before
 
 
+@pytest.mark.parametrize("options", [{}, {"policy": fdn.Policy(retries=1)}, {"match": "load<2"}])
+@pytest.mark.parametrize("caller_at", ["n3", "client of n3", "client of n1"])
+@virtual
+async def test_a_key_reaches_only_its_client_during_the_move(caller_at, options):
+    async with Cluster(3) as cluster:
+        runs = collections.defaultdict(set)
+        for worker in [cluster.client(0, 1), cluster.client(0, 1), cluster.client(2)]:
+            await worker.serve("work", lambda key, id=worker.id: runs[key].add(id))
+            cluster.slow(worker, 1, 0.1)
+        caller = cluster["n3"] if caller_at == "n3" else cluster.client(caller_at.split()[-1], "n2")
+        await cluster.advance(1)
+
+        async def send_all():
+            await asyncio.gather(*(caller.call("work", [key], key=str(key), **options) for key in range(20)))
+            for key in range(20):
+                await caller.cast("work", [key], key=str(key), match=options.get("match"))
+
+        await send_all()
+        stopping = asyncio.create_task(cluster.stop(0))
+        while not stopping.done():
+            await send_all()
+            await asyncio.sleep(0.02)
+        assert {len(owners) for owners in runs.values()} == {1}
+
+
 @on_node_and_client
 @virtual
 async def test_a_name_or_id_addresses_one_instance_for_calls_and_casts(is_client):
