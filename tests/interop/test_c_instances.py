@@ -2,6 +2,7 @@
 
 import concurrent.futures
 import contextlib
+import socket
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,7 +12,7 @@ import pytest
 
 import fdn.sync
 from fdn.testing import ProcessCluster, eventually
-from tests.interop.conformance import APP
+from tests.interop.conformance import APP, Keyed
 from tests.interop.listener import Listener
 from tests.interop.peers import PATIENCE_S, PATIENT
 from tests.interop.program import Program, program_command
@@ -235,10 +236,22 @@ def test_at_least_once_messages_outlive_a_killed_receiver(run, cluster, role):  
     assert [getattr(it, "payload", it) for it in heard] == ["last"]
 
 
-def test_at_least_once_events_follow_a_client_whose_node_is_killed(start):
+def test_a_silent_address_is_dialled_with_one_key_only(start):
+    with ProcessCluster(environment=PATIENT) as nodes, socket.create_server(("127.0.0.1", 0)) as silent:
+        keyed, peer = Keyed(nodes), start()
+        endpoints = [f"tcp://127.0.0.1:{silent.getsockname()[1]}", keyed.endpoint]
+        peer.ask("connect", endpoints=endpoints, cluster="test", name="shop", keys=keyed.keys())
+        silent.setblocking(False)
+        silent.accept()[0].close()
+        with pytest.raises(BlockingIOError):
+            silent.accept()
+
+
+@pytest.mark.parametrize("addresses", [1, 2])
+def test_at_least_once_events_follow_a_client_whose_node_is_killed(start, addresses):
     with ProcessCluster(environment=PATIENT) as nodes:
         staying, killed = nodes.start(2)
-        peer = start(killed, staying)
+        peer = start(*(killed, staying)[:addresses])
         heard = peer.tell("subscribe", to="news")
         peer.result(heard)
         with staying.client(PATIENCE_S) as script:

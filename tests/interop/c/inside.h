@@ -72,6 +72,7 @@ typedef struct {
     void *socket, *monitor;
     char *endpoint;
     int64_t greeting_until;
+    bool is_silent; /* the last dial has timed out */
     int64_t progress_at; /* the dial, or the last message that the node has taken or confirmed */
     int descriptor;      /* of libzmq's TCP connection, for its statistics and its reset */
     uint64_t acknowledged_bytes;
@@ -222,7 +223,7 @@ struct fdn {
     session sessions[SESSIONS_MAX];
     uint64_t oldest, newest; /* numbers of sessions */
     bool seeks_candidate;
-    uint64_t members_call; /* the id of the request for the members */
+    uint64_t learning_call, members_call; /* the ids of the requests for the members after a WELCOME, and for a move */
     lost_connection lost[CHANNELS];
     bool deaf[CHANNELS];
     call_state *calls;
@@ -396,6 +397,7 @@ void see_to_former_sessions(fdn *client);
 void on_connected(session *reached);
 bool may_move(fdn *client, const connection *from);
 void move_on(fdn *client);
+uint64_t request_members(connection *to); /* returns the call's id */
 size_t learn_successors(fdn *client, mp_span members); /* returns their number, and turns to the way of one */
 void on_draining(connection *from, mp_span body);
 void on_members(connection *from, mp_span members);

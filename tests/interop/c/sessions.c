@@ -60,13 +60,25 @@ static bool is_connected_to(fdn *client, const char *endpoint)
     return false;
 }
 
-/* Turns to the next way after a failed dial, and pauses after the last way. */
-static void try_next_way(fdn *client, const char *why)
+/* Turns to the first way after the loss of a node: the program's other endpoints come before the members. */
+static void leave_endpoint(fdn *client, const char *lost)
 {
-    client->way = (client->way + 1) % client->ways;
+    size_t next = 0, seeds = client->seed_count;
+    for (size_t i = 0; i < seeds; i++)
+        if (strcmp(client->endpoints[i], lost) == 0)
+            next = (i + 1) % (seeds > 1 ? seeds : client->endpoint_count);
+    client->way = next * (client->ways / client->endpoint_count);
+    client->tried = 0;
+}
+
+/* Turns to the next way after a failed dial, and pauses after the last way. No other key wakes a silent endpoint. */
+static void try_next_way(fdn *client, const char *why, bool is_silent)
+{
+    size_t keys = client->ways / client->endpoint_count, step = is_silent ? keys - client->way % keys : 1;
+    client->way = (client->way + step) % client->ways;
     if (client->refusal.size == 0)
         client->refusal = failure_body("unreachable", text_span(why), NULL, true);
-    if (++client->tried < client->ways)
+    if ((client->tried += step) < client->ways)
         return;
     client->tried = 0;
     if (current(client)->up) { /* no candidate has answered, so the client stays */
@@ -99,7 +111,7 @@ void see_to_connections(fdn *client)
     while ((first = next_to_dial(client)) && now_ms() >= client->redial_at) {
         const char *endpoint = client->endpoints[client->way * client->endpoint_count / client->ways];
         if (is_connected_to(client, endpoint))
-            try_next_way(client, "the node drains");
+            try_next_way(client, "the node drains", true);
         else
             dial(first, endpoint, strlen(endpoint));
     }
@@ -135,6 +147,13 @@ void move_on(fdn *client)
     repeat_registrations(client);
 }
 
+uint64_t request_members(connection *to)
+{
+    envelope request = {.kind = CALL, .to = text_span("fdn.node.members"), .id = ++to->client->last_id};
+    enqueue(to, request, NULL, NEVER);
+    return request.id;
+}
+
 void on_connected(session *reached)
 {
     fdn *client = reached->connections[COORDINATION].client;
@@ -148,6 +167,7 @@ void on_connected(session *reached)
     client->last_report[0] = 0;
     release(&client->refusal);
     release(&client->last_refusal);
+    client->learning_call = request_members(&reached->connections[COORDINATION]);
     client->handlers.connected(client->user, reached->identity);
 }
 
@@ -165,9 +185,7 @@ void on_draining(connection *from, mp_span body)
         client->restart_until = now_ms() + RESTART_MS;
         move_on(client);
     } else {
-        envelope request = {.kind = CALL, .to = text_span("fdn.node.members"), .id = ++client->last_id};
-        client->members_call = request.id;
-        enqueue(from, request, NULL, NEVER);
+        client->members_call = request_members(from);
     }
 }
 
@@ -199,6 +217,14 @@ static bool is_successor(mp_span member)
     return mp_is(mp_find(member, "status"), "alive") && !mp_is(state, "draining") && !mp_is(state, "wedged");
 }
 
+static bool is_at_seed(fdn *client)
+{
+    for (size_t i = 0; i < client->seed_count; i++)
+        if (is_connected_to(client, client->endpoints[i]))
+            return true;
+    return false;
+}
+
 size_t learn_successors(fdn *client, mp_span members)
 {
     mp_reader reader = mp_read(members);
@@ -213,6 +239,8 @@ size_t learn_successors(fdn *client, mp_span members)
         if (!is_successor(member))
             continue;
         count++;
+        if (mp_peek(mp_find(member, "me")).truth && is_at_seed(client))
+            continue; /* a second name of that node would cost a second timeout */
         size_t index = learn_endpoint(client, mp_peek(mp_find(mp_find(member, "endpoints"), "coordination")).octets);
         /* Reservoir sampling, so that the clients of one node spread. */
         if (index < client->endpoint_count && mp_peek(mp_find(member, "reachable")).truth && chance() % ++reachable == 0)
@@ -312,7 +340,7 @@ void lose(connection *lost, const char *why)
     snprintf(text, sizeof text, "%s: %s", lost->endpoint, why);
     if (!ended->up) {
         shut(lost);
-        try_next_way(client, text);
+        try_next_way(client, text, lost->is_silent);
         return;
     }
     for (int i = 0; i < CHANNELS; i++) {
@@ -327,8 +355,7 @@ void lose(connection *lost, const char *why)
     if (ended == current(client)) {
         shut(&candidate(client)->connections[COORDINATION]);
         client->seeks_candidate = false;
-        client->way = (client->way + 1) % client->ways;
-        client->tried = 0;
+        leave_endpoint(client, ended->connections[COORDINATION].endpoint);
         client->redial_at = now_ms();
         repeat_registrations(client);
     }

@@ -22,11 +22,9 @@ void see_to_wedge(fdn *client)
         known->ungreeted_at = 0;
     if (now_ms() < wedge_due_at(client))
         return;
-    envelope request = {.kind = CALL, .to = text_span("fdn.node.members"), .id = ++client->last_id};
-    known->members_call = request.id;
     known->asks_at = 0;
     known->ungreeted_at = is_ungreeted ? NEVER : 0;
-    enqueue(&at->connections[COORDINATION], request, NULL, NEVER);
+    known->members_call = request_members(&at->connections[COORDINATION]);
 }
 
 int64_t wedge_due_at(fdn *client)

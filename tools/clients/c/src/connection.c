@@ -369,6 +369,7 @@ void dial(connection *to, const char *endpoint, size_t size)
     snprintf(monitor, sizeof monitor, "inproc://monitor-%" PRIu64, ++client->monitors);
     to->endpoint = text_copy(endpoint, size);
     to->state = GREETING;
+    to->is_silent = false;
     if (to->channel == COORDINATION)
         to->session->way = client->way;
     to->progress_at = now_ms();

@@ -152,6 +152,8 @@ static void on_reply(connection *from, call_state *call, const envelope *heard)
     registration *made = find_registration(from->client, heard->id);
     if (made)
         on_registration_reply(from, made);
+    if (heard->id == from->client->learning_call && from->session == current(from->client) && !from->client->seeks_candidate)
+        learn_successors(from->client, heard->body);
     if (heard->id == from->client->members_call)
         on_members(from, heard->body);
     if (heard->id != 0 && heard->id == from->session->wedge.members_call)
@@ -413,8 +415,10 @@ static bool poll_once(fdn *client, int fd, long timeout_ms)
         if (polled[i]->state != CLOSED && polled[i]->socket == socket && items[2 + 2 * i].revents)
             watch(polled[i]);
         /* After the reading, because WELCOME may have waited for a program that was busy. */
-        if (polled[i]->state == GREETING && now_ms() >= polled[i]->greeting_until)
+        if (polled[i]->state == GREETING && now_ms() >= polled[i]->greeting_until) {
+            polled[i]->is_silent = true;
             lose(polled[i], "did not answer HELLO");
+        }
         if (polled[i]->allowance_count > 0 && now_ms() >= polled[i]->allowances_void_at)
             lift_limits(polled[i]);
     }
