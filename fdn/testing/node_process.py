@@ -7,6 +7,7 @@ The node's readiness is read from its log file. The child exits when this proces
 import asyncio
 import contextlib
 import inspect
+import itertools
 import json
 import re
 import select
@@ -162,9 +163,11 @@ class NodeProcess:
     # -- queries
 
     def client(self, timeout_s: Duration = 20.0) -> Client:
-        """Return a blocking client of this node. Use it in `with`."""
-        # the empty `key_file` means no key, even if `FDN_KEY_FILE` is set
-        return Client(self.endpoint, cluster=self._plan.cluster, timeout=timeout_s, reconnect=False, key_file="")
+        """Return a blocking client of this node. Use it in `with`. It has the key of the node's `--key-file`."""
+        options = dict(itertools.pairwise(word for it in self._plan.arguments for word in it.split("=", 1)))
+        given = options.get("--key-file") or self._plan.environment.get("FDN_KEY_FILE")
+        key_file = str(self._plan.folder / given) if given else ""  # empty means no key, despite `FDN_KEY_FILE`
+        return Client(self.endpoint, cluster=self._plan.cluster, timeout=timeout_s, reconnect=False, key_file=key_file)
 
     def members(self, timeout_s: Duration = 20.0) -> dict[str, dict[str, Any]]:
         """Return the node's view of the members by name. A living member hides a dead namesake."""

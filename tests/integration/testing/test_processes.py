@@ -11,8 +11,11 @@ import psutil
 import pytest
 
 import fdn
+from fdn.keys.authorized import AuthorizedKey
+from fdn.keys.key_files import KeyFolder
 from fdn.sync import Client
 from fdn.testing import ProcessCluster, eventually, first_line
+from fdn.transports.zmq.keypair import new_keypair
 
 APP = "tests.integration.apps:app"
 LOUD = """
@@ -102,3 +105,13 @@ def test_a_client_without_a_cluster_name_reaches_the_tests_cluster(cluster):
     (node,) = cluster(1)
     with Client(node.endpoint, timeout=60) as client:
         assert [it.name for it in client.members()] == ["n1"]
+
+
+def test_a_node_with_a_key_settles():
+    with ProcessCluster() as cluster:
+        folder = KeyFolder(cluster.folder / "keys")
+        folder.init()
+        public, secret = new_keypair()
+        folder.issue(AuthorizedKey("node", "n1", public), secret)
+        [node] = cluster.start(1, "--key-file", "keys/n1.key")
+        assert list(node.members()) == ["n1"]
