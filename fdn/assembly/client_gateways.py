@@ -108,7 +108,7 @@ class ClientGateways:
         self.events = EventGateway(kernel.events, acked, self.queues, self.probe, node, settings, loop)
         self.events.subscriptions.on_resubscribed = self.handover.on_resubscribed
         self.handover.end_subscription = self.events.subscriptions.end_lost
-        self.handover.on_events_lost = lambda it: kernel.events.publisher.get_backlogs().missed.on_client_returned(it)
+        self.handover.on_events_lost = self._on_events_lost
         notify_of_drain = functools.partial(kernel.host.post, kernel.control.notify_clients_of_drain)
         self.late_subscribers = LateSubscribers(
             by_channel(self.services.on_subscribe, self.events.on_subscribe),
@@ -119,6 +119,7 @@ class ClientGateways:
         )
         self.waves = ClientWaves(self._count_receivers, notify_of_drain, loop)
         kernel.dispatcher.client_forwarder = self.calls
+        kernel.dispatcher.has_just_stalled = self.fence.has_just_stalled
         kernel.caller.returned.from_client = self.services.on_returned
         kernel.events.for_clients = self.events
         holdups.sources += (self.services.holdups, self.events.subscriptions.holdups)
@@ -182,6 +183,14 @@ class ClientGateways:
         from fdn.assembly.client_fan_out import call_all_for_client
 
         await call_all_for_client(self._kernel, session, envelope, sender, timeout_s)
+
+    def _on_events_lost(self, session: Session) -> None:
+        events = self._kernel.events
+
+        def may_publish(subject: str) -> bool:
+            return events.check_permission is None or events.check_permission(session.peer, "publish", subject) is None
+
+        events.publisher.get_backlogs().missed.on_client_returned(session, may_publish)
 
     def _count_receivers(self) -> collections.Counter[str]:
         """Return the number of subscriptions and services of each client that can move, by its id."""

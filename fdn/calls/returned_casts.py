@@ -153,9 +153,9 @@ class ReturnedCasts:
         if not pinned and key_of(returned.meta) is not None and self._now() >= self._logs_at:
             self._logs_at = self._now() + _LOG_INTERVAL_S
             _log.warning(
-                "casts to %s have left the instance of their key, which refuses their arguments; "
-                "the casts that it accepts may overtake them",
+                "casts to %s have left the instance of their key, so later casts may overtake them: %.400s",
                 returned.to,
+                (returned.meta or {}).get(REASON),
                 extra={"target": returned.to, "refused_by": (returned.meta or {})[REFUSED_BY]},
             )
 

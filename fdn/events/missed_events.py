@@ -7,7 +7,7 @@ The counts are by pattern and queue group, so the member's subscriptions bound t
 import asyncio
 import collections
 import contextlib
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Annotated, Final
 
 import msgspec
@@ -71,7 +71,7 @@ class MissedEvents:
             self._counts.setdefault(node, collections.Counter())[_UNCOUNTED] = 1
             self._generations[node] = member.generation
 
-    def on_client_returned(self, session: Session) -> None:
+    def on_client_returned(self, session: Session, may_publish: Callable[[str], bool]) -> None:
         """Report a gap to each interest ahead of its first event from a client that has lost its former connection."""
         loop = asyncio.get_running_loop()
         ends_at = loop.time() + _RETURNED_S
@@ -84,6 +84,8 @@ class MissedEvents:
             for subject in {it.to: None for it in envelopes if it.kind in (Kind.EVENT, Kind.RUN)}:
                 with contextlib.suppress(BadRequest):  # the event itself reports an invalid subject
                     new = [it for it in self._interests.matching(valid_subject(subject)) if it not in told]
+                    if not new or not may_publish(subject):
+                        continue
                     told.update(new)
                     for node in {node: None for _, node, _ in new}:
                         self._send(node, [(subject, "", UNKNOWN)])

@@ -121,6 +121,7 @@ class Dispatcher(ServiceTable):
         # A result of type `bytes` below this size is sent as it is, without `body_of`.
         self._plain_bytes = results.plain_bytes
         self.client_forwarder: ClientForwarder | None = None
+        self.has_just_stalled: Callable[[], bool] = bool
         self.node = node
         self.on_numbered: Handler | None = None  # handles the CASTs that require an ACK
 
@@ -181,7 +182,7 @@ class Dispatcher(ServiceTable):
         method = self._methods.get(envelope.to)
         is_chosen = envelope.to in self.client_targets or (envelope.meta is not None and PINNED in envelope.meta)
         if is_chosen and not origin.is_client and (method := self._choose(envelope)) is None:
-            self._return_cast(origin, envelope, _no_instance(envelope.to))
+            self._return_unserved(origin, envelope)
             return
         if method is None or origin.is_client:
             self._n_casts += 1
@@ -436,7 +437,7 @@ class Dispatcher(ServiceTable):
         else:
             if (client := job.method.service.client_offer) is not None:  # the sender's table may still list it
                 envelope.meta = {**(envelope.meta or {}), REFUSED_BY: (*refusers_of(envelope.meta), client.id)}
-            self._return_cast(origin, envelope, _no_instance(envelope.to))
+            self._return_unserved(origin, envelope)
         job.ticket.release()
 
     # -- inline handlers
@@ -544,6 +545,13 @@ class Dispatcher(ServiceTable):
             self.results.report_failed_cast(method.target, error)
             return error
         return None
+
+    def _return_unserved(self, origin: Origin, cast: Envelope) -> None:
+        """Return a cast whose client has gone. After a stall, drop it: newer casts have taken another way."""
+        if self.has_just_stalled():
+            self.recorder.drops.report("cast", cast.to, "its client has left during a stall of this node")
+        else:
+            self._return_cast(origin, cast, _no_instance(cast.to))
 
     def _return_cast(self, origin: Origin, cast: Envelope, refusal: BaseException) -> None:
         """Send a refused cast back to its sender: see `fdn.calls.returned_casts`."""

@@ -27,6 +27,7 @@ PROBE: Final = Envelope(Kind.CREDIT, "", 0, 0, None, msgspec.Raw(msgspec.msgpack
 _TICK_S: Final = 2.0
 _STALL_S: Final = 4.5  # since the last tick; a client's heartbeats time out after 5 s
 _HOLD_S: Final = 0.25  # for libzmq to read each connection up to its end
+_AFTERMATH_S: Final = 3.0  # for the node to read its backlog, and to remove the clients that have left
 _HOLDS_MAX: Final = 8  # consecutive holds, while messages still arrive or the loop is late
 
 
@@ -56,6 +57,7 @@ class StallFence:
         self._ended: list[Session] = []  # sessions that have ended without a goodbye, during the stall or the hold
         self._timer: asyncio.TimerHandle | None = None
         self._opened: asyncio.Future[None] | None = None
+        self._reopened_at = -math.inf
         self.open_until = math.inf
         # `int()` is 0, until the owner sets the real counter.
         self.count_held: Callable[[], int] = int
@@ -65,6 +67,11 @@ class StallFence:
     def is_shut(self) -> bool:
         """Return whether the node has stalled, and does not know yet which clients have left it."""
         return self._loop.time() >= self.open_until
+
+    def has_just_stalled(self) -> bool:
+        """Return whether the messages that this node reads or holds may be older than a client's move."""
+        now = self._loop.time()
+        return now >= self.open_until > -math.inf or now < self._reopened_at + _AFTERMATH_S
 
     async def opened(self) -> None:
         """Return when the fence opens."""
@@ -110,6 +117,7 @@ class StallFence:
         else:
             for session in (*gone, *self._ended):
                 self.on_abandoned(session)
+            self._reopened_at = self._loop.time()
             self._open()
 
     def _open(self) -> None:

@@ -2,10 +2,12 @@
 
 import asyncio
 import collections
+import contextlib
 
 import pytest
 
 import fdn
+from fdn.settings import DataSettings
 from fdn.testing import Cluster, until, virtual
 
 pytestmark = pytest.mark.timeout(120)
@@ -305,3 +307,24 @@ async def test_an_address_reaches_a_draining_client_while_its_stream_is_open(is_
             await caller.call(f"model.abort@{stream.instance}")
             assert [it async for it in stream] == []
         await asyncio.wait_for(draining, 1)
+
+
+@pytest.mark.parametrize("away_s", [6, 7, 8])
+@pytest.mark.parametrize("fault", ["pause", "cut"])
+@virtual
+async def test_no_cast_comes_back_from_a_former_node_behind_newer_ones(away_s, fault):
+    async with Cluster(3, preset="lan", data=DataSettings(client_window_bytes=65_536)) as cluster:
+        seen = collections.defaultdict(list)
+        workers = [cluster.client("n1", "n2"), cluster.client("n2")]
+        for worker in workers:
+            await worker.serve("work", lambda key, number, pad, id=worker.id: seen[id, key].append(number))
+        for number in range(25 * (away_s + 8)):
+            if number == 25:
+                cluster.pause("n1") if fault == "pause" else cluster.partition(["n1"], ["n2", "n3", *workers])
+            if number == 25 * (away_s + 1):
+                cluster.resume("n1") if fault == "pause" else cluster.heal()
+            with contextlib.suppress(fdn.NotFound, fdn.Unreachable):
+                await cluster["n3"].cast("work", [number % 5, number, bytes(10_000)], key=str(number % 5))
+            await asyncio.sleep(0.04)
+        assert max(map(max, seen.values())) == number
+        assert all(numbers == sorted(numbers) for numbers in seen.values())
