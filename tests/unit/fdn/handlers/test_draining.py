@@ -10,6 +10,12 @@ async def never() -> None:
     await asyncio.get_running_loop().create_future()
 
 
+def left_of(seconds: float):
+    loop = asyncio.get_running_loop()
+    ends_at = loop.time() + seconds
+    return lambda: ends_at - loop.time()
+
+
 @virtual
 async def test_stages_come_in_order_and_each_is_reported():
     loop = asyncio.get_running_loop()
@@ -25,7 +31,7 @@ async def test_stages_come_in_order_and_each_is_reported():
         return Stage(name, wait, lambda: left[name])
 
     told: list[DrainStage] = []
-    report = await drain((finish("a"), finish("b")), 10.0, loop, told.append)
+    report = await drain((finish("a"), finish("b")), left_of(10), loop, told.append)
     assert report
     assert order == ["a", "b"]
     assert told == list(report.stages)
@@ -42,7 +48,7 @@ async def test_unfinished_stages_are_named_and_later_stages_are_still_checked():
         await done
 
     stages = (Stage("stuck", never, lambda: 7), Stage("quick", at_once, lambda: 0))
-    report = await drain(stages, 2.0, loop, lambda stage: None)
+    report = await drain(stages, left_of(2), loop, lambda stage: None)
     assert not report
     assert [(stage.name, stage.left) for stage in report.stages] == [("stuck", 7), ("quick", 0)]
 
@@ -56,7 +62,7 @@ async def test_a_failed_stage_is_reported_and_does_not_stop_the_others():
         pass
 
     stages = (Stage("bad", fail, lambda: 1), Stage("good", fine, lambda: 0))
-    report = await drain(stages, 1.0, asyncio.get_running_loop(), lambda stage: None)
+    report = await drain(stages, left_of(1), asyncio.get_running_loop(), lambda stage: None)
     assert [(stage.name, stage.left) for stage in report.stages] == [("bad", 1), ("good", 0)]
 
 
