@@ -2,6 +2,7 @@
 
 import concurrent.futures
 import contextlib
+import signal
 import socket
 import threading
 from collections.abc import Iterator
@@ -234,6 +235,24 @@ def test_at_least_once_messages_outlive_a_killed_receiver(run, cluster, role):  
         (script.cast if role == "serve" else script.publish)(role, "last", delivery="at_least_once")
         eventually("the last message arrives", lambda: heard, PATIENCE_S)
     assert [getattr(it, "payload", it) for it in heard] == ["last"]
+
+
+def test_callers_avoid_a_frozen_client(start, town):
+    frozen, healthy = start(town[0]), start(town[0])
+    for peer in (frozen, healthy):
+        peer.ask("serve", to="leg", **{"as": "echo"})
+    frozen.process.send_signal(signal.SIGSTOP)
+    try:
+        with town[0].client(PATIENCE_S) as script:
+
+            def healths():
+                rows = script.call("fdn.node.instances", {"service": "leg"}, channel="coordination")
+                return sorted(it["health"] for it in rows)
+
+            eventually("one client counts as blocked", lambda: healths() == ["critical", "passing"], PATIENCE_S)
+            assert [script.call("leg", number) for number in range(10)] == [*range(10)]
+    finally:
+        frozen.process.send_signal(signal.SIGCONT)
 
 
 def test_a_silent_address_is_dialled_with_one_key_only(start):

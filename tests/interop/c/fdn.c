@@ -17,6 +17,16 @@ static const uint64_t REQUEST_WINDOW[2] = {256, 1 << 20};
 
 /* --- what comes in ---------------------------------------------------------------------------------------------- */
 
+/* Tells the node that a worker's run begins. That must leave before a handler can block. */
+static void announce_run(connection *from, const envelope *call)
+{
+    if (!is_systems(call->to) || !mp_peek(mp_find(call->body, "announce")).truth || from->state != OPEN)
+        return;
+    outgoing *notice = copy_of((envelope){.kind = ACK, .to = text_span("begun"), .id = call->id});
+    transmit(from, notice);
+    forget(notice);
+}
+
 static void on_call(connection *from, const registration *made, const envelope *heard)
 {
     fdn *client = from->client;
@@ -36,7 +46,8 @@ static void on_call(connection *from, const registration *made, const envelope *
     call->is_held = !client->has_over_handler;
     call->allowed[0] = call->allowed[1] = UNLIMITED;
     read_pair(mp_find_integer(heard->meta, META_WINDOW), 0, call->allowed);
-    if (made == NULL)
+    announce_run(from, heard);
+    if (made == NULL) /* which also answers `fdn.client.ping` */
         fdn_fail(served, "not_found", "nobody serves this name here", NULL);
     else if (made->takes_stream != served->request_stream)
         fdn_fail(served, "bad_request", made->takes_stream ? "takes a request stream" : "takes no request stream", NULL);

@@ -19,7 +19,7 @@
 #define LINGER_MS 1000                          /* for BYE */
 
 static const char *const FEATURES[] = {
-    "attachments", "delivery_reports", "dtypes", "flows", "handled", "handover", "marks",
+    "attachments", "begun", "delivery_reports", "dtypes", "flows", "handled", "handover", "marks",
 };
 
 void forget(outgoing *entry)
