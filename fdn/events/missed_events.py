@@ -75,22 +75,22 @@ class MissedEvents:
         """Report a gap to each interest ahead of its first event from a client that has lost its former connection."""
         loop = asyncio.get_running_loop()
         ends_at = loop.time() + _RETURNED_S
-        told: set[tuple[str, str, str]] = set()
+        notified: set[tuple[str, str, str]] = set()
 
-        def tell(envelopes: list[Envelope]) -> None:
+        def notify_once(envelopes: list[Envelope]) -> None:
             if loop.time() >= ends_at:
                 session.filter = None
                 return
             for subject in {it.to: None for it in envelopes if it.kind in (Kind.EVENT, Kind.RUN)}:
                 with contextlib.suppress(BadRequest):  # the event itself reports an invalid subject
-                    new = [it for it in self._interests.matching(valid_subject(subject)) if it not in told]
+                    new = [it for it in self._interests.matching(valid_subject(subject)) if it not in notified]
                     if not new or not may_publish(subject):
                         continue
-                    told.update(new)
+                    notified.update(new)
                     for node in {node: None for _, node, _ in new}:
                         self._send(node, [(subject, "", UNKNOWN)])
 
-        session.filter = tell
+        session.filter = notify_once
 
     def on_view(self) -> None:
         """Notify the members that have recovered, and forget the members that are gone."""
