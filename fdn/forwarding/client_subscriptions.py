@@ -610,7 +610,8 @@ class ClientSubscriptions:
                     meta[_STAMP] = given[_NUMBER]
                 # A client's event gets another stamp at each node through which the client repeats it.
                 if plain_receipts is not None and (term := read_term(given)) is not None:
-                    meta[int(MetaKey.TERM)] = f"{term.client}/{term.series:x}", term.number, term.key, term.is_repeated
+                    key = term.key if key_of(given) else ""  # only a node can tell whether a subject has kept its order
+                    meta[int(MetaKey.TERM)] = f"{term.client}/{term.series:x}", term.number, key, term.is_repeated
             missed = sum_missed(missed, event.missed)
             if missed:
                 meta[int(MetaKey.MISSED)] = missed

@@ -252,7 +252,7 @@ class EventGateway:
         for flow in self._flows.of(envelope.to) if session in self._queues.backlogs else ():
             if self._queues.must_wait(session, flow):
                 await self._queues.turn(session, flow)
-        key = "" if options.priority else options.key or ""
+        key = "" if options.priority else options.key or f"\0{envelope.to}"
         if key and not is_repeated(envelope.meta) and self._may_overtake(session, envelope, is_stored):
             key = ""
         await self._acked.submit(session, envelope, options, ticket, arrived_at, key)

@@ -150,7 +150,7 @@ class DedupWindow:
         self._origins_max = origins_max
         self._seen: collections.OrderedDict[str, collections.OrderedDict[object, None]] = collections.OrderedDict()
         self._clients: collections.OrderedDict[tuple[str, int], _ClientSeries] = collections.OrderedDict()
-        # The number of the newest event for plain subscribers, by the client, its series and the partition key.
+        # The number of the newest event for plain subscribers, by the client, its series and `ClientTerm.key`.
         self._newest: collections.OrderedDict[tuple[str, int, str | bytes], int] = collections.OrderedDict()
 
     def has(self, message: MessageId) -> bool:

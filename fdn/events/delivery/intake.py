@@ -113,8 +113,12 @@ class DeliveryIntake:
         item = _Incoming(origin, envelope, ticket, deadline_at, label, tag.stream)
         peer = origin.peer
         self._acks_due[peer, tag.stream] = origin
-        # `envelope.id` is the message's sequence number in its stream.
-        ready = self._receiver.on_message(peer, tag, envelope.id, item, self._loop.time(), read_identity(meta), past)
+        identity = read_identity(meta)
+        # Only a partition key makes an event wait for its predecessors, so behind a hole a subject proves no order.
+        is_in_order = MetaKey.PARTITION_KEY in meta or self._receiver.is_next(peer, tag, envelope.id)
+        if not is_in_order and identity is not None and identity.term is not None and not identity.term.is_repeated:
+            identity = identity._replace(term=identity.term._replace(key=""))
+        ready = self._receiver.on_message(peer, tag, envelope.id, item, self._loop.time(), identity, past)
         self._deliver(ready)
         if not item.is_dispatched and self._receiver.held_item(peer, tag.stream, envelope.id) is item:
             item.holds_credit = True  # a held message counts against its sender's credit

@@ -263,6 +263,11 @@ class Receiver:
         """Remove a message from the dedup window, because it was given back unhandled and may arrive again."""
         self._dedup.discard(identity)
 
+    def is_next(self, peer: str, tag: Tag, number: int) -> bool:
+        """Whether all earlier messages of a stream are settled."""
+        inbound = self._streams.get((peer, tag.stream))
+        return number <= tag.floor or (inbound is not None and number <= inbound.progress.upto + 1)
+
     def is_settled(self, peer: str, stream: int, number: int) -> bool:
         """Whether the ACKs of a stream cover this number."""
         inbound = self._streams.get((peer, stream))

@@ -78,7 +78,8 @@ class ClientTerm(NamedTuple):
             None for a redelivery, which the client may not keep any more.
         floor: The client has repeated all undelivered messages of earlier terms above this number.
             None for a message that is itself repeated.
-        key: The partition key of an event that has overtaken no earlier event of its client. Otherwise empty.
+        key: The partition key, or else NUL and the subject, of an event that has overtaken no earlier event of its
+            client. Otherwise empty.
     """
 
     client: str

@@ -2,9 +2,12 @@
 
 import asyncio
 
+import msgspec
 import pytest
 
 import fdn
+from fdn.events.delivery.receiver import DispatchOutcome
+from fdn.events.pubsub import Events
 from fdn.forwarding.event_gateway import EventGateway
 from fdn.testing import Cluster, until, virtual
 
@@ -261,6 +264,33 @@ async def test_a_repeated_event_does_not_follow_a_newer_one_at_a_later_subscribe
         await until(lambda: (4, False) in events, timeout_s=30)
         # A group cannot know whether another member has finished the event.
         assert events == [(3, False), *([(2, True)] if receiver == "group" else []), (4, False)]
+
+
+@pytest.mark.parametrize("is_late", [True, False])
+@virtual
+async def test_a_repeated_event_without_a_key_reaches_only_a_subscriber_that_it_was_meant_for(is_late, monkeypatch):
+    async with Cluster(3) as cluster, cluster.client(0, timeout=60) as client:
+        await receive(cluster[0], "subscription", [], 1000)  # so the client keeps its events
+        send, handled = sender(client, "subscription", key=None), []
+        if is_late:
+            await send(2)
+        await receive(cluster[2], "subscription", handled)
+        if not is_late:  # the first attempt finds no space, and the next event overtakes it
+            take = Events.take
+
+            def take_unless_first(events, event, *rest):
+                is_first = msgspec.msgpack.decode(event.body) == 2 and cluster.is_up(0)
+                return DispatchOutcome.FULL if is_first else take(events, event, *rest)
+
+            monkeypatch.setattr(Events, "take", take_unless_first)
+            await send(2)
+        await send(3)
+        await until(lambda: handled)
+        cluster.kill(0)
+        await until(lambda: client.node_name in ("n2", "n3"), timeout_s=30)
+        await send(4)
+        await until(lambda: 4 in handled, timeout_s=30)
+        assert sorted(handled) == ([3, 4] if is_late else [2, 3, 4])
 
 
 @pytest.mark.parametrize("delivery", ["at_least_once", "effectively_once"])
