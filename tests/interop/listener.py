@@ -47,13 +47,13 @@ class Listener:
         self._context.destroy(linger=0)
 
     def read(self) -> list[Any]:
-        """Return the next envelope. Answer pings and HELLOs, and of these return only a HELLO on `coordination`."""
+        """Return the next envelope. Answer system calls and HELLOs, but return a HELLO on `coordination`."""
         while True:
             assert self._socket.poll(_PATIENCE_MS), "nothing came"
             routing_id, frame, *self.beside = self._socket.recv_multipart()
             assert frame[0] == 1
             [envelope] = msgpack.unpackb(frame[1:], strict_map_key=False)
-            if envelope[1] == "fdn.node.ping":
+            if envelope[1] in ("fdn.node.ping", "fdn.node.members"):
                 self._socket.send_multipart([routing_id, b"\x01" + msgpack.packb([[_REPLY, "", envelope[2]]])])
                 for channel in (it for it, known in self._routing.items() if known == routing_id):
                     self.grant(channel, 1)
