@@ -318,7 +318,9 @@ def work(peer: Peer, scene: Scene) -> None:
     name = peer.name("job")
     peer.ask("serve", to=f"fdn.task.{name}", **{"as": "echo"})
     run = scene.script.submit(name, "Zoë", size=2**40, id="first")
-    assert run.result(PATIENCE_S) == {"id": "first", "attempt": 1, "args": ["Zoë"], "kwargs": {"size": 2**40}}
+    echoed = run.result(PATIENCE_S)
+    echoed.pop("announce", None)  # of a client with the feature `begun`
+    assert echoed == {"id": "first", "attempt": 1, "args": ["Zoë"], "kwargs": {"size": 2**40}}
 
 
 def consume(peer: Peer, scene: Scene) -> None:

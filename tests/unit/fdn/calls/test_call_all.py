@@ -199,7 +199,7 @@ async def test_a_node_reaches_the_members_that_are_not_its_neighbours():
 @virtual
 async def test_a_client_that_drains_has_a_reply_or_is_left_out(is_client):
     async def call(number):
-        await asyncio.sleep(number * 0.001)
+        await asyncio.sleep(number * 0.003)
         return await (staying if is_client else cluster[1]).call_all("work")
 
     cluster = Cluster(2)

@@ -149,8 +149,8 @@ async def test_refused_casts_of_a_client_are_counted_and_take_two_lines(target, 
         await receive(cluster[0], 0)
         for number in range(20):
             await client.cast(target, number, match=match)
-        # As for a node's own cast, a named member gets it even if it does not offer the target.
-        with contextlib.nullcontext() if target == "wrok@n1" else pytest.raises(fdn.NotFound):
+        # A named member gets the cast even if it does not offer the target, and returns it.
+        with pytest.raises(fdn.BadRequest if target == "wrok@n1" else fdn.NotFound):
             await client.flush()
         await asyncio.sleep(11)
         assert (await cluster[0].stats()).dispatch.dropped == dropped(caplog, "w.*?") == 20

@@ -133,7 +133,8 @@ async def test_on_gap_runs_after_a_cut_between_nodes_although_no_further_event_c
             cluster.kill(2)
         await cluster[0].publish("news.a", 4)
         await asyncio.sleep(seconds)
-        assert not gaps
+        assert trouble == "cut" or not gaps
+        gaps.clear()  # of the verdict on a silent publisher
         cluster.heal()
         await asyncio.sleep(10)
         assert set(gaps) == ({"first", "second"} if trouble == "cut" else set())
