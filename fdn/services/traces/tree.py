@@ -235,6 +235,7 @@ def _row(hop: _Hop, begin: float, critical_s: float) -> dict[str, Any]:
         "node": hop.node,
         "client": runner.client if runner else "",
         "caller": (hop.sender and hop.sender.client) or hop.caller,
+        "calling_client": hop.sender.client if hop.sender else "",
         "note": hop.outer.note,
         "recorded": hop.handled is not None,
         "start_ms": _ms(hop.at - begin),

@@ -19,7 +19,7 @@ _COLUMNS: Final = (
     Column("at", show=format_clock),
     Column("kind"),
     Column("target"),
-    Column("node", "ON"),
+    Column("node"),
     Column("caller", "FROM"),
     Column("duration_ms", "TOOK", show=format_milliseconds),
     Column("trace_id", "TRACE", wide=True),

@@ -38,13 +38,14 @@ _LIST: Final = (
 )
 _WATERFALL: Final = (
     Column("span"),
-    Column("node", "ON"),
-    Column("caller"),
+    Column("node"),
+    Column("calling_client", "FROM", show=lambda name: name or "-", is_sparse=True),
     Column("timeline"),
     Column("duration_ms", "TOOK", show=format_milliseconds),
     *(Column(f"{it}_ms", it.upper(), show=format_milliseconds) for it in ("transit", "queued", "waiting", "working")),
     Column("outcome"),
     Column("span_id", wide=True),
+    Column("caller", wide=True),
 )
 
 
