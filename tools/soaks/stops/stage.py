@@ -324,7 +324,18 @@ class _Stage:
         """Let a receiver take work, and wait until every node lists its services, as a readiness probe would."""
         self._tell(name, "offer", flows)
         self._until(f"{name} offers", lambda: all((name, f"offered {it.name}") in self._record.marks for it in flows))
+        if self._kind(name) == PLAIN and not self._plan.is_tunnel:
+            self._until_subscribed(name, flows)
         self._until_listed(name, flows)
+
+    def _until_subscribed(self, name: str, flows: Sequence[Flow]) -> None:
+        """Wait for the subscriptions of a plain program's bridge. They follow the program's connections."""
+        log = self._folder / f"{bridge_of(name)}.log"
+        for flow in flows:
+            if words := {"event": "has subscribed", "group": "has joined"}.get(flow.verb):
+                line = f"{self._sockets[name][flow.name]} {words}"
+                self._until(f"the bridge has {flow.name}", lambda: line in log.read_text())  # noqa: B023
+                self._write(name, "offered", flow.name)
 
     def _until_listed(self, name: str, flows: Sequence[Flow]) -> None:
         services = [flow.name for flow in flows if flow.verb in SERVICES or self._plan.is_tunnel]
@@ -356,8 +367,7 @@ class _Stage:
 
     def _replace_for_steady_flows(self) -> None:
         self._offer(REPLACEMENT, self._steady)
-        # A plain program learns only from a message that its bridge has subscribed.
-        verbs = ("event", "group") if self._plan.receiver == PLAIN else ("event", "watch", *NEW_VERBS)
+        verbs = ("event", "watch", *NEW_VERBS)
         if not self._pass([flow for flow in self._steady if flow.verb in verbs], REPLACEMENT):
             raise _StuckError("the replacement gets no events")
 
