@@ -162,6 +162,7 @@ class ClientGateways:
         self.queues.session_closed(session)
         self.late_subscribers.session_closed(session)
         self.moves.session_closed(session)
+        self.handover.reports.session_closed(session)
         self.calls.session_closed(session)
         self.events.session_closed(session)
         self.services.session_closed(session)

@@ -8,7 +8,7 @@ and when another member requests `fdn.node.flushed`.
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from fdn.calls.caller import Caller
 from fdn.errors import Error
@@ -16,11 +16,11 @@ from fdn.messages.subject_matching import PatternTrie, is_pattern
 from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.data.unsent import ANY_TARGET, Unsent
 from fdn.runtime.links.link import Link
-from fdn.scopes.background import done_within, start_task
+from fdn.scopes.background import TaskSet, cancel_all, done_within, start_task
 from fdn.scopes.context import DEADLINE_S_MAX
 from fdn.transports.channel import Channel
 
-__all__ = ("SendBarrier",)
+__all__ = ("PingRound", "SendBarrier")
 
 _POLL_S: Final = 0.005
 _POLL_S_MAX: Final = 0.1
@@ -28,6 +28,18 @@ _POLL_S_MAX: Final = 0.1
 _WAITS_MAX: Final = 2
 _REFUSALS_MAX: Final = 8  # the refusals of one cast that `confirm_casts` follows
 _CASTS_TIMEOUT_S: Final = 0.75  # a slow receiver must not hold up a flush
+
+
+class PingRound(NamedTuple):
+    """Pings behind all that is on the links. They go on when a waiter gives up."""
+
+    task: "asyncio.Task[None]"
+    late: Callable[[], list[Link]]
+
+    async def late_after(self, timeout_s: float) -> list[Link]:
+        """Wait for the replies, and return the links to reachable members that have not replied."""
+        await asyncio.wait([self.task], timeout=timeout_s)
+        return self.late()
 
 
 class SendBarrier:
@@ -41,6 +53,8 @@ class SendBarrier:
         self._caller = caller
         self._links = links
         self._flushed_casts = 0
+        self._next_round: PingRound | None = None
+        self._rounds = TaskSet("fdn-ping-rounds")
         self.sources: list[Callable[[], Iterable[Unsent]]] = [lambda: links.senders]
 
     def unsent(self) -> Iterator[Unsent]:
@@ -73,13 +87,28 @@ class SendBarrier:
     async def confirm_links(self, timeout_s: float | None = None) -> list[Link]:
         """Wait until the reachable members have read all that is on the links. Return the links that are late."""
         late = dict.fromkeys(self._reachable_links())
-
-        async def confirm(link: Link) -> None:
-            await self._confirm(link)
-            del late[link]
-
-        await done_within(timeout_s, _all_of(map(confirm, late)))
+        await done_within(timeout_s, self._confirm_all(late))
         return list(late)
+
+    def next_round(self) -> PingRound:
+        """Return a round of pings that has not begun. Concurrent callers share it."""
+        if self._next_round is None:
+            late: dict[Link, None] = {}
+
+            async def ping() -> None:
+                self._next_round = None
+                late.update(dict.fromkeys(self._reachable_links()))
+                await self._confirm_all(late)
+
+            self._next_round = PingRound(
+                self._rounds.spawn(ping()), lambda: [it for it in self._reachable_links() if it in late] if late else []
+            )
+        return self._next_round
+
+    async def end_rounds(self) -> None:
+        """Cancel the rounds of `next_round`."""
+        await cancel_all(*self._rounds)
+        self._next_round = None
 
     async def flush_casts(self, ends_at: float) -> int:
         """Do `confirm_casts` if there are new casts. Return the number of failed casts since the last flush."""
@@ -113,6 +142,15 @@ class SendBarrier:
     def _reachable_links(self) -> list[Link]:
         members = self._links.view.members
         return [it for it in self._links.all_links() if it.peer in members and members[it.peer].reachable]
+
+    async def _confirm_all(self, late: dict[Link, None]) -> None:
+        """Ping on some links, and remove each from `late` when it is confirmed."""
+
+        async def confirm(link: Link) -> None:
+            await self._confirm(link)
+            del late[link]
+
+        await _all_of(map(confirm, list(late)))
 
     async def _confirm(self, link: Link) -> None:
         """Ping behind the messages that a link holds now. A lost link delivers nothing late, so it counts as read."""

@@ -351,13 +351,13 @@ class Gateway:
         """Reply to a client's ping when its earlier messages have come as far as the ping's payload demands."""
         if ping.body == _FLUSH_PING_BODY:  # a later ping of this kind replaces a waiting one
             reply = Envelope(_REPLY, "", ping.id)
-            self._queues.when_empty(origin, lambda: self._handover.when_arrived(lambda late: origin.reply(reply)))
+            self._queues.when_empty(origin, lambda: self._handover.when_arrived(lambda: origin.reply(reply)))
         elif ping.body == _CASTS_PING_BODY:
             self._handover.reply_when_bound(origin, ping.id)
         elif ping.body == _ACKED_PING_BODY:
             self._handover.acked.reply_when_acknowledged(origin, ping.id)
         elif ping.body == _WAITING_PING_BODY:
-            self._handover.report_waiting(origin, ping.id)
+            self._handover.reports.report(origin, ping.id)
         else:
             self._queues.reply_when_routed(origin, ping, ticket)
 

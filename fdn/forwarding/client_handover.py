@@ -1,31 +1,27 @@
 """Keeps the order of a client's messages when the client moves to another node.
 
 There are two cases. A client that leaves a draining node holds its new messages back until the earlier ones have
-arrived: see `report_waiting` and `when_arrived`. A client that has lost its connection names that connection at its
+arrived: see `reports` and `when_arrived`. A client that has lost its connection names that connection at its
 next node. That node notifies the former node, and lets the client go on when the former node has dropped the client's
 queued messages. If the former node is silent, `fdn.forwarding.overtaken_messages` takes over.
 Wire format: spec 0001, sections 6.2 and 6.4.
 """
 
 import asyncio
-import collections
 import contextlib
-import functools
-import itertools
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from fdn.calls.caller import Caller
-from fdn.calls.send_barrier import SendBarrier
+from fdn.calls.send_barrier import PingRound, SendBarrier
 from fdn.errors import Error
 from fdn.forwarding.client_notices import CLIENT_MOVED, RESUBSCRIBED
 from fdn.forwarding.overtaken_messages import LostConnection, OvertakenMessages
-from fdn.messages.offers import decode_interest, decode_services, sections, split_interests
+from fdn.forwarding.waiting_reports import WaitingReports
 from fdn.messages.payloads import encode
 from fdn.runtime.data.data_plane import DataPlane, Origin, Ticket
-from fdn.runtime.links.link import Link
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import TaskSet, cancel_all
 from fdn.system_requests.retry import with_retries
@@ -42,11 +38,7 @@ __all__ = ("ClientHandover",)
 # the timeout of the former node's reply; a frozen node fences its clients by itself
 _FORMER_NODE_TIMEOUT_S: Final = 0.25
 _FLUSH_TIMEOUT_S: Final = 0.75  # less than a client without `handover` waits before it resumes sending
-_REPORT_S: Final = 0.2  # how long a report waits for the client's messages to leave
-_REPORTED_RECEIVERS_MAX: Final = 1024  # a longer report is nil, which means any receiver
 _FLUSHES_MAX: Final = 1024  # a further ping of one client gets its reply at once
-_POLL_S: Final = 0.01
-_KEPT_BY_CLIENT: Final = "fdn.undelivered"  # in a report, it holds back no message and only keeps the client here
 # A notice holds an id and the epoch of the former connection. Its reply holds the number of dropped messages,
 # or nil for none.
 _moved_decoder = msgspec.msgpack.Decoder(tuple[str, int] | int | None)
@@ -58,6 +50,7 @@ class ClientHandover:
 
     Attributes:
         acked: Submits the messages with acknowledged delivery.
+        reports: Tells the leaving clients which of their messages still wait.
         overtaken: Drops the messages that a silent former node has in flight.
         end_subscription: Ends a subscription at this node, given the client's id, the connection's epoch and its id.
         on_events_lost: Called with the new session of a client that has published on a lost connection.
@@ -83,13 +76,12 @@ class ClientHandover:
         self._barrier = barrier
         self._event_flows = event_flows
         self.acked = acked
+        self.reports = WaitingReports(data.links, queues, barrier, event_flows, acked)
         self.overtaken = OvertakenMessages(node, data, self._nodes_of, self._notify_former_node)
         # the awaited replies of former nodes, by the id of the notice
         self._replies: dict[int, asyncio.Future[int]] = {}
         self._notifying: set[Session] = set()  # the sessions whose notice to a former node is in flight
-        self._reports: dict[Session, int] = {}  # the id of each session's ping that awaits its report
         self._flushes: dict[Session, list[int]] = {}  # the ids of each session's pings that await their casts
-        self._callbacks: list[Callable[[Sequence[Link]], object]] = []
         self._tasks = TaskSet("fdn-handover")
 
     def before_welcome(self, session: Session, welcome: Callable[[], object]) -> None:
@@ -114,7 +106,7 @@ class ClientHandover:
         elif isinstance(moved, tuple):
             dropped = self._queues.on_moved(moved[0], origin.channel, moved[1])
             reply = Envelope(Kind.CORE, CLIENT_MOVED, envelope.id, 0, None, encode(dropped))
-            self.when_arrived(lambda late: origin.reply(reply))
+            self.when_arrived(lambda: origin.reply(reply))
         elif (awaited := self._replies.get(envelope.id)) is not None and not awaited.done():
             awaited.set_result(moved or 0)
 
@@ -135,13 +127,6 @@ class ClientHandover:
             with contextlib.suppress(msgspec.DecodeError, UnicodeError):
                 self.end_subscription(*_resubscribed_decoder.decode(envelope.body))
 
-    def report_waiting(self, session: Session, call_id: int) -> None:
-        """Reply to a leaving client with the receivers for which its messages still wait. Only the last ping counts."""
-        session.is_leaving = True
-        if session not in self._reports:
-            self._tasks.spawn(self._report(session))
-        self._reports[session] = call_id
-
     def reply_when_bound(self, session: Session, call_id: int) -> None:
         """Reply to a client's ping after `SendBarrier.confirm_casts`. Its further pings share the next round."""
         waiting = self._flushes.setdefault(session, [])
@@ -160,19 +145,19 @@ class ClientHandover:
             del waiting[:count]
         del self._flushes[session]
 
-    def when_arrived(self, callback: Callable[[Sequence[Link]], object]) -> None:
-        """Call `callback` with the result of `arrived`. Concurrent callers share one round of pings."""
-        self._callbacks.append(callback)
-        if len(self._callbacks) == 1:
-            self._tasks.spawn(self._call_back())
+    def when_arrived(self, callback: Callable[[], object]) -> None:
+        """Call `callback` when the members have read all that is on the links now, or after a moment."""
+        self._tasks.spawn(self._call_back(self._barrier.next_round(), callback))
 
-    async def arrived(self) -> list[Link]:
-        """Wait briefly until the members have read all that is on the links now. Return the links that are late."""
-        return await self._barrier.confirm_links(_FLUSH_TIMEOUT_S)
+    async def arrived(self) -> None:
+        """Wait briefly until the members have read all that is on the links now."""
+        await self._barrier.confirm_links(_FLUSH_TIMEOUT_S)
 
     async def close(self) -> None:
         """Cancel the notices and the rounds of pings that are in flight."""
         await cancel_all(*self._tasks)
+        await self.reports.close()
+        await self._barrier.end_rounds()
         await self.overtaken.close()
         await self.acked.close()
 
@@ -229,60 +214,6 @@ class ClientHandover:
         if session.has_handover:
             session.reply(Envelope(Kind.CORE, CLIENT_MOVED, 0, 0, None, encode(dropped)))
 
-    async def _call_back(self) -> None:
-        callbacks, self._callbacks = self._callbacks, []
-        late = await self.arrived()
-        for callback in callbacks:
-            callback(late)
-
-    async def _report(self, session: Session) -> None:
-        loop = asyncio.get_running_loop()
-        ends_at = loop.time() + _REPORT_S
-        while loop.time() < ends_at and (self.acked.unfinished(session) or any(self._waiting_targets(session))):
-            await self._caller.sleep(_POLL_S)
-        # Count first, and confirm the links afterwards: a message that leaves a queue meanwhile may still be in flight.
-        waiting = collections.Counter(self._waiting_targets(session))
-        self.when_arrived(functools.partial(self._send_report, session, waiting))
-
-    def _waiting_targets(self, session: Session) -> Iterator[str]:
-        """Yield the target or subject of each message on this node that a client's newer messages might overtake."""
-        yield from (it.envelope.to for it in self._queues.messages_of(session) if it.envelope.kind != Kind.CALL)
-        for unsent in self._barrier.unsent():
-            if unsent.channel is session.channel and not self._queues.is_message(unsent.key):
-                yield unsent.to
-
-    def _send_report(self, session: Session, waiting: collections.Counter[str], late: Sequence[Link]) -> None:
-        receivers: collections.Counter[str] = collections.Counter()
-        for to, count in waiting.items():
-            is_cast = session.channel is Channel.DATA
-            names = [to.partition("@")[0]] if is_cast else {to, *self._event_flows.patterns_of(to)}
-            receivers.update(dict.fromkeys(sorted(names), count))
-        for link in late:
-            if link.channel is session.channel:
-                receivers.update(itertools.islice(self._receivers_on(link), _REPORTED_RECEIVERS_MAX + 1))
-        if unfinished := self.acked.unfinished(session):
-            receivers[_KEPT_BY_CLIENT] = unfinished
-        body = dict(receivers) if len(receivers) <= _REPORTED_RECEIVERS_MAX else None
-        session.reply(Envelope(Kind.REPLY, "", self._reports.pop(session), 0, None, encode(body)))
-
-    def _receivers_on(self, link: Link) -> Iterable[str]:
-        """Return the distinct targets or patterns that a link's node offers."""
-        encoded = self._links.view.offers.get(link.peer)
-        if not encoded:
-            return ()
-        if link.channel is Channel.EVENTS:
-            return _patterns_in(sections(encoded)[1])
-        offers = decode_services(encoded)
-        services = (*offers.services, *offers.aside)
-        return (f"{it.name}.{method}" if method else it.name for it in services for method in it.methods or ("",))
-
-
-@functools.lru_cache(8)
-def _patterns_in(interests: bytes) -> tuple[str, ...]:
-    """Return the distinct patterns of encoded interests, or enough of them to exceed a report."""
-    patterns: dict[str, None] = {}
-    for interest in filter(None, map(decode_interest, split_interests(interests))):
-        patterns[interest.pattern] = None
-        if len(patterns) > _REPORTED_RECEIVERS_MAX:
-            break
-    return tuple(patterns)
+    async def _call_back(self, pings: PingRound, callback: Callable[[], object]) -> None:
+        await pings.late_after(_FLUSH_TIMEOUT_S)
+        callback()

@@ -460,7 +460,7 @@ class AckedDelivery:
         """Yield the copies that wait for their acknowledgement, for `fdn.calls.send_barrier`."""
         for copy in self._sender.open_copies():
             node, channel = copy.destination
-            yield Unsent(copy, Channel(channel), (node,), copy.message.to)
+            yield Unsent(copy, Channel(channel), (node,), copy.message.to, copy.message.client)
 
     def copies(self) -> OpenCopies:
         """Return the copies whose delivery still depends on this node."""

@@ -83,6 +83,11 @@ class Message:
         self.serial = 0
         self.followed_at: Collection[str] = ()
 
+    @property
+    def client(self) -> str:
+        """The id of the client that has sent the message and keeps it, or empty."""
+        return self.identity.term.client if self.identity and self.identity.term else ""
+
     def copy(self) -> "Message":
         """Return a new message with the same content and no copies, to be submitted separately."""
         message = Message(

@@ -16,13 +16,15 @@ class Unsent:
         key: Identifies the message until it has left.
         nodes: The ids of the nodes to which it may go.
         to: Its target or subject.
+        client: The id of the client that keeps a copy of it, if any.
     """
 
-    __slots__ = ("channel", "key", "nodes", "senders", "to")
+    __slots__ = ("channel", "client", "key", "nodes", "senders", "to")
 
     senders: "WaitingSenders"
 
-    def __init__(self, key: object, channel: Channel, nodes: Collection[str], to: str) -> None:
+    def __init__(self, key: object, channel: Channel, nodes: Collection[str], to: str, client: str = "") -> None:
+        self.client = client
         self.key = key
         self.channel = channel
         self.nodes = nodes
