@@ -197,6 +197,7 @@ class ClientGateways:
         """Return the number of subscriptions and services of each client that can move, by its id."""
         counts = collections.Counter(it.peer for it, _ in self.services.windows() if it.has_handover)
         counts.update({it.peer: count for it, count in self.events.subscriptions.counts() if it.has_handover})
+        counts.update({it.peer: 0 for it in self.fence.sessions if it.is_leaving})
         return counts
 
     def _sent_to(self) -> dict[Session, int | None]:

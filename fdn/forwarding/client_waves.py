@@ -24,7 +24,8 @@ class ClientWaves:
     """The waves of one node.
 
     Args:
-        receivers: Returns the number of subscriptions and services at this node, by client id.
+        receivers: Returns the number of subscriptions and services at this node, by client id. A client that has moved
+            them all has 0, until its last messages have arrived.
         notify: Sends the drain notice to some clients, or with None to all.
     """
 
@@ -51,23 +52,30 @@ class ClientWaves:
     async def run(self) -> None:
         """Return when every client has had its turn."""
         self._began_at = moved_at = self._loop.time()
-        waiting, size = collections.deque(self._receivers()), 0
+        weights = dict(self._receivers())
+        waiting, left = collections.deque(weights), 0
         moving: dict[str, float] = {}  # the latest end of each turn
         try:
             while waiting or moving:
                 counts, now = self._receivers(), self._loop.time()
-                if sum(counts.get(it, 0) for it in moving) < size:
+                if _steps_left(moving, counts) < left:
                     moved_at = now
                 elif now >= moved_at + _STALL_S:
                     moving, moved_at = {}, now
                 moving = {it: ends_at for it, ends_at in moving.items() if it in counts and now < ends_at}
-                size, wave = sum(counts[it] for it in moving), []
-                while waiting and (not size or size + counts.get(waiting[0], 0) <= _WAVE_MAX):
-                    size += counts.get(waiting[0], 0)
+                size, wave = sum(weights[it] for it in moving), []
+                while waiting and (not size or size + weights[waiting[0]] <= _WAVE_MAX):
+                    size += weights[waiting[0]]
                     wave.append(waiting.popleft())
                 if wave:
                     moving |= dict.fromkeys(wave, now + _TURN_S_MAX)
                     self._notify(wave if waiting else None)
+                left = _steps_left(moving, counts)
                 await asyncio.sleep(_POLL_S)
         finally:
             self._spent_s, self._began_at = self.spent_s(), None
+
+
+def _steps_left(clients: Collection[str], counts: Mapping[str, int]) -> int:
+    """Count the subscriptions and services that some clients have yet to move, and their goodbyes."""
+    return sum(counts[it] + 1 for it in clients if it in counts)

@@ -74,11 +74,11 @@ class WaitingReports:
         await cancel_all(*self._tasks)
 
     async def _report(self, session: Session) -> None:
-        waiting = self._count_waiting(session)
         for backoff_s in _BACKOFFS_S:
-            if not waiting and not self._acked.unfinished(session):
+            if not self._acked.unfinished(session) and not (waiting := self._count_waiting(session)):
                 break
             await asyncio.sleep(backoff_s)
+        else:
             waiting = self._count_waiting(session)
         if session not in self._call_ids:
             return

@@ -36,6 +36,13 @@ async def test_the_next_clients_follow_when_earlier_ones_have_left():
 
 
 @virtual
+async def test_a_turn_lasts_until_the_last_messages_of_its_client_have_arrived():
+    counts = {"a": 4, "b": 4}
+    asyncio.get_running_loop().call_later(1, counts.update, {"a": 0})
+    assert await notices(counts, {"a": 5, "b": 1}) == ({"a": 0, "b": 5}, 6)
+
+
+@virtual
 async def test_blocked_clients_hold_the_others_up_only_briefly():
     assert await notices({"a": 4, "b": 4}, {"a": 3600, "b": 1}) == ({"a": 0, "b": 5}, 6)
 
