@@ -4,6 +4,8 @@ import asyncio
 
 import pytest
 
+from fdn.events.delivery.receiver import DispatchOutcome
+from fdn.events.pubsub import Events
 from fdn.forwarding.client_waves import ClientWaves
 from fdn.testing import Cluster, virtual
 
@@ -86,3 +88,25 @@ async def test_a_stop_whose_waves_outlast_the_drain_limit_loses_nothing():
         assert (await traffic)[1] == list(range(40))
         await asyncio.sleep(1)
         assert all(payloads == list(range(40)) for payloads in received.values())
+
+
+@virtual
+async def test_the_unacknowledged_event_of_another_client_keeps_no_client_at_its_node(monkeypatch):
+    take = Events.take
+
+    def take_unless_stuck(events, event, *rest):
+        return DispatchOutcome.FULL if event.to == "stuck" else take(events, event, *rest)
+
+    monkeypatch.setattr(Events, "take", take_unless_stuck)
+    async with Cluster(3, drain_timeout_s=30) as cluster:
+        blocked, other = cluster.client("n1"), cluster.client("n1")
+        await cluster["n3"].subscribe("*", lambda event: None)
+        await other.publish("quick", 0, delivery="at_least_once")
+        await blocked.publish("stuck", 0, delivery="at_least_once")
+        stopping = asyncio.create_task(cluster.stop(0))
+        await asyncio.sleep(3)
+        assert blocked._core.formers
+        assert other.node_name != "n1"
+        assert not other._core.formers
+        monkeypatch.setattr(Events, "take", take)
+        await stopping
