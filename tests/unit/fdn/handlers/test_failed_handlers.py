@@ -130,7 +130,7 @@ async def test_retry_after_sets_the_pause(kind):
     async def work(number: int) -> None:
         began[number].append(now())
         if len(began[number]) < 3:
-            raise fdn.RetryAfter("10m") if number == 1 else OSError()
+            raise fdn.RetryAfter("6m") if number == 1 else OSError()
 
     async with Cluster(3) as cluster:
         node, options = cluster[0], {}
@@ -144,10 +144,10 @@ async def test_retry_after_sets_the_pause(kind):
         await cluster.advance(5)
         if "leader" in kind:
             cluster.kill(leader)
-        await cluster.advance(1300)
+        await cluster.advance(780)
     first, second, third = began[1]
-    assert 600 <= second - first < 630
-    assert 600 <= third - second < 601
+    assert 360 <= second - first < 390
+    assert 360 <= third - second < 361
     assert began[2][2] - began[2][0] < 2
 
 
