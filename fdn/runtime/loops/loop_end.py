@@ -118,10 +118,13 @@ class LoopEnd:
 
         stopping = start_task(stop(), self._loop, context=contextvars.Context())
         while not stopping.done():
-            with contextlib.suppress(RuntimeError):  # the program has left a call of `loop.stop` behind
+            try:
                 self._loop.run_until_complete(stopping)
-            if self._loop.is_running() or self._loop.is_closed():  # another thread has taken the loop over
-                break
+            except RuntimeError as error:
+                if self._loop.is_running() or self._loop.is_closed():  # another thread has taken the loop over
+                    break
+                if "stopped before" not in str(error):  # after a program's stray `loop.stop`, the stops go on
+                    raise
         return cancelled
 
     async def _stop_all(self, *, is_interrupted: bool) -> None:

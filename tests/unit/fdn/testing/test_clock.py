@@ -2,6 +2,8 @@
 
 import asyncio
 import inspect
+import subprocess
+import sys
 import threading
 import time
 
@@ -117,3 +119,21 @@ async def test_a_timer_within_the_clocks_resolution_sees_its_time():
     loop.call_at(due, lambda: fired.set_result(loop.time()))
     loop.call_soon(int)  # a busy loop does not wait, and so would not move the clock
     assert await fired >= due
+
+
+def test_a_spent_budget_does_not_hang_the_end_of_a_loop_with_a_node():
+    program = """
+import asyncio
+from fdn.testing import Cluster
+from fdn.testing.clock import VirtualLoop
+
+async def main():
+    async with Cluster(1):
+        asyncio.get_running_loop()._virtual_selector.cpu_deadline = 0
+        asyncio.get_running_loop()._virtual_selector._checks_from = 0
+        await asyncio.sleep(1)
+
+asyncio.run(main(), loop_factory=VirtualLoop)
+"""
+    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)
+    assert "brought no end" in ended.stderr
