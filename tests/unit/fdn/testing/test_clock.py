@@ -121,14 +121,15 @@ async def test_a_timer_within_the_clocks_resolution_sees_its_time():
     assert await fired >= due
 
 
-def test_a_spent_budget_does_not_hang_the_end_of_a_loop_with_a_node():
+def test_a_spent_budget_does_not_hang_the_end_of_a_loop_with_a_client():
     program = """
 import asyncio
 from fdn.testing import Cluster
 from fdn.testing.clock import VirtualLoop
 
 async def main():
-    async with Cluster(1):
+    async with Cluster(1) as cluster:
+        await cluster.client().subscribe("news", print)
         asyncio.get_running_loop()._virtual_selector.cpu_deadline = 0
         asyncio.get_running_loop()._virtual_selector._checks_from = 0
         await asyncio.sleep(1)
