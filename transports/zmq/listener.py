@@ -136,7 +136,8 @@ class ZmqListener:
         )
         self._sender = ListenerSender(reactor.loop, limits, self._write)
         read = self._read if keys is None else self._read_with_key
-        self._pump = SocketPump(reactor, self._socket, channel, read, reads_first=True)
+        read_ahead = self._read_ahead if channel.carries_payloads else None
+        self._pump = SocketPump(reactor, self._socket, channel, read, reads_first=True, read_ahead=read_ahead)
 
     @property
     def endpoint(self) -> str:
@@ -287,6 +288,17 @@ class ZmqListener:
             return
         # Checked each time (0.5 us): a peer may choose its routing id, including that of a departed peer.
         self._take(first.bytes, frame, attachments, bytes.fromhex(str(first.get(USER_ID))))
+
+    def _read_ahead(self) -> Callable[[], None]:
+        source = self._socket.recv(zmq.NOBLOCK, copy=False)
+        frame, attachments, first = read_message(self._socket)
+        key = None if self._keys is None else bytes.fromhex(str(source.get(USER_ID)))
+
+        def take() -> None:
+            self._first = first
+            self._take(source.bytes, frame, attachments, key)
+
+        return take
 
     def _take(
         self, source: bytes, frame: bytes | memoryview, attachments: Sequence[memoryview], key: bytes | None = None

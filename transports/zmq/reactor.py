@@ -14,9 +14,12 @@ socket a *turn*, which drains it up to a budget.
 - Passes are long when many nodes share a loop, or the machine is busy. A fixed budget would then allow a message or two
   a pass, and control traffic would fall ever further behind. So the budget of a control-plane socket grows with the
   time that it has waited. Payload channels have credit, which slows their senders.
+- A listener reads its peers in turns, one message each. A peer whose every message runs a slow handler would thus set
+  the rate of all others. So after a slow message, a listener *reads ahead*: all that waits goes before what comes later.
 """
 
 import asyncio
+import collections
 import functools
 import os
 import select
@@ -37,6 +40,8 @@ _EVENTS = zmq.EVENTS
 _POLLS_PER_PASS = 16
 _PASS_S = 0.04  # after a longer wait for its turn, a socket's budget is multiplied by the wait divided by this
 _BUDGET_FACTOR_MAX = 25.0
+_SLOW_S = 0.005  # a turn that exceeds its budget by this much has had a slow message
+_AHEAD_MAX = 256
 # Yield to the I/O threads and to other threads that wait for this core.
 _yield_cpu: Callable[[], None] = getattr(os, "sched_yield", lambda: None)
 
@@ -144,6 +149,7 @@ class SocketPump:
         on_writable: Called whenever the socket would accept a message.
         reads_first: Whether a wake-up begins with `read`, and not with reading `ZMQ_EVENTS`. That suits a socket which
             nearly always wakes for a message. Its `read` must tolerate an empty socket.
+        read_ahead: Receives one waiting message, and returns the function that handles it.
 
     Attributes:
         fd: The socket's descriptor.
@@ -158,12 +164,15 @@ class SocketPump:
         read: Callable[[], None],
         on_writable: Callable[[], None] | None = None,
         reads_first: bool = False,
+        read_ahead: Callable[[], Callable[[], None]] | None = None,
     ) -> None:
         self.rank, share = _WEIGHTS[channel]
         self.carries_payloads = channel.carries_payloads
         self._reactor = reactor
         self._get = cast(Callable[[int], int], socket.get)  # the options read here are numbers
         self._read = read
+        self._read_ahead = read_ahead
+        self._ahead: collections.deque[Callable[[], None]] = collections.deque()
         self._on_writable = on_writable
         self._now = reactor.loop.time
         self._messages_max = reactor.limits.drain_messages_max
@@ -179,6 +188,9 @@ class SocketPump:
     def turn(self, expects_message: bool = False) -> None:
         """Read the waiting messages, up to the budget."""
         if not self._open:
+            return
+        if self._ahead:
+            self._handle_ahead()
             return
         events = _POLLIN if expects_message else self._get(_EVENTS)
         # the budget is computed only for a second message: `turn_ends` in loop time, and `left` in messages
@@ -204,6 +216,9 @@ class SocketPump:
                     if left <= 0 or self._now() >= turn_ends:
                         self._left_at = self._now()
                         self._reactor.reschedule(self)
+                        if self._read_ahead is not None and self._left_at >= turn_ends + _SLOW_S:
+                            while len(self._ahead) < _AHEAD_MAX and self._get(_EVENTS) & _POLLIN:
+                                self._ahead.append(self._read_ahead())
                         return
                     left -= 1
                 self._read()
@@ -216,6 +231,18 @@ class SocketPump:
             # The edge is consumed: without another turn a bug in one handler would silence the socket for ever.
             self._reactor.reschedule(self)
             raise
+
+    def _handle_ahead(self) -> None:
+        """Handle the messages that were read ahead, up to the budget."""
+        self._reactor.turns += 1
+        turn_ends = self._now() + self._turn_s_max
+        try:
+            while self._ahead:
+                self._ahead.popleft()()
+                if self._now() >= turn_ends:
+                    return
+        finally:
+            self._reactor.reschedule(self)  # also after the last one, because the socket's edge is consumed
 
     def _budget_factor(self) -> float:
         """Return the factor on this turn's budget.
@@ -246,6 +273,7 @@ class SocketPump:
         """Stop watching; to be called before the socket is closed. Idempotent."""
         if self._open:
             self._open = False
+            self._ahead.clear()
             self._reactor.unwatch(self)
             self._reactor.loop.remove_reader(self.fd)
             self._read = self._on_writable = lambda: None  # breaks a reference cycle with the callbacks' owner

@@ -102,6 +102,36 @@ def test_time_is_a_budget_too_and_one_message_is_always_read():
     asyncio.run(body())
 
 
+def test_a_peer_with_slow_messages_does_not_set_the_rate_of_another(monkeypatch):
+    async def body() -> None:
+        loop, log, clock = asyncio.get_running_loop(), Log[bytes](), [0.0]
+        with zmq.Context() as context, contextlib.ExitStack() as stack:
+            near, slow, quick = (stack.enter_context(context.socket(it)) for it in (zmq.PULL, zmq.PUSH, zmq.PUSH))
+            near.bind("inproc://near")
+            for socket, messages in ((slow, [b"slow"]), (quick, [b"quick"] * 100)):
+                socket.connect("inproc://near")
+                for message in messages:
+                    socket.send(message)
+
+            def handle(message: bytes) -> None:
+                if message == b"slow":
+                    clock[0] += 0.02
+                    slow.send(message)
+                log(message)
+
+            def read_ahead():
+                return functools.partial(handle, near.recv())
+
+            reactor = Reactor(loop, Limits())
+            pump = SocketPump(reactor, near, Channel.DATA, lambda: read_ahead()(), read_ahead=read_ahead)
+            stack.callback(pump.close)
+            monkeypatch.setattr(pump, "_now", lambda: clock[0])
+            await log.until(lambda: log.entries.count(b"quick") == 100)
+            assert log.entries.count(b"slow") < 10
+
+    asyncio.run(body())
+
+
 def test_a_handler_that_raises_does_not_silence_the_socket():
     async def body() -> None:
         loop = asyncio.get_running_loop()
