@@ -15,7 +15,7 @@ socket a *turn*, which drains it up to a budget.
   a pass, and control traffic would fall ever further behind. So the budget of a control-plane socket grows with the
   time that it has waited. Payload channels have credit, which slows their senders.
 - A listener reads its peers in turns, one message each. A peer whose every message runs a slow handler would thus set
-  the rate of all others. So after a slow message, a listener *reads ahead*: all that waits goes before what comes later.
+  the rate of all others. So after a slow message, a listener *reads ahead*: what waits goes before what comes later.
 """
 
 import asyncio
