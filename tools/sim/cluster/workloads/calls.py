@@ -300,7 +300,11 @@ class Calls(Workload):
         world = self.world
         for process in living(world):
             if isinstance(client := process.api, fdn.Client):
-                await world.ask(process, "flush", client.flush(), _EXPECTED)  # it reports the losses of the faults
+                # It reports the losses of the faults: `BadRequest` if a named node has lacked the target.
+                earlier = await world.ask(process, "flush", client.flush(), (*_EXPECTED, fdn.BadRequest))
+                if isinstance(earlier.error, fdn.BadRequest):
+                    is_lacking = bool(world.faults) and "serves 'calls-job' here" in earlier.error.message
+                    world.require(is_lacking, "calls: `flush` reported a refusal without a cause", str(earlier.error))
                 cast = await world.ask(process, "cast calls-nobody", client.cast("calls-nobody"), _EXPECTED)
                 flush = await world.ask(process, "flush", client.flush(), _EXPECTED)
                 world.require(not (cast.is_ok and flush.is_ok), "calls: `flush` hid a cast to nobody", process.id)
