@@ -274,6 +274,7 @@ class SocketPump:
         if self._open:
             self._open = False
             self._ahead.clear()
+            self._read_ahead = None
             self._reactor.unwatch(self)
             self._reactor.loop.remove_reader(self.fd)
             self._read = self._on_writable = lambda: None  # breaks a reference cycle with the callbacks' owner
