@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from fdn.errors import BadRequest, Error
+from fdn.errors import BadRequest, Error, NotFound
 from fdn.messages.drop_log import EXPIRED
 from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.data.data_plane import Origin
@@ -21,7 +21,7 @@ from fdn.scopes.context import one_way_scope, scope_var
 from fdn.transports.channel import Channel
 from fdn.transports.parcel import Body
 from fdn.transports.wire.envelope import Envelope, MetaKey
-from fdn.values.unfit_arguments import REASON, REFUSED_BY, refusers_of
+from fdn.values.unfit_arguments import NO_INSTANCE, REASON, REFUSED_BY, refusers_of
 
 if TYPE_CHECKING:
     from fdn.calls.caller import Caller
@@ -84,7 +84,7 @@ class ReturnedCasts:
         pinned = node if (target, node) in self._pins else ""
         if (meta := returned.meta or {}).get(MetaKey.PINNED):
             if not self._has_moved(target, pinned := str(meta.get(MetaKey.INSTANCE) or node), node):
-                self._fail(returned)
+                self._fail(returned, pinned)
                 return
             returned.meta = {**meta, REFUSED_BY: ()}
         returned.body = returned.body.copy()
@@ -147,7 +147,7 @@ class ReturnedCasts:
         try:
             await self._caller.send_cast(target, returned.body, options.without_match() if pinned else options)
         except Error:
-            self._fail(returned)
+            self._fail(returned, pinned)
             return
         self.resent += 1
         if not pinned and key_of(returned.meta) is not None and self._now() >= self._logs_at:
@@ -159,9 +159,11 @@ class ReturnedCasts:
                 extra={"target": returned.to, "refused_by": (returned.meta or {})[REFUSED_BY]},
             )
 
-    def _fail(self, returned: Envelope) -> None:
-        reason = (returned.meta or {})[REASON]
-        error = BadRequest(f"no instance has taken a cast to {returned.to[:200]}: {str(reason)[:400]}")
+    def _fail(self, returned: Envelope, pinned: str = "") -> None:
+        reason = str((returned.meta or {})[REASON])
+        kind = NotFound if reason.startswith(NO_INSTANCE) and not pinned else BadRequest
+        target = f"{returned.to}@{pinned}" if pinned else returned.to
+        error = kind(f"no instance has taken a cast to {target[:200]}: {reason[:400]}")
         self._caller.recorder.drops.report("cast", returned.to, error)
         if not self.notify_clients(returned.to, returned.body, error):
             self.unflushed += 1

@@ -49,7 +49,7 @@ from fdn.scopes.process_exits import from_signal
 from fdn.scopes.submissions import UNAWAITED, Submissions, set_submissions
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.runs import bodies_of, run_length, split_run
-from fdn.values.unfit_arguments import REFUSED_BY, is_own_refusal, mark_unfit, refusers_of, returned_meta
+from fdn.values.unfit_arguments import NO_INSTANCE, REFUSED_BY, is_own_refusal, mark_unfit, refusers_of, returned_meta
 
 if TYPE_CHECKING:
     pass
@@ -65,7 +65,7 @@ PING = "fdn.node.ping"  # the node itself replies to this target, on every chann
 
 
 def _no_instance(target: str) -> NotFound:
-    return no_longer_served(f"no instance that may take the message serves {target!r} here")
+    return no_longer_served(f"{NO_INSTANCE} serves {target!r} here")
 
 
 class ClientForwarder(Protocol):

@@ -9,11 +9,15 @@ from typing import Any, Final
 
 from fdn.errors import UNFIT, BadRequest
 
-__all__ = ("REASON", "REFUSED_BY", "is_own_refusal", "is_unfit", "mark_unfit", "refusers_of", "returned_meta")
+__all__ = (
+    *("NO_INSTANCE", "REASON", "REFUSED_BY"),
+    *("is_own_refusal", "is_unfit", "mark_unfit", "refusers_of", "returned_meta"),
+)
 
 # The meta keys, as plain numbers, because a client imports no enum of the node.
 REFUSED_BY: Final = 34
 REASON: Final = 35
+NO_INSTANCE: Final = "no instance that may take the message"  # begins the reason if the chosen instance has gone
 _REFUSERS_MAX: Final = 1024
 _REASON_CHARACTERS_MAX: Final = 400
 

@@ -328,3 +328,17 @@ async def test_no_cast_comes_back_from_a_former_node_behind_newer_ones(away_s, f
             await asyncio.sleep(0.04)
         assert max(map(max, seen.values())) == number
         assert all(numbers == sorted(numbers) for numbers in seen.values())
+
+
+@virtual
+async def test_a_flush_raises_not_found_for_a_cast_whose_only_instance_has_gone_meanwhile():
+    async with Cluster(2) as cluster:
+        caller, server = cluster.client("n1"), cluster.client("n2")
+        await cluster.client("n2").serve("work", lambda: None, labels={"zone": "b"})
+        service = await server.serve("work", lambda: None, labels={"zone": "a"})
+        await caller.call("work", match="zone=a")
+        cluster.slow("n1", "n2", 0.1)
+        await caller.cast("work", match="zone=a")
+        await service.withdraw()
+        with pytest.raises(fdn.NotFound, match="no instance has taken a cast to work: "):
+            await caller.flush()

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 import fdn
+from fdn.values.unfit_arguments import NO_INSTANCE
 from tools.sim.cluster.workloads._excuses import nodes_of
 from tools.sim.cluster.workloads._messages import CLASSES, Message, Messages
 from tools.sim.cluster.workloads._runs import insist
@@ -303,7 +304,9 @@ class Calls(Workload):
                 # It reports the losses of the faults: `BadRequest` if a named node has lacked the target.
                 earlier = await world.ask(process, "flush", client.flush(), (*_EXPECTED, fdn.BadRequest))
                 if isinstance(earlier.error, fdn.BadRequest):
-                    is_lacking = bool(world.faults) and "serves 'calls-job' here" in earlier.error.message
+                    named = {it.target for it in self._casts if it.sender is process and it.target}
+                    causes = (f"a cast to calls-job@{it}: {NO_INSTANCE}" for it in named)
+                    is_lacking = bool(world.faults) and any(it in earlier.error.message for it in causes)
                     world.require(is_lacking, "calls: `flush` reported a refusal without a cause", str(earlier.error))
                 cast = await world.ask(process, "cast calls-nobody", client.cast("calls-nobody"), _EXPECTED)
                 flush = await world.ask(process, "flush", client.flush(), _EXPECTED)
