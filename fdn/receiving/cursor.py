@@ -87,7 +87,10 @@ def _own_request(front: EventSource[Any]) -> _Request | None:
 def _begin(front: EventSource[Any], is_of_loop: bool, deliveries: tuple[Delivery, ...]) -> _Request:
     """Begin a read. Call it outside the read's coroutine, which `asyncio.wait_for` may run in another context."""
     request, source = _Request(is_of_loop, deliveries), front._source
-    _requests.set({key: it for key, it in _requests.get().items() if key()} | {weakref.ref(source): request})
+    requests, own = _requests.get(), weakref.ref(source)
+    if own not in requests and len(requests).bit_count() == 1:  # at each doubling: a task may read thousands
+        requests = {key: it for key, it in requests.items() if key()}
+    _requests.set(requests | {own: request})
     source._reader = request.reader
     if hasattr(task := request.reader(), "add_done_callback"):
         task.remove_done_callback(_on_task_done)  # type: ignore[union-attr]
