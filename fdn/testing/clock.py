@@ -34,8 +34,8 @@ from fdn.values.entropy import use_sources
 __all__ = ("STARTS_AT", "VirtualLoop", "until", "virtual")
 
 # The budget of processor time for one test. Without it, a loop that is never idle would hang the test. It is not wall
-# time, which depends on the machine's other load.
-_BUSY_S_MAX: Final = 20.0
+# time, which depends on the machine's other load. A shared host can still triple it, so it is far above a test's need.
+_BUSY_S_MAX: Final = 60.0
 _THREAD_S_MAX: Final = 120.0  # the longest real wait for a thread
 _SLOW_S: Final = 0.25  # a shorter run of an application's thread takes no virtual time, and so stays deterministic
 _JOB_S_MAX: Final = 1.0  # the longest time that the loop blocks on one of fdn's own disk jobs
