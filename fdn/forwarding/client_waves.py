@@ -5,19 +5,21 @@ before all do, and the members would be too busy to answer each other. So only s
 
 A client's *turn* ends when it has left. A client that is blocked or has a backlog must not hold the others up, so all
 turns also end when nothing has moved for a while. A mere slowdown ends none, because more clients would add to it.
+So turns are timed in polls, which a busy or starved node makes rarely.
 """
 
 import asyncio
 import collections
+import itertools
 from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
 __all__ = ("ClientWaves",)
 
 _WAVE_MAX: Final = 1000  # the subscriptions and services that move at once, unless one client has more
-_STALL_S: Final = 5.0
-_TURN_S_MAX: Final = 30.0
 _POLL_S: Final = 0.05
+_STALL_POLLS: Final = 100
+_TURN_POLLS_MAX: Final = 600
 
 
 class ClientWaves:
@@ -51,24 +53,26 @@ class ClientWaves:
 
     async def run(self) -> None:
         """Return when every client has had its turn."""
-        self._began_at = moved_at = self._loop.time()
+        self._began_at = self._loop.time()
         weights = dict(self._receivers())
-        waiting, left = collections.deque(weights), 0
-        moving: dict[str, float] = {}  # the latest end of each turn
+        waiting, left, moved_at = collections.deque(weights), 0, 0
+        moving: dict[str, int] = {}  # the last poll of each turn
         try:
-            while waiting or moving:
-                counts, now = self._receivers(), self._loop.time()
+            for poll in itertools.count():
+                counts = self._receivers()
                 if _steps_left(moving, counts) < left:
-                    moved_at = now
-                elif now >= moved_at + _STALL_S:
-                    moving, moved_at = {}, now
-                moving = {it: ends_at for it, ends_at in moving.items() if it in counts and now < ends_at}
+                    moved_at = poll
+                elif poll >= moved_at + _STALL_POLLS:
+                    moving, moved_at = {}, poll
+                moving = {it: last for it, last in moving.items() if it in counts and poll < last}
+                if not waiting and not moving:
+                    return
                 size, wave = sum(weights[it] for it in moving), []
                 while waiting and (not size or size + weights[waiting[0]] <= _WAVE_MAX):
                     size += weights[waiting[0]]
                     wave.append(waiting.popleft())
                 if wave:
-                    moving |= dict.fromkeys(wave, now + _TURN_S_MAX)
+                    moving |= dict.fromkeys(wave, poll + _TURN_POLLS_MAX)
                     self._notify(wave if waiting else None)
                 left = _steps_left(moving, counts)
                 await asyncio.sleep(_POLL_S)

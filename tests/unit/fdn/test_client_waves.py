@@ -110,3 +110,18 @@ async def test_the_unacknowledged_event_of_another_client_keeps_no_client_at_its
         assert not other._core.formers
         monkeypatch.setattr(Events, "take", take)
         await stopping
+
+
+@virtual
+async def test_a_starved_node_takes_no_slow_client_for_a_blocked_one():
+    loop = asyncio.get_running_loop()
+
+    async def starve():
+        while True:
+            await asyncio.sleep(0.01)
+            loop.advance_clock(0.5)
+
+    starving = asyncio.create_task(starve())
+    notified, _ = await notices({"a": 4, "b": 4}, {"a": 40, "b": 1})
+    starving.cancel()
+    assert notified["b"] >= 40
