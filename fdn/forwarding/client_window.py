@@ -58,6 +58,7 @@ _PROGRESS_S: Final = LASTING_S + 10  # without a sign of progress for this long,
 _RETRY_S: Final = 0.05  # for a notice that has found the connection full
 _LINE_CHARACTERS_MAX: Final = 1000
 # Queries after a client's last message. One can miss a message that a thread is moving between two queues.
+# A lone message gets only one, or thousands of quiet subscriptions would cost more in queries than in events.
 _LATE_QUERIES: Final = 4
 _SILENT: Final = (
     "a line that its client cannot tell, because its host is unreachable, its process is stopped, "
@@ -221,7 +222,8 @@ class ClientWindow:
             waiting_here: The number of messages that wait for the client at this node.
         """
         waiting, held_s, line = self._last_report
-        self._queries_left = _LATE_QUERIES + 1 if self._messages else max(0, self._queries_left - 1)
+        late = _LATE_QUERIES if self._messages > 1 else 1
+        self._queries_left = max(late + 1 if self._messages else 0, self._queries_left - 1)
         if not waiting_here and not self.is_stuck:  # nothing waits for the client, so its time has not begun
             self._progress_at = self._loop.time()
         if not self.has_marks or not (self._queries_left or waiting or waiting_here):

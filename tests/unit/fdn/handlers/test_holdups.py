@@ -273,3 +273,14 @@ async def test_a_slow_client_is_named_while_it_holds_up_other_subscribers(other,
         await slow.close()
         await asyncio.sleep(6)
         assert not await slow_ones()
+
+
+@virtual
+async def test_a_lone_event_costs_two_queries(monkeypatch):
+    queries, report = [], BacklogReports.report_holdup
+    monkeypatch.setattr(BacklogReports, "report_holdup", lambda *given: queries.append(given) or report(*given))
+    async with Cluster(1) as cluster, cluster.client() as client:
+        await client.subscribe("work", lambda event: None)
+        await cluster[0].publish("work", 1)
+        await cluster.advance(60)
+        assert len(queries) == 2
