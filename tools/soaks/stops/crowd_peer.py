@@ -5,7 +5,6 @@ A stream has COUNT items. Each other flow sends its first message at a random ti
 """
 
 import asyncio
-import contextlib
 import inspect
 import itertools
 import logging
@@ -100,7 +99,7 @@ def _new_client(number: int, endpoints: list[str]) -> fdn.Client:
 
 
 async def _main(count: int, endpoints: list[str]) -> None:
-    ending = asyncio.get_running_loop().create_future()
+    endings: list[asyncio.Future[None]] = []  # one for each flow: a wait takes time for all waiters of its future
     commands = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(commands), sys.stdin)
     clients = [_new_client(number, endpoints) for number in range(count)]
@@ -121,10 +120,11 @@ async def _main(count: int, endpoints: list[str]) -> None:
             if command == "offer":
                 tasks.create_task(offer(_Flow(next(receivers), *words)))
             elif command == "send":
-                tasks.create_task(_Flow(next(senders), *words).send(ending))
+                endings.append(asyncio.get_running_loop().create_future())
+                tasks.create_task(_Flow(next(senders), *words).send(endings[-1]))
             else:
-                with contextlib.suppress(asyncio.InvalidStateError):
-                    ending.set_result(None)
+                while endings:
+                    endings.pop().set_result(None)
                 if command == "stop":
                     break
     await asyncio.gather(*(client.close() for client in clients))
