@@ -161,9 +161,10 @@ class ReturnedCasts:
 
     def _fail(self, returned: Envelope, pinned: str = "") -> None:
         reason = str((returned.meta or {})[REASON])
-        kind = NotFound if reason.startswith(NO_INSTANCE) and not pinned else BadRequest
         target = f"{returned.to}@{pinned}" if pinned else returned.to
-        error = kind(f"no instance has taken a cast to {target[:200]}: {reason[:400]}")
+        error: Error = BadRequest(f"no instance has taken a cast to {target[:200]}: {reason[:400]}")
+        if reason.startswith(NO_INSTANCE) and not pinned:
+            error = NotFound(error.message, hint="`fdn service ls` shows what is offered")
         self._caller.recorder.drops.report("cast", returned.to, error)
         if not self.notify_clients(returned.to, returned.body, error):
             self.unflushed += 1
