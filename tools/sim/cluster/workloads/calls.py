@@ -9,7 +9,7 @@ from typing import Any
 
 import fdn
 from fdn.values.unfit_arguments import NO_INSTANCE
-from tools.sim.cluster.workloads._excuses import nodes_of
+from tools.sim.cluster.workloads._excuses import is_calm, nodes_of
 from tools.sim.cluster.workloads._messages import CLASSES, Message, Messages
 from tools.sim.cluster.workloads._runs import insist
 from tools.sim.cluster.workloads._traffic import Bursts, LongWork, draw_timeout, living, living_nodes, was_hit
@@ -301,16 +301,25 @@ class Calls(Workload):
         world = self.world
         for process in living(world):
             if isinstance(client := process.api, fdn.Client):
-                # It reports the losses of the faults: `BadRequest` if a named node has lacked the target.
+                # It reports earlier losses: `BadRequest` if a named node has lacked the target.
                 earlier = await world.ask(process, "flush", client.flush(), (*_EXPECTED, fdn.BadRequest))
                 if isinstance(earlier.error, fdn.BadRequest):
-                    named = {it.target for it in self._casts if it.sender is process and it.target}
-                    causes = (f"a cast to calls-job@{it}: {NO_INSTANCE}" for it in named)
-                    is_lacking = bool(world.faults) and any(it in earlier.error.message for it in causes)
+                    is_lacking = self._may_have_lacked(process, earlier.error.message)
                     world.require(is_lacking, "calls: `flush` reported a refusal without a cause", str(earlier.error))
                 cast = await world.ask(process, "cast calls-nobody", client.cast("calls-nobody"), _EXPECTED)
                 flush = await world.ask(process, "flush", client.flush(), _EXPECTED)
                 world.require(not (cast.is_ok and flush.is_ok), "calls: `flush` hid a cast to nobody", process.id)
+
+    def _may_have_lacked(self, sender: Process, reason: str) -> bool:
+        """Return whether an error names a node that got a cast of `sender` during the bootstrap, or after a fault."""
+        world = self.world
+        return any(
+            f"a cast to calls-job@{it.target}-" in reason
+            and NO_INSTANCE in reason
+            and not is_calm(world, it.sent_at, world.now, among=world.processes)
+            for it in self._casts
+            if it.sender is sender and it.target
+        )
 
     async def _judge_selection(self, process: Process) -> None:
         """Let all clients serve one name. Several of them may share a node, where each choice must also hold."""
