@@ -44,6 +44,7 @@ __all__ = ("can_cut_a_node", "can_shape_a_link", "read", "start")
 _ROOT: Final = Path(__file__).parents[3]
 _POLL_S: Final = 0.05
 _ANSWER_S: Final = 60.0  # for a start or an exit; above the peers' own time limits
+_CROWD_EXIT_S: Final = 300.0  # a node's time limit pauses while its clients move
 _STALL_S: Final = 25.0  # without progress, after which a flow has stopped for good; above the peers' time limit
 _LATE_S: Final = 3.0  # without progress, after which the last processes stop, and finish what they still hold
 _PASSED: Final = 3  # messages that prove that a flow runs
@@ -444,7 +445,7 @@ class _Stage:
                 self._processes[name].send_signal(signal.SIGINT if how == "ctrl_c" else signal.SIGTERM)
             else:
                 self._tell(name, "abandon" if how == "abandon" else "stop")
-        self._watch(lambda: not self._leaving, _ANSWER_S, self._last)
+        self._watch(lambda: not self._leaving, _CROWD_EXIT_S if self._plan.crowd else _ANSWER_S, self._last)
         for name in self._leaving:
             self._write(name, "exited", "hung")
             self._processes.pop(name).close()
