@@ -607,6 +607,14 @@ class Node(
         """The time after which the program's exit abandons a stop, because something blocks the loop."""
         return self.settings.drain_timeout_s + 2 * self.settings.stop_timeout_s
 
+    async def _drain_at_exit(self) -> None:
+        """Finish the accepted work. The program's exit handlers may still use the node."""
+        self._thread = get_ident()  # the loop may have run on another thread
+        if self._stopping is not None:
+            await self._stop_at_exit(is_interrupted=False)
+        elif self._state == "running" and self._conflict is None and not await self.drain():
+            self._remaining.is_out_of_time = True
+
     async def _stop_at_exit(self, *, is_interrupted: bool) -> None:
         """Stop because the loop ends, and count the events that no iterator will read."""
         self._thread = get_ident()  # the loop may have run on another thread

@@ -61,6 +61,7 @@ class RemainingWork:
         self._announce = announce
         self._hands_over = hands_over
         self._busy_readers = busy_readers
+        self.is_out_of_time = False  # the drain at the program's exit has used up the time of the stop
 
     async def drain(self, unaware: list[str], consumers: "QueueConsumers | None") -> DrainReport:
         """Run the stages of a drain within the time of `start_clock`.
@@ -84,7 +85,7 @@ class RemainingWork:
             clients = self._clients.built
             return self._kernel.loop.time() - (0.0 if clients is None else clients.waves.spent_s())
 
-        ends_at = now() + self._kernel.settings.drain_timeout_s
+        ends_at = now() + (0.0 if self.is_out_of_time else self._kernel.settings.drain_timeout_s)
         return lambda: ends_at - now()
 
     async def wait_for_stop(self, stopping: "asyncio.Task[None]") -> None:

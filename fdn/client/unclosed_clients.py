@@ -57,6 +57,9 @@ class LoopEndDrain:
         self._unregister()
         self._unregister, self._stopping = bool, None
 
+    async def _drain_at_exit(self) -> None:
+        await self._stop_at_exit(is_interrupted=False)  # the client stays open for the program's exit handlers
+
     async def _stop_at_exit(self, *, is_interrupted: bool) -> None:
         try:
             if not is_interrupted and (client := self._client.get()) is not None:

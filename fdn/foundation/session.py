@@ -4,7 +4,7 @@ The first call starts a session, as the start of the OTP application does in Eli
 unavailable until `start`.
 """
 
-import concurrent.futures.thread
+import atexit
 import contextlib
 import functools
 import os
@@ -190,14 +190,7 @@ def _quietly(close: Callable[[], object]) -> None:
         close()
 
 
+@atexit.register
 def _stop_at_exit() -> None:
-    """Stop the session when the main thread ends, unless a non-daemon thread of the program is still running."""
-    workers = {threading.main_thread(), *concurrent.futures.thread._threads_queues}
-    is_last = all(thread.daemon or thread in workers for thread in threading.enumerate())
-    if is_last and _session is not None and _session.node._pid == os.getpid():
+    if _session is not None and _session.node._pid == os.getpid():
         stop()
-
-
-# An `atexit` function would run after the end of all executors, and the node needs them to close its log.
-with contextlib.suppress(RuntimeError):  # the main thread has ended
-    threading._register_atexit(_stop_at_exit)  # type: ignore[attr-defined]

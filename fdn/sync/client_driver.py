@@ -35,6 +35,7 @@ from fdn.receiving.on_threads import run_at_once
 from fdn.runner.slot_lending import holding_var, wait_in_slices
 from fdn.runner.thread_pool import WorkerThreads
 from fdn.scopes.child_exit import run_at_child_exit, run_before_child_ends
+from fdn.scopes.early_exit import is_last_thread, run_before_executors_end
 from fdn.scopes.interruptions import cannot_wait, holds_logging_lock, is_in_signal_handler, start_daemon
 from fdn.sync.deferred_sends import LOGGING_DEADLOCK, POLL_S, DeferredSends
 from fdn.sync.io_thread import ClientIoThread, WatchedDescriptors
@@ -77,6 +78,7 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
         self._closer = 0  # the interrupted thread that must close the client when its method ends
         self._main_thread = threading.main_thread().ident
         self._is_past_exit = False  # whether the client has dialled in an exit handler, so that none may close it
+        self._exit_drain: bool | None = None  # the result of the drain at the main thread's end
         self._daemons_at_exit: set[int | None] = set()  # the program's threads that its exit has left running
         # It guards the core, and all attributes below. It is an `RLock` only because that knows its owner.
         self._lock: Any = threading.RLock()
@@ -270,6 +272,7 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
             self._deferred.thread,
         )
         _open.add(self)
+        run_before_executors_end(_drain_at_exit)
         run_at_child_exit(_close_at_exit, self._pid)
         run_before_child_ends(_confirm_sent, self._pid)
         self._watched.poller = self._io_thread = io_thread = ClientIoThread(self._reference, self.id)
@@ -375,7 +378,7 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
             self._confirm_goodbye()
 
     def _confirm_goodbye(self) -> None:
-        has_replied = run_at_once(self._drain_handlers)
+        has_replied = run_at_once(self._drain_handlers) if self._exit_drain is None else self._exit_drain
         for subscription in list(self._durable_subscriptions):
             subscription._abort()
         self._run_steps(self._stops.confirm_goodbye(is_node_silent=not has_replied))
@@ -433,10 +436,20 @@ def _confirm_sent() -> None:
                 client._run_steps(client._stops.wait_confirmed())
 
 
+def _drain_at_exit() -> None:
+    """Drain the handlers while executors still work. The clients stay open for the program's exit handlers."""
+    clients = [it for it in _open if it._pid == os.getpid() and not it._in_memory and it._exit_drain is None]
+    try:
+        for client in clients if is_last_thread() else ():
+            if not client._is_stalled(_EXIT_S):
+                client._exit_drain = run_at_once(client._drain_handlers)
+    except KeyboardInterrupt:
+        _close_at_exit(waits=False)
+
+
 @atexit.register
-def _close_at_exit() -> None:
+def _close_at_exit(*, waits: bool = True) -> None:
     """Close the clients that are still open when the program exits. Ctrl-C ends the waits."""
-    waits = True
     for client in list(_open):
         if client._pid != os.getpid() or client._is_stalled(_EXIT_S):
             continue

@@ -44,7 +44,7 @@ def test_each_change_of_the_process_is_on_the_page(kind):
 
 
 def test_the_page_lists_the_lasting_patches_that_the_programs_leave():
-    registries = {"atexit", "os.register_at_fork"}  # Python does not show their handlers
+    registries = {"atexit", "threading", "os.register_at_fork"}  # Python does not show their handlers
     assert listed("Lasting changes") - registries == {it for _, lasting in PROGRAMS.values() for it in lasting}
 
 
