@@ -60,11 +60,17 @@ class Services:
     async def lookup(self) -> LookupResult:
         """Resolve the SRV records and their targets, and return the addresses."""
         resolver = _resolver(self._source)
-        records = None
+        records, failures = None, []
         for candidate in _candidates(resolver, self._name):
-            with contextlib.suppress(dns.resolver.NXDOMAIN):
+            try:
                 if records := await _query(resolver, candidate, "SRV"):
                     break
+            except dns.resolver.NXDOMAIN:
+                continue
+            except LookFailed as error:
+                failures.append(error)
+        if failures and not records:
+            raise failures[0]
         if records is None:
             return LookupResult({}, (f"{self._name} does not exist",))
         targets: dict[str, set[int]] = {}
@@ -116,13 +122,22 @@ def _candidates(resolver: dns.asyncresolver.Resolver, name: str) -> list[str]:
 
 
 async def _search(resolver: dns.asyncresolver.Resolver, name: str) -> _Host:
-    """Resolve the first candidate that has an address. A search per family could mix the addresses of two names."""
-    empty = {}
+    """Resolve the first candidate that has an address. A search per family could mix the addresses of two names.
+
+    Raises:
+        LookFailed: No candidate has an address, and the queries of one failed.
+    """
+    empty, failures = {}, []
     for candidate in _candidates(resolver, name):
-        host = await _resolve(resolver, candidate)
+        try:
+            empty[candidate] = host = await _resolve(resolver, candidate)
+        except LookFailed as error:
+            failures.append(error)
+            continue
         if host.addresses:
             return host
-        empty[candidate] = host
+    if failures:
+        raise failures[0]
     # No candidate has an address. Prefer a result with a failed query, so that the caller does not take the name for
     # empty.
     return next((host for host in empty.values() if not host.is_whole), empty[name])

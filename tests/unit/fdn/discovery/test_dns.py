@@ -99,6 +99,21 @@ async def test_nxdomain_for_one_family_leaves_the_other_and_ends_the_search(answ
     assert ([*found.nodes], found.is_whole) == ([left], True)
 
 
+@pytest.mark.parametrize(("kind", "source"), [(Addresses, "dns://fdn.test"), (Services, "srv://fdn.test")])
+@virtual
+async def test_a_failing_search_domain_fails_the_lookup_only_if_no_other_has_the_name(
+    answers, resolv_conf, kind, source
+):
+    resolv_conf.write_text("search broken.test\noptions ndots:5\n")
+    answers |= {("fdn.test.broken.test", it): dns.resolver.NoNameservers() for it in ("A", "AAAA", "SRV")}
+    strategy = kind(parse_source(source), AROUND)
+    with pytest.raises(LookFailed, match=r"fdn\.test\.broken\.test"):
+        await strategy.lookup()
+    answers |= {("fdn.test", "A"): [V4], ("fdn.test", "SRV"): [SimpleNamespace(target="fdn.test.", port=7400)]}
+    found = await strategy.lookup()
+    assert ([*found.nodes], found.is_whole) == (["tcp://10.0.0.1:7400"], True)
+
+
 @virtual
 async def test_nxdomain_beside_a_failure_drops_no_known_node(answers):
     answers |= {("fdn.test", "A"): dns.resolver.NoNameservers(), ("fdn.test", "AAAA"): dns.resolver.NXDOMAIN()}
