@@ -38,6 +38,8 @@ _CHAT_HOSTS: Final = ("hooks.slack.com", "hooks.slack-gov.com", "discord.com", "
 _GROUP_MAX: Final = 50  # notifications in one grouped message
 _LISTED_MAX: Final = 15  # lines in the text of a grouped message; a chat shows this many in full
 _REASON_BYTES_MAX: Final = 200
+_DISCORD_CHARACTERS_MAX: Final = 2000
+_SUPPRESS_EMBEDS: Final = 1 << 2  # a flag of Discord's messages
 
 
 class OutputBusy(OSError):
@@ -122,9 +124,10 @@ class AlertOutputs:
 
     def _to_webhook(self, url: SplitResult, *events: AlertEvent) -> None:
         documents = [self._document(event) for event in events]
-        # A group has the fields of its first notification. `mrkdwn` and `unfurl_links` turn off Slack's markup and
-        # previews.
-        body = documents[0] | {"text": _for_chat(redacted(_text_of(events))), "mrkdwn": False, "unfurl_links": False}
+        text = redacted(_text_of(events))
+        # A group has the fields of its first notification. The constant fields turn off markup, previews and mentions.
+        body = documents[0] | {"text": _for_chat(text), "mrkdwn": False, "unfurl_links": False}
+        body |= {"content": _for_discord(text), "allowed_mentions": {"parse": []}, "flags": _SUPPRESS_EMBEDS}
         if "webhook" in self.group_max:
             body["notifications"] = documents
         ids = " ".join(event.id for event in events)
@@ -189,6 +192,12 @@ def _text_of(events: Sequence[AlertEvent]) -> str:
 def _for_chat(text: str) -> str:
     """Escape what Slack reads as a link or a mention. A zero-width space disarms the mentions of other chats."""
     return re.sub(r"(?<![\w*])@(?=\w)", "@\u200b", html.escape(text, quote=False))
+
+
+def _for_discord(text: str) -> str:
+    """Escape Discord's markup, and cut the text to the length that Discord accepts."""
+    text = re.sub(r"[\\*_~`|<>#\[\]]", r"\\\g<0>", text)
+    return text if len(text) <= _DISCORD_CHARACTERS_MAX else text[: _DISCORD_CHARACTERS_MAX - 1] + "\u2026"
 
 
 def _reason_of(response: Any, url: SplitResult) -> str:

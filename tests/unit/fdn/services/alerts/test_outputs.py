@@ -50,6 +50,14 @@ def test_a_webhook_gets_users_text_as_text_and_no_credential():
     assert (body["alert"]["text"], body["mrkdwn"]) == (text.replace("hunter2", "[redacted]"), False)
 
 
+def test_a_webhook_has_the_content_that_discord_requires():
+    with receiving() as hook:
+        send(replace(EVENT, alert=replace(EVENT.alert, text="[a](http://b) __x__ " + "y" * 3000)), webhook=hook.url)
+    [(_, _, body)] = hook.requests
+    assert r"\[a\](http://b) \_\_x\_\_ yy" in body["content"]
+    assert (len(body["content"]), body["allowed_mentions"]) == (2000, {"parse": []})
+
+
 @pytest.mark.parametrize(("header", "seconds"), [("7", 7), ("Thu, 01 Jan 1970 00:03:00 GMT", 60), ("soon", 0), ("", 0)])
 def test_retry_after_holds_seconds_or_a_date(header, seconds):
     assert outputs._parse_retry_after(header, 120) == seconds
