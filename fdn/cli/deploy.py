@@ -141,9 +141,16 @@ def compose(invocation: Invocation, /, app: str, name: str, **described: Any) ->
 )
 @command.command("systemd")
 @click.option("--role", type=click.Choice(["state", "worker"]), help="Print the unit of a state node, or of a worker.")
-@click.option("--program", default="", metavar="PATH", help="The `fdn` to run; by default the one that prints this.")
+@click.option(
+    "--program",
+    type=UserPath(),
+    default="",
+    metavar="PATH",
+    help="The `fdn` to run; by default the one that prints this.",
+)
 @click.option(
     "--directory",
+    type=UserPath(),
     default="",
     metavar="PATH",
     help="The working directory; by default the current one, if it holds MODULE.",
@@ -154,14 +161,13 @@ def systemd(invocation: Invocation, /, app: str, name: str, program: str, direct
     from fdn.deployment import home_folders, name_of
     from fdn.deployment import systemd as made
     from fdn.hosting.installation import app_folder, program_path
-    from fdn.values.text_files import user_path
 
     role = described.pop("role") or ""
     # `--role` implies a cluster with workers, so count at least one.
     described["workers"] = described["workers"] or int(bool(role))
     program = program_path(program)
     # Without `--directory`, use the app's folder. A state node runs no app, so it gets none.
-    directory = user_path(directory) if directory else "" if role == "state" else app_folder(app)
+    directory = directory or ("" if role == "state" else app_folder(app))
     _print(invocation, made(app, name or name_of(app), program, directory, role, **described))
     for folder in home_folders(program, directory):
         # 0o005: other users may read and enter the folder.

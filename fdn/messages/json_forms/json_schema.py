@@ -4,6 +4,7 @@
 """
 
 import dataclasses
+import functools
 import inspect
 import json
 import math
@@ -52,6 +53,8 @@ _BOUNDS: Final = {
 
 def summary_of(target: Any) -> Schema:
     """Return the first paragraph of an object's own docstring, as a schema's `description`."""
+    while isinstance(target, functools.partial) and "__doc__" not in vars(target):
+        target = target.func
     text = inspect.cleandoc(target.__doc__ or "") if isinstance(getattr(target, "__doc__", None), str) else ""
     is_generated = text.startswith(f"{getattr(target, '__name__', '')}(")  # by `dataclass` or `NamedTuple`
     return {} if is_generated or not text else {"description": " ".join(text.partition("\n\n")[0].split())}

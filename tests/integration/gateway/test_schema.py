@@ -118,6 +118,22 @@ def test_a_signature_is_json_schema(tmp_path, arguments, is_valid):
 
 
 @pytest.mark.slow
+@virtual
+async def test_a_handler_that_takes_its_node_has_its_own_description():
+    app = fdn.App("texts")
+
+    @app.service("described")
+    async def described(node: fdn.Node) -> None:
+        """Say hello."""
+
+    @app.service("bare")
+    async def bare(node: fdn.Node) -> None: ...
+
+    async with Cluster(1, app=app) as cluster:
+        document = json.dumps(await cluster.client().call(DescribeCluster.NAME, channel="coordination"))
+    assert re.findall(r'"description": "(.*?)"', document) == ["Say hello."]
+
+
 def test_the_cluster_has_the_signatures_of_its_apps(gateway, tmp_path):
     assert export(tmp_path / "a", "--join", gateway.node.endpoint) == export(tmp_path / "b", APP)
 

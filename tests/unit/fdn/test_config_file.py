@@ -230,6 +230,9 @@ def test_files_that_are_no_configuration_are_refused(folder: Path) -> None:
         read_toml(path)
     with pytest.raises(ConfigError, match="cannot be read: Is a directory"):
         read_toml(folder)
+    path.write_text("a." * 100_000 + "a = 1")
+    with pytest.raises(ConfigError, match="nested too deeply"):
+        read_toml(path)
     path.write_text("x = " + "[" * 5000)
     with pytest.raises(ConfigError, match=r"x.toml"):
         read_toml(path)

@@ -71,7 +71,10 @@ def opened_build(given: str, apps: Sequence[str] = ()) -> Iterator[NewBuild]:
         BadRequest: It has another form, or holds no Python.
     """
     text, colon, attribute = given.strip().partition(":")
-    path = Path(user_path(given.strip()))
+    try:
+        path = Path(user_path(given.strip()))
+    except ValueError as error:
+        raise BadRequest(f"{given} cannot be used: {error}") from None
     with tempfile.TemporaryDirectory(prefix="fdn-build-") as scratch:
         if not path.exists() and colon and not text.endswith(".py") and (folder := app_folder(given.strip())):
             build = NewBuild(Path(folder), [given.strip(), *apps])

@@ -171,7 +171,7 @@ def show_letter(invocation: Invocation, /, words: tuple[str, ...]) -> None:
     payload = Column("payload", show=lambda value: json.dumps(value, ensure_ascii=False))
     invocation.emit(letter, *_LETTERS, Column("headers"), payload)
     if not invocation.is_json:
-        echo("", *letter["traceback"].splitlines())
+        echo("", *(f"    {line}" for line in letter["traceback"].splitlines()))
 
 
 def _add_resolution(verb: str, kind: type[GroupQuery[int]], done: str, line: str) -> None:
