@@ -1,7 +1,6 @@
 """Maps each discovery source to its strategy. A strategy and its libraries are imported on first use."""
 
 import importlib
-import logging
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
@@ -13,7 +12,6 @@ from fdn.values.discovery_sources import Source, parse_source
 
 __all__ = ("make_strategy", "sources_of")
 
-_log = logging.getLogger(__name__)
 _STRATEGIES: Final[Mapping[str, tuple[str, str]]] = {
     "static": ("static", "Static"),
     "file": ("addresses_file", "AddressesFile"),
@@ -39,15 +37,13 @@ def sources_of(settings: DiscoverySettings) -> tuple[list[Source], float]:
     from fdn.discovery.libcluster import migrate, read_topologies
 
     migration = migrate(read_topologies(Path(settings.libcluster_topologies)))
-    if migration.refused:
-        first = migration.refused[0]
+    if unusable := (*migration.refused, *migration.ignored):
+        first = unusable[0]
         raise ConfigError(
             f"{settings.libcluster_topologies}: {first.topology}: {first.option} is refused: {first.why}",
             hint=f"`fdn migrate libcluster {settings.libcluster_topologies}` shows what would be left, to be set here",
             key="discovery.libcluster_topologies",
         )
-    for step in migration.ignored:
-        _log.warning("%s: %s: %s is ignored: %s", settings.libcluster_topologies, step.topology, step.option, step.why)
     return [*sources, *migration.parsed()], migration.interval_s or settings.interval_s
 
 

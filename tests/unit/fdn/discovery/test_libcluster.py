@@ -107,6 +107,8 @@ def test_a_name_that_stands_twice_is_reported(name, text, tmp_path):
     (step,) = migration.ignored
     assert ("first" in step.value, "twice" in step.why) == (True, True)
     assert (migration.sources, migration.refused) == (("dns://last:7400",), ())
+    with pytest.raises(ConfigError, match="appears twice"):
+        sources_of(DiscoverySettings(libcluster_topologies=str(tmp_path / name)))
 
 
 @pytest.mark.parametrize(("pause", "seconds"), [("5000", 5), ("2 s", 2), ("soon", None), (0, None)])
