@@ -1,8 +1,6 @@
 """`fdn federation`: links to other clusters."""
 
-import dataclasses
-import json
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import click
@@ -13,7 +11,6 @@ from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, note
-from fdn.settings.federation import FederationSettings
 
 __all__ = ("command",)
 
@@ -93,17 +90,12 @@ def link(
     """Link a gateway to a remote cluster under the local name NAME. HOST:PORT are the remote gateways.
 
     Create the link in both clusters. Without HOST:PORT, this gateway waits to be dialled.
-    Without options, an existing link gets the new addresses and keeps its other settings. Otherwise it is replaced.
+    An existing link keeps each setting that the command does not state. To start afresh, unlink it first.
     """
-    options = {key: value for key, value in given.items() if value}
+    stated = {key: value for key, value in {"gateways": gateways, **given}.items() if value}
     with node_client(invocation, node) as client:
-        former = next((row.get("settings", {}) for row in _rows_of(client, name)), None)
-        if former is not None and gateways and not options:
-            _set(invocation, client, name, {"gateways": gateways}, is_new=False)
-            return
-        _set(invocation, client, name, {"gateways": gateways, "exports": (), **options}, is_new=True)
-    if dropped := _dropped(former or {}, {"gateways", *options}):
-        note(f"the link {name} was replaced, and has lost these settings: {', '.join(dropped)}")
+        is_new = not _rows_of(client, name)
+        _set(invocation, client, name, {"gateways": (), "exports": (), **stated} if is_new else stated, is_new=is_new)
 
 
 @examples("fdn federation export west 'billing.>' stock", "fdn federation export west")
@@ -156,10 +148,3 @@ def _set(invocation: Invocation, client: Any, name: str, settings: Mapping[str, 
 
 def _rows_of(client: Any, name: str) -> list[dict[str, Any]]:
     return [row for row in send_request(client, "fdn.federation.ls") if row["link"] == name]
-
-
-def _dropped(former: Mapping[str, Any], replaced: Collection[str]) -> list[str]:
-    """Return the former settings that have returned to their defaults, as lines of a settings file."""
-    defaults = {key: json.dumps(value) for key, value in dataclasses.asdict(FederationSettings()).items()}
-    texts = {key: json.dumps(value) for key, value in former.items() if key not in replaced}
-    return [f"{key} = {text}" for key, text in texts.items() if text != defaults.get(key)]

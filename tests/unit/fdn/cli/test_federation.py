@@ -41,21 +41,18 @@ def test_links_of_all_gateways_are_listed(two: FakeCluster, capsys: pytest.Captu
     assert {row["node"] for row in json.loads(capsys.readouterr().out)} == {"n1", "n2"}
 
 
-def test_a_new_address_keeps_the_other_settings_of_a_link(two: FakeCluster):
-    assert run(["federation", "link", "west", "10.2.0.9:7400"]) == 0
+@pytest.mark.parametrize(
+    ("words", "stated"),
+    [(["10.2.0.9:7400"], {"gateways": ("10.2.0.9:7400",)}), (["--export", "b"], {"exports": ("b",)})],
+)
+def test_a_link_keeps_the_settings_that_a_change_does_not_state(two: FakeCluster, words, stated):
+    assert run(["federation", "link", "west", *words]) == 0
     (change,) = [payload for _, request, payload in two.asked if request.endswith("set")]
-    assert change == {"name": "west", "new": False, "gateways": ("10.2.0.9:7400",)}
-
-
-def test_a_replaced_link_names_the_settings_that_it_loses(two: FakeCluster, capsys: pytest.CaptureFixture[str]):
-    settings = {"gateways": ["tcp://10.2.0.1:7400"], "events": ["orders.>"], "exports": ["a"], "imports": [">"]}
-    two.answers["fdn.federation.ls"] = lambda me, payload: [{**ROW, "settings": settings}]
-    assert run(["federation", "link", "west", "10.2.0.9:7400", "--export", "b"]) == 0
-    assert capsys.readouterr().err.endswith('has lost these settings: events = ["orders.>"]\n')
+    assert change == {"name": "west", "new": False, **stated}
 
 
 def test_a_link_is_made_and_changed_at_one_gateway(two: FakeCluster):
-    made = ["link", "west", "10.2.0.1:7400", "--export", "billing.>", "--transit", "--cluster", "paris"]
+    made = ["link", "paris", "10.2.0.1:7400", "--export", "billing.>", "--transit", "--cluster", "paris"]
     assert run(["federation", *made, "--node", "n2"]) == 0
     assert run(["federation", "export", "west", "stock"]) == 0
     assert run(["federation", "import", "west"]) == 0
@@ -65,7 +62,7 @@ def test_a_link_is_made_and_changed_at_one_gateway(two: FakeCluster):
         (
             "n2",
             {
-                "name": "west",
+                "name": "paris",
                 "new": True,
                 "gateways": ("10.2.0.1:7400",),
                 "exports": ("billing.>",),
