@@ -28,7 +28,7 @@ from fdn.events.subscriptions import policy_of
 from fdn.handlers.pool_options import mark_service, service_pool_limits, service_timeout_s, subscription_pool_limits
 from fdn.handlers.services import valid_name
 from fdn.messages.retries_argument import valid_retries
-from fdn.messages.subject_matching import valid_pattern, valid_queue
+from fdn.messages.subject_matching import valid_queue, valid_subscription
 from fdn.registry.check import CheckSpec, checks_of
 from fdn.registry.description import ServiceDescription
 from fdn.runner.django_imports import import_web_modules
@@ -207,7 +207,7 @@ class App(AppContents, AppDecorators):
         """
         if not isinstance(pattern, str):
             raise missing_name_error("subscribe", "orders.*", pattern)
-        valid_pattern(pattern)
+        valid_subscription(pattern)
         queue = valid_queue(queue)
         # Called only to raise `ConfigError` for an unknown policy.
         policy_of(policy)

@@ -60,7 +60,6 @@ from fdn.runtime.membership.identity import NodeIdentity, establish_identity, st
 from fdn.runtime.membership.version_gate import OLDEST_VERSION, is_older, older_member
 from fdn.scopes.background import TaskSet, cancel, done_within, start_task, stop_task
 from fdn.scopes.context import scope_var
-from fdn.scopes.scope_blocks import warning_logs
 from fdn.settings import Settings
 from fdn.settings.fields import TEMPORARY, with_absolute_paths
 from fdn.system_requests.api_variants import add_handles
@@ -498,6 +497,7 @@ class Node(
             if "_pools" in vars(self):
                 await self._pools.warm()
             self._closers += [app._mark_in_use(self.name, self._loop) for app in self._apps]
+            self._registry._register_stored()
             await self._own_services.start(_SETTLE_TIMEOUT_S)
             self._events.predecessor.on_started()
             self._dispatcher.is_restarting = False
@@ -654,7 +654,6 @@ class Node(
         self._state = "stopping"
         _running.discard(self)
         cancel(*self._runner.submissions)
-        warning_logs.discard(self._warnings)
         self._disable_sends()
         ends_at = self._loop.time() + (self.settings.stop_timeout_s if timeout_s is None else timeout_s)
         while self._closers:

@@ -72,7 +72,6 @@ from fdn.runtime.membership.view import EMPTY_VIEW, NodeState, View
 from fdn.runtime.parts.part_host import PartHost
 from fdn.scopes.background import settle
 from fdn.scopes.context import get_scope
-from fdn.scopes.scope_blocks import warning_logs
 from fdn.settings import Settings
 from fdn.settings.journal import JournalSettings
 from fdn.transports.channel import Channel
@@ -156,7 +155,7 @@ class Assembly:
         self._changes = ChangeRecorder(self._journal, lambda: self._loop.time())
         self._facts = FactStream(settings.facts.queue_max, self._changes.on_fact)
         self._view = EMPTY_VIEW
-        self._directory = RegistryDirectory(self._warnings.warn)
+        self._directory = RegistryDirectory()
         self._registry: Registry | None = None  # None before the start
         self._identity: NodeIdentity | None = None
         # The node's endpoints by channel name; empty before the start.
@@ -235,7 +234,6 @@ class Assembly:
             self._warnings,
         )
         self._recorder.otel = self._otel
-        warning_logs.add(self._warnings)  # the set is shared by all nodes of the process
         created: list[ControlPlane] = []  # lets a start that is cancelled during the construction still close the plane
 
         def make_control() -> ControlPlane:
@@ -423,6 +421,7 @@ class Assembly:
         """Build the registry of this node's services, and its request handlers."""
         from fdn.registry.own_services import OwnServices
         from fdn.registry.registry_handlers import registry_handlers
+        from fdn.registry.stored_registrations import StoredRegistrations
 
         self._own_services = OwnServices(
             self.settings.registry,
@@ -440,7 +439,8 @@ class Assembly:
         self._closers += (self._announcer.close, self._own_services.close)
         post = InlinePlane(self._loop).post
         self._control.dial_back.on_data_port = functools.partial(post, self._own_services.set_port_closed)
-        self._registry = registry = Registry(self._directory, self._own_services, self._check_running)
+        stored = StoredRegistrations(node_identity.folder)
+        self._registry = registry = Registry(self._directory, self._own_services, stored, self._check_running)
         self._control.requests.handlers |= registry_handlers(self._control, registry, self._own_services, self._loop)
 
     def _attach_parts(self, node_identity: NodeIdentity) -> None:

@@ -65,7 +65,7 @@ class FanOut:
     def _instances(self) -> list[Instance]:
         found = [it for it in self._kernel.directory.index.serving(self._target) if it.beyond is None]
         found = [it for it in found if not self._is_leaving(it)]
-        return list(filter(parse_match(self._match).test, found)) if self._match else found
+        return parse_match(self._match).select(found) if self._match else found
 
     def _is_leaving(self, instance: Instance) -> bool:
         """Return whether an instance's node drains or has left. Only a client that has yet to move still counts."""

@@ -15,6 +15,7 @@ import msgspec
 
 from fdn.errors import BadRequest, Error, from_wire
 from fdn.messages.json_forms.non_finite import encode_json
+from fdn.messages.subject_matching import has_mqtt_wildcard
 from fdn.values.arrays import listed
 
 __all__ = (
@@ -249,9 +250,14 @@ def pattern_of(prefix: bytes, scope: str) -> str:
     allowed = scope.split(".")
     for token, limit in zip(whole, allowed, strict=False):
         if limit == ">":
-            return ".".join([*whole, ">"])
+            return ".".join([*_without_mqtt(whole), ">"])
         if limit not in ("*", token):
             return ""
     # The scope supplies the remaining tokens. If it has none left, the prefix is longer than its subjects.
-    pattern = ".".join(whole + allowed[len(whole) :]) if len(allowed) > len(whole) else ""
+    pattern = ".".join(_without_mqtt(whole) + allowed[len(whole) :]) if len(allowed) > len(whole) else ""
     return pattern if len(pattern) <= _SUBJECT_CHARACTERS_MAX else scope
+
+
+def _without_mqtt(tokens: list[str]) -> list[str]:
+    """Put `*` in place of each token that no subscription may name."""
+    return ["*" if has_mqtt_wildcard(it) else it for it in tokens]

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from fdn.bridge.bodies import BODIES
 from fdn.errors import ConfigError, Error
-from fdn.messages.subject_matching import valid_pattern, valid_queue, valid_subject
+from fdn.messages.subject_matching import valid_queue, valid_subject, valid_subscription
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.errors import EndpointInvalid
 from fdn.values.durations import NO_LIMIT_S
@@ -175,10 +175,10 @@ def _checked(kind: str, values: dict[str, Any]) -> BridgeOptions:
         raise ValueError("a REP with subscribe= reads a durable group, and needs queue=GROUP durable=true")
     if kind in ("req", "rep") and options.envelope == "none":
         raise ValueError(f"a {kind.upper()} always has an envelope")
-    if kind == "router" and binds and not options.envelope:
+    if kind == "router" and binds and options.envelope != "id":
         raise ValueError(
-            "a ROUTER that connects keeps late replies across connections; add envelope=id if it returns all frames "
-            "before the empty frame, or accept the risk of a mismatched reply with envelope=empty"
+            "a ROUTER that connects keeps late replies across connections, and would reply to the wrong request; set "
+            "envelope=id if it returns all frames before the empty frame, or let it bind, or use a tunnel"
         )
     if "concurrency" in values and "durable" in allowed and not options.durable:
         raise ValueError("concurrency= needs durable=true")
@@ -243,7 +243,7 @@ _READERS: Final[Mapping[str, Callable[[str], Any]]] = {
     **dict.fromkeys(("secret", "keys", "server"), user_path),
     "timeout": _timeout,
     "publish": valid_subject,
-    "subscribe": valid_pattern,
+    "subscribe": valid_subscription,
     "queue": valid_queue,
     "retries": lambda text: _count(text, least=0),
     "body": _one_of(*BODIES),

@@ -111,15 +111,13 @@ class _Repliers:
         self._replied_at = 0.0
         self._shedder = LoadShedder()
         self._connections = RequestConnections(socket, self._on_reply)
-        # Whether the bridge dials, and a reply has shown the program to be a ROUTER. See `_send`.
+        # Whether a reply has shown the dialled program to be a ROUTER. See `_send`.
         self._is_router = False
         self._number = b""  # the id of the last request on the socket's own connection
         self._backlog: asyncio.Task[None] | None = None  # ends when the withdrawn services have no cast left
         self._absent_until: float | None = None  # the end of the backlog's wait for the next program
         self._closing_until = 0.0  # `_CLOSING_S` after the last disconnection
         socket.connections.on_disconnect.append(self._on_disconnect)
-        if options.binds and self._envelope != "id":
-            socket.warn("a ROUTER that connects can answer a wrong caller without envelope=id; use that, or a --tunnel")
 
     async def offer(self) -> None:
         """Wait for a program, and offer the name until the last program leaves."""
@@ -171,7 +169,7 @@ class _Repliers:
             if self._envelope == "id":
                 self._on_reply(frames.pop(0), frames)
             else:
-                self._is_router = not self._options.binds and self._socket.source_type() == "ROUTER"
+                self._is_router = self._socket.source_type() == "ROUTER"
                 self._on_reply(self._number, frames)
 
     def close(self) -> None:

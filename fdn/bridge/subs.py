@@ -9,6 +9,7 @@ import asyncio
 import functools
 import itertools
 import logging
+import math
 from typing import Any, Final
 
 from fdn.bridge.bodies import WHOLE, MessageParts, frames_of, has_wildcard, pattern_of, topic_of
@@ -121,10 +122,10 @@ class _Subs:
                     self._feeds.pop(unwanted).cancel()
 
     def _sends_for_others(self, pattern: str) -> bool:
-        """Return whether a younger subscription that is still wanted relies on this one for common subjects."""
+        """Return whether a wanted subscription that is younger, or not open yet, relies on this one."""
         own = self._ages.get(pattern)
         return own is not None and any(
-            age > own and it in self._prefixes for age, it in self._open.overlapping(pattern)
+            self._ages.get(it, math.inf) > own and (own, pattern) in self._open.overlapping(it) for it in self._prefixes
         )
 
     def _forget(self, pattern: str) -> None:

@@ -235,8 +235,8 @@ def _match_predicate(match: str | None) -> Callable[[dict[str, Any]], bool]:
     from fdn.registry.match_expressions import parse_match
     from fdn.registry.registry_handlers import instance_from  # imported late: only --match needs the registry
 
-    test = parse_match(match).test
-    return lambda row: test(instance_from(row))
+    select = parse_match(match).select
+    return lambda row: bool(select([instance_from(row)]))
 
 
 command.add_command(deps)

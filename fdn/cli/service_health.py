@@ -76,20 +76,21 @@ def register(
 ) -> None:
     """Register the external service NAME at a node, which announces it and runs its health checks.
 
-    The registration lasts until you deregister it or the node stops. `tcp:` and `http:/PATH` check the service's
-    endpoint. A node has one endpoint for each NAME, so another endpoint replaces the former one.
+    The node stores the registration in its data directory, until you deregister it. `tcp:` and `http:/PATH` check the
+    service's endpoint. A node has one endpoint for each NAME, so another endpoint replaces the former one.
     """
     pairs = {label: value for label, _, value in (label.partition("=") for label in labels)}
     with node_client(invocation, node) as client:
         node, endpoint = client.node["name"], registration["endpoint"]
         former = _registered_instance(client, name)
-        send_request(client, "fdn.node.register", {"service": name, "labels": pairs, **registration})
+        is_stored = send_request(client, "fdn.node.register", {"service": name, "labels": pairs, **registration})
         invocation.emit({"service": name, "node": node}, *_INSTANCE_COLUMNS)
         if former and former["endpoint"] != endpoint:
             note(f"note: {endpoint} replaces {former['endpoint']}; to keep both, register one at another --node")
         elif _is_drained(former) and _is_drained(_registered_instance(client, name)):
             note(f"note: {name} stays drained until `fdn service drain {name}@{node} --undo`")
-        note(f"note: the registration ends when {node} stops; repeat this command after each start of {node}")
+        if not is_stored:
+            note(f"note: the registration ends when {node} stops; to keep it, choose a --node with a data directory")
 
 
 @examples("fdn service deregister db", "fdn service deregister db@n2")

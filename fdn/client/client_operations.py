@@ -40,7 +40,7 @@ from fdn.errors import (
     Unreachable,
     retry_needs_s,
 )
-from fdn.messages.subject_matching import valid_pattern, valid_queue, warn_of_mqtt
+from fdn.messages.subject_matching import valid_queue, valid_subscription
 from fdn.metrics.error_share import blame_caller, blame_handler
 from fdn.values.argument_notes import payload_of
 from fdn.values.durations import NO_LIMIT_S, Duration, to_seconds
@@ -432,7 +432,7 @@ class ClientOperations:
     ) -> Steps[Inbox]:
         """Subscribe, and return the subscription's inbox when the node has confirmed it."""
         timeout = to_seconds("timeout", timeout)
-        warn_of_mqtt(valid_pattern(pattern), lambda: self.warnings)
+        valid_subscription(pattern)
         queue = valid_queue(queue)
         deadline_at = self.deadline_at(None) + (_SUBSCRIBE_S if timeout is None else timeout)
         yield from self.wait_sendable("events", deadline_at)

@@ -352,12 +352,14 @@ class Driver:
         """Return the steps that send a call with a request stream."""
         # `retry` is an `fdn.Retry`, a number or None.
         if getattr(retry, "retries", retry):
-            self._report_ignored(f"the call of {target}", "retry= has no effect, because items cannot be sent twice")
-        if channel != "data":  # only a warning, also under `strict`: released programs make such calls
-            from fdn.warnings.messages import MESSAGE_OPTION_IGNORED
-
-            detail = "channel= has no effect, because items travel only on the channel data"
-            self._warnings.warn(MESSAGE_OPTION_IGNORED, f"the channel of the call of {target}", detail)
+            raise BadRequest(
+                f"the call of {target} has retry= and items=", hint="omit retry=: items cannot be sent twice"
+            )
+        if channel != "data":
+            raise BadRequest(
+                f"the call of {target} has channel={channel!r} and items=",
+                hint="omit channel=: items travel only on the channel data",
+            )
         return self._operations.open(
             target,
             payload,
@@ -427,11 +429,6 @@ class Driver:
             blocker = self._run_now(link.allowances.blocker, target, self._clock()) if link.allowances.left else ""
             if blocker or link.send_queue.full:
                 raise Overloaded(f"the queue for {target} is full", hint="send less, or omit when_full=")
-
-    def _report_ignored(self, place: str, detail: str) -> None:
-        from fdn.warnings.messages import MESSAGE_OPTION_IGNORED
-
-        self._warnings.warn_or_refuse(MESSAGE_OPTION_IGNORED, place, detail)
 
     def _wall(self) -> float:
         """Return the seconds since 1970; for an in-memory cluster, by that cluster's clock."""

@@ -28,7 +28,7 @@ from fdn.messages.message_metrics import Recorder
 from fdn.messages.observers import Observer, observe_instant
 from fdn.messages.offers import Subscriber
 from fdn.messages.payloads import DECODE_ERRORS, decode
-from fdn.messages.subject_matching import valid_pattern, valid_queue, warn_of_mqtt
+from fdn.messages.subject_matching import valid_queue, valid_subscription
 from fdn.receiving.cursor import finish_readers
 from fdn.receiving.delivery import Marks, Outcome
 from fdn.receiving.on_loop import OnLoop
@@ -220,8 +220,7 @@ class Subscription(OnLoop[I_co]):
         self._has_long_drain = False
         self._warnings = recorder.warnings
         self._meters = recorder.tables["event.in"]
-        self.pattern = valid_pattern(pattern)
-        warn_of_mqtt(pattern, lambda: recorder.warnings)
+        self.pattern = valid_subscription(pattern)
         self._meters.declare(self.pattern)
         self.queue = valid_queue(queue)
         self.policy = policy

@@ -6,7 +6,7 @@ import msgspec
 
 from fdn.errors import BadRequest
 from fdn.handlers.services import valid_name
-from fdn.registry.description import ServiceDescription
+from fdn.registry.description import MATCH_FIELDS, ServiceDescription
 
 __all__ = ("ClientServiceOptions", "read_options")
 
@@ -58,7 +58,9 @@ def read_options(name: str, body: msgspec.Raw, calls_max: int) -> ClientServiceO
         raise BadRequest(f"SUBSCRIBE cannot be read: {error}") from None
     if options.concurrency < 1:
         raise BadRequest(f"concurrency={options.concurrency}", hint="expected at least 1")
-    ServiceDescription(valid_name(name), options.labels, options.weight, options.endpoint)
+    # A client of the last release keeps the labels that its former node has accepted, so an upgrade stops no service.
+    labels = {key: it for key, it in options.labels.items() if not (options.moved and key in MATCH_FIELDS)}
+    ServiceDescription(valid_name(name), labels, options.weight, options.endpoint)
     for method in options.methods:
         if not method or len(method) > _NOTE_CHARACTERS_MAX or not method.isprintable() or set(method) & set(".@ *"):
             raise BadRequest(f"service {name!r} has the method {method[:200]!r}", hint="expected a short name")

@@ -6,22 +6,19 @@ them, so a subscriber to everything gets only users' events.
 """
 
 import re
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
 from fdn.errors import BadRequest, ConfigError
 
-if TYPE_CHECKING:
-    from fdn.warnings.log import WarningLog
-
 __all__ = (
     "PatternTrie",
+    "has_mqtt_wildcard",
     "is_pattern",
     "valid_event_id",
     "valid_pattern",
     "valid_queue",
     "valid_subject",
-    "warn_of_mqtt",
+    "valid_subscription",
 )
 
 T = TypeVar("T")
@@ -68,12 +65,23 @@ def valid_pattern(pattern: str) -> str:
     return pattern
 
 
-def warn_of_mqtt(pattern: str, warnings: "Callable[[], WarningLog]") -> None:
-    """Warn if a subscription's pattern has a wildcard of MQTT. The pattern stays valid."""
-    if not {"+", "#"}.isdisjoint(pattern.replace("/", ".").split(".")):
-        from fdn.warnings.messages import MQTT_WILDCARD
+def valid_subscription(pattern: str) -> str:
+    """Return `pattern` if a new subscription may have it. A stored pattern needs only `valid_pattern`.
 
-        warnings().warn(MQTT_WILDCARD, f"the subscription to {pattern}", "+ and # are no wildcards in fdn")
+    Raises:
+        ConfigError: `valid_pattern` refuses it, or it has a wildcard of MQTT.
+    """
+    if has_mqtt_wildcard(valid_pattern(pattern)):
+        raise ConfigError(
+            f"pattern {pattern!r} has a wildcard of MQTT",
+            hint="join the tokens by dots, and write * for one token, or > for the rest",
+        )
+    return pattern
+
+
+def has_mqtt_wildcard(pattern: str) -> bool:
+    """Return whether `+` or `#` stands alone between the dots or slashes of a pattern."""
+    return not {"+", "#"}.isdisjoint(pattern.replace("/", ".").split("."))
 
 
 def valid_event_id(id: object) -> str:

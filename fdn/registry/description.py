@@ -10,9 +10,10 @@ import msgspec
 from fdn.errors import ConfigError
 from fdn.values.text import unprintable
 
-__all__ = ("ServiceDescription",)
+__all__ = ("MATCH_FIELDS", "ServiceDescription")
 
 _LABEL: Final = re.compile(r"[\w./-]{1,64}")
+MATCH_FIELDS: Final = ("version", "weight", "load", "health", "status", "node", "service")
 _LABELS_MAX: Final = 32
 _VALUE_CHARACTERS_MAX: Final = 256
 _WEIGHT_MAX: Final = 1000
@@ -36,6 +37,9 @@ class ServiceDescription(msgspec.Struct, frozen=True):
         for name, value in self.labels.items():
             if not _is_label(name):
                 raise self._error(f"label {name!r}", "expected up to 64 letters, digits and _ . / -")
+            if name in MATCH_FIELDS:
+                remedy = f"pass {name}=" if name in ("version", "weight") else f"rename it, for example to app_{name}"
+                raise self._error(f"label {name!r} has the name of a field, which a match tests in its place", remedy)
             if character := unprintable(str(value)):
                 raise self._error(f"label {name}={value!r}", f"remove {character}: a label is printable text")
             if not _is_value(value):

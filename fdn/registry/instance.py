@@ -65,6 +65,8 @@ class Instance(msgspec.Struct, frozen=True):
         client_name: The name of the serving client.
         concurrency: The number of calls that a serving client runs at once; 0 for a node's own handler.
         keeps_keys: Whether the instance is critical or moves only for the moment, so that it still gets its keys.
+        node_tags: The node's tags, which `match` reads as default labels. A serving client and a federated service
+            run elsewhere, and have none.
     """
 
     service: str
@@ -90,6 +92,7 @@ class Instance(msgspec.Struct, frozen=True):
     client_name: str = ""
     concurrency: int = 0
     keeps_keys: bool = False
+    node_tags: Mapping[str, str] = {}
 
     _columns = ("service", "node_name", "version", "health", "ready", "load", "labels")
 
@@ -164,6 +167,7 @@ def _instance_of(member: Member, offer: Offer, own: Offer | ClientOffer) -> Inst
         client_name=client.name,
         concurrency=max(client.concurrency, 0),
         keeps_keys=(client.keeps_keys or is_moving) and own.ready and not trouble and member.status == "alive",
+        node_tags={} if client.id or offer.beyond else member.tags,
     )
 
 

@@ -1,15 +1,17 @@
 """Match expressions, which filter and rank instances: `gpu & version>=1.2 & (zone=eu | zone=us) & ssd?`.
 
-A bare word tests for a capability, or a label of that name. `name=value` compares a label, or one of the fields
-`version`, `weight`, `load`, `health`, `status`, `node` and `service`. `<`, `<=`, `>` and `>=` use version order, so
-integers compare numerically; `load` compares as a decimal. `*` in a value is a wildcard. `&` (or a comma) is and, `|`
-is or, and `!` is not. A `?` after a term makes it a preference: an instance that fails it matches, but ranks lower.
+A bare word tests for a capability, or a label of that name. A node's tags are the default labels of its services.
+`name=value` compares a label, or one of the fields `version`, `weight`, `load`, `health`, `status`, `node` and
+`service`. `<`, `<=`, `>` and `>=` use version order, so integers compare numerically; `load` and negative numbers
+compare as decimals. `*` in a value is a wildcard. `&` (or a comma) is and, `|` is or, and `!` is not. A `?` after a
+term makes it a preference: an instance that fails it matches, but ranks lower.
 """
 
 import functools
 import operator
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from decimal import Decimal
 from fnmatch import translate
 from typing import Final, NamedTuple
 
@@ -17,7 +19,7 @@ from fdn.errors import BadRequest
 from fdn.registry.instance import HEALTH_RANK, Instance, with_variant
 from fdn.registry.versions import version_key
 
-__all__ = ("FIELDS", "ORDER_OPERATORS", "Comparison", "Match", "parse_match", "resolve_names")
+__all__ = ("Match", "parse_match", "resolve_names")
 
 _Test = Callable[[Instance], bool]
 _CHARACTERS_MAX: Final = 500
@@ -27,9 +29,9 @@ _KEPT_MAX: Final = 512
 _TOKENS: Final = re.compile(r"""\s*(?:([\w.:/*+-]+)|"([^"]*)"|(<=|>=|!=|==|[<>=&|!(),?]))""")
 # A quoted text, or else, as group 1, a comparison of `node` or `service`.
 _NAME_TERMS: Final = re.compile(r""""[^"]*"|(?<![\w.:/*+-])((?:node|service)\s*[<>!=]=?\s*(?:[\w.:/*+-]+|"[^"]*"))""")
-ORDER_OPERATORS: Final = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
+_ORDER_OPERATORS: Final = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
 _Read = Callable[[Instance], str | None]
-FIELDS: Final[dict[str, _Read]] = {
+_FIELDS: Final[dict[str, _Read]] = {
     "version": lambda instance: instance.version,
     "weight": lambda instance: str(instance.weight),
     "load": lambda instance: str(instance.load),
@@ -39,15 +41,28 @@ FIELDS: Final[dict[str, _Read]] = {
     "service": lambda instance: instance.service,
 }
 _CHANGING_FIELDS: Final = frozenset({"weight", "load", "health", "status"})
-_DECIMAL: Final = re.compile(r"\d*\.\d+")
+_NUMBER: Final = re.compile(r"-?(\d*\.)?\d+")
 
 
-class Comparison(NamedTuple):
-    """One term of an expression that compares a label or a field, such as `zone!=us`."""
+class _Ordering(NamedTuple):
+    """One term of an expression that orders a label against a number, such as `cost<0.3`."""
 
     name: str
     sign: str
     wanted: str
+
+    def check(self, instance: Instance) -> None:
+        """Raise if the instance's label gives one result as a number, and another as a version."""
+        has, compare = _label(instance, self.name) or "", _ORDER_OPERATORS[self.sign]
+        if not _NUMBER.fullmatch(has) or _are_no_versions(has, self.wanted):
+            return
+        if compare(Decimal(has), Decimal(self.wanted)) != compare(version_key(has), version_key(self.wanted)):
+            raise BadRequest(
+                f"{self.name}{self.sign}{self.wanted} has two readings: {instance.service} has {self.name}={has}, "
+                "which compares differently as a number and as a version",
+                hint="write a version with three parts, such as 3.9.0, or give all numbers equally many decimals, "
+                "such as 0.25 and 0.30",
+            )
 
 
 class Match:
@@ -55,23 +70,34 @@ class Match:
 
     Attributes:
         text: The expression.
-        comparisons: The terms that compare a label or a field.
     """
 
-    __slots__ = ("_preferences", "_test", "comparisons", "text")
+    __slots__ = ("_orderings", "_preferences", "_test", "text")
 
     def __init__(
-        self, text: str, test: _Test, preferences: tuple[_Test, ...], comparisons: tuple[Comparison, ...]
+        self, text: str, test: _Test, preferences: tuple[_Test, ...], orderings: tuple[_Ordering, ...]
     ) -> None:
         self.text = text
-        self.comparisons = comparisons
         self._test = test
         self._preferences = preferences
+        self._orderings = orderings
 
     @property
     def has_preferences(self) -> bool:
         """Whether the expression has preferences, which rank some matching instances above others."""
         return bool(self._preferences)
+
+    def select(self, instances: Iterable[Instance]) -> list[Instance]:
+        """Return the instances that match.
+
+        Raises:
+            BadRequest: A label compares differently as a number and as a version.
+        """
+        tested = list(instances)
+        for ordering in self._orderings:
+            for instance in tested:
+                ordering.check(instance)
+        return list(filter(self.test, tested))
 
     def test(self, instance: Instance) -> bool:
         """Return whether an instance matches, or any of its variants."""
@@ -126,6 +152,15 @@ def resolve_names(text: str, instance: Instance) -> str:
     return _NAME_TERMS.sub(resolve, text)
 
 
+def _label(instance: Instance, name: str) -> str | None:
+    return instance.labels.get(name, instance.node_tags.get(name))
+
+
+def _are_no_versions(one: str, other: str) -> bool:
+    """Return whether two texts are numbers, and a minus or a leading point shows that they are no versions."""
+    return (one[:1] in "-." or other[:1] in "-.") and bool(_NUMBER.fullmatch(one) and _NUMBER.fullmatch(other))
+
+
 class _Parser:
     """A recursive-descent parser over tokens of (kind, text, position)."""
 
@@ -140,14 +175,14 @@ class _Parser:
         self._at = 0
         self._nested = 0
         self._preferences: list[_Test] = []
-        self._comparisons: list[Comparison] = []
+        self._orderings: list[_Ordering] = []
 
     def read(self) -> Match:
         test = self._any_of()
         kind, found, position = self._tokens[self._at]
         if kind != "end":
             raise self._error(f"expected & or | before {found!r}", position)
-        return Match(self._text, test, tuple(self._preferences), tuple(self._comparisons))
+        return Match(self._text, test, tuple(self._preferences), tuple(self._orderings))
 
     def _any_of(self) -> _Test:
         tests = [self._all_of()]
@@ -197,30 +232,34 @@ class _Parser:
         if kind != "word":
             raise self._error(f"expected a name, found {found!r}" if found else "expected a name", position)
         self._at += 1
-        for sign in ("=", "==", "!=", *ORDER_OPERATORS):
+        for sign in ("=", "==", "!=", *_ORDER_OPERATORS):
             if self._take(sign):
                 return self._comparison(found, sign)
-        return lambda instance: found in instance.capabilities or found in instance.labels
+        return lambda instance: found in instance.capabilities or _label(instance, found) is not None
 
     def _comparison(self, name: str, sign: str) -> _Test:
         kind, wanted, position = self._tokens[self._at]
         if kind != "word":
             raise self._error(f"expected a value after {name}{sign}", position)
         self._at += 1
-        self._comparisons.append(Comparison(name, sign, wanted))
         if self._is_routed and name in _CHANGING_FIELDS:
             passes = not self._is_negated
             return lambda instance: passes
-        read: _Read = FIELDS.get(name) or (lambda instance: instance.labels.get(name))
-        if sign in ORDER_OPERATORS:
-            compare, bound = ORDER_OPERATORS[sign], version_key(wanted)
-            if name == "load" and _DECIMAL.fullmatch(wanted):
+        read: _Read = _FIELDS.get(name) or (lambda instance: _label(instance, name))
+        if sign in _ORDER_OPERATORS:
+            compare, bound = _ORDER_OPERATORS[sign], version_key(wanted)
+            if name == "load" and _NUMBER.fullmatch(wanted):
                 load = float(wanted)
                 return lambda instance: compare(instance.load, load)
+            if name not in _FIELDS and _NUMBER.fullmatch(wanted):
+                self._orderings.append(_Ordering(name, sign, wanted))
 
             def in_order(instance: Instance) -> bool:
-                has = read(instance)
-                return has is not None and has != "" and compare(version_key(has), bound)
+                if not (has := read(instance)):
+                    return False
+                if _are_no_versions(has, wanted):
+                    return bool(compare(Decimal(has), Decimal(wanted)))
+                return bool(compare(version_key(has), bound))
 
             return in_order
         if "*" in wanted:

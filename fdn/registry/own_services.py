@@ -45,7 +45,6 @@ class OwnServices:
 
     Attributes:
         checker: Runs the health checks.
-        registered_remotely: The external services that a request has registered, and not this node's program.
     """
 
     def __init__(
@@ -65,7 +64,6 @@ class OwnServices:
         self._loop = loop
         self._own = OwnInstances()
         self.checker = HealthChecker(loop, rng, call, self._on_check_status, settings.scripts_max)
-        self.registered_remotely: set[str] = set()
         self._loads = loads
         self._cpu = time.thread_time if counts_cpu else lambda: 0.0
         # This thread's CPU time, and the loop time, at the start of the current measuring interval.
@@ -130,7 +128,6 @@ class OwnServices:
             if self._own.external_count >= self._settings.external_max:
                 raise BadRequest(f"{self._settings.external_max} services are registered here", hint="deregister some")
         self._own.register(offer, description)
-        self.registered_remotely.discard(service)
         self._set_check_status(service, self.checker.set_checks(service, checks, description.endpoint))
         self._cancel_announcing()  # the record that has this service has all other changes too
         try:
@@ -146,7 +143,6 @@ class OwnServices:
             NotFound: The service is not registered on this node.
         """
         self._own.deregister(service)
-        self.registered_remotely.discard(service)
         self.checker.forget(service)
         self.announce_soon()
 
@@ -175,13 +171,7 @@ class OwnServices:
             self.announce_soon()
 
     async def close(self) -> None:
-        """Stop all checks. Name the registrations that an operator must repeat."""
-        if self.registered_remotely:
-            _log.warning(
-                "this node stops announcing the external services %s; repeat `fdn service register` after its start",
-                ", ".join(f"{it} ({self._own.endpoint_of(it)})" for it in sorted(self.registered_remotely)),
-            )
-            self.registered_remotely.clear()
+        """Stop all checks."""
         cancel(self._announcing, self._measuring)
         self._started = False
         await self.checker.close()

@@ -1,9 +1,10 @@
 """A cache of match results, updated with each change, so that a repeated query costs one look-up. Pure."""
 
 import bisect
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final
 
+from fdn.errors import BadRequest
 from fdn.registry.index import Change, InstanceIndex
 from fdn.registry.instance import Instance
 from fdn.values.tables import TableTuple
@@ -17,34 +18,24 @@ _KEPT_MAX: Final = 128  # most cached queries; each costs one test per change
 
 
 class QueryCache:
-    """The cached results of the match expressions in use.
+    """The cached results of the match expressions in use."""
 
-    Args:
-        on_new: Called with each match that is not cached, and the instances that it tests.
-    """
-
-    def __init__(
-        self, index: InstanceIndex, on_new: "Callable[[Match, Sequence[Instance]], None]" = lambda match, tested: None
-    ) -> None:
+    def __init__(self, index: InstanceIndex) -> None:
         self._index = index
-        self._on_new = on_new
         self._kept: dict[tuple[str, str], _Query] = {}  # an LRU cache, by service and match
 
     def find(self, text: str, service: str = "") -> tuple[Instance, ...]:
         """Return the matching instances of one service, or of all, the best first.
 
         Raises:
-            BadRequest: The expression has a syntax error.
+            BadRequest: The expression has a syntax error, or an ambiguous comparison.
         """
         key = service, text
         query = self._kept.pop(key, None)
         if query is None:
             from fdn.registry.match_expressions import parse_match
 
-            match = parse_match(text)
-            tested = tuple(self._index.instances(service) if service else self._index.every())
-            self._on_new(match, tested)
-            query = _Query(match, tested)
+            query = _Query(parse_match(text), self._index.instances(service) if service else self._index.every())
             if len(self._kept) >= _KEPT_MAX:
                 del self._kept[next(iter(self._kept))]
         self._kept[key] = query
@@ -56,9 +47,12 @@ class QueryCache:
             if change.instance.client:  # a client may be at two nodes, and only the index knows which counts
                 name = change.instance.service
                 self._kept = {key: query for key, query in self._kept.items() if key[0] not in ("", name)}
-            for (service, _), query in self._kept.items():
-                if service in ("", change.instance.service):
-                    query.on_change(change)
+            for key, query in [*self._kept.items()]:
+                if key[0] in ("", change.instance.service):
+                    try:
+                        query.on_change(change)
+                    except BadRequest:  # the next `find` raises it
+                        del self._kept[key]
 
 
 class _Query:
@@ -70,7 +64,7 @@ class _Query:
         self._match = match
         # A rank ends in service and node, so no two are equal, and instances are never compared.
         self._ranked: list[tuple[Any, Instance]] = sorted(
-            [(match.rank(instance), instance) for instance in instances if match.test(instance)], key=_rank
+            [(match.rank(instance), instance) for instance in match.select(instances)], key=_rank
         )
         self._found: tuple[Instance, ...] | None = None
 
@@ -84,7 +78,7 @@ class _Query:
         if change.before is not None and match.test(change.before):
             del self._ranked[bisect.bisect_left(self._ranked, match.rank(change.before), key=_rank)]
             self._found = None
-        if change.after is not None and match.test(change.after):
+        if change.after is not None and match.select([change.after]):
             bisect.insort(self._ranked, (match.rank(change.after), change.after), key=_rank)
             self._found = None
 

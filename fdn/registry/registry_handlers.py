@@ -15,6 +15,7 @@ from fdn.registry.instance import Instance
 from fdn.registry.own_services import OwnServices
 from fdn.registry.routing_table import RegistryDirectory
 from fdn.registry.service import Registry
+from fdn.registry.stored_registrations import Registration
 from fdn.runtime.control.control_plane import ControlPlane
 from fdn.runtime.control.control_requests import SystemRequestHandler
 from fdn.runtime.loops.loop_call import run_on
@@ -41,18 +42,6 @@ _VERBATIM_FIELDS: Final = (
 )
 
 
-class _Registration(msgspec.Struct, forbid_unknown_fields=True):
-    """The payload of `fdn.node.register`; see `Registry.register`."""
-
-    service: str
-    endpoint: str
-    version: str = ""
-    capabilities: tuple[str, ...] = ()
-    labels: dict[str, str] = {}
-    weight: int = 1
-    checks: tuple[str, ...] = ()
-
-
 def registry_handlers(
     control: ControlPlane, registry: Registry, own_services: OwnServices, loop: asyncio.AbstractEventLoop
 ) -> dict[str, SystemRequestHandler]:
@@ -74,9 +63,9 @@ def registry_handlers(
         except TimeoutError:
             raise Unreachable("this node's event loop is blocked", hint="`fdn debug stacks`") from None
 
-    async def register(payload: Any) -> None:
+    async def register(payload: Any) -> Any:
         try:
-            wanted = msgspec.convert(payload, _Registration)
+            wanted = msgspec.convert(payload, Registration)
         except msgspec.ValidationError as error:
             raise BadRequest(f"fdn.node.register: {error}", hint="it takes a map with service and endpoint") from None
         if any(check.startswith("script:") for check in wanted.checks):
@@ -84,11 +73,7 @@ def registry_handlers(
             raise BadRequest(
                 "script checks cannot be registered remotely", hint="register the service in the node's own program"
             )
-        await on_user_loop(register_remotely, wanted)
-
-    def register_remotely(wanted: _Registration) -> None:
-        registry.register(**msgspec.structs.asdict(wanted))
-        own_services.registered_remotely.add(wanted.service)
+        return await on_user_loop(registry._register_and_store, wanted)
 
     def by_name(do: Callable[[str], None]) -> SystemRequestHandler:
         async def answer(payload: Any) -> None:
@@ -137,6 +122,7 @@ def describe(instance: Instance, state: str) -> dict[str, Any]:
         "capabilities": sorted(instance.capabilities),
         "client": instance.client,
         "client_name": instance.client_name,
+        "node_tags": instance.node_tags,
         **fields,
     }
 
@@ -145,5 +131,6 @@ def instance_from(row: Mapping[str, Any]) -> Instance:
     """Rebuild an instance from the result of `describe`."""
     fields = {name: row[name] for name in _VERBATIM_FIELDS}
     renamed = {"node": row["id"], "node_name": row["node"], "capabilities": row["capabilities"]}
-    client = {name: row.get(name, "") for name in ("client", "client_name")}  # a node of 0.6.0 sends neither
-    return msgspec.convert(fields | renamed | client, Instance)
+    # A node of 0.6.0 sends none of these.
+    newer = {name: row[name] for name in ("client", "client_name", "node_tags") if name in row}
+    return msgspec.convert(fields | renamed | newer, Instance)

@@ -35,7 +35,6 @@ from fdn.values.unfit_arguments import refusers_of
 
 if TYPE_CHECKING:
     from fdn.registry.match_expressions import Match
-    from fdn.warnings.kinds import Warn
 
 __all__ = ("RegistryDirectory",)
 
@@ -50,9 +49,6 @@ _MATCHES_MAX: Final = 1024  # most cached routes for match expressions
 class RegistryDirectory:
     """Implements `fdn.messages.route_directory.Directory` on top of the registry's index.
 
-    Args:
-        warn: Reports a match that misreads a label.
-
     Attributes:
         index: All known instances. Callers only read it.
         queries: Finds instances by match expression.
@@ -61,10 +57,9 @@ class RegistryDirectory:
         balance: Returns the picker among some instances of a target; None means round robin.
     """
 
-    def __init__(self, warn: "Warn | None" = None) -> None:
-        self._warn = warn
+    def __init__(self) -> None:
         self.index = InstanceIndex()
-        self.queries = QueryCache(self.index, self._check_match)
+        self.queries = QueryCache(self.index)
         self.watches = Watches()
         self.routes: dict[str, Route] = {}
         self.balance: Callable[[str, Sequence[Instance]], BalancingPolicy | None] = lambda target, instances: None
@@ -214,8 +209,7 @@ class RegistryDirectory:
         if "@" in target:
             raise BadRequest(f"{target!r} with match={match!r}", hint="pass either an instance or match=")
         offered = self.index.serving(target)
-        self._check_match(wanted, offered)
-        matching = tuple(filter(wanted.test, offered))
+        matching = wanted.select(offered)
         route = self._route_among(target, matching, wanted)
         if route is None:
             raise self._no_match(target, match, matching) if _best(offered) else self._none_ready(target)
@@ -225,12 +219,6 @@ class RegistryDirectory:
         self._matching.setdefault(target, {})[match] = route
         self._n_matching += 1
         return route
-
-    def _check_match(self, match: "Match", tested: Sequence[Instance]) -> None:
-        if self._warn is not None and match.comparisons:
-            from fdn.registry.match_warnings import warn_of_misread_labels
-
-            warn_of_misread_labels(match, tested, self._view.members, self._warn)
 
     def is_draining(self, node: str) -> bool:
         """Return whether a member drains."""
@@ -432,7 +420,7 @@ def _reasons(unavailable: Sequence[Instance]) -> str:
 
 def _member_status(member: Member) -> tuple[object, ...]:
     """Return the fields of a member that its instances depend on."""
-    return member.status, member.state, member.name, member.generation
+    return member.status, member.state, member.name, member.generation, member.tags
 
 
 def _targets_touched(change: Change) -> set[str]:
@@ -448,7 +436,7 @@ def _affects_routes(change: Change) -> bool:
 
 
 def _pairs(instance: Instance) -> list[str]:
-    pairs = [f"{name}={value}" for name, value in instance.labels.items()]
+    pairs = [f"{name}={value}" for name, value in {**instance.node_tags, **instance.labels}.items()]
     return [*pairs, f"version={instance.version}"] if instance.version else pairs
 
 

@@ -1,8 +1,12 @@
 """`node.registry`: queries of the local service index, and the registration and control of this node's services."""
 
+import contextlib
+import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
 
-from fdn.errors import BadRequest
+import msgspec
+
+from fdn.errors import BadRequest, Error, NotFound
 from fdn.handlers.services import valid_name
 from fdn.messages.offers import Offer
 from fdn.registry.check import CheckSpec, checks_of
@@ -10,21 +14,29 @@ from fdn.registry.description import ServiceDescription
 from fdn.registry.instance import Instance
 from fdn.registry.own_services import OwnServices
 from fdn.registry.routing_table import RegistryDirectory
+from fdn.registry.stored_registrations import Registration, StoredRegistrations
 from fdn.registry.watching import Watch
 from fdn.system_requests.handle import Handle
 
 __all__ = ("Registry",)
+
+_log = logging.getLogger(__name__)
 
 
 class Registry(Handle):
     """The service registry: `node.registry`. Reads use a local, eventually consistent copy."""
 
     def __init__(
-        self, directory: RegistryDirectory, own_services: OwnServices, check_running: Callable[[], None]
+        self,
+        directory: RegistryDirectory,
+        own_services: OwnServices,
+        stored: StoredRegistrations,
+        check_running: Callable[[], None],
     ) -> None:
         self._directory = directory
         self._index = directory.index
         self._own_services = own_services
+        self._stored = stored
         self._check_running = check_running
 
     def __repr__(self) -> str:
@@ -47,7 +59,7 @@ class Registry(Handle):
         Pass `match` to filter and rank the instances as `find` does.
 
         Raises:
-            BadRequest: `match` has a syntax error. A caret marks the position.
+            BadRequest: `match` has a syntax error, or a label compares differently as a number and as a version.
         """
         if match is None:
             return self._index.instances(service)
@@ -65,7 +77,7 @@ class Registry(Handle):
         and `!` mean and, or and not. A trailing `?` turns a term into a preference.
 
         Raises:
-            BadRequest: `match` has a syntax error. A caret marks the position.
+            BadRequest: `match` has a syntax error, or a label compares differently as a number and as a version.
         """
         return self._directory.queries.find(match)
 
@@ -90,8 +102,9 @@ class Registry(Handle):
     ) -> None:
         """Register an external service, such as a database. This node runs its health checks.
 
-        The registration ends with this node. Registering the name again replaces the entry. If the endpoint is
-        unchanged, the entry keeps its hold and the results of its checks.
+        The registration belongs to this program, as a service does. Registering the name again replaces the entry, also
+        one that `fdn service register` has stored. If the endpoint is unchanged, the entry keeps its hold and the
+        results of its checks.
 
         Args:
             service: A dotted name that this node does not serve.
@@ -108,6 +121,38 @@ class Registry(Handle):
             BadRequest: The node has too many external services, or a check needs an fdn service.
             Overloaded: The node's offers exceed the size that members accept.
         """
+        self._register(service, endpoint, version, capabilities, labels, weight, checks)
+        self._stored.put(service, None)
+
+    def _register_and_store(self, wanted: Registration) -> bool:
+        """Register a service for an operator, and return whether the registration outlives this node's process."""
+        former = self._stored.entries.get(wanted.service)
+        self._stored.put(wanted.service, wanted)
+        try:
+            self._register(**msgspec.structs.asdict(wanted))
+        except Error:
+            self._stored.put(wanted.service, former)
+            raise
+        return self._stored.file is not None
+
+    def _register_stored(self) -> None:
+        """Register the stored services at the node's start. A refused one stays stored until it is deregistered."""
+        for entry in self._stored.entries.values():
+            try:
+                self._register(**msgspec.structs.asdict(entry))
+            except Error as error:
+                _log.error("the stored external service %s is not announced: %s", entry.service, error)
+
+    def _register(
+        self,
+        service: str,
+        endpoint: str,
+        version: str,
+        capabilities: Collection[str],
+        labels: Mapping[str, str] | None,
+        weight: int,
+        checks: Sequence[CheckSpec],
+    ) -> None:
         parsed_checks = checks_of(service, checks)
         if any(check.scheme in ("call", "heartbeat") for check in parsed_checks):
             raise BadRequest(
@@ -123,7 +168,11 @@ class Registry(Handle):
         Raises:
             NotFound: This node has no such service.
         """
-        self._own().deregister(service)
+        own, is_stored = self._own(), service in self._stored.entries
+        self._stored.put(service, None)
+        # The start may have refused a stored registration.
+        with contextlib.suppress(NotFound) if is_stored else contextlib.nullcontext():
+            own.deregister(service)
 
     def hold(self, service: str) -> None:
         """Take a local service out of load balancing until `resume`. Running and late calls still finish.

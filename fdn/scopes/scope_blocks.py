@@ -1,9 +1,12 @@
-"""`ScopeBlock`: sets the scope for a `with` block, even if the block encloses a generator's `yield`.
+"""`ScopeBlock`: sets the scope for a `with` block.
 
-A block normally restores the context variable with a token. That fails in a generator: its block can end in another
-context than it began in, out of order, or long after the consumer has left the loop. The block then *revokes* its scope
-instead. It overwrites the scope's fields with the outer values, so that every context that still holds the scope stops
-propagating it.
+A generator runs in the context of its reader. A block around its `yield` would therefore apply to the reader and to
+other generators, and miss its own code if the next read has another context. Such a block is refused, unless the reader
+is fdn, which gives the generator a context of its own, or `contextlib`, whose user wants the block.
+
+A block normally restores the context variable with a token. That fails in a generator whose block ends in another
+context than it began in, or out of order. The block then *revokes* its scope instead. It overwrites the scope's fields
+with the outer values, so that every context that still holds the scope stops propagating it.
 
 A block is *open* from `__enter__` on. It then ends either *closed*, by its tokens, or *revoked*.
 
@@ -16,23 +19,28 @@ import contextlib
 import contextvars
 import functools
 import inspect
-import os
+import itertools
 import sys
 import types
-import weakref
-from typing import Any
+from collections.abc import Iterator
+from typing import Any, Final
 
 import msgspec
 
-from fdn.values.text import split_list
-from fdn.warnings.kinds import WarningKind
-from fdn.warnings.log import WarningLog
-from fdn.warnings.messages import BLOCK_LOSES_CONTEXT
+from fdn.errors import ConfigError
 
-__all__ = ("ScopeBlock", "warn_in_process", "warning_logs")
+__all__ = ("ScopeBlock",)
 
-# The warning logs of the running nodes. A block belongs to no node, so it warns on each of them.
-warning_logs: weakref.WeakSet[WarningLog] = weakref.WeakSet()
+_GENERATORS: Final = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
+_OWN_READERS: Final = ("fdn.", "concurrent.futures.thread")  # a handler's generator may run on a pool's thread
+_AWAITING: Final = ("YIELD_VALUE", "RESUME", "JUMP_BACKWARD_NO_INTERRUPT", "END_SEND")  # the rest of `__aenter__`
+_ENTRIES: Final = (  # the functions by which `contextlib` enters a context manager for its caller
+    contextlib._GeneratorContextManager.__enter__.__code__,
+    contextlib._AsyncGeneratorContextManager.__aenter__.__code__,
+    contextlib.ExitStack.enter_context.__code__,
+    contextlib.AsyncExitStack.enter_async_context.__code__,
+)
+_BLOCK: Final = "a block of fdn.headers, fdn.deadline or fdn.trace"
 _innermost: contextvars.ContextVar["ScopeBlock | None"] = contextvars.ContextVar("fdn_block", default=None)
 
 
@@ -50,11 +58,9 @@ class ScopeBlock:
         self._is_revoked = False
 
     def __enter__(self) -> None:
+        _refuse_around_yield(sys._getframe(1))
         self._parent = _open_block(_innermost.get())
         self._tokens = self._variable.set(self._inner), _innermost.set(self)
-        # After `break`, an async generator is dropped at once, but asyncio closes it only in a later pass of the loop.
-        # A weak reference revokes the scope at the drop.
-        self._watches = [weakref.ref(it, lambda _: self._revoke()) for it in _async_generators(sys._getframe(1))]
 
     def __exit__(self, *exception: object) -> None:
         block = _innermost.get()
@@ -64,18 +70,18 @@ class ScopeBlock:
             with contextlib.suppress(ValueError):  # raised if this context is a copy of the one that began the block
                 self._variable.reset(self._tokens[0])
                 _innermost.reset(self._tokens[1])
-                self._is_open, self._watches = False, []
-        elif self._is_open and exception[0] is not GeneratorExit and self._has_lost_context(sys._getframe(1)):
-            _warn_of_lost_context(sys._getframe(1))
+                self._is_open = False
+        # On a loop, another task may end a context manager whose block has applied to the code that entered it.
+        is_lost = block is None and self._is_open and exception[0] is None and asyncio._get_running_loop() is None
         self._revoke()
+        if is_lost and self._began_elsewhere():
+            raise ConfigError(
+                f"{_BLOCK} has not applied after its yield, because each step ran in a copy of the context",
+                hint="write a FastAPI dependency as `async def`, or move the yield out of the block",
+            )
 
-    def _has_lost_context(self, frame: types.FrameType) -> bool:
-        """Return whether a block that is missing from the context at its end has failed to apply to its own code.
-
-        On a loop, that holds for an async generator. On a thread, it holds if the block began in another context.
-        """
-        if asyncio._get_running_loop() is not None:
-            return bool(self._watches) and not _is_context_manager(frame)
+    def _began_elsewhere(self) -> bool:
+        """Return whether the block began in another context than the current one."""
         innermost = _innermost.get()
         try:
             _innermost.reset(self._tokens[1])
@@ -88,7 +94,8 @@ class ScopeBlock:
         """Overwrite this block's scope, and the revoked scopes nested in it, with the values outside the block."""
         if not self._is_open:
             return
-        self._is_open, self._is_revoked, self._watches = False, True, []
+        self._is_open = False
+        self._is_revoked = True
         # A revoked parent's values apply nowhere, so take those from outside the parent.
         while self._parent is not None and self._parent._is_revoked:
             self._outer, self._parent = self._parent._outer, self._parent._parent
@@ -102,31 +109,6 @@ class ScopeBlock:
             self._parent._revoked_within = scopes
 
 
-def _is_context_manager(frame: types.FrameType | None) -> bool:
-    """Return whether `contextlib` drives the nearest async generator, whose block then serves its user."""
-    while frame is not None and not frame.f_code.co_flags & inspect.CO_ASYNC_GENERATOR:
-        frame = frame.f_back
-    return frame is not None and frame.f_back is not None and frame.f_back.f_globals is vars(contextlib)
-
-
-def _warn_of_lost_context(frame: types.FrameType) -> None:
-    while frame.f_back is not None and str(frame.f_globals.get("__name__")).startswith(("fdn.", "contextlib")):
-        frame = frame.f_back
-    place = f"the block in {frame.f_code.co_qualname} ({frame.f_code.co_filename}:{frame.f_lineno})"
-    warn_in_process(BLOCK_LOSES_CONTEXT, place, "its headers, deadline or trace have not applied after its yield")
-
-
-def warn_in_process(kind: WarningKind, place: str, detail: str) -> None:
-    """Warn from code that has no node or client at hand: on each node of this process, or else only in the log."""
-    for warnings in list(warning_logs) or [_warnings_without_node()]:
-        warnings.warn(kind, place, detail)
-
-
-@functools.cache
-def _warnings_without_node() -> WarningLog:
-    return WarningLog(off=split_list(os.environ.get("FDN_WARNINGS_OFF", "")))
-
-
 def _open_block(block: ScopeBlock | None) -> ScopeBlock | None:
     """Return the nearest block that is still open, from `block` outwards."""
     while block is not None and not block._is_open:
@@ -134,18 +116,40 @@ def _open_block(block: ScopeBlock | None) -> ScopeBlock | None:
     return block
 
 
-def _async_generators(frame: types.FrameType | None) -> list[object]:
-    """Return the async generator whose body enters the block, and the async generators that iterate over it.
+def _refuse_around_yield(frame: types.FrameType) -> None:
+    """Raise if the `with` statement that `frame` serves encloses a `yield` to a foreign reader."""
+    # Skip the context managers of `contextlib`, with their generators.
+    while (caller := frame.f_back) is not None and (
+        frame.f_code in _ENTRIES or (frame.f_code.co_flags & _GENERATORS and caller.f_code in _ENTRIES)
+    ):
+        frame = caller
+    if caller is None or not frame.f_code.co_flags & _GENERATORS or caller.f_globals is vars(contextlib):
+        return
+    if not caller.f_globals.get("__name__", "").startswith(_OWN_READERS) and _has_yield(frame.f_code, frame.f_lasti):
+        raise ConfigError(
+            f"{_BLOCK} encloses a yield of {frame.f_code.co_qualname}, so it would apply to the generator's reader",
+            hint="move the yield out of the block, or open the block around the loop that reads the generator",
+        )
 
-    A dropped generator keeps its inner generators alive until it is closed, so the block must watch all of them.
-    """
-    while frame is not None and (frame.f_code.co_flags & inspect.CO_GENERATOR or frame.f_globals is vars(contextlib)):
-        frame = frame.f_back
-    if frame is None or not frame.f_code.co_flags & inspect.CO_ASYNC_GENERATOR:
-        return []
-    frames: list[Any] = []
-    while frame is not None:
-        if frame.f_code.co_flags & inspect.CO_ASYNC_GENERATOR:
-            frames.append(frame)
-        frame = frame.f_back
-    return [it.f_generator for it in frames]
+
+@functools.lru_cache(256)
+def _has_yield(code: types.CodeType, entered_at: int) -> bool:
+    """Return whether the body of the `with` statement that is entered at an instruction has a `yield`."""
+    import dis
+
+    bytecode = dis.Bytecode(code)
+    entries: list[Any] = bytecode.exception_entries  # type: ignore[attr-defined]
+
+    def handlers(offset: int) -> Iterator[int]:
+        """Yield the exception handlers that protect an instruction, the innermost first."""
+        while entry := next((it for it in entries if it.start <= offset < it.end), None):
+            yield (offset := entry.target)
+
+    # The statement stores or discards the value of `__enter__` in the first instruction that its handler protects.
+    body = next((it for it in bytecode if it.offset > entered_at and it.opname not in _AWAITING), None)
+    exits = {it.offset for it, following in itertools.pairwise(bytecode) if following.opname == "WITH_EXCEPT_START"}
+    own = body and next((it for it in handlers(body.offset) if it in exits), None)
+    # An `await` is a YIELD_VALUE with an argument. So is a `yield from`, which no async generator has.
+    is_async = code.co_flags & inspect.CO_ASYNC_GENERATOR
+    yields = (it for it in bytecode if it.opname == "YIELD_VALUE" and not (is_async and it.arg))
+    return any(own in handlers(it.offset) for it in yields)

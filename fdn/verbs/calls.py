@@ -42,7 +42,6 @@ from fdn.values.arrays import plain_integer
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.replies import Reply, value_type_of
 from fdn.verbs.options import T, WhenFull, check_timeout, send_options, with_headers
-from fdn.warnings.messages import MESSAGE_OPTION_IGNORED
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -210,8 +209,9 @@ class NodeCallMethods(Assembly):
         decoder = PLAIN if returns is None else decoder_for(returns)  # type: ignore[arg-type]
         if items is not None:
             if tries is not None and tries.retries:
-                detail = "retry= has no effect, because items cannot be sent twice"
-                self._warnings.warn_or_refuse(MESSAGE_OPTION_IGNORED, f"the call of {target}", detail)
+                raise BadRequest(
+                    f"the call of {target} has retry= and items=", hint="omit retry=: items cannot be sent twice"
+                )
             arguments = target, payload, decoder, timeout, items, options, policy
             send = self._call_with_items
             called = with_headers(headers, send, *arguments) if headers else send(*arguments)

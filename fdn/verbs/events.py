@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Literal, Unpack, overload
 
-from fdn.errors import ConfigError
+from fdn.errors import ConfigError, DeadlineExceeded
 from fdn.events.delivery.guarantees import DeliveryClass, DeliveryGuarantees, delivery_guarantees
 from fdn.events.handler_options import SubscribeOptions, check_latest, limited_handler
 from fdn.events.handler_subscriptions import OrderedBy
@@ -25,14 +25,12 @@ from fdn.messages.published import Published
 from fdn.messages.subject_matching import valid_event_id
 from fdn.runner.ownership import OwnedReceiver, current_owner
 from fdn.runtime.data.send_options import NO_OPTIONS, Key, SendOptions
-from fdn.runtime.diagnostics.call_site import call_site
 from fdn.transports.buffer_ownership import in_sockets
 from fdn.values.argument_notes import payload_of
 from fdn.values.durations import Duration, to_seconds
 from fdn.verbs.notebook_handlers import note_on_node
 from fdn.verbs.options import T, WhenFull, check_timeout, send_options, with_headers
 from fdn.verbs.pool_owner import PoolOwner
-from fdn.warnings.messages import BUFFER_IN_USE, MESSAGE_OPTION_IGNORED
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -193,7 +191,7 @@ class NodeEventMethods(PoolOwner):
             arguments, and the log gives the reason.
 
         Raises:
-            DeadlineExceeded: Receivers did not acknowledge in time. The error names them.
+            DeadlineExceeded: Receivers did not acknowledge in time, or a socket still reads a lent buffer.
         """
         timeout = check_timeout(timeout)
         self._check_running()
@@ -202,15 +200,16 @@ class NodeEventMethods(PoolOwner):
             link.copy_lent()  # a slow receiver must not make this sender wait
         # weak references to the lent buffers that ZeroMQ has not sent yet
         lent = in_sockets()
-        abandoned = await self._acked_delivery.flush(timeout)
         # each weak reference dies when its socket has sent the buffer
         while lent := [buffer for buffer in lent if buffer() is not None]:
             if self._loop.time() >= ends_at:
-                self._warnings.warn(
-                    BUFFER_IN_USE, f"flush{call_site()}", f"{len(lent)} buffer(s) have not left in time"
+                raise DeadlineExceeded(
+                    f"a socket still reads {len(lent)} buffer(s) that copy=False has lent",
+                    hint="flush again before you change them, pass a longer timeout, or omit copy=False",
                 )
-                break
             await self._caller.sleep(_SOCKET_POLL_S)
+        # This comes after the wait that may raise, because it resets the count.
+        abandoned = await self._acked_delivery.flush(max(0.0, ends_at - self._loop.time()))
         return abandoned + await self._barrier.flush_casts(ends_at)
 
     @overload
@@ -385,12 +384,14 @@ class NodeEventMethods(PoolOwner):
         )
 
     def _check_payload_option(self, pattern: str, handler: Callable[..., Any], payload: Any) -> None:
-        """Warn, or refuse under `strict`, if `payload=` differs from the type in the handler's annotation."""
+        """Raise `ConfigError` if `payload=` differs from the type in the handler's annotation."""
         # the handler's single payload parameter, or None
         declared = signature_of(f"of {pattern}", handler, selects=True).single
         if declared is None or declared.type != decoder_for(payload).type:
-            detail = "payload= has no effect, because the handler's annotation selects the type"
-            self._warnings.warn_or_refuse(MESSAGE_OPTION_IGNORED, f"the subscription to {pattern}", detail, ConfigError)
+            raise ConfigError(
+                f"the subscription to {pattern} has payload=, and a handler with another annotation",
+                hint="omit payload=, and annotate the handler's parameter with that type",
+            )
 
     async def _subscribe_durably(
         self, pattern: str, handler: Any, timeout: Duration | None, **options: Any

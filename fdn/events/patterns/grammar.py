@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from fdn.errors import Error
 from fdn.events.patterns.sentences import FieldTest, SentenceReader
-from fdn.messages.subject_matching import valid_pattern
+from fdn.messages.subject_matching import valid_subscription
 from fdn.values.text import unquote
 
 __all__ = ("ABSENT", "PatternForm", "PatternStep", "field_of", "parse_pattern")
@@ -104,7 +104,7 @@ def _step(reader: SentenceReader) -> PatternStep:
         why = f"the subject {subject} has a comma or a quote; name one subject, or enclose it in quotes"
         reader.refuse_ambiguous(why)
     try:
-        valid_pattern(subject)
+        valid_subscription(subject)
     except Error:
         reader.fail(f'a subject such as orders.*.created, not "{subject}",')
     return PatternStep(subject, reader.tests() if reader.word("where") else ())

@@ -97,8 +97,10 @@ def test_a_stopping_bridge_replies_to_waiters_and_leaves_the_lock_to_its_holder(
 
 
 @pytest.mark.parametrize(("kind", "envelope"), [("rep", 0), ("router envelope=empty", 2), ("router envelope=none", 1)])
-def test_raw_requests_and_replies_arrive_byte_for_byte(link, logged, kind, envelope):
-    replier = link(f"{kind} serve=raw").program()
+def test_raw_requests_and_replies_arrive_byte_for_byte(link, logged, context, request, kind, envelope):
+    replier = context.socket(zmq.ROUTER if envelope else zmq.REP)
+    request.addfinalizer(replier.close)
+    link(f"{kind} serve=raw connect={replier.bind_to_random_port('tcp://127.0.0.1')}")
     caller = link("req call=raw").program()
     logged("offers raw")
     for frames in ([b""], [b"a b"], [b"", b"\xff\0", b"", os.urandom(300_000)], [b"fdn.error conflict sold out"]):

@@ -1,13 +1,16 @@
 """Typed sockets wait, push back and route as their types do in plain ZeroMQ, and their counters add up."""
 
+import asyncio
 import concurrent.futures
 import itertools
 import pickle
+import threading
 
 import pytest
 import zmq
 
-from fdn.bridge import callers, one_way, sockets
+import fdn
+from fdn.bridge import callers, one_way, sockets, subs
 from fdn.testing import eventually
 from tests.integration.bridge.linking import PATIENCE_S, ask
 
@@ -102,6 +105,29 @@ def test_a_sub_that_leaves_takes_no_event_from_another(link, logged, earlier, la
     assert [staying.recv() for _ in events] == events
 
 
+def test_a_sub_whose_subscription_is_not_open_yet_keeps_the_events_of_a_leaving_sub(link, logged, monkeypatch):
+    subscribe, remove = fdn.Client.subscribe, subs._Subs._remove
+    is_subscribing, has_left = threading.Event(), threading.Event()
+
+    async def subscribe_slowly(client, pattern, **options):
+        if pattern == "late.>":
+            is_subscribing.set()
+            await asyncio.Future()
+        return await subscribe(client, pattern, **options)
+
+    monkeypatch.setattr(fdn.Client, "subscribe", subscribe_slowly)
+    monkeypatch.setattr(subs._Subs, "_remove", lambda *arguments: (remove(*arguments), has_left.set()))
+    bridge = link("sub")
+    leaving = bridge.program(subscribe=b"")
+    logged("has subscribed")
+    staying = bridge.program(subscribe=b"late.")
+    assert is_subscribing.wait(PATIENCE_S)
+    leaving.close()
+    assert has_left.wait(PATIENCE_S)
+    link("pub").program("XPUB").send(b"late.a 1")
+    assert staying.recv() == b"late.a 1"
+
+
 @pytest.mark.parametrize(("sender", "receiver"), [("pub", "sub"), ("pub publish=shape", "sub subscribe=shape")])
 def test_a_message_without_a_topic_keeps_its_shape(link, logged, sender, receiver):
     subscriber = link(receiver).program(subscribe=b"")
@@ -140,11 +166,6 @@ def test_a_surplus_reply_reaches_no_other_caller(link, logged, context, envelope
             assert caller.recv() == b"%d" % number
     logged("--tunnel")
     assert bridge.counts() == {"received": 9, "sent": 5, "dropped": 4}
-
-
-def test_a_router_that_connects_without_ids_is_warned_of(link, logged):
-    link("router serve=unsafe envelope=empty")
-    logged("can answer a wrong caller")
 
 
 @pytest.mark.parametrize("concurrency", [1, 2])

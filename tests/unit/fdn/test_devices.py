@@ -86,15 +86,15 @@ async def test_each_client_has_its_own_conflation_names(verb, receiver):
 
 @pytest.mark.parametrize("is_client", [False, True])
 @virtual
-async def test_mqtt_wildcards_cause_a_warning(is_client, caplog):
+async def test_mqtt_wildcards_are_refused(is_client):
     async with Cluster(1) as cluster, cluster.client() as client:
         subscriber = client if is_client else cluster[0]
         for pattern in ("lang.c++", "chat.#general", "phone.+49", "dev/1/temp"):
             await subscriber.subscribe(pattern)
-        assert "mqtt_wildcard" not in caplog.text
         for pattern in ("dev/+/temp", "dev/#", "#", "dev.+.temp", "dev.#"):
-            await subscriber.subscribe(pattern)
-            assert f"the subscription to {pattern}: " in caplog.text
+            for options in ({}, {"durable": "group"}):
+                with pytest.raises(fdn.ConfigError, match="a wildcard of MQTT"):
+                    await subscriber.subscribe(pattern, **options)
 
 
 @virtual

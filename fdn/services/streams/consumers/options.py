@@ -5,7 +5,7 @@ from typing import Any, Final, NamedTuple
 
 from fdn.errors import BadRequest, ConfigError
 from fdn.messages.retries_argument import retries_of, valid_retries
-from fdn.messages.subject_matching import valid_pattern, valid_queue
+from fdn.messages.subject_matching import valid_queue, valid_subscription
 from fdn.services.streams.consumers.moments import Moment, read_moment
 from fdn.services.streams.consumers.requests import PULL_EVENTS_MAX
 from fdn.values.durations import Duration, to_seconds
@@ -78,7 +78,9 @@ def durable_options(
         raise ConfigError(error.message, hint=error.hint) from None
     retries = min(retries_of(valid_retries(retries), True), 2**62)
     field, prefetch_max = str(ordered_by or ""), min(prefetch_max, PULL_EVENTS_MAX)
-    return DurableOptions(valid_pattern(pattern), durable, concurrency, field, retries, backoff_s, since, prefetch_max)
+    return DurableOptions(
+        valid_subscription(pattern), durable, concurrency, field, retries, backoff_s, since, prefetch_max
+    )
 
 
 def _is_name(group: Any) -> bool:

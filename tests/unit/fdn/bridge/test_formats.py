@@ -48,6 +48,8 @@ def test_spellings_of_one_socket(line):
         ("rep bind=1", "serve= or work="),
         ("rep bind=1 serve=a work=b", "work= has no effect"),
         ("router bind=1 serve=a", "late replies"),
+        ("router bind=1 serve=a envelope=empty", "late replies"),
+        ("sub bind=1 subscribe=dev/#", "a wildcard of MQTT"),
         ("router connect=1 serve=a concurrency=2", "envelope=id"),
         ("pull bind=1 subscribe=a", "queue="),
         ("sub bind=1 subscribe=a*", "not a subject"),
@@ -154,3 +156,7 @@ def test_a_long_prefix_has_a_valid_pattern_that_covers_its_topics(scope, token, 
 def test_a_deeply_nested_message_that_resembles_an_extension_type_is_written():
     frame = b"\x81\xa1a" * 600 + b"\x92\1\xc4\1x"
     assert BODIES["msgpack"].write(BODIES["msgpack"].read([frame])) == [frame]
+
+
+def test_a_prefix_with_a_wildcard_of_mqtt_selects_a_wider_pattern():
+    assert pattern_of(b"chat.#.a/+.b.", ">") == "chat.*.*.b.>"

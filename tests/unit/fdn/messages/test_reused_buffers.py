@@ -135,11 +135,11 @@ async def test_a_lender_may_refill_after_flush_however_slow_the_receiver_is(verb
 
 
 @virtual
-async def test_flush_waits_for_a_socket_and_warns_at_its_timeout(caplog):
+async def test_flush_waits_for_a_socket_and_raises_at_its_timeout():
     async with Cluster(1) as cluster:
         socket = [give_to_socket(lent_parcel(Parcel.of_buffer(memoryview(bytearray(1)))).attachments[0])]
-        await cluster[0].flush(0.01)
-        assert "buffer_in_use" in caplog.text
+        with pytest.raises(fdn.DeadlineExceeded, match="still reads 1 buffer"):
+            await cluster[0].flush(0.01)
         asyncio.get_running_loop().call_later(0.05, socket.clear)
         await cluster[0].flush()
         assert not socket

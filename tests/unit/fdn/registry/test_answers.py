@@ -68,13 +68,19 @@ async def test_invalid_registrations_are_refused():
 
 
 @virtual
-async def test_a_stop_names_the_registrations_that_no_program_of_the_node_repeats(caplog):
+async def test_a_restart_keeps_the_registrations_that_no_program_of_the_node_repeats():
     async with Cluster(1) as cluster:
         node = cluster[0]
-        for service in ("db", "gone", "own"):
-            await node.ask("n1", "fdn.node.register", {"service": service, "endpoint": "10.0.0.5:5432"})
+        for service in ("db", "gone", "own", "who"):
+            wanted = {"service": service, "endpoint": "10.0.0.5:5432", "labels": {"role": "primary"}}
+            assert await node.ask("n1", "fdn.node.register", wanted) is True
+        with pytest.raises(fdn.Error, match="HOST:PORT"):
+            await node.ask("n1", "fdn.node.register", {"service": "db", "endpoint": "nowhere"})
         node.registry.deregister("gone")
         node.registry.register("own", endpoint="10.0.0.5:5432")
-    (record,) = [it for it in caplog.records if "fdn service register" in it.getMessage()]
-    assert record.levelname == "WARNING"
-    assert "the external services db (10.0.0.5:5432);" in record.getMessage()
+        cluster.kill("n1")
+        node = await cluster.start("n1", app)
+        assert [(it.service, it.endpoint) for it in node.registry.find("role=primary")] == [("db", "10.0.0.5:5432")]
+        assert list(node.registry.services()) == ["db", "who"]
+        node.registry.deregister("who")
+        assert await node.call("who") == "me"

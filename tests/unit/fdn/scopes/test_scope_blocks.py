@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import contextvars
+from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
@@ -27,10 +28,34 @@ def steps(block):
         yield current_scope()
 
 
+def delegating(block):
+    with block():
+        yield from [1]
+
+
+def stacked(block):
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(block())
+        yield
+
+
 async def rows(block):
     with block():
-        yield current_scope()
-        yield current_scope()
+        try:
+            await asyncio.sleep(0)
+            yield dict(current_scope().headers or {})
+        finally:
+            await asyncio.sleep(0)
+
+
+async def managed_rows(block):
+    @contextlib.asynccontextmanager
+    async def managed():
+        with block():
+            yield
+
+    async with managed():
+        yield
 
 
 def is_clean():
@@ -38,53 +63,62 @@ def is_clean():
 
 
 @each_block
-def test_each_step_of_a_generator_may_run_in_another_context(block):
-    generator = steps(block)
-    assert contextvars.copy_context().run(next, generator) != nested(None)
-    assert contextvars.copy_context().run(next, generator, None) is None
-    assert is_clean()
-
-
-@each_block
-def test_a_generator_that_ends_after_an_outer_block_leaves_nothing(block):
-    generator = steps(block)
-    with fdn.headers({"outer": "1"}):
-        next(generator)
-    generator.close()
+@pytest.mark.parametrize("generator", [steps, delegating, stacked, rows, managed_rows])
+@virtual
+async def test_a_block_around_a_yield_is_refused_before_its_body(block, generator):
+    items = generator(block)
+    with pytest.raises(fdn.ConfigError, match=f"encloses a yield of {generator.__name__}"):
+        await anext(items) if hasattr(items, "asend") else next(items)
     assert is_clean()
 
 
 @each_block
 @virtual
-async def test_the_call_right_after_break_inherits_nothing(block):
-    with fdn.headers({"outer": "1"}):
-        outer = current_scope()
-        async for inner in rows(block):
-            assert inner != outer
-            break
-        assert current_scope() == outer
-        await asyncio.sleep(1)
-        assert current_scope() == outer
+async def test_a_generator_may_have_a_block_between_its_yields(block):
+    async def pages():
+        with contextlib.nullcontext():
+            for _ in range(2):
+                with block():
+                    await asyncio.sleep(0)
+                    was_clean = is_clean()
+                yield was_clean or block()(is_clean)()  # as a decorator
+
+    assert [(it, is_clean()) async for it in pages()] == [(False, True)] * 2
+
+
+@pytest.mark.parametrize("on_client", [False, True])
+@virtual
+async def test_a_handlers_generator_may_yield_in_a_block(on_client):
+    async def tenants() -> AsyncIterator[str]:
+        with fdn.headers({"tenant": "a"}):
+            for _ in range(2):
+                yield current_scope().headers["tenant"]
+
+    def plain_tenants() -> Iterator[str]:
+        with fdn.headers({"tenant": "a"}):
+            for _ in range(2):
+                yield current_scope().headers["tenant"]
+
+    async with Cluster(1) as cluster, cluster.client() as client:
+        for handler in (tenants, plain_tenants) if on_client else (tenants,):
+            await client.serve(handler.__name__, handler) if on_client else cluster[0].serve(handler.__name__, handler)
+            assert [it async for it in cluster[0].stream(handler.__name__)] == ["a", "a"]
+
+
+@each_block
+def test_a_context_manager_whose_steps_run_in_copies_of_the_context_raises_at_its_end(block):
+    dependency = contextlib.contextmanager(steps)(block)
+    assert contextvars.copy_context().run(dependency.__enter__) != nested(None)
+    with pytest.raises(fdn.ConfigError, match="has not applied after its yield"):
+        contextvars.copy_context().run(dependency.__exit__, None, None, None)
     assert is_clean()
 
 
 @each_block
-@virtual
-async def test_a_call_after_break_sends_nothing_of_the_call_before_it(block):
-    app = fdn.App("shop")
-
-    @app.service("received")
-    def received() -> tuple[str, dict[str, str]]:
-        scope = current_scope()
-        return scope.trace_id.hex(), dict(scope.headers or {})
-
-    async with Cluster(2, app=app) as cluster:
-        async for _ in rows(block):
-            trace_inside, _ = await cluster[0].call("received@n2")
-            break
-        trace_after, headers = await cluster[0].call("received@n2")
-    assert not headers
-    assert trace_after != trace_inside or not trace_after
+def test_a_block_that_ends_after_an_outer_block_leaves_nothing(block):
+    with contextlib.ExitStack() as stack, fdn.headers({"outer": "1"}):
+        stack.enter_context(block())
+    assert is_clean()
 
 
 @each_block
@@ -106,57 +140,8 @@ async def test_an_async_dependency_passes_its_scope_on_and_a_started_task_keeps_
     assert not await task
 
 
-@each_block
 @virtual
-async def test_break_ends_the_blocks_of_nested_generators(block):
-    async def pages():
-        with fdn.headers({"page": "1"}):
-            async for row in rows(block):
-                yield row
-
-    async def managed():
-        async with contextlib.asynccontextmanager(rows_once)():
-            yield
-
-    async def rows_once():
-        with block():
-            yield
-
-    for generator in (pages, managed):
-        async for _ in generator():
-            assert not is_clean()
-            break
-        assert is_clean()
-        await asyncio.sleep(1)
-        assert is_clean()
-
-
-async def read_in_tasks():
-    generator = rows(all_three)
-    for _ in range(3):
-        await asyncio.ensure_future(anext(generator, None))
-
-
-async def read_in_turn():
-    for generator in (rows(all_three), rows(all_three)) * 3:
-        await anext(generator, None)
-
-
-async def read_nested():
-    async for _ in rows(all_three):
-        async for _ in rows(all_three):
-            pass
-
-
-async def read_the_rest_in_a_task():
-    async def rest():
-        return [it async for it in generator]
-
-    await anext(generator := rows(all_three))
-    await asyncio.create_task(rest())
-
-
-async def exit_a_context_manager_in_another_task():
+async def test_another_task_may_end_a_context_manager():
     @contextlib.asynccontextmanager
     async def managed():
         with all_three():
@@ -165,13 +150,4 @@ async def exit_a_context_manager_in_another_task():
     stack = contextlib.AsyncExitStack()
     await asyncio.create_task(stack.enter_async_context(managed()))
     await stack.aclose()
-
-
-@pytest.mark.parametrize(
-    "read", [read_in_tasks, read_in_turn, read_nested, read_the_rest_in_a_task, exit_a_context_manager_in_another_task]
-)
-@virtual
-async def test_an_async_generator_that_loses_its_block_warns(read, caplog):
-    async with Cluster(1):
-        await read()
-    assert ("block_loses_context" in caplog.text) == (read in (read_in_tasks, read_in_turn))
+    assert is_clean()
