@@ -23,7 +23,7 @@ from fdn.services.log.backup import LogBackupRequest, LogBackupServer, LogsBacku
 from fdn.services.log.checksums import state_digest
 from fdn.services.log.disk import StreamDisk
 from fdn.services.log.placement import REPLICAS_DEFAULT, ranked
-from fdn.services.log.records import LogBatch, LogMetadata, StreamPolicy
+from fdn.services.log.records import LogBatch, LogMetadata, StreamPolicy, WithdrawnSubject
 from fdn.services.log.replica_driver import ReplicaDriver
 from fdn.services.log.replication import LogReplica
 from fdn.services.log.settings import StreamingSettings
@@ -46,12 +46,13 @@ _Events = tuple[int, float, bytes]  # a batch's last sequence number, its time, 
 
 
 class _StreamAtCut(msgspec.Struct):
-    """A stream's policy and its range of sequence numbers at the cut."""
+    """A stream's policy, its range of sequence numbers and its former subjects at the cut."""
 
     policy: StreamPolicy
     first: int
     last: int
     gaps: tuple[tuple[int, int], ...] = ()
+    withdrawn: tuple[WithdrawnSubject, ...] = ()
 
 
 @dataclasses.dataclass(slots=True)
@@ -209,6 +210,7 @@ class StreamsBackup(LogsBackup):
             async for record in self._events(row, end.last):
                 yield record
             end.first = max(end.first, min(end.last, self._removed.get(row.uid, 0)) + 1)
+            end.withdrawn = row.withdrawn
             yield BackupRecord(self.part, name, "end", [("", _encode(end))])
 
     async def keep_alive(self) -> None:
@@ -320,7 +322,7 @@ class StreamsBackup(LogsBackup):
         def opened(row: LogMetadata) -> LogMetadata:
             end = self._ends[row.name]
             gaps = (*end.gaps, (end.last, self._floor(end)))
-            row = replace(row, policy=end.policy, purged=end.first - 1, gaps=gaps)
+            row = replace(row, policy=end.policy, purged=end.first - 1, gaps=gaps, withdrawn=end.withdrawn)
             return row.next_version(restoring=False, epoch=row.epoch + 1, leader="", boot=0)
 
         await self.declare(list(self._ends), opened)

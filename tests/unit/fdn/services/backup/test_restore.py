@@ -491,3 +491,18 @@ async def test_an_unconfirmed_cluster_takes_only_a_backup_from_before_a_confirma
             await restored(node, confirmed, replace=True)
         await node.ask("n1", "fdn.upgrade.confirm")
         await restored(node, confirmed, replace=True)
+
+
+@virtual
+async def test_a_restore_keeps_the_events_of_a_moved_subject_readable():
+    async with Cluster(1) as cluster:
+        node = cluster[0]
+        await node.streams.create("shop", "orders.>,refunds.>")
+        await node.publish("refunds.new", 1)
+        await node.streams.update("shop", subjects="orders.>")
+        await node.streams.create("refunds", "refunds.>")
+        await node.publish("refunds.new", 2)
+        blocks = await backed_up(node)
+    async with Cluster(1) as cluster:
+        await restored(cluster[0], blocks)
+        assert [payload for _, _, payload in await events_of(cluster[0], "refunds.>")] == [1, 2]
