@@ -20,6 +20,7 @@ KINDS: Final = (
     *("group_behind", "group_without_consumer", "dead_letters"),
     *("subscription_stopped", "subscription_waiting", "subscription_starting"),
     *("stream_copies", "stream_majority", "store_damaged", "store_hanging", "store_full", "rule_refused"),
+    "stream_limit_differs",
     *("store_rolled_back", "stream_diverged", "stream_rolled_back", "consensus_diverged", "consensus_rolled_back"),
     *("partition_copies", "partition_majority", "partition_stuck", "partition_diverged", "partition_rolled_back"),
     *("task_backlog", "task_failures", "task_without_node", "task_node_refused", "thread_blocked"),

@@ -39,7 +39,7 @@ _REPAIR_S: Final = 2.0  # until all nodes have applied a repair, and their earli
 _FIRST_START_S: Final = 60.0
 _KINDS_BY_ENTITY: Final = {  # entity type -> prefixes of the problem kinds whose subject is such an entity
     "group": ("group_behind", "group_without_consumer", "dead_letters"),
-    "stream": ("stream_copies", "stream_majority", "stream_diverged", "stream_rolled_back"),
+    "stream": ("stream_copies", "stream_majority", "stream_diverged", "stream_rolled_back", "stream_limit_differs"),
     "queue": ("queue_backlog", "queue_failed_items"),
     "lock": ("lock_held",),
     "task": ("task_", "workflow_"),

@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 import functools
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -39,6 +39,7 @@ from fdn.settings.streams import checked_stream
 from fdn.system_requests.retry import with_retries
 from fdn.values.entropy import random_bytes
 from fdn.values.wildcards import includes
+from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
     from fdn.services.streams.part import StreamsPart
@@ -48,6 +49,8 @@ __all__ = ("StreamDeclarations", "no_such_stream")
 _log = logging.getLogger(__name__)
 _REQUEST_TIMEOUT_S: Final = 3.0
 _RETRY_S: Final = 0.25
+_MICROSECONDS: Final = 1_000_000
+_SETTINGS_APP: Final = "[streams]"  # the name under which a stream's record holds the declaration of the settings
 _WARN_AFTER_S: Final = 10.0  # the other nodes of a new cluster may still be starting
 
 
@@ -212,7 +215,6 @@ class StreamDeclarations:
                 self.pending[name], errors[name] = error.message, error
             else:
                 del self.pending[name]
-                self._report_kept(name)
                 self._part.route(name)
         return errors
 
@@ -245,8 +247,7 @@ class StreamDeclarations:
                     raise Conflict(text, hint="use `update` to change it")
                 if differing := _differing(row.policy, wanted.policy):
                     text = f"{differing} with {_differing(wanted.policy, row.policy)}"
-                    level = logging.INFO if apps else logging.WARNING
-                    _log.log(level, "[streams.%s] of this node replaces %s", name, text, extra={"stream": name})
+                    _log.info("[streams.%s] of this node replaces %s", name, text, extra={"stream": name})
                 kernel, identity = self._part.kernel, self._part.kernel.identity
                 return with_withdrawals(row, wanted.next_version(), kernel.wall(), identity.node, identity.generation)
             if name not in catalog and len(catalog) >= limit:
@@ -266,9 +267,10 @@ class StreamDeclarations:
             # A record with a version and no `uid` is the tombstone of a deleted stream.
             if replaces and row.version:
                 _log.warning("[streams.%s] of this node creates the removed stream again", name, extra={"stream": name})
-            return LogMetadata(
-                name, random_bytes(8).hex(), row.version + 1, policy, epoch=1, copies=replicas, apps=apps
-            )
+            # The removed stream's last number is unknown if it had no leader. As in a restore, the time is above it.
+            purged = int(self._part.kernel.wall() * _MICROSECONDS) if row.version else 0
+            uid = random_bytes(8).hex()
+            return LogMetadata(name, uid, row.version + 1, policy, epoch=1, copies=replicas, purged=purged, apps=apps)
 
         try:
             async with self._lock:
@@ -282,24 +284,33 @@ class StreamDeclarations:
             await self._create(name, policy, replaces=replaces)
 
     def _declared_by_apps(self, name: str) -> tuple[AppDeclaration, ...]:
-        """Return the declarations of this node's apps; none if the settings declare the stream."""
+        """Return the declarations of this node's apps, or that of its settings, which states every option."""
+        kernel = self._part.kernel
+        by_app = kernel.node._app_streams.get(name) or {
+            _SETTINGS_APP: msgspec.structs.asdict(policy_of(kernel.settings.streams[name]))
+        }
         return tuple(
             AppDeclaration(app, stated["subjects"], tuple(it for it in stated.items() if it[0] != "subjects"))
-            for app, stated in self._part.kernel.node._app_streams.get(name, {}).items()
+            for app, stated in by_app.items()
         )
 
-    def _report_kept(self, name: str) -> None:
-        """Log the options that this node declares lower than they are stored."""
-        row, policy = self._catalog.metadata(name), policy_of(self._part.kernel.settings.streams[name])
-        wanted = _merged(row, policy, self._declared_by_apps(name)).policy
-        if kept := lowered_options(row.policy, wanted):
-            _log.warning(
-                "stream %s keeps %s, because a start lowers no limit; `fdn stream update %s` does",
-                name,
-                ", ".join(f"{key}={value}" for key, value in kept.items()),
-                name,
-                extra={"stream": name},
-            )
+    def problems(self) -> Iterator[Problem]:
+        """Yield a notice for each stream that this node declares with a lower option than is stored."""
+        for name in self._part.kernel.settings.streams:
+            if name in self.pending or not (row := self._catalog.metadata(name)).uid:
+                continue
+            wanted = functools.reduce(with_declaration, self._declared_by_apps(name), row).policy
+            if kept := lowered_options(row.policy, wanted):
+                stored = ", ".join(f"{key}={value}" for key, value in kept.items())
+                declared = ", ".join(f"{key}={getattr(wanted, key)}" for key in kept)
+                yield Problem(
+                    kind="stream_limit_differs",
+                    subject=name,
+                    level="notice",
+                    sentence=f"Stream {name} has {stored}, and a node declares {declared}",
+                    reason=f"a start lowers no limit; change the declaration, or run `fdn stream update {name}`",
+                    look=f"fdn stream info {name}",
+                )
 
     async def _purge(self, name: str) -> None:
         """Have the leader forget the events' ids, and then record the purge point in the catalog."""
@@ -384,7 +395,7 @@ def _declared(row: LogMetadata, policy: StreamPolicy, apps: tuple[AppDeclaration
 
 
 def _merged(row: LogMetadata, policy: StreamPolicy, apps: tuple[AppDeclaration, ...]) -> LogMetadata:
-    """Return a record as declared. Apps merge into an existing stream; other declarations set its policy."""
+    """Return a record as declared. A node's declarations merge into an existing stream; a request sets its policy."""
     if apps and row.uid:
         return functools.reduce(with_declaration, apps, row)
     return msgspec.structs.replace(row, policy=policy)

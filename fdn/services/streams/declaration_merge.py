@@ -1,6 +1,7 @@
 """Merging of the declarations of several apps that share one stream. Pure.
 
-A stream's metadata record stores each app's last declaration. A new declaration is merged into the stored policy:
+A stream's metadata record stores each app's last declaration. The nodes' settings count as one further app. A new
+declaration is merged into the stored policy:
 
 - A subject that the app states is stored.
 - A subject that the app no longer states is removed, unless another app states it.

@@ -99,7 +99,7 @@ async def test_declarations_and_their_errors():
         await streams.delete("orders")
         await node.publish("orders.new", 2)
         assert await streams.list() == []
-        assert (await streams.create("orders", "orders.>")).last == 0
+        assert (await streams.create("orders", "orders.>")).events == 0
 
 
 @pytest.mark.long

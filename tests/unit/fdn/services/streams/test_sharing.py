@@ -19,7 +19,7 @@ def app_of(name, subjects, keep=None):
 
 
 async def declared(steps, **settings):
-    """Return the stream's subjects and retention after each step has started a node or changed the stream."""
+    """Return the stream's subjects, its retention, and whether a lower declaration is listed, after the steps."""
     async with Cluster(1, **settings) as cluster:
         streams = cluster[0].streams
         for who, subjects, keep in steps:
@@ -31,7 +31,8 @@ async def declared(steps, **settings):
                 await cluster.start("", app_of(who, subjects, keep))
             await asyncio.sleep(2)
         info = await streams.info("s")
-        return ",".join(info.subjects), info.keep
+        found = [it.kind for node in cluster for it in await node._parts.problems("data")]
+        return ",".join(info.subjects), info.keep, "stream_limit_differs" in found
 
 
 @pytest.mark.parametrize(
@@ -40,11 +41,13 @@ async def declared(steps, **settings):
         ([OWNER, ("shop", "c", None)], ("a,b,c", 900), False),
         ([("shop", "c", None), OWNER], ("a,b,c", WEEK), True),
         ([OWNER, ("shop", "c", 60)], ("a,b,c", 900), True),
-        ([OWNER, ("shop", "c", 0)], ("a,b,c", 0), False),
+        ([OWNER, ("shop", "c", 0)], ("a,b,c", 0), True),
         ([("billing", "a,b", 2 * WEEK), ("billing", "a", None)], ("a", 2 * WEEK), False),
         ([OWNER, ("billing", "a", 60)], ("a", 900), True),
         ([OWNER, ("shop", "b", 900), ("billing", "c", None)], ("b,c", 900), False),
-        ([OWNER, ("file", "c", None)], ("c", WEEK), False),
+        ([OWNER, ("file", "c", None)], ("a,b,c", WEEK), True),
+        ([("file", "a,b", None), ("file", "a", None)], ("a", WEEK), False),
+        ([("file", "a", None), ("update", "a,b", WEEK), ("file", "a", None)], ("a,b", WEEK), False),
         ([("create", "a", 0), ("file", "a", None)], ("a", 0), True),
         ([("create", "a", 900), ("shop", "c", None)], ("a,c", 900), False),
         ([OWNER, ("update", "a,b", 60), OWNER], ("a,b", 900), False),
@@ -53,9 +56,8 @@ async def declared(steps, **settings):
     ],
 )
 @virtual
-async def test_a_declaration_changes_only_what_its_app_states_and_lowers_nothing(steps, expected, is_kept, caplog):
-    assert await declared(steps) == expected
-    assert ("a start lowers no limit" in caplog.text) == is_kept
+async def test_a_declaration_changes_only_what_its_app_states_and_lowers_nothing(steps, expected, is_kept):
+    assert await declared(steps) == (*expected, is_kept)
 
 
 @pytest.mark.parametrize("limit", [{"keep": 1}, {"events_max": 1}, {"bytes_max": 1}])
