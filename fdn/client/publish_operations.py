@@ -28,7 +28,7 @@ from fdn.client.pending import Pending
 from fdn.client.scopes import has_own_expiry
 from fdn.client.signals import Wait
 from fdn.errors import BadRequest, DeadlineExceeded, Error, NotFound, Unreachable, VersionMismatch, may_have_run
-from fdn.messages.published import Published
+from fdn.messages.published import Published, reused_id_error
 from fdn.messages.subject_matching import PatternTrie, valid_event_id, valid_subject
 from fdn.values.durations import Duration
 from fdn.values.type_notes import always_note
@@ -172,10 +172,8 @@ class PublishOperations:
             yield from self._send_until_acknowledged(pending, body, headers, send_options)
         if id is None or published is None:
             return None
-        if any(published[2:3]):  # the receipt's third element says that another subject has used the id
-            from fdn.warnings.state import report_reused_id
-
-            report_reused_id(self._operations.warnings, subject)
+        if any(published[2:3]):  # only a node of 0.6.0 sends this element
+            raise reused_id_error(subject)
         return Published(published[0], published[1] if id else False)
 
     def cast_acknowledged(

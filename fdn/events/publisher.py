@@ -29,7 +29,7 @@ from fdn.messages.completed_future import CompletedFuture, completed_future
 from fdn.messages.message_metrics import Recorder
 from fdn.messages.node_allowances import NodeAllowances
 from fdn.messages.payloads import encode, encode_value
-from fdn.messages.published import ID_REUSED, Published
+from fdn.messages.published import Published
 from fdn.messages.subject_matching import valid_subject
 from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.data.data_plane import NoTicket
@@ -225,14 +225,9 @@ class Publisher:
         if route.is_stored or effective.id is not None:
             gate = self._gate
             if gate.sink is not None and (stream := gate.known_stream(subject)):  # saves a coroutine
-                is_new: bool | Published | None = await gate.sink.store(
-                    stream, subject, body, effective.key, effective.id or ""
-                )
+                is_new: bool | None = await gate.sink.store(stream, subject, body, effective.key, effective.id or "")
             else:
                 is_new = await gate.store(subject, body, effective.key, effective.id)
-            if is_new is ID_REUSED and gate.sink is not None:
-                gate.sink.on_reused_id(subject)
-                return ID_REUSED
             if is_new is False:
                 return Published(0, duplicate=True)
             route = self._stored_routes.get(subject) or self.route(subject)

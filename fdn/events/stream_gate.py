@@ -15,6 +15,7 @@ tracks three conditions, which may hold together:
    because it may be the first node. It delivers events at once, and buffers them in `EarlyEventBuffer` for a stream
    that it may learn of later. `joined` begins it, and `on_view` ends it. If such a node expects other members, it is
    *cut off* (`is_cut_off`). A node that only joins others cannot be the first. It stays unsure while it is alone.
+   A seed whose settings name other nodes holds its events while it is alone, but is not unsure.
 3. *Leaderless* (`lacks_leader`): the cluster may have consensus, but no living member leads it. `on_view` sets it.
 
 *Uninformed* (`is_uninformed`) means cut off or leaderless. It holds no event back. It only means that "no such stream"
@@ -30,7 +31,6 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from fdn.errors import DeadlineExceeded, Error, NotFound, Unreachable
 from fdn.events.early_events import EarlyEventBuffer
-from fdn.messages.published import Published
 from fdn.messages.subject_matching import PatternTrie
 from fdn.runtime.links.greeter import Greeter
 from fdn.runtime.loops.loop_call import run_there
@@ -65,18 +65,13 @@ class EventSink(Protocol):
     def subjects(self) -> list[str]:
         """Return the patterns of all streams."""
 
-    def store(
-        self, stream: str, subject: str, body: Any, key: str | bytes | None, id: str
-    ) -> Awaitable[bool | Published]:
-        """Store an event on a majority of the replicas. The result is False for a duplicate, or `ID_REUSED`."""
-
-    def on_reused_id(self, subject: str) -> None:
-        """Warn of an event whose id another subject has used. Raises `Conflict` under `strict`."""
+    def store(self, stream: str, subject: str, body: Any, key: str | bytes | None, id: str) -> Awaitable[bool]:
+        """Store an event on a majority of the replicas. The result is False for a duplicate."""
 
     def store_run(self, stream: str, events: Sequence[RunEvent], deadline_at: float) -> Awaitable[Collection[int]]:
         """Store events in one step. The result holds the positions of the duplicates.
 
-        The result also holds `~position` for each duplicate whose id another subject has used.
+        A leader of 0.6.0 adds `~position` for each event that it drops, because another subject has used its id.
 
         Raises:
             Error: One of the events is refused at once. None of them is stored.
@@ -122,7 +117,7 @@ class StreamGate:
         # whether another member is known; a sole seed may fall silent between its handshake and its record
         self._knows_others = False
         self._redialled_at = 0.0  # the time by which every running member has dialled this node again
-        self._is_alone = True  # whether no other member is alive
+        self._is_alone = True  # whether no other living member has sent its record
         self.is_seed: Callable[[], bool] = lambda: True
         self.sink: EventSink | None = None
         self.on_change: list[Callable[[], None]] = []
@@ -247,12 +242,15 @@ class StreamGate:
         self._knows_others = not self._has_met_cluster and any(
             not it.me and it.status != "left" for it in view.members.values()
         )
+        was_alone = self._is_alone
         if not self._has_met_cluster:
-            self._is_alone = not any(not it.me and it.status == "alive" for it in view.members.values())
+            self._is_alone = not any(
+                it.raft_status and not it.me and it.status == "alive" for it in view.members.values()
+            )
         if not self._has_met_cluster and self._shows_cluster(view):
             self._has_met_cluster = True
             self.changed()
-        elif self._is_unsure != self._may_miss_streams():
+        elif self._is_unsure != self._may_miss_streams() or self._is_alone != was_alone:
             self.changed()
 
     def changed(self) -> None:
@@ -303,20 +301,23 @@ class StreamGate:
         """
         if self._is_unsure and not self._may_miss_streams():  # discovery has listed this node meanwhile
             self.changed()
-        if not self._is_unsure:
-            return
+        if self._is_unsure:
+            await self._wait_while(lambda: self._is_unsure)
+
+    async def _wait_while(self, is_held: Callable[[], bool]) -> None:
+        """Wait until a change ends `is_held`, at most until the caller's deadline. `settled` lists the errors."""
         scope = get_scope()
         try:
             async with asyncio.timeout_at((scope and scope.deadline_at) or self._loop.time() + self._timeout_s):
-                while self._is_unsure:
+                while is_held():
                     if self._is_closed:
                         raise Unreachable("this node stopped before it knew the streams", hint="use another node")
                     await self._changed.wait()
         except TimeoutError:
-            if self._waits_for_members():
+            if self._waits_for_members() or self._misses_named_nodes():
                 raise Unreachable(
                     "this node has not met its cluster, so it cannot know which subjects are stored",
-                    hint="nothing was published; start the other nodes, or list this node's own address in `join`",
+                    hint="nothing was published; start the other nodes, or list only this node's own address in `join`",
                 ) from None
             raise DeadlineExceeded(
                 "this node has not learned which subjects the cluster stores",
@@ -335,17 +336,19 @@ class StreamGate:
         declared = (pattern for stream in self._settings.streams.values() for pattern in stream.subjects)
         return [] if self.sink is None else list(dict.fromkeys((*self.sink.subjects(), *declared)))
 
-    async def store(self, subject: str, body: Any, key: str | bytes | None, id: str | None) -> bool | Published | None:
+    async def store(self, subject: str, body: Any, key: str | bytes | None, id: str | None) -> bool | None:
         """Store an event if a stream has its subject. An `id` other than None demands a stream; it may be empty.
 
         Returns:
-            Whether the event is new, `ID_REUSED`, or None without a stream. Subscribers must not get a duplicate.
+            Whether the event is new, or None without a stream. Subscribers must not get a duplicate.
 
         Raises:
             NotFound: No stream has the subject, although `id` or a declaration demands one.
-            Unreachable: `id` demands a stream, and the node is cut off.
+            Unreachable: `id` demands a stream, and the node is cut off. Or the node has met no named node in time.
         """
-        if self._is_unsure:
+        if id is None and self._misses_named_nodes() and not self.stores(subject):
+            await self._wait_while(lambda: self._is_unsure or self._misses_named_nodes())
+        elif self._is_unsure:
             await self.settled()
         if self.sink is not None and (stream := self.sink.stream_of(subject)):
             return await self.sink.store(stream, subject, body, key, id or "")
@@ -434,6 +437,11 @@ class StreamGate:
         settings = self._settings
         is_alone = self._is_alone and not self._has_met_cluster
         return is_alone and settings.joins and not settings.expect and not self.is_seed()
+
+    def _misses_named_nodes(self) -> bool:
+        """Return whether this node's settings name other nodes, and it has met none."""
+        is_alone = self._is_alone and not self._has_met_cluster
+        return is_alone and max(len(self._settings.join), self._settings.expect) > 1
 
     def _may_miss_streams(self) -> bool:
         """Return whether a member may know a stream that this node does not."""

@@ -15,10 +15,9 @@ import msgspec
 from fdn.errors import DeadlineExceeded, Error, to_wire
 from fdn.events.delivery.guarantees import ClientMessage, DeliveryGuarantees
 from fdn.events.delivery.wire_format import ClientTerm, MessageId, read_identity, read_message_id
-from fdn.forwarding.client_runs import ID_REUSED_ACK
 from fdn.messages.observers import observed
 from fdn.messages.payloads import encode
-from fdn.messages.published import ID_REUSED, Published
+from fdn.messages.published import Published
 from fdn.runtime.data.data_plane import Ticket
 from fdn.runtime.data.send_options import SendOptions
 from fdn.runtime.links.sessions import Session
@@ -253,7 +252,7 @@ class AckedMessages:
 def acknowledgement(number: int, result: int | None) -> Envelope:
     """Return the ACK for a client's message. For a `Published` result, the body is (receivers, is duplicate)."""
     body = encode((int(result), result.duplicate)) if isinstance(result, Published) else None
-    return Envelope(Kind.ACK, "", number, 0, None, ID_REUSED_ACK if result is ID_REUSED else body)
+    return Envelope(Kind.ACK, "", number, 0, None, body)
 
 
 def is_repeated(meta: dict[int, Any] | None) -> bool:

@@ -15,20 +15,20 @@ from fdn.events.flows import ClientSender
 from fdn.events.pubsub import Events
 from fdn.events.stream_gate import RunEvent
 from fdn.messages.payloads import encode
+from fdn.messages.published import reused_id_error
 from fdn.messages.subject_matching import valid_event_id
 from fdn.runtime.data.send_options import NO_OPTIONS, key_of, options_from_wire
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.context import Scope, scope_var
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
-__all__ = ("ID_REUSED_ACK", "ClientRuns")
+__all__ = ("ClientRuns",)
 
 _EVENTS_MAX: Final = 512
 _BYTES_MAX: Final = 128 * 1024  # a run ends with the event that passes this size
 _DEADLINE_SPREAD: Final = 1.02  # a run uses its first event's timeout; later timeouts may be longer by this factor
 _ACK, _DEDUP_ID = int(Kind.ACK), int(MetaKey.DEDUP_ID)  # members of an enum are slow to look up
 _STORED, _DUPLICATE = encode((0, False)), encode((0, True))  # ACK bodies: (number of receivers, is duplicate)
-ID_REUSED_ACK: Final = encode((0, True, True))  # the ACK body for an id that another subject has already used
 
 
 class ClientRuns:
@@ -138,14 +138,9 @@ class ClientRuns:
             for position, message in enumerate(run):
                 envelope = message.envelope
                 ack_body = _DUPLICATE if position in duplicates else _STORED
-                # `~position` marks an id that another subject has used.
-                if ~position in duplicates and (sink := self._events.gate.sink) is not None:
-                    ack_body = ID_REUSED_ACK
-                    try:
-                        sink.on_reused_id(envelope.to)
-                    except Error as error:
-                        self._fail(session, envelope, error, scope, began)
-                        continue
+                if ~position in duplicates:
+                    self._fail(session, envelope, reused_id_error(envelope.to), scope, began)
+                    continue
                 if ack_body is _STORED and envelope.to in wanted:
                     options = options_from_wire(envelope.meta) or NO_OPTIONS
                     try:

@@ -161,7 +161,7 @@ class NodeEventMethods(PoolOwner):
             Overloaded: A queue is full, and `when_full` is `refuse`. The other receivers have the event, except with
                 `delivery`. Also raised when the stream's disks are full.
             Unreachable: With `confirm`, receivers were lost before they accepted the event. The error names them.
-                With `id` or `durable`, the node has not met its cluster.
+                The node has met none of the nodes that its settings name, or with `id` or `durable` not its cluster.
         """
         if get_ident() != self._thread:
             self._check_running()

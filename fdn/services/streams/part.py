@@ -18,7 +18,6 @@ import msgspec
 
 from fdn.errors import BadRequest, ConfigError, NotFound, NotLeader, Unreachable
 from fdn.events.stream_gate import RunEvent
-from fdn.messages.published import Published
 from fdn.parts import PARTS, PartOf
 from fdn.runtime.control.request_dispatch import dispatch, responds_to
 from fdn.runtime.membership.own_record import OFFERS_BYTES_MAX
@@ -54,7 +53,6 @@ from fdn.services.streams.withdrawn_subjects import may_hold_former
 from fdn.system_requests.typed import A, Request
 from fdn.transports.wire.envelope import MetaKey
 from fdn.warnings.problems import Problem
-from fdn.warnings.state import report_reused_id
 
 if TYPE_CHECKING:
     from fdn.assembly.kernel import Kernel
@@ -147,6 +145,7 @@ class StreamsPart(LogsPart[StreamLeader]):
             yield from store_problems(self.kernel.identity.name, self._disk, self._driver, self._open_failure)
             yield from slow_store_problems(self, self._disk)
         yield from stream_problems(self)
+        yield from self._declarations.problems()
 
     async def leave(self) -> None:
         if waiting := [future for queue in self._publish_queues.values() for future in queue.waiting()]:
@@ -181,9 +180,7 @@ class StreamsPart(LogsPart[StreamLeader]):
 
     # -- for the kernel and for other parts
 
-    def store(
-        self, stream: str, subject: str, body: Any, key: str | bytes | None, id: str
-    ) -> asyncio.Future[bool | Published]:
+    def store(self, stream: str, subject: str, body: Any, key: str | bytes | None, id: str) -> asyncio.Future[bool]:
         """Queue an event for its stream. See `fdn.events.stream_gate.EventSink`."""
         scope = get_scope()
         event = self._new_event(subject, body, key, id, None if scope is None else inherited_meta(scope))
@@ -194,10 +191,6 @@ class StreamsPart(LogsPart[StreamLeader]):
         """Queue several events for their stream. See `fdn.events.stream_gate.EventSink`."""
         new = list(itertools.starmap(self._new_event, events))
         return (self._publish_queues.get(stream) or self._new_publish_queue(stream)).put_run(new, deadline_at)
-
-    def on_reused_id(self, subject: str) -> None:
-        """Warn of a dropped event. See `fdn.events.stream_gate.EventSink`."""
-        report_reused_id(self.kernel.warnings, subject)
 
     def _new_event(
         self, subject: str, body: Any, key: str | bytes | None, id: str, meta: dict[int, Any] | None = None

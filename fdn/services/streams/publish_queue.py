@@ -23,7 +23,7 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import DeadlineExceeded, Error, Overloaded
-from fdn.messages.published import ID_REUSED, Published
+from fdn.messages.published import reused_id_error
 from fdn.scopes.background import cancel
 from fdn.services.log.leader_requests import LeaderRequests
 from fdn.services.log.messages import Submission
@@ -88,8 +88,8 @@ class StreamPublishQueue:
         entries = (*self._in_flight, *self._queue)
         return sum(len(it) if isinstance(it, list) else 1 for it, future, _, _ in entries if not future.done())
 
-    def put(self, event: NewEvent, deadline_at: float) -> asyncio.Future[bool | Published]:
-        """Queue an event. The future's result is False for a duplicate, or `ID_REUSED`.
+    def put(self, event: NewEvent, deadline_at: float) -> asyncio.Future[bool]:
+        """Queue an event. The future's result is False for a duplicate.
 
         Raises:
             Overloaded: The queue is full.
@@ -168,23 +168,25 @@ class StreamPublishQueue:
 
     def _on_reply(self, reply: msgspec.Raw | Error) -> None:
         """Resolve the futures of the submission in flight, choose the next batch size, and submit again."""
-        # The reply lists the duplicates' positions. It also has `~position` if another subject has used that id.
+        # The reply lists the duplicates' positions. A leader of 0.6.0 adds `~position` for another subject's id.
         duplicates = () if isinstance(reply, Error) else _decode_duplicates(reply)
         position = 0
         for events, future, _, _ in self._in_flight:
-            result: bool | Published | list[int]
+            result: bool | list[int] | Error
             if isinstance(events, list):
                 result = [it - position for it in duplicates if 0 <= it - position < len(events)]
                 result += [~it for it in result if ~(it + position) in duplicates]
                 position += len(events)
             else:
                 # True means that the event was stored, and False that it is a duplicate.
-                result = ID_REUSED if ~position in duplicates else position not in duplicates
+                result = reused_id_error(events.subject) if ~position in duplicates else position not in duplicates
                 position += 1
             if future.done():
                 continue
             if isinstance(reply, Error):
                 future.set_exception(reply)
+            elif isinstance(result, Error):
+                future.set_exception(result)
             else:
                 future.set_result(result)
         # `count` is the number of outstanding events: those just answered, and those queued meanwhile.

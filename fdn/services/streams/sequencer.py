@@ -1,7 +1,7 @@
 """A leader's ordering of events and state changes into batches, with deduplication. Pure: the caller supplies time.
 
 There are two kinds of deduplication. A retried submission is recognised by its process and its number, and gets its
-first result. An event with an `id` is dropped if that id was stored within the dedup window.
+first result. An event with an `id` is dropped if its subject has had that id within the dedup window.
 
 The deduplication records are part of the replicated state, so they survive failover, retention and repair.
 """
@@ -28,6 +28,7 @@ _DIGEST_BYTES: Final = 16
 _CHECKSUM_BYTES: Final = 4  # the size of a subject's checksum
 # The prefix of the entry with the subjects' checksums. That entry is optional, and has an odd length, unlike a digest.
 _SUBJECTS: Final = b"s"
+_ANY_SUBJECT: Final = b""  # the checksum of an id whose record lacks that entry
 _encode = msgspec.msgpack.Encoder().encode
 _decode_publisher = msgspec.msgpack.Decoder(tuple[int, int, list[int]]).decode
 _decode_ids = msgspec.msgpack.Decoder(tuple[float, list[bytes]]).decode
@@ -73,7 +74,6 @@ class Sequencer:
     def submit(self, origin: str, submission: Submission, wall: float, window_s: float) -> list[int]:
         """Put new events into the next batch, and return the positions of those with a known id.
 
-        If another subject has used the id, the result also has the negative `~position`.
         The result holds once the next batch is committed.
         """
         if (earlier := self.earlier_result(origin, submission)) is not None:
@@ -81,15 +81,9 @@ class Sequencer:
         self._expire(wall, window_s)
         events, duplicates = [], []
         for position, event in enumerate(submission.events):
-            if event.id:
-                digest = hashlib.blake2b(event.id.encode(), digest_size=_DIGEST_BYTES).digest()
-                subject = zlib.crc32(event.subject.encode()).to_bytes(_CHECKSUM_BYTES)
-                if digest in self._ids:
-                    duplicates.append(position)
-                    if self._ids[digest] and self._ids[digest] != subject:
-                        duplicates.append(~position)
-                    continue
-                self._ids[digest] = self._new_ids[digest] = subject
+            if event.id and not self._remember(event):
+                duplicates.append(position)
+                continue
             events.append(event)
         if events:
             self._events.append((origin, events))
@@ -100,6 +94,21 @@ class Sequencer:
         if len(self._publishers) > _PUBLISHERS_MAX:
             self.write({self._publishers.popitem(last=False)[0]: None})
         return duplicates
+
+    def _remember(self, event: NewEvent) -> bool:
+        """Add an event's id to the window. Return False if the event's subject has had that id.
+
+        The id's own digest stands for its first subject. Each further subject gets a digest of the id and the subject.
+        """
+        subject = event.subject.encode()
+        checksum = zlib.crc32(subject).to_bytes(_CHECKSUM_BYTES)
+        first = hashlib.blake2b(event.id.encode(), digest_size=_DIGEST_BYTES).digest()
+        further = hashlib.blake2b(subject, digest_size=_DIGEST_BYTES, salt=first).digest()
+        if further in self._ids or self._ids.get(first) in (checksum, _ANY_SUBJECT):
+            return False
+        digest = further if first in self._ids else first
+        self._ids[digest] = self._new_ids[digest] = checksum
+        return True
 
     def forget_ids(self) -> int:
         """Empty the deduplication window. Returns the sequence number of the last event that it covered."""

@@ -15,12 +15,8 @@ def node(tmp_path):
 
 
 def test_blocking_nodes_and_clients_are_warned(node, caplog):
-    node.streams.create("s", "s.>")
-    node.publish("s.paid", 1, id="7")
     with fdn.sync.Client(node.endpoint, strict=True) as client:
         for number, face in enumerate((node, client), 1):
-            with pytest.raises(fdn.Conflict, match="event_id_reused"):
-                face.publish("s.shipped", 1, id="7")
             face.kv.put("k", "1", ttl="1h")
             face.kv.update("k", int, abs)
             assert caplog.text.count("update_drops_expiry") == number

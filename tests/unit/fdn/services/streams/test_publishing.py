@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 import fdn
+from fdn.services.streams.sequencer import Sequencer
 from fdn.testing import Cluster, virtual
 
 BOTH = ["memory://web", "memory://store"]
@@ -36,7 +37,7 @@ async def test_a_restarted_seed_waits_for_the_members_that_dial_it():
 
 @pytest.mark.parametrize("replays", [False, True])
 @virtual
-async def test_a_node_that_starts_while_its_cluster_is_down_stores_late_or_raises(caplog, replays):
+async def test_a_node_that_names_other_nodes_publishes_nothing_while_it_is_alone(replays):
     async with Cluster() as cluster:
         await web_and_store(cluster, BOTH)
         client = cluster.client("store", "web")
@@ -45,21 +46,63 @@ async def test_a_node_that_starts_while_its_cluster_is_down_stores_late_or_raise
         await cluster["web"].stop()
         web, seen = await cluster.start("web"), []
         await web.subscribe("orders.>", lambda payload: seen.append(payload))
-        await web.publish("orders.new", 1)
-        await web.publish("orders.new", b"2" * 2**20, delivery="at_least_once")
-        assert "publishes before it has met its cluster" in caplog.text
-        with pytest.raises(fdn.Unreachable, match="has not met its cluster"):
-            await web.publish("orders.new", 3, durable=True)
         if replays:  # which starts the streams part before the cluster is back
             with pytest.raises(fdn.Unreachable, match="has not met its cluster"):
                 await anext(web.replay("orders.>"))
-        for options in ({}, {"delivery": "at_least_once"}, {"delivery": "effectively_once"}):
-            with pytest.raises(fdn.Unreachable, match="has not met its cluster"):
-                await client.publish("orders.new", 4, **options)
+        for options in ({}, {"durable": True}, {"delivery": "at_least_once"}, {"delivery": "effectively_once"}):
+            for publisher in (web, client):
+                with pytest.raises(fdn.Unreachable, match="has not met its cluster"):
+                    await publisher.publish("orders.new", 1, **options)
+        with fdn.deadline(60):
+            held = asyncio.ensure_future(web.publish("orders.new", 2))
+        store = await cluster.start("store")
+        await held
+        await client.publish("orders.new", 3)
+        assert await stored(store) == [0, *seen] == [0, 2, 3]
+
+
+@virtual
+async def test_a_sole_seed_that_starts_while_its_cluster_is_down_stores_late():
+    async with Cluster() as cluster:
+        await web_and_store(cluster, BOTH[:1])
+        await cluster["store"].stop()
+        await cluster["web"].stop()
+        web = await cluster.start("web")
+        await web.publish("orders.new", 1)
+        await web.publish("orders.new", b"2" * 2**20, delivery="at_least_once")
         store = await cluster.start("store")
         await cluster.advance(10)
-        await client.publish("orders.new", 5)
-        assert await stored(store) == [0, *seen] == [0, 1, b"2" * 2**20, 5]
+        assert await stored(store) == [1, b"2" * 2**20]
+
+
+@pytest.mark.parametrize("path", ["node", "client", "client beside a subscriber"])
+@virtual
+async def test_one_id_on_two_subjects_is_stored_twice_or_refused_by_an_older_leader(path, monkeypatch):
+    async with Cluster(1) as cluster:
+        face = cluster[0] if path == "node" else cluster.client()
+        await face.streams.create("orders", "orders.>")
+        if "subscriber" in path:
+            await cluster[0].subscribe("orders.>")
+        receipts = [await face.publish(f"orders.{it}", it, id="7") for it in ("paid", "sent", "paid", "sent")]
+        assert [it.duplicate for it in receipts] == [False, False, True, True]
+        assert await stored(face) == ["paid", "sent"]
+        monkeypatch.setattr(Sequencer, "submit", lambda *_: [0, ~0])
+        with pytest.raises(fdn.Conflict, match="another subject has used"):
+            await face.publish("orders.billed", 1, id="7")
+
+
+@virtual
+async def test_a_stream_that_is_created_again_repeats_no_sequence_number():
+    async with Cluster(1) as cluster:
+        node, sequences = cluster[0], []
+        for life in range(3):
+            await node.streams.create("orders", "orders.>", events_max=2)
+            for _ in range(3):
+                await node.publish("orders.new", life)
+            sequences += [it.sequence async for it in node.replay("orders.>")]
+            assert (await stored(node), (await node.streams.info("orders")).events) == ([life, life], 2)
+            await node.streams.delete("orders")
+        assert sequences == sorted(set(sequences))
 
 
 @virtual

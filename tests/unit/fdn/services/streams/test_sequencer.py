@@ -35,6 +35,20 @@ def test_a_new_leader_knows_the_subject_of_an_id_unless_an_older_version_stored_
     key = min(first.state)
     time, entries = msgspec.msgpack.decode(first.state[key], type=tuple[float, list[bytes]])
     events = [NewEvent(subject, msgspec.Raw(b"\xc0"), id="b") for subject in ("s", "other")]
-    for stored, expected in ((entries, [0, 1, ~1]), (entries[:2], [0, 1])):
+    for stored, expected in ((entries, [0]), (entries[:2], [0, 1])):
         second = Sequencer(2, first.tip, {key: msgspec.msgpack.encode((time, stored))}, 10)
         assert second.submit("n2", Submission(1, 1, events), 1.0, 5.0) == expected
+
+
+def test_an_id_has_a_window_for_each_subject():
+    def duplicates(sequencer, wall, *subjects):
+        events = [NewEvent(subject, msgspec.Raw(b"\xc0"), id="7") for subject in subjects]
+        found = sequencer.submit("n1", Submission(1, int(wall), events), wall, 5.0)
+        sequencer.cut(wall)
+        return found
+
+    first = Sequencer(1, LogBatch(), {}, 10)
+    assert duplicates(first, 1.0, "a") == []
+    # The first two subjects have the same CRC-32.
+    assert duplicates(first, 4.0, "plumless", "buckeroo", "a", "buckeroo") == [2, 3]
+    assert duplicates(Sequencer(2, first.tip, first.state, 10), 7.0, "plumless", "a", "buckeroo") == [0, 2]
