@@ -520,6 +520,10 @@ class Node(
             classes: False postpones the services that are classes, because their constructors may read the live
                 configuration.
         """
+        if len(grouped := [it for app in self._apps for it in app.subscriptions if it.queue or it.durability]) > 1:
+            from fdn.assembly.split_groups import refuse_split_groups  # imported late: few programs need it
+
+            refuse_split_groups(grouped)
         for service in self._take_new(
             lambda app: [it for it in app.services if classes or not isinstance(it.target, type)]
         ):
@@ -528,10 +532,6 @@ class Node(
         for subscription in subscriptions:
             added = self._events.add(**self._subscription_options(subscription), decoder=PLAIN)
             note_declared(self, subscription, added)
-        if len(grouped := [it for it in subscriptions if it.queue]) > 1:
-            from fdn.assembly.split_groups import warn_of_split_groups  # imported late: few programs need it
-
-            warn_of_split_groups(grouped, self._warnings.warn)
         for name, part in self._parts.declared.items():
             if (classes or not part.declares_classes) and (declarations := self._take_new(part.declared)):
                 for service in await (await self._parts.load(name)).declare(declarations):

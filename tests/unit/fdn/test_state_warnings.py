@@ -23,44 +23,6 @@ def warns(caplog, kind, strict=False):
     assert strict or f"[fdn warning {kind}]" in caplog.text
 
 
-@pytest.mark.parametrize("path", ["node", "client", "client beside a subscriber"])
-@pytest.mark.parametrize("strict", ["", "node", "client"])
-@virtual
-async def test_one_id_on_two_subjects_gives_a_warning(path, strict, caplog):
-    async with Cluster(1, strict=strict == "node") as cluster:
-        face = cluster[0] if path == "node" else cluster.client(strict=strict == "client")
-        await face.streams.create("s", "s.>")
-        if "subscriber" in path:
-            await cluster[0].subscribe("s.>")
-        assert [(await face.publish("s.paid", 1, id="7")).duplicate for _ in range(2)] == [False, True]
-        with warns(caplog, "event_id_reused", strict == "node" or strict == path.split()[0]):
-            assert (await face.publish("s.shipped", 1, id="7")).duplicate
-
-
-@virtual
-async def test_a_large_dead_letter_warns_that_its_payload_will_go(caplog):
-    async with Cluster(1) as cluster:
-        await (node := cluster[0]).streams.create("s", "s.>")
-        await node.subscribe("s.>", lambda payload: 1 / 0, durable="g", retries=0)
-        await node.publish("s.a", b"small")
-        await asyncio.sleep(1)
-        with warns(caplog, "dead_letter_without_payload"):
-            await node.publish("s.a", bytes(300_000))
-            await asyncio.sleep(1)
-
-
-@virtual
-async def test_a_narrower_pattern_warns_of_the_skipped_events(caplog):
-    async with Cluster(1) as cluster:
-        await (node := cluster[0]).streams.create("s", "s.>")
-        await (await node.subscribe("s.>", durable="g")).close()
-        await node.streams.update_group("s", "g", pattern="s.a")
-        await node.publish("s.a", 1)
-        await node.streams.update_group("s", "g", pattern="s.*")
-        with warns(caplog, "group_skips_events"):
-            await node.streams.update_group("s", "g", pattern="s.b")
-
-
 @faces
 @virtual
 async def test_an_update_warns_that_it_ends_an_expiry(is_client, caplog):

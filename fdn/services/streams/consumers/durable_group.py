@@ -19,7 +19,7 @@ from typing import Final
 
 import msgspec
 
-__all__ = ("DurableGroup", "GroupPosition", "UnackedEvent")
+__all__ = ("DurableGroup", "GroupPosition", "PassedRange", "UnackedEvent")
 
 _CRASHES_TO_ISOLATE: Final = 2
 _SHARD_EVENTS: Final = 64  # consecutive sequence numbers in one stored value, so that a change rewrites little
@@ -47,6 +47,18 @@ class UnackedEvent(msgspec.Struct, array_like=True, eq=False, gc=False):
         return self.key or self.sequence
 
 
+class PassedRange(msgspec.Struct):
+    """The events after `cursor` up to `last`, which a group has passed under the pattern `former`.
+
+    The group must still read those that only the wider `pattern` matches.
+    """
+
+    pattern: str
+    former: str
+    cursor: int
+    last: int
+
+
 class GroupPosition(msgspec.Struct):
     """The stored state of a group, without its unacknowledged events."""
 
@@ -58,6 +70,8 @@ class GroupPosition(msgspec.Struct):
     redelivered: int = 0
     expired: int = 0  # events that retention removed before the group had finished them
     since: float | None = None  # the time from which the group reads its pattern; None if unknown
+    wider: tuple[str, float] | None = None  # a wider pattern with which a consumer waits, and since when
+    passed: list[PassedRange] = []
 
 
 # a stored shard: the loop time at which it was saved, and its events

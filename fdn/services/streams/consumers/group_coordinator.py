@@ -16,6 +16,7 @@ import asyncio
 import contextlib
 import logging
 import math
+import sys
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -24,15 +25,14 @@ from fdn.errors import Error, NotFound, NotLeader, Overloaded, Unreachable
 from fdn.scopes.background import cancel, start_task
 from fdn.services.log.long_polls import LONG_POLL_S
 from fdn.services.log.records import StoredEvent
-from fdn.services.streams.consumers.durable_group import DurableGroup, UnackedEvent
+from fdn.services.streams.consumers.durable_group import DurableGroup, PassedRange, UnackedEvent
 from fdn.services.streams.consumers.event import has_field, order_key
 from fdn.services.streams.consumers.group_store import DeadLetter, GroupStore
 from fdn.services.streams.consumers.requests import POLL_S, PulledEvents, PullEvents, SettleEvents
 from fdn.services.streams.consumers.settings import ConsumerSettings
 from fdn.services.streams.consumers.tail import StreamTail
 from fdn.values.backoff import Backoff
-from fdn.values.wildcards import includes, overlap
-from fdn.warnings.state import DEAD_LETTER_WITHOUT_PAYLOAD, GROUP_SKIPS_EVENTS
+from fdn.values.wildcards import overlap
 
 if TYPE_CHECKING:
     from fdn.assembly.kernel import Kernel
@@ -47,7 +47,6 @@ _PULL_BYTES_MAX: Final = 2**20
 _EVENT_BYTES: Final = 256  # the estimated size of an event in a reply, beside its payload
 _SCAN_EVENTS_MIN: Final = 64
 _PAGE_EVENTS_MIN: Final = 256
-_PASSED_PAGES_MAX: Final = 16  # read in search of a skipped event; a longer range is reported unread
 _WARNING_INTERVAL_S: Final = 60.0
 _Runs = list[list[UnackedEvent]]
 
@@ -88,8 +87,6 @@ class GroupCoordinator:
         self._tail = tail
         self.name, self.group, self.position = name, group, group.position
         self.former_pattern = ""  # the pattern before the last change; its consumers may still report their last events
-        # A wider pattern that waits for the group's consumers to leave, and the cursor at its first request.
-        self._wider: tuple[str, int] | None = None
         self._leader, self._store, self._kernel, self._loop = leader, store, kernel, kernel.loop
         self._settings: ConsumerSettings = kernel.settings.section("consumers")
         self._heartbeat_s = self._settings.timeout_s / _HEARTBEATS_PER_TIMEOUT
@@ -182,7 +179,7 @@ class GroupCoordinator:
     def is_finished(self) -> bool:
         """Whether the group has no unread event, unacknowledged event or dead letter."""
         self._follow_tail()
-        return self.position.cursor >= self._leader.last and not self.group.unacked and not self.dead_sequences()
+        return not self._has_unread and not self.group.unacked and not self.dead_sequences()
 
     async def pull(self, pull: PullEvents) -> PulledEvents:
         """Serve a pull: wait for events, persist their assignment, and return them with their attempt numbers.
@@ -296,33 +293,32 @@ class GroupCoordinator:
         while unread := [event for event in self.group.unacked.values() if event.sequence not in self._events]:
             await self._load(unread)
 
-    def note_wider(self, pattern: str) -> None:
-        """Note that a consumer waits with a wider pattern, so that `redefine` can name the events that it misses."""
-        if self._wider is None or self._wider[0] != pattern:
-            self._follow_tail()
-            self._wider = pattern, self.position.cursor
-
-    async def _report_passed(self, pattern: str, former: str, after: int, last: int) -> None:
-        """Warn if an event between two sequence numbers matches `pattern`, and not `former`."""
-        start = after + 1
-        for _ in range(_PASSED_PAGES_MAX):
-            page = await self._leader.read(start, pattern=pattern)
-            if passed := [it.sequence for it in page.events if it.sequence <= last and not overlap(former, it.subject)]:
-                start = passed[0]
-                break
-            if (start := page.next) > last:
-                return
-        detail = f"it skips the events of {pattern} outside {former} from sequence {start} to {last}"
-        self._kernel.warnings.warn(GROUP_SKIPS_EVENTS, self._label, detail)
+    def note_wider(self, pattern: str, since: float) -> None:
+        """Store that a consumer has waited with a wider pattern since a time, so that `redefine` goes back to it."""
+        position = self.position
+        # Before `position.since`, the group has read another pattern, which may have included the added subjects.
+        since = max(since, position.since or 0.0)
+        if position.wider is None or position.wider[0] != pattern or since < position.wider[1]:
+            position.wider = pattern, since
+            self._save_soon()
 
     async def redefine(self, pattern: str, ordered_by: str) -> None:
         """Change the pattern and the ordering field from the group's position on.
 
-        Unacknowledged events outside the new pattern are removed.
+        Unacknowledged events outside the new pattern are removed. For a pattern with which a consumer has waited, the
+        group also reads the events of the added subjects that it has passed meanwhile.
         """
         group, position = self.group, self.position
+        first_passed = sys.maxsize
+        if position.wider is not None and position.wider[0] == pattern:
+            page = await self._leader.read(1, since=position.wider[1], limit=1)
+            first_passed = page.events[0].sequence if page.events else page.next
         await self.load_unacked()
         if pattern != position.pattern:
+            self._follow_tail()
+            if first_passed <= position.cursor:
+                position.passed.append(PassedRange(pattern, position.pattern, first_passed - 1, position.cursor))
+            position.wider = None
             self.former_pattern = position.pattern
             position.since = self._kernel.wall()
             for consumer in list(self._waiting):
@@ -331,26 +327,13 @@ class GroupCoordinator:
             for event in outside:
                 event.is_revived = False  # its dead letter stays
                 self._remove(event)
-            self._follow_tail()
-            unread = (
-                0
-                if includes(pattern, position.pattern)
-                else self._leader.replica.metadata.count(position.cursor, self._leader.last)
-            )
-            if outside or unread > 0:
-                detail = f"the pattern {pattern} skips {len(outside)} unfinished events, and up to {unread} unread ones"
-                self._kernel.warnings.warn(GROUP_SKIPS_EVENTS, self._label, detail)
         self.on_new_events()
-        former, cursor = position.pattern, position.cursor
-        wider, self._wider = self._wider, None
         position.pattern, position.ordered_by = pattern, ordered_by
         self._tail.add(self)
         group.rekey({sequence: order_key(self._events[sequence], ordered_by) for sequence in group.unacked})
         await self.save()
         text = f"group {self.name} of stream {self._leader.name} reads {pattern} with ordered_by={ordered_by or None}"
         self._kernel.journal.write("stream", self._leader.name, text)
-        if wider is not None and wider[0] == pattern != former:
-            await self._report_passed(pattern, former, wider[1], cursor)
 
     def dead_sequences(self) -> list[int]:
         """Return the sequence numbers of the dead letters."""
@@ -383,7 +366,7 @@ class GroupCoordinator:
         """Look up when the oldest unfinished event was stored, for `lag_s` in `describe`."""
         self._follow_tail()
         waiting = (it.sequence for it in self.group.unacked.values() if not it.is_revived)
-        sequence = max(min(waiting, default=self.position.cursor + 1), self._leader.first)
+        sequence = max(min((*waiting, self._first_unread)), self._leader.first)
         if self._oldest_event is None or self._oldest_event[0] != sequence:
             event = self._events.get(sequence) or next(iter((await self._leader.read(sequence, limit=1)).events), None)
             self._oldest_event = None if event is None else (sequence, event.time)
@@ -397,6 +380,7 @@ class GroupCoordinator:
         # The events after the cursor that retention has already removed.
         skipped = max(0, row.count(position.cursor, self._leader.first - 1))
         lag = len(unacked) + row.count(position.cursor, self._leader.last) - skipped
+        lag += sum(row.count(it.cursor, it.last) for it in position.passed)
         age_s = self._kernel.wall() - self._oldest_event[1] if self._oldest_event else 0.0
         problems = {
             "no consumer runs": lag and not self._consumers,
@@ -409,7 +393,7 @@ class GroupCoordinator:
             "pattern": position.pattern,
             "ordered_by": position.ordered_by,
             "consumers": sorted(map(_name_of, self._consumers)),
-            "position": min(unacked, default=position.cursor + 1) - 1,
+            "position": min((*unacked, self._first_unread)) - 1,
             "lag": lag,
             "lag_s": round(max(0.0, age_s), 3) if lag else 0.0,
             "running": sum(bool(each.holder) for each in unacked.values()),
@@ -422,6 +406,14 @@ class GroupCoordinator:
         }
 
     # -- serving
+
+    @property
+    def _first_unread(self) -> int:
+        return min(it.cursor for it in (self.position, *self.position.passed)) + 1
+
+    @property
+    def _has_unread(self) -> bool:
+        return self.position.cursor < self._leader.last or bool(self.position.passed)
 
     @property
     def _is_full(self) -> bool:
@@ -460,7 +452,7 @@ class GroupCoordinator:
             count = min(count, bytes_max // _EVENT_BYTES)
             if runs := group.take(pull.consumer, pull.number, count, bytes_max, self._loop.time()):
                 self._complete_pull(pull.consumer, runs)
-            elif self.position.cursor < self._leader.last and not self._is_full:
+            elif self._has_unread and not self._is_full:
                 try:
                     await self._scan(count)
                 except Exception as error:
@@ -478,19 +470,24 @@ class GroupCoordinator:
     async def _scan(self, count: int) -> None:
         """Read one page of the log, admit up to `count` matching events, and advance the cursor.
 
-        `count` is raised to at least `_SCAN_EVENTS_MIN`.
+        A range that the group has passed comes first, with its own cursor. `count` is at least `_SCAN_EVENTS_MIN`.
         """
         position, count = self.position, max(count, _SCAN_EVENTS_MIN)
+        passed = position.passed[0] if position.passed else None
+        reader, last = (position, sys.maxsize) if passed is None else (passed, passed.last)
         self._is_caught_up = False
-        page = await self._leader.read(position.cursor + 1, limit=max(count, _PAGE_EVENTS_MIN))
+        page = await self._leader.read(reader.cursor + 1, limit=max(count, _PAGE_EVENTS_MIN))
         begin = page.events[0].sequence if page.events else page.next
-        if (missed := self._leader.replica.metadata.count(position.cursor, begin - 1)) > 0:
+        if (missed := self._leader.replica.metadata.count(reader.cursor, min(begin - 1, last))) > 0:
             self._count_expired(missed)
-        position.cursor = page.next - 1
+        reader.cursor = min(page.next - 1, last)
         wanted = {subject for subject in {event.subject for event in page.events} if overlap(position.pattern, subject)}
-        for admitted, event in enumerate(each for each in page.events if each.subject in wanted):
+        if passed is not None:
+            wanted = {it for it in wanted if overlap(passed.pattern, it) and not overlap(passed.former, it)}
+            self._oldest = min(self._oldest, begin)
+        for admitted, event in enumerate(it for it in page.events if it.subject in wanted and it.sequence <= last):
             if admitted == count or self._is_full:
-                position.cursor = event.sequence - 1
+                reader.cursor = event.sequence - 1
                 break
             self._cache_event(event)
             if position.ordered_by and not self._has_seen_field:
@@ -498,6 +495,8 @@ class GroupCoordinator:
                 if not self._has_seen_field:
                     self._warn("may be ordered by a wrong name", f"no event has had the field {position.ordered_by}")
             self.group.admit(UnackedEvent(event.sequence, order_key(event, position.ordered_by), len(event.body)))
+        if reader.cursor == last:
+            del position.passed[0]
         if not wanted:
             await asyncio.sleep(0)
 
@@ -563,10 +562,6 @@ class GroupCoordinator:
             event.is_revived = False  # so that `_remove` keeps the new dead letter
             self._remove(event)
             self._warn("has new dead letters", f"event {event.sequence}: {error}; see `fdn stream dead ls`")
-            policy = self._leader.replica.metadata.policy
-            if letter.event is None and (policy.keep or policy.events_max or policy.bytes_max):
-                detail = f"the dead letter {event.sequence} has {event.size} bytes, which retention will remove"
-                self._kernel.warnings.warn(DEAD_LETTER_WITHOUT_PAYLOAD, self._label, detail)
 
     def _count_expired(self, count: int) -> None:
         self.position.expired += count

@@ -14,14 +14,13 @@ if TYPE_CHECKING:
 
 __all__ = ("DeadLetter", "GroupStore")
 
-_EMBEDDED_BYTES_MAX: Final = 256 * 1024
 _REMOVED_KEY: Final = "fdn.removed_groups"
 _REMOVED_MAX: Final = 64
 _encode: Final = msgspec.msgpack.encode
 
 
 class DeadLetter(msgspec.Struct):
-    """An event that a group has given up. A large event stays in the log only, and `event` is None."""
+    """An event that a group has given up. `event` is None if a release before 0.7.0 has left it in the log only."""
 
     sequence: int
     subject: str
@@ -96,8 +95,6 @@ class GroupStore:
 
     def add_letter(self, name: str, letter: DeadLetter) -> bool:
         """Add or replace a dead letter, for the next `save`. Return False if it exceeds `dead_bytes_max`."""
-        if letter.size > _EMBEDDED_BYTES_MAX:
-            letter.event = None
         encoded = _encode(letter)
         fits = len(encoded) <= self._dead_bytes_left or letter.sequence in self._tables["dead", name]
         if fits:

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import inspect
 import itertools
 import logging
 import math
@@ -41,7 +40,6 @@ from fdn.system_requests.typed import A, Port, Request
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.redefinitions import note_declared
 from fdn.warnings.problems import Problem
-from fdn.warnings.state import GROUP_SPLITS_EVENTS
 
 if TYPE_CHECKING:
     from fdn.assembly.kernel import Kernel
@@ -88,16 +86,11 @@ class ConsumersPart(Part):
 
     async def declare(self, declarations: Sequence[DeclaredSubscription]) -> tuple[()]:
         """Add the apps' subscriptions. Each starts when the node is ready, and waits for its stream."""
-        handlers: dict[tuple[str, str], object] = {}
         for declaration in declarations:
             added = self._add(is_declared=True, **self.kernel.node._subscription_options(declaration))
+            added._declared_at = self.kernel.wall()
             self._unstarted.append(added)
             note_declared(self.kernel.node, declaration, added)
-            function = inspect.unwrap(declaration.handler)
-            code = getattr(function, "__code__", type(function))  # the closures of one `def` may share the work
-            if handlers.setdefault((added.durable, added.pattern), code) is not code:
-                detail = f"two different handlers of {added.pattern} each get only a part of the events"
-                self.kernel.warnings.warn(GROUP_SPLITS_EVENTS, f"the durable group {added.durable}", detail)
         return ()
 
     async def on_declared(self) -> None:

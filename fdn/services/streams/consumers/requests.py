@@ -149,7 +149,8 @@ class JoinGroup(LeaderQuery[int]):
     """Creates a group unless it exists, and returns the group's id.
 
     With a `since` of None, a new group starts at the stream's end. With `adapt`, an existing group without consumers
-    adopts `ordered_by` and `pattern`, provided that `pattern` includes its current pattern.
+    adopts `ordered_by` and `pattern`, provided that `pattern` includes its current pattern. It then reads the added
+    subjects from the time `declared_at` on.
     """
 
     pattern: str
@@ -157,6 +158,7 @@ class JoinGroup(LeaderQuery[int]):
     ordered_by: _Name = ""
     since: _Seconds | None = 0.0
     adapt: bool = False
+    declared_at: _Seconds = 0.0
 
 
 @_operator("fdn.stream.group.update", retry_safety="never", audited=True)

@@ -227,13 +227,10 @@ class StreamGroups:
         coordinator = self.coordinators[name]
         if (coordinator.position.pattern, coordinator.position.ordered_by) != (join.pattern, join.ordered_by):
             may_adapt = join.adapt and includes(valid_pattern(join.pattern), coordinator.position.pattern)
-            conflict = self._conflict(coordinator, join.pattern, join.ordered_by)
-            if may_adapt and coordinator.has_consumers and join.pattern != coordinator.position.pattern:
-                coordinator.note_wider(join.pattern)
-                text = f"{conflict.message}, and skips the added subjects until its consumers have left"
-                raise Conflict(text, hint=conflict.hint)
+            if may_adapt and join.pattern != coordinator.position.pattern:
+                coordinator.note_wider(join.pattern, join.declared_at or self._kernel.wall())
             if not may_adapt or coordinator.has_consumers:
-                raise conflict
+                raise self._conflict(coordinator, join.pattern, join.ordered_by)
             await coordinator.redefine(join.pattern, join.ordered_by)
         await coordinator.save()
         return coordinator.position.id

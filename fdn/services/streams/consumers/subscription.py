@@ -126,6 +126,7 @@ class DurableSubscription(OnLoop[DurableEvent[T]]):
         self._since: float | None = None
         self._problem = ""
         self._is_declared = is_declared  # declared by an app, so no caller could handle a refusal
+        self._declared_at = 0.0  # the cluster's time at which the node has taken that declaration
         self._refusal: Error | None = None  # why the last attempt to join has failed, unless that was an outage
         # whether an attempt of `_join_forever` has ended, and whether any join has ever succeeded
         self._has_tried = self._has_joined = False
@@ -307,6 +308,7 @@ class DurableSubscription(OnLoop[DurableEvent[T]]):
                 since = None if from_end else self._since
                 # The last field is `adapt`: only an app's declaration may change an existing group.
                 join = JoinGroup(stream, self.pattern, self.durable, options.ordered_by, since, self._is_declared)
+                join.declared_at = self._declared_at
                 uid = await stream_uid(self._port, stream, self.pattern, timeout_s)
                 group_id = await self._port.send_request(join, timeout_s)
                 consumer = f"{self._consumer_id}-{next(self._joins)}"  # each feed numbers its pulls from 1

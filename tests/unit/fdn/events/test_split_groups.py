@@ -1,18 +1,33 @@
+import contextlib
+
+import pytest
+
 import fdn
 from fdn.testing import Cluster, virtual
 
 
+async def log(level: int): ...
+
+
+async def ring(level: int): ...
+
+
+@pytest.mark.parametrize("option", ["queue", "durable"])
+@pytest.mark.parametrize(
+    ("pattern", "group", "handler", "is_refused"),
+    [
+        ("robot.*", "g", ring, True),
+        ("robot.alarm", "g", ring, True),
+        ("robot.*", "g", log, False),
+        ("robot.*", "other", ring, False),
+        ("door.*", "g", ring, False),
+    ],
+)
 @virtual
-async def test_different_handlers_that_compete_in_one_group_get_a_warning(caplog):
+async def test_different_handlers_may_not_compete_in_one_group(option, pattern, group, handler, is_refused):
     app = fdn.App()
-
-    async def log(level: int): ...
-
-    async def ring(level: int): ...
-
-    for queue, first, second in [("mixed", "robot.>", ring), ("same", "robot.>", log), ("apart", "robot.pose", ring)]:
-        app.subscribe(first, queue=queue)(log)
-        app.subscribe("robot.alarm" if queue != "same" else "robot.stop", queue=queue)(second)
-    async with Cluster(1, app=app):
-        (warning,) = (it for it in caplog.messages if "group_splits_events" in it)
-        assert "group mixed" in warning
+    app.subscribe("robot.*", **{option: "g"})(log)
+    app.subscribe(pattern, **{option: group})(handler)
+    async with Cluster() as cluster:
+        with pytest.raises(fdn.ConfigError, match=f"{option}='g'") if is_refused else contextlib.nullcontext():
+            await cluster.start("worker", app)

@@ -50,21 +50,6 @@ async def test_an_event_whose_handler_a_stop_cancels_is_handled_again():
 
 
 @virtual
-async def test_two_different_handlers_in_one_group_get_a_warning(caplog):
-    app = fdn.App()
-
-    async def mail(order: int): ...
-
-    async def bill(order: int): ...
-
-    for name, handler in (("twice", mail), ("twice", mail), ("mixed", mail), ("mixed", bill), ("alone", bill)):
-        app.subscribe("orders", durable=name, handler_timeout=5)(handler)
-    async with Cluster(1, app=app):
-        (warning,) = (it for it in caplog.messages if "group_splits_events" in it)
-        assert "group mixed" in warning
-
-
-@virtual
 async def test_a_client_learns_that_its_stream_lacks_a_data_dir():
     app = fdn.App()
     app.stream("orders", ["orders.>"], copies=1)

@@ -1,23 +1,31 @@
 """Retention overtakes a durable group or its dead letters."""
 
 import pytest
+from msgspec.structs import replace
 
+from fdn.services.streams.consumers.group_store import GroupStore
 from fdn.testing import virtual
 from tests.unit.fdn.services.streams.consumers.orders import ask, collect, group, ordering, refuse
 
 
+@pytest.mark.parametrize("is_earlier", [False, True])
 @virtual
-async def test_a_dead_letter_without_its_payload_is_not_retried_and_stays(caplog):
+async def test_a_large_dead_letter_keeps_its_payload_unless_an_earlier_release_stored_it(is_earlier, monkeypatch):
+    def add_without_payload(store, name, letter):
+        return add_letter(store, name, replace(letter, event=None) if letter.sequence == 1 else letter)
+
+    add_letter = GroupStore.add_letter
+    if is_earlier:
+        monkeypatch.setattr(GroupStore, "add_letter", add_without_payload)
     async with ordering(events=[bytes(300_000)], events_max=1) as cluster:
         node = cluster[0]
         await node.subscribe("orders.new", refuse, durable="billing", retries=0)
         await cluster.advance(1)
         await node.publish("orders.new", 2)
         await cluster.advance(3)
-        assert await ask(node, "dead.retry") == 1
+        assert await ask(node, "dead.retry") == (1 if is_earlier else 2)
         await cluster.advance(1)
         assert await group(node, "dead", "expired") == [2, 0]
-        assert "cannot retry dead letters" in caplog.text
 
 
 @pytest.mark.parametrize(("is_purged", "counts"), [(False, [1, 0]), (True, [0, 1])])

@@ -111,16 +111,38 @@ async def test_a_new_group_of_an_app_begins_now_when_its_node_has_started():
         assert seen == [1]
 
 
-@pytest.mark.parametrize(("subject", "warns"), [("orders.paid", True), ("orders.new", False)])
+@pytest.mark.parametrize("ending", ["rollout", "command", "failover"])
 @virtual
-async def test_a_widened_group_names_the_events_that_it_has_passed_in_the_rollout(subject, warns, caplog):
-    async with ordering(events=[1]) as cluster:
-        old = await cluster.start("old", consuming([], "orders.new"))
+async def test_a_widened_group_handles_the_events_that_it_has_passed_in_the_rollout(ending):
+    async with ordering(events=[1], consumers={"unacked_max": 2}) as cluster:
+        old_seen, new_seen = [], []
+        old = await cluster.start("old", consuming(old_seen, "orders.new"), stateless=True)
+        await cluster[0].publish("orders.paid", "before the rollout")
         await cluster.advance(1)
-        await cluster.start("new", consuming([]))
+        new = await cluster.start("new", consuming(new_seen), stateless=True)
+        for number in range(2, 10):
+            await new.publish("orders.paid" if number % 4 else "orders.new", number)
         await cluster.advance(1)
-        await cluster[0].publish(subject, 2)
-        await cluster.advance(1)
-        await old.stop()
+        if ending == "failover":
+            await new.stop()
+            await old.stop()
+            await cluster[0].stop()
+            await cluster.start("n1")
+            await cluster.start("new")
+        elif ending == "command":
+            await new.streams.update_group("orders", "billing", pattern="orders.>")
+        else:
+            await old.stop()
+        await cluster.advance(10)
+        assert (old_seen, new_seen) == ([1, 4, 8], [2, 3, 5, 6, 7, 9])
+        assert await group(cluster["n1"], "lag", "expired") == [0, 0]
+
+
+@virtual
+async def test_a_widened_group_handles_what_its_node_publishes_before_the_group_has_changed():
+    async with ordering() as cluster:
+        await (await cluster[0].subscribe("orders.new", collect([]), durable="billing")).close()
+        new = await cluster.start("new", consuming(seen := []))
+        await new.publish("orders.paid", 1)
         await cluster.advance(2)
-        assert ("group_skips_events" in caplog.text, "from sequence 2 to 2" in caplog.text) == (warns, warns)
+        assert seen == [1]
