@@ -6,6 +6,7 @@ function, compiled from a type's description, that stores such defaults. A type 
 
 import dataclasses
 import functools
+import sys
 import typing
 import weakref
 from collections.abc import Callable
@@ -15,6 +16,7 @@ import msgspec
 import msgspec.inspect as kinds
 
 from fdn.messages.type_descriptions import RecordType, classes_of, describe, pydantic_fields, types_in
+from fdn.values import annotations
 from fdn.values.imported_modules import imported
 from fdn.values.type_notes import always_note
 from fdn.values.unset_marks import has_json_mark, is_long_text
@@ -57,6 +59,7 @@ def completing(
         models = ModelDecoder(decoder, _completion_of, checks, may_note)
         models = models if models.is_needed else None
     description = describe((models or decoder).type)
+    _refuse_misread_records(description)
     complete = _CompletionBuilder().build(description)
     decode = (models or decoder).decode
     if reads_json_forms and models is not None and models.has_models:
@@ -66,6 +69,24 @@ def completing(
     elif complete is None and models is None:
         return decoder
     return typing.cast(_D, CompletingDecoder(decoder, decode, complete or _identity, models))
+
+
+def _refuse_misread_records(description: kinds.Type) -> None:
+    """Raise `TypeError` for a record whose values msgspec would change."""
+    for record in (it.cls for it in types_in(description) if isinstance(it, RecordType)):
+        cls = typing.get_origin(record) or record
+        if annotations.type_defaults(record):
+            raise TypeError(f"the type arguments of {cls.__name__} are missing; write them, as in {cls.__name__}[Item]")
+        if _has_extra_items(cls):
+            raise TypeError(f"{cls.__name__} would lose its extra_items; annotate a dict, or use a pydantic model")
+
+
+def _has_extra_items(cls: Any) -> bool:
+    absent = [getattr(sys.modules.get(it), "NoExtraItems", typing.Never) for it in ("typing", "typing_extensions")]
+    if getattr(cls, "__extra_items__", typing.Never) not in (typing.Never, *absent):
+        return True
+    bases = (typing.get_origin(it) or it for it in getattr(cls, "__orig_bases__", ()))
+    return not getattr(cls, "__closed__", None) and any(map(_has_extra_items, bases))
 
 
 def _has_json_form(kind: kinds.Type) -> bool:

@@ -28,6 +28,7 @@ from fdn.values.type_notes import (
     with_note,
     without_notes,
 )
+from fdn.values.unset_marks import has_json_mark
 
 if TYPE_CHECKING:
     from fdn.messages.restorers import NoteReader, Restorer
@@ -64,7 +65,7 @@ def decoder_of(
         return decoder
     inner = completing(decoder, checks=checks, may_note=may_note, reads_json_forms=True)
     part_decoder = functools.partial(cached_decoder, checks=checks, selects=selects)
-    return TypedDecoder(kind, inner, part_decoder, selects)  # type: ignore[return-value]
+    return TypedDecoder(kind, inner, part_decoder, selects, may_note is not always_note)  # type: ignore[return-value]
 
 
 def cached_decoder(kind: Any, **options: Any) -> "msgspec.msgpack.Decoder[Any]":
@@ -87,9 +88,12 @@ class TypedDecoder:
     Args:
         decoder_of: Returns the decoder, with equal options, of an annotation within `annotation`.
         selects: Whether the annotation may drop the fields of a subclass.
+        may_be_old: Whether `inner` allows for senders that write no notes.
     """
 
-    def __init__(self, annotation: Any, inner: Any, decoder_of: Callable[..., Any], selects: bool) -> None:
+    def __init__(
+        self, annotation: Any, inner: Any, decoder_of: Callable[..., Any], selects: bool, may_be_old: bool
+    ) -> None:
         vars(self).update({key: it for key, it in getattr(inner, "__dict__", {}).items() if key != "decode"})
         self.type = inner.type
         self._annotation = annotation
@@ -99,6 +103,7 @@ class TypedDecoder:
         self._selects = selects
         # msgspec hands a noted value to a model as it would to `Any`, so no refusal reveals the note.
         self._has_models = getattr(inner, "models", None) is not None
+        self._trusts_full_maps = may_be_old and self._has_models
 
     def decode(self, data: Any) -> Any:
         """Return the typed value.
@@ -106,6 +111,8 @@ class TypedDecoder:
         Raises:
             ValueError, RecursionError: The data does not match the type.
         """
+        if self._trusts_full_maps and has_json_mark(data):  # no value from JSON is an instance that was validated
+            return self._decoder_of(self._annotation).decode(data)
         if is_noted(data):
             return self._decode_noted(data)
         if self._has_models and may_have_notes(data):

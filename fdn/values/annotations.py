@@ -13,7 +13,7 @@ import sys
 import types
 import typing
 from collections.abc import Callable, Iterator, Mapping
-from typing import Annotated, Any
+from typing import Annotated, Any, Final
 
 from fdn.errors import ConfigError
 
@@ -26,8 +26,11 @@ __all__ = (
     "own_annotations",
     "resolved",
     "signature",
+    "type_defaults",
     "unless_undefined",
 )
+
+_RECORD_MARKS: Final = ("__struct_fields__", "__dataclass_fields__", "__attrs_attrs__", "__required_keys__", "_fields")
 
 
 def hints_of(
@@ -185,6 +188,18 @@ def resolved(kind: Any, bound: Mapping[Any, Any]) -> Any:
     return _unaliased(kind, bound, (), True)
 
 
+def type_defaults(kind: Any) -> tuple[Any, ...]:
+    """Return the type arguments that a bare generic record stands for. msgspec would ignore them; pydantic does not."""
+    if not isinstance(kind, type) or not any(hasattr(kind, it) for it in _RECORD_MARKS):
+        return ()
+    given: dict[Any, Any] = {}
+    for it in getattr(kind, "__parameters__", ()):
+        if not isinstance(it, typing.TypeVar):
+            return ()
+        given[it] = resolved(it.__default__, given) if it.has_default() else it.__bound__ or Any
+    return tuple(given.values()) if any(it.has_default() and given[it] is not Any for it in given) else ()
+
+
 def _unaliased(kind: Any, bound: Mapping[Any, Any], enclosing: tuple[Any, ...], include_extras: bool) -> Any:
     """Replace the aliases and type variables in one type.
 
@@ -196,6 +211,8 @@ def _unaliased(kind: Any, bound: Mapping[Any, Any], enclosing: tuple[Any, ...], 
     if bound and (variables := getattr(kind, "__pydantic_generic_metadata__", {}).get("parameters")):
         with contextlib.suppress(TypeError, RuntimeError):  # pydantic refuses a type that it cannot validate
             return kind[tuple(bound.get(it, it) for it in variables)]
+    if defaults := type_defaults(kind):
+        kind = kind[defaults]
     origin = typing.get_origin(kind)
     written = kind.__args__ if origin is not None and hasattr(kind, "__args__") else ()
     arguments = tuple(_unaliased(it, bound, enclosing, include_extras) for it in written)
@@ -205,6 +222,9 @@ def _unaliased(kind: Any, bound: Mapping[Any, Any], enclosing: tuple[Any, ...], 
             return _undecodable(alias.__name__) if needs_annotation else Any
         value = type(None) if alias.__value__ is None else alias.__value__
         given = dict(zip(alias.__type_params__, arguments, strict=False))
+        for it in alias.__type_params__[len(arguments) :]:
+            if isinstance(it, typing.TypeVar) and it.has_default():
+                given[it] = _unaliased(it.__default__, given, enclosing, include_extras)
         return _unaliased(value, given, (*enclosing, alias), include_extras)
     if origin is Annotated and not include_extras:
         return arguments[0]

@@ -7,6 +7,7 @@ from typing import Any, Protocol  # noqa: F401  (`protocol_of` needs it)
 
 import msgspec
 import pytest
+import typing_extensions
 
 import fdn
 from fdn.messages.binding import signature_of
@@ -403,3 +404,42 @@ async def test_a_cast_fails_at_its_sender_if_its_refuser_may_not_cast():
         await cluster[0].cast_many("purge", [{"number": 1, "force": True}] * 3)
         await settled(cluster)
         assert (await cluster[0].flush(), rollout.runs) == (2, [1])
+
+
+class Page[T = Order](msgspec.Struct):
+    items: list[T]
+
+
+class Book(msgspec.Struct):
+    page: Page
+
+
+class Scores(typing_extensions.TypedDict, extra_items=int):
+    name: str
+
+
+class NamedScores(Scores):
+    title: str
+
+
+type Rows[T = Order] = list[T]
+
+
+@virtual
+async def test_a_bare_generic_has_the_defaults_of_its_parameters():
+    def first(page: Page, rows: Rows) -> Page:
+        return Page([Order(page.items[0].order + rows[0].order)])
+
+    async with Cluster(1) as cluster:
+        cluster[0].serve("first", first)
+        assert await cluster[0].call("first", [Page([Order(1)]), [Order(2)]], returns=Page) == Page([Order(3)])
+
+
+@pytest.mark.parametrize(
+    ("kind", "why"), [(Book, "type arguments of Page"), (Scores, "extra_items"), (list[NamedScores], "extra_items")]
+)
+def test_a_record_that_would_arrive_changed_is_refused_at_its_declaration(kind, why):
+    def handler(value: kind) -> None: ...
+
+    with pytest.raises(fdn.ConfigError, match=why):
+        signature_of("handler", handler)

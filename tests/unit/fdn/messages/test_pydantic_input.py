@@ -17,6 +17,7 @@ import fdn
 from fdn.messages.binding import signature_of
 from fdn.messages.json_forms.json_schema import TypeDescriber
 from fdn.messages.payloads import decode, decode_masked, decoder_for, encode_inline, encode_value, received_form
+from fdn.messages.typed_decoder import decoder_of
 from fdn.services.actors.declaration import ActorMethod
 from fdn.services.tasks.face.signature import TaskSignature
 from fdn.values.type_notes import always_note, never_note
@@ -250,3 +251,12 @@ def test_a_bound_that_a_model_would_ignore_is_refused_at_the_declaration():
     for declare in (signature_of, TaskSignature, ActorMethod):
         with pytest.raises(fdn.ConfigError, match=r"Bounded.sizes.*pydantic.Field"):
             declare("take", take)
+
+
+def test_a_map_from_json_never_counts_as_a_built_dataclass():
+    @pydantic.dataclasses.dataclass
+    class Country:
+        code: Annotated[str, AfterValidator(str.upper)]
+
+    fields = with_json_mark(msgspec.msgpack.encode({"code": "de"}))
+    assert decoder_of(Country, checks=True, may_note=never_note).decode(fields).code == "DE"
