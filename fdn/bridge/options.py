@@ -24,7 +24,7 @@ from fdn.values.units import parse_duration
 
 __all__ = ("KINDS", "BridgeOptions", "parse_socket", "read_sockets")
 
-_TYPED: Final = "bind connect body limit heartbeat secret keys server"  # the options of every typed socket
+_TYPED: Final = "bind connect body limit secret keys server"  # the options of every typed socket
 # For each type of socket: the options that select a use, each with its further options. "" is the default use.
 _CALLER: Final = {
     "": "timeout retries concurrency envelope spread ttl lease",
@@ -157,6 +157,9 @@ def _checked(kind: str, values: dict[str, Any]) -> BridgeOptions:
             "options, and let the program read with a REP socket, which sends an empty reply after each event"
         )
     allowed = f"{use} {uses[use]} {'' if kind == 'tunnel' else _TYPED}".split()
+    # A heartbeat waits behind the data. On a one-way socket, it would end each connection whose queue is full.
+    if kind in ("req", "dealer", "rep", "router"):
+        allowed.append("heartbeat")
     if unused := [key for key in values if key not in allowed]:
         raise ValueError(f"{unused[0]}= has no effect here; this socket takes {', '.join(allowed)}")
     binds = "bind" in values

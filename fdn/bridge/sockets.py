@@ -85,8 +85,6 @@ _COMMON: Final = {
 # With IMMEDIATE, a queue ends with its connection. A restarted program then gets no message of its predecessor.
 _ROUTER: Final = zmq.ROUTER, {zmq.IMMEDIATE: 1, zmq.ROUTER_MANDATORY: 1, zmq.ROUTER_HANDOVER: 1}
 _DEALER: Final = zmq.DEALER, {zmq.IMMEDIATE: 1}
-# A heartbeat waits behind the data. On a one-way socket, it would therefore end each connection whose queue is full.
-_ONE_WAY: Final = {zmq.HEARTBEAT_IVL: 0}
 _Counterpart: TypeAlias = tuple[int, dict[zmq.SocketOption, Any]]  # a socket type with its own options
 # By `options.kind`, which is the type of the *program's* socket: the socket that the bridge opens for it.
 _COUNTERPARTS: Final[dict[str, _Counterpart]] = {
@@ -94,10 +92,10 @@ _COUNTERPARTS: Final[dict[str, _Counterpart]] = {
     "dealer": _ROUTER,
     "rep": _DEALER,
     "router": _DEALER,
-    "pub": (zmq.SUB, {**_ONE_WAY, zmq.SUBSCRIBE: b""}),
-    "sub": (zmq.XPUB, {**_ONE_WAY, zmq.IMMEDIATE: 1, zmq.XPUB_NODROP: 1}),
-    "push": (zmq.PULL, _ONE_WAY),
-    "pull": (zmq.PUSH, {**_ONE_WAY, zmq.IMMEDIATE: 1}),
+    "pub": (zmq.SUB, {zmq.SUBSCRIBE: b""}),
+    "sub": (zmq.XPUB, {zmq.IMMEDIATE: 1, zmq.XPUB_NODROP: 1}),
+    "push": (zmq.PULL, {}),
+    "pull": (zmq.PUSH, {zmq.IMMEDIATE: 1}),
 }
 
 

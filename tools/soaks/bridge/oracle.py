@@ -126,7 +126,7 @@ class _Bridge:
         for number, link in enumerate(links[:1] if is_typed else links):
             kind, *options = line.replace("NAME", f"seed{case.seed}-{number}").split()
             options.append(f"connect={link.bound}" if side else f"bind={link.dialled}")
-            options += ["heartbeat=1s"] * (is_typed and case.plan.has_heartbeats)
+            options += ["heartbeat=1s"] * (case.plan.has_heartbeats and kind in ("req", "dealer", "rep", "router"))
             self._words += f"--{kind}", " ".join(options)
 
     def start(self) -> bool:

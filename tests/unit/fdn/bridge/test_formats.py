@@ -52,6 +52,7 @@ def test_spellings_of_one_socket(line):
         ("sub bind=1 subscribe=dev/#", "a wildcard of MQTT"),
         ("router connect=1 serve=a concurrency=2", "envelope=id"),
         ("pull bind=1 subscribe=a", "queue="),
+        ("sub bind=1 heartbeat=1s", "heartbeat= has no effect"),
         ("sub bind=1 subscribe=a*", "not a subject"),
     ],
 )
