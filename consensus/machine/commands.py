@@ -6,7 +6,6 @@ only when all members know it.
 """
 
 import enum
-from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import msgspec
@@ -22,11 +21,13 @@ __all__ = (
     "Command",
     "Compare",
     "Delete",
+    "Expire",
     "ExpireSessions",
     "Failure",
     "FailureCode",
     "Get",
     "Guard",
+    "KeepingAdd",
     "KeyValue",
     "OpenReserve",
     "OpenSession",
@@ -35,6 +36,7 @@ __all__ = (
     "Property",
     "Put",
     "RefillQueue",
+    "Replace",
     "Result",
     "SessionCommand",
     "SetAbsentWaiters",
@@ -136,6 +138,8 @@ class Get(msgspec.Struct, frozen=True, array_like=True, tag="Get/1"):
 class Add(msgspec.Struct, frozen=True, array_like=True, tag="Add/1"):
     """A transaction operation that adds to a decimal number. A missing key counts as 0.
 
+    The key keeps its expiry, unless the transaction has a `ttl`. An ephemeral key keeps its owner.
+
     Attributes:
         key: The key.
         amount: The number to add, which may be negative.
@@ -143,6 +147,20 @@ class Add(msgspec.Struct, frozen=True, array_like=True, tag="Add/1"):
 
     key: str
     amount: int = 1
+
+
+class Replace(Put, frozen=True, tag="Replace/1"):
+    """Change the value of a key, and keep its owner and its expiry. A missing key stays missing."""
+
+
+class KeepingAdd(Add, frozen=True, tag="Add/2"):
+    """Add to a key, and keep its owner and its expiry. In the log, `Add/1` makes the key permanent."""
+
+
+class Expire(Delete, frozen=True, tag="Expire/1"):
+    """Delete the expiry record of `key` if it holds `record`, and with it the key, unless a `Put` has followed it."""
+
+    record: bytes = b""
 
 
 class Compare(msgspec.Struct, frozen=True, array_like=True):
@@ -192,8 +210,8 @@ class Txn(msgspec.Struct, frozen=True, array_like=True, tag="Txn/1"):
     """
 
     when: tuple[Compare, ...] = ()
-    then: tuple[Put | Delete | Get | Add, ...] = ()
-    otherwise: tuple[Put | Delete | Get | Add, ...] = ()
+    then: tuple[Put | Delete | Get | Add | Replace | KeepingAdd | Expire, ...] = ()
+    otherwise: tuple[Put | Delete | Get | Add | Replace | KeepingAdd | Expire, ...] = ()
     guards: tuple[Guard, ...] = ()
 
 
@@ -364,8 +382,8 @@ class TruncatedEntries(tuple[KeyValue, ...]):
         return cut
 
 
-class TxnResult(Subscriptable, frozen=True, array_like=True, dict=True, tag="TxnResult/1"):
-    """The result of a transaction.
+class TxnResult(Subscriptable, frozen=True, array_like=True, tag="TxnResult/1"):
+    """The result of a transaction. It is true if `succeeded` is.
 
     Attributes:
         succeeded: Whether all conditions held.
@@ -389,13 +407,7 @@ class TxnResult(Subscriptable, frozen=True, array_like=True, dict=True, tag="Txn
         return sum(self.totals)
 
     def __bool__(self) -> bool:
-        if not self.succeeded and (report := vars(self).get("on_truth_test")) is not None:
-            report()
-        return True
-
-    def _report_truth_test(self, report: Callable[[], None]) -> None:
-        """Call `report` whenever a program tests this failed result for truth. A copy does not."""
-        vars(self)["on_truth_test"] = report
+        return self.succeeded
 
 
 Result = TxnResult | Claim | Failure | int | None

@@ -13,11 +13,14 @@ from fdn.consensus.machine.commands import (
     Add,
     Compare,
     Delete,
+    Expire,
     Get,
+    KeepingAdd,
     KeyValue,
     Operator,
     Property,
     Put,
+    Replace,
     TruncatedEntries,
     Txn,
     TxnResult,
@@ -28,6 +31,8 @@ from fdn.consensus.machine.limits import MachineLimits
 __all__ = ("KeyValueStore", "TooMuch")
 
 _DIGITS_MAX: Final = 40  # digits of a number that `Add` works on: more than any counter needs
+# Precedes a key in the key of its expiry record. The record counts while both have the same revision.
+_EXPIRY_PREFIX: Final = "fdn.ttl/"
 
 
 class TooMuch(Exception):
@@ -77,7 +82,7 @@ class KeyValueStore:
         for branch in (txn.then, txn.otherwise):
             if not branch:
                 continue
-            if Add in map(type, branch):
+            if any(isinstance(it, Add) for it in branch):
                 self._check_sums(branch)
             added = sum(map(_added_bytes, branch))
             if added and self._bytes + added > limits.bytes_max:
@@ -89,8 +94,12 @@ class KeyValueStore:
         changes: list[KeyChange] = []
         entries: list[tuple[KeyValue, ...]] = []
         for operation in txn.then if holds else txn.otherwise:
-            if isinstance(operation, Put):
+            if isinstance(operation, Replace):
+                entries.append(self._replace(operation.key, operation.value, revision, changes))
+            elif isinstance(operation, Put):
                 entries.append(self._put(operation, revision, session, changes))
+            elif isinstance(operation, Expire):
+                entries.append(self._expire(operation, revision, changes))
             elif isinstance(operation, Delete):
                 entries.append(self._delete(operation, revision, changes))
             elif isinstance(operation, Get):
@@ -185,6 +194,22 @@ class KeyValueStore:
         changes.append(KeyChange(revision, put.key, now, before))
         return () if before is None else (before,)
 
+    def _replace(self, key: str, value: bytes, revision: int, changes: list[KeyChange]) -> tuple[KeyValue, ...]:
+        if (before := self._entries.get(key)) is None:
+            return ()
+        record = self._entries.get(_EXPIRY_PREFIX + key)
+        if record is not None and record.modified == before.modified:
+            self._put(Put(record.key, record.value), revision, 0, changes)
+        return self._put(Put(key, value, ephemeral=True), revision, before.session, changes)
+
+    def _expire(self, expire: Expire, revision: int, changes: list[KeyChange]) -> tuple[KeyValue, ...]:
+        record = self._entries.get(_EXPIRY_PREFIX + expire.key)
+        if record is not None and record.value == expire.record:
+            self._remove(record.key, revision, changes)
+            if (entry := self._entries.get(expire.key)) is not None and entry.modified == record.modified:
+                self._remove(entry.key, revision, changes)
+        return ()
+
     def _set(self, entry: KeyValue) -> None:
         """Insert or replace an entry, and update the sorted keys, the size and the ephemeral keys."""
         before = self._entries.get(entry.key)
@@ -202,7 +227,10 @@ class KeyValueStore:
     def _add(self, add: Add, revision: int, session: int, changes: list[KeyChange]) -> tuple[KeyValue, ...]:
         before = self._entries.get(add.key)
         total = add.amount + (0 if before is None else int(before.value))
-        self._put(Put(add.key, b"%d" % total), revision, session, changes)
+        if before is not None and isinstance(add, KeepingAdd):
+            self._replace(add.key, b"%d" % total, revision, changes)
+        else:
+            self._put(Put(add.key, b"%d" % total), revision, session, changes)
         return (self._entries[add.key],)
 
     def _check_sums(self, branch: Iterable[Put | Delete | Get | Add]) -> None:

@@ -16,7 +16,7 @@ from fdn.cli.input_files import read_stdin, text_of
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, Output, Printer, note, printable, write_raw
 from fdn.cli.watch_loop import retry_read
-from fdn.coordination.key_value.kv_validation import ttl_seconds, warn_of_ignored_fields
+from fdn.coordination.key_value.kv_validation import refuse_unused_fields, ttl_seconds
 from fdn.coordination.key_value.paging import pages
 from fdn.coordination.key_value.watch_cursor import revision_of, with_cursor
 from fdn.errors import BadRequest, Conflict, NotFound
@@ -90,7 +90,7 @@ def get(invocation: Invocation, /, key: str, consistency: str, raw: bool) -> Non
 @click.option(
     "--revision", type=int, help="Write only if KEY last changed at this revision; 0 requires that KEY does not exist."
 )
-@click.option("--ttl", metavar="DURATION", help="Delete KEY after this time, unless it is written again.")
+@click.option("--ttl", metavar="DURATION", help="Delete KEY after this time, unless it is put again.")
 @click.argument("key")
 @click.argument("value")
 @click.pass_obj
@@ -226,7 +226,7 @@ def txn(invocation: Invocation, /, transaction: str) -> None:
     """Run a TRANSACTION atomically: JSON with `when`, `then` and `otherwise`; - reads it from standard input.
 
     `when` lists conditions, each a `key` with a `value`, a `modified` revision or a `version` that it must have. If all
-    hold, the operations of `then` are done, else those of `otherwise`; an `op` is `put`, `delete` or `get`.
+    hold, the operations of `then` are done, else those of `otherwise`; an `op` is `put`, `add`, `delete` or `get`.
     """
     try:
         given = json.loads(text_of(read_stdin(), "standard input") if transaction == "-" else transaction)
@@ -243,8 +243,8 @@ def txn(invocation: Invocation, /, transaction: str) -> None:
 
 
 def _txn(invocation: Invocation, request: Mapping[str, Any]) -> dict[str, Any]:
+    refuse_unused_fields(request)
     with connected(invocation) as client:
-        warn_of_ignored_fields(request.values(), lambda: client._warnings)
         result: dict[str, Any] = send_request(
             client, "fdn.kv.txn", {**request, "timeout_s": invocation.timeout_s * _TIMEOUT_SHARE}
         )

@@ -6,12 +6,12 @@ reads, transactions and long polls.
 
 from __future__ import annotations  # puts the declared fields into `vars(cls)`, where the release's guard finds them
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any, Final
 
 from fdn.client.port import ClientPort
 from fdn.client.write_sessions import EphemeralSessions, WriteSessions, call_with_retries
-from fdn.coordination.key_value.kv_validation import guard_of, ttl_seconds
+from fdn.coordination.key_value.kv_validation import guard_of, is_permanent, ttl_seconds
 from fdn.coordination.key_value.results import RowList
 from fdn.coordination.key_value.verbs import KvMethods
 from fdn.coordination.key_value.watch_cursor import revision_of, with_cursor
@@ -24,6 +24,7 @@ _SESSION_TTL_S: Final = 60.0  # short, because many scripts write one key and ex
 _EPHEMERAL_TTL_S: Final = 15.0
 _REPLY_MARGIN: Final = 0.25  # the fraction of a long poll's wait that its timeout adds, so that the reply can arrive
 _POLL_S_MIN: Final = 0.01
+_PERMANENT_S: Final = 1e10  # the highest `ttl_s` of the wire
 
 
 class ClientRow(AttributeDict):
@@ -49,25 +50,19 @@ class ClientChange(AttributeDict):
 
 
 class ClientTxnResult(AttributeDict):
-    """A client's result of a transaction: a dict with the fields of `fdn.TxnResult`, which are also attributes."""
+    """A client's result of a transaction: a dict with the fields of `fdn.TxnResult`, which are also attributes.
 
-    __slots__ = ("_on_truth_test",)
+    It is true if `succeeded` is.
+    """
+
+    __slots__ = ()
     succeeded: bool  # whether all conditions held
     rows: list[list[ClientRow]]  # the entries of each operation
     count: int  # the number of keys that the operations found
     revision: int  # the store's revision after the transaction
 
     def __bool__(self) -> bool:
-        if (report := getattr(self, "_on_truth_test", None)) is not None:
-            report()
-        return len(self) > 0
-
-    def __getstate__(self) -> None:
-        """Leave the callback out of copies and pickles."""
-
-    def _report_truth_test(self, report: Callable[[], None]) -> None:
-        """Call `report` whenever a program tests this failed result for truth."""
-        self._on_truth_test = report
+        return bool(self.get("succeeded"))
 
 
 class ClientKv(KvMethods[ClientRow, RowList[ClientRow], ClientChange, ClientTxnResult]):
@@ -99,14 +94,15 @@ class ClientKv(KvMethods[ClientRow, RowList[ClientRow], ClientChange, ClientTxnR
     async def _commit(self, steps: dict[str, Any], ttl: Any, guard: Any, timeout: Duration | None) -> ClientTxnResult:
         if (ttl_s := ttl_seconds(ttl)) is not None:
             steps["ttl_s"] = ttl_s
+        elif is_permanent(ttl) and any(it.get("op") == "add" for it in (*steps["then"], *steps.get("otherwise", ()))):
+            steps["ttl_s"] = _PERMANENT_S
         if guard is not None:
             fence = guard_of(guard)
             steps["guards"] = [{"kind": str(fence.kind), "name": fence.name, "token": fence.token}]
         is_ephemeral = any(it.get("ephemeral") for it in (*steps["then"], *steps.get("otherwise", ())))
         sessions = self._ephemeral_sessions if is_ephemeral else self._sessions
         done = await self._finish(sessions.write("fdn.kv.txn", steps, self._timeout(timeout)))
-        if done.pop("dropped_expiry", False) and ttl is None:
-            self._warn_of_dropped_expiry()
+        done.pop("dropped_expiry", None)  # from a node of the last release
         return ClientTxnResult(done, rows=[[*map(ClientRow, rows)] for rows in done["rows"]])
 
     async def _next_revision(self, key: str, prefix: bool) -> int:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from fdn.coordination.key_value.kv_validation import warn_of_ignored_fields
+from fdn.coordination.key_value.kv_validation import refuse_unused_fields
 from fdn.coordination.raft_group.member import ConsensusMember
 from fdn.coordination.raft_group.vote_hand_over import hand_over_vote, safety_of_stop
 from fdn.keys.sealed_secrets import check_transaction, mask_config_entries
@@ -98,7 +98,7 @@ class ConsensusPart(Part):
     async def handle_request(self, name: str, payload: Any) -> Any:
         if name == "fdn.kv.txn":
             check_transaction(payload)
-            warn_of_ignored_fields(payload.values() if isinstance(payload, dict) else (), lambda: self.kernel.warnings)
+            refuse_unused_fields(payload)
         reply = await self._member.handle_request(name, payload)
         if name.startswith("fdn.kv."):
             mask_config_entries(reply)

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from fdn.keys.rules import prefix_pattern
 from fdn.parts import ADMIN, PARTS, Permission, Requests, typed_request
-from fdn.values.raw_values import EXPIRY_PREFIX
+from fdn.values.raw_values import EXPIRY_PREFIX, is_sequence_mark, written_key
 
 __all__ = ("UNRESTRICTED_REQUESTS", "acts_of", "advised_act", "is_audited", "owners_of", "permission_of")
 
@@ -122,12 +122,16 @@ def _fill_template(template: str, fields: Mapping[Any, Any]) -> str:
 def _transaction_acts(fields: Mapping[Any, Any]) -> Iterator[tuple[str, str]]:
     """Yield the acts and subjects that the conditions, operations and guards of a key-value transaction need."""
     for condition in _mappings_in(fields, "when"):
-        yield "read", _key_subject(condition)  # the condition's outcome reveals the value
+        # The condition's outcome reveals the value. A sequence's mark has none, and is tested by each writer.
+        key = _key_subject(condition)
+        yield ("write", written_key(key)) if is_sequence_mark(key) else ("read", key)
     expiries = {EXPIRY_PREFIX + _key_subject(it) for it in _mappings_in(fields, "when")}
     for operation in (*_mappings_in(fields, "then"), *_mappings_in(fields, "otherwise")):
         if operation.get("op") == "get" and not operation.get("prefix") and _key_subject(operation) in expiries:
             continue  # the condition already requires permission to read the key that this expiry belongs to
-        yield "read" if operation.get("op") == "get" else "write", _key_subject(operation)
+        subject = _key_subject(operation)
+        subject = written_key(subject) if operation.get("op") == "put" else subject
+        yield "read" if operation.get("op") == "get" else "write", subject
         if operation.get("op") != "get":
             for name in owners_of(str(operation.get("key", "")), bool(operation.get("prefix"))):
                 yield "admin", f"rows.{name}"

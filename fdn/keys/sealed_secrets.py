@@ -87,5 +87,5 @@ def check_transaction(payload: Any) -> None:
         for step in branch if isinstance(branch, list | tuple) else ():
             is_ours = isinstance(step, dict) and str(step.get("key")).startswith(CONFIG_PREFIX)
             # A step with `op` is an operation; any other step is a condition.
-            if is_ours and (step["op"] in ("put", "add") if "op" in step else step.get("value") is not None):
+            if is_ours and (step["op"] in ("put", "replace", "add") if "op" in step else step.get("value") is not None):
                 raise Denied(f"the keys under {CONFIG_PREFIX} hold the live configuration", hint="use `fdn config set`")

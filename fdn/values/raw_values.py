@@ -5,9 +5,30 @@ from typing import Any, Final
 from fdn.errors import BadRequest
 from fdn.values.imported_modules import imported
 
-__all__ = ("EXPIRY_PREFIX", "bytes_of", "refuse_empty", "valid_text")
+__all__ = (
+    "COUNTER_PREFIX",
+    "EXPIRY_PREFIX",
+    "SEQUENCE_MARK",
+    "bytes_of",
+    "is_sequence_mark",
+    "refuse_empty",
+    "valid_text",
+    "written_key",
+)
 
 EXPIRY_PREFIX: Final = "fdn.ttl/"  # followed by a key: the metadata record that holds this key's expiry time
+COUNTER_PREFIX: Final = "fdn.counter/"
+SEQUENCE_MARK: Final = "/fdn.sequence"  # follows a counter's key: an empty record that a sequence has drawn from it
+
+
+def is_sequence_mark(key: str) -> bool:
+    """Return whether a key marks a counter as that of a sequence."""
+    return key.endswith(SEQUENCE_MARK) and key.startswith(COUNTER_PREFIX)
+
+
+def written_key(key: str) -> str:
+    """Return the key whose permission covers a write of `key`. An expiry record or a mark belongs to its key."""
+    return key.removesuffix(SEQUENCE_MARK) if is_sequence_mark(key) else key.removeprefix(EXPIRY_PREFIX)
 
 
 def valid_text(what: str, text: object) -> str:

@@ -57,13 +57,13 @@ def test_no_python_is_left_out(document: Path):
 CARELESS = """
 import logging
 from fdn.testing import Cluster, virtual
-from fdn.warnings.state import UPDATE_DROPS_EXPIRY
+from fdn.warnings.kinds import WarningKind
 
 @virtual
 async def main():
     logging.basicConfig(filename="unread.log", level=logging.ERROR)
     async with Cluster(1) as cluster:
-        cluster[0]._warnings.warn(UPDATE_DROPS_EXPIRY, "line 1", "a planted mistake")
+        cluster[0]._warnings.warn(WarningKind("sample", "", "mend it"), "line 1", "a planted mistake")
 
 main()
 """
@@ -76,7 +76,7 @@ def test_a_page_runs_under_strict_and_fails_for_a_warning_in_any_log(tmp_path: P
     stage.end()
     stage.write("careless.py", CARELESS)
     stage.run(f"sh -c '{sys.executable} careless.py 2> /dev/null'")
-    with pytest.raises(AssertionError, match=r"\[fdn warning update_drops_expiry\]"):
+    with pytest.raises(AssertionError, match=r"\[fdn warning sample\]"):
         stage.end()
 
 

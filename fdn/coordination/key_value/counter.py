@@ -4,18 +4,16 @@ import asyncio
 import os
 from typing import Final
 
-from fdn.consensus.machine import Add, KeyValue
+from fdn.consensus.machine import Add, Compare, Operator, Property, Put
 from fdn.coordination.key_value.kv import Kv
 from fdn.errors import BadRequest
 from fdn.system_requests.handle import Handle
 from fdn.values.durations import Duration
-from fdn.warnings.state import COUNTER_SHARES_SEQUENCE
+from fdn.values.raw_values import COUNTER_PREFIX, SEQUENCE_MARK
 
 __all__ = ("COUNTER_PREFIX", "RESTORED_MIN", "Counter", "Sequence")
 
-COUNTER_PREFIX: Final = "fdn.counter/"
 RESTORED_MIN: Final = 2**50  # only a restore or a recovery makes revisions this large
-_SEQUENCES_MAX: Final = 4096  # the sequences whose last block one node or client remembers
 
 
 class Counter(Handle):
@@ -29,22 +27,29 @@ class Counter(Handle):
         self._kv = kv
         self._name = name
         self._key = f"{COUNTER_PREFIX}{name}"
-        # The row after the last reservation of each sequence of this node or client, by key.
-        self._reserved: dict[str, KeyValue] = kv._port.cached_handle(Sequence, lambda _: {})
+        self._mark = self._key + SEQUENCE_MARK  # exists once a sequence has drawn from this counter
 
     def __repr__(self) -> str:
         return f"<counter {self._key!r}>"
 
     async def add(self, amount: int = 1, *, timeout: Duration | None = None) -> int:
-        """Add `amount`, and return the new value. A counter starts at 0."""
-        entry = await self._increment(amount, timeout)
-        if (reserved := self._reserved.get(self._key)) is not None and reserved.created == entry.created:
-            detail = "its value includes the numbers of the sequence of this name"
-            self._kv._port.warnings.warn(COUNTER_SHARES_SEQUENCE, f"counter {self._name}", detail)
-        return int(entry.value)
+        """Add `amount`, and return the new value. A counter starts at 0.
 
-    async def _increment(self, amount: int, timeout: Duration | None = None) -> KeyValue:
-        return (await self._kv.txn(then=[Add(self._key, amount)], timeout=timeout)).rows[0][0]
+        Raises:
+            BadRequest: A sequence has drawn numbers under this name.
+        """
+        result = await self._kv.txn(await self._if_unmarked(timeout), [Add(self._key, amount)], timeout=timeout)
+        if not result.succeeded:
+            raise BadRequest(
+                f"the counter {self._name!r} holds the numbers of the sequence of that name",
+                hint="give the counter another name; add to it only to seed the sequence, before the first number",
+            )
+        return int(result.rows[0][0].value)
+
+    async def _if_unmarked(self, timeout: Duration | None) -> list[Compare]:
+        """Return the condition that no sequence has drawn. The permissions of an older member do not know the mark."""
+        is_confirmed = await self._kv._port.may_note(timeout)
+        return [Compare(self._mark, Property.VERSION, Operator.EQUAL, 0)] if is_confirmed else []
 
     async def get(self, *, timeout: Duration | None = None) -> int:
         """Return the current value."""
@@ -87,20 +92,9 @@ class Sequence(Handle):
 
     async def _reserve(self) -> int:
         """Return the last number of a new block. A key that was created after a restore counts from its revision."""
-        entry = await self._counter._increment(self._block)
-        self._note_reservation(entry)
-        return int(entry.value) + (entry.created if entry.created >= RESTORED_MIN else 0)
-
-    def _note_reservation(self, entry: KeyValue) -> None:
-        """Remember a reservation, and warn if a subtraction has made its block overlap an earlier one."""
         counter = self._counter
-        earlier = counter._reserved.get(counter._key)
-        is_later = earlier is not None and earlier.created == entry.created and earlier.modified < entry.modified
-        # Each earlier write but a seeding one has added at least 1. A process that has never drawn can check that too.
-        drawn = max(entry.version - 2, int(earlier.value) if earlier is not None and is_later else 0)
-        if 0 <= int(entry.value) - self._block < drawn:
-            detail = "it repeats numbers, because the counter of this name was lowered"
-            counter._kv._port.warnings.warn(COUNTER_SHARES_SEQUENCE, f"sequence {counter._name}", detail)
-        if len(counter._reserved) >= _SEQUENCES_MAX:
-            counter._reserved.clear()
-        counter._reserved[counter._key] = entry
+        draw = Add(counter._key, self._block)
+        when = await counter._if_unmarked(None)
+        result = await counter._kv.txn(when, [draw, Put(counter._mark, b"")] if when else [draw], [draw])
+        entry = result.rows[0][0]
+        return int(entry.value) + (entry.created if entry.created >= RESTORED_MIN else 0)

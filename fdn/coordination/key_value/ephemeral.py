@@ -1,21 +1,20 @@
-"""Remembers the keys that one node or client has written as ephemeral.
+"""Keeps the lifetime of a key until the upgrade is confirmed, while the log has no operation for that.
 
-The store gives an ephemeral key to the session of its latest writer. So only the owner can rewrite such a key and keep
-its lifetime. Another writer would take the key over, and its exit would delete the key while the owner still runs.
-
-An entry names its session by a number that the owner never learns. The owner therefore remembers its keys.
+The writer reads the key and its expiry record, and writes both again. The store gives an ephemeral key to the session
+of its latest writer, so only the owner can keep such a key. An entry names its session by a number that the owner never
+learns. The owner therefore remembers its keys.
 """
 
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping
+from typing import Any, Final
 
-from fdn.warnings.state import EPHEMERAL_KEY_MADE_PERMANENT
+from fdn.errors import Conflict
+from fdn.values.raw_values import EXPIRY_PREFIX
 
-if TYPE_CHECKING:
-    from fdn.warnings.log import WarningLog
+__all__ = ("OwnEphemeralKeys", "current_expiry", "lifetime_keys", "unconfirmed_error")
 
-__all__ = ("OwnEphemeralKeys", "report_permanence")
-
-_KEYS_MAX: Final = 65_536  # a forgotten key counts as another process's, so its update warns
+_KEY_BYTES_MAX: Final = 1024  # `MachineLimits.key_bytes_max`
+_KEYS_MAX: Final = 65_536  # a forgotten key counts as another process's
 
 
 class OwnEphemeralKeys(dict[str, None]):
@@ -30,9 +29,22 @@ class OwnEphemeralKeys(dict[str, None]):
                 self.pop(oldest, None)
 
 
-def report_permanence(warnings: "WarningLog", method: str, *, is_done: bool = False) -> None:
-    """Warn that a write makes an ephemeral key permanent. Unless the write `is_done`, `strict` raises `BadRequest`."""
-    from fdn.runtime.diagnostics.call_site import call_site
+def lifetime_keys(key: str) -> list[str]:
+    """Return `key`, and the key of its expiry record if it can have one."""
+    record = EXPIRY_PREFIX + key
+    return [key, record] if len(record.encode()) <= _KEY_BYTES_MAX else [key]
 
-    report = warnings.warn if is_done else warnings.warn_or_refuse
-    report(EPHEMERAL_KEY_MADE_PERMANENT, method + call_site(), "the write makes an ephemeral key permanent")
+
+def current_expiry(rows: Mapping[str, Any], key: str) -> Any:
+    """Return the expiry record of `key` among rows of one revision, or None if the key does not expire."""
+    record = rows.get(EXPIRY_PREFIX + key)
+    return record if record is not None and key in rows and rows[key].modified == record.modified else None
+
+
+def unconfirmed_error(key: str) -> Conflict:
+    """Return the error for a write that cannot keep the lifetime of its key yet."""
+    return Conflict(
+        f"this write cannot keep the lifetime of {key!r} until the cluster's upgrade is confirmed",
+        hint="run `fdn upgrade confirm`, or pass ttl=math.inf to make the key permanent",
+        maybe_carried_out=False,
+    )

@@ -1,15 +1,17 @@
 """Keys with a TTL, built from ordinary transactions, so that the state machine needs no clock.
 
 A write with a `ttl` also writes the expiry record `fdn.ttl/KEY`, in the same transaction. When the key is due, the
-leader deletes it, on condition that it still has the revision of that record. So any later write replaces the expiry.
+leader deletes it, on condition that it still has the revision of that record. So a later `Put` ends the expiry.
+A write that keeps the expiry writes the record again, with the same value.
 """
 
 import asyncio
 import contextlib
 import heapq
+import itertools
 import math
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 import msgspec
 
@@ -26,21 +28,27 @@ from fdn.consensus.machine import (
     Txn,
     TxnResult,
 )
-from fdn.coordination.key_value.kv_validation import EXPIRY_PREFIX
+from fdn.consensus.machine.commands import Expire, KeepingAdd, Replace
+from fdn.coordination.key_value.ephemeral import current_expiry, lifetime_keys, unconfirmed_error
+from fdn.coordination.key_value.kv_validation import EXPIRY_PREFIX, is_permanent
 from fdn.coordination.requests.messages import ConsensusReply
 from fdn.coordination.requests.requester import Requester
-from fdn.errors import Error
+from fdn.errors import Denied, Error
+from fdn.values.durations import Duration
 
 if TYPE_CHECKING:
     from fdn.coordination.raft_group.raft_driver import RaftDriver
 
-__all__ = ("ExpirySweeper", "added_entries", "has_dropped_expiry", "with_expiry", "without_expiry")
+__all__ = ("ExpirySweeper", "keeping_lifetimes", "with_expiry", "without_expiry")
 
 _BATCH_KEYS: Final = 64  # each takes two of a transaction's 128 operations
 _FOLLOWER_DELAY_S: Final = 1.0  # a follower acts only if the leader is late, as after its restart with a wrong clock
 # The delay before a failed deletion is tried again.
 _RETRY_S: Final = 0.5
 _TIMEOUT_S: Final = 5.0
+
+_Operation: TypeAlias = Put | Delete | Get | Add
+_Commit: TypeAlias = Callable[[Txn], Awaitable[TxnResult]]
 
 
 class _Expiry(msgspec.Struct):
@@ -62,29 +70,61 @@ def with_expiry(txn: Txn, ttl_s: float, now: float) -> Txn:
 
 
 def without_expiry(txn: Txn, result: TxnResult) -> TxnResult:
-    """Return the result of `with_expiry(txn)` as the result of `txn`."""
+    """Return the result of `txn`, without the rows of the expiry records that were appended to it."""
     count = len(txn.then if result.succeeded else txn.otherwise)
     return TxnResult(result.succeeded, result.rows[:count], result.revision)
 
 
-def added_entries(txn: Txn, result: TxnResult) -> list[KeyValue]:
-    """Return the entries of users' keys that existed before an `Add` of `txn` changed them."""
-    branch = txn.then if result.succeeded else txn.otherwise
-    added = [rows[0] for step, rows in zip(branch, result.rows, strict=False) if isinstance(step, Add) and rows]
-    return [entry for entry in added if entry.version > 1 and not entry.key.startswith("fdn.")]
+async def keeping_lifetimes(txn: Txn, ttl: Duration | None, may_keep: bool, commit: _Commit) -> Txn:
+    """Return `txn` in the form in which each `Add` and `Replace` keeps the lifetime of its key.
+
+    Args:
+        ttl: The transaction's `ttl`. An infinite one lets `Add` end the lifetime. Pass any other to `with_expiry` next.
+        may_keep: Whether the cluster may store `key_rules`. If not, the transaction writes the expiry records itself.
+        commit: Executes a transaction that only reads.
+
+    Raises:
+        Conflict: The transaction needs `key_rules`, which the cluster may not store yet.
+    """
+    kinds = (Replace,) if is_permanent(ttl) else (Replace, Add)
+    if not (changes := [it for it in txn.then + txn.otherwise if type(it) in kinds]):
+        return txn
+    rows = {} if may_keep else await _read_lifetimes(changes, commit)
+
+    def converted(branch: tuple[_Operation, ...]) -> Iterator[_Operation]:
+        for it in branch:
+            if isinstance(it, Add) and may_keep and Add in kinds:
+                yield KeepingAdd(it.key, it.amount)
+            else:
+                yield Put(it.key, it.value) if isinstance(it, Replace) and not may_keep else it
+        for it in branch if rows and ttl is None else ():
+            if type(it) in kinds and (record := current_expiry(rows, it.key)) and not _ends_lifetime(branch, it.key):
+                yield Put(record.key, record.value)
+
+    return Txn(txn.when, tuple(converted(txn.then)), tuple(converted(txn.otherwise)), txn.guards)
 
 
-def has_dropped_expiry(group: "RaftDriver", written: KeyValue) -> bool:
-    """Return whether the write of this entry has made an expiring key permanent. A lagging replica may miss that."""
-    machine = group.machine
-    if not (expiries := machine.get(Get(EXPIRY_PREFIX + written.key))):
-        return False
-    earlier = list(machine.get(Get(written.key)))  # this replica may not have applied the write yet
-    with contextlib.suppress(Compacted):
-        changes = machine.history.since(written.modified, written.key)
-        earlier += [change.before for change in changes if change.key == written.key and change.before is not None]
-    expiring = (written.created, written.version - 1, expiries[0].modified)
-    return any((entry.created, entry.version, entry.modified) == expiring for entry in earlier)
+async def _read_lifetimes(changes: Sequence[_Operation], commit: _Commit) -> dict[str, KeyValue]:
+    """Return the rows of the changed keys and of their expiry records. Refuse a change that needs `key_rules`."""
+    # fdn's own counters and latches have no lifetime, and save the read.
+    changed = dict.fromkeys(it.key for it in changes if isinstance(it, Replace) or not it.key.startswith("fdn."))
+    rows: dict[str, KeyValue] = {}
+    for keys in itertools.batched(changed, _BATCH_KEYS, strict=False):
+        # These conditions always hold. The permission for a condition covers the key's expiry record.
+        when = tuple(Compare(key, Property.VERSION, Operator.UNEQUAL, -1) for key in keys)
+        with contextlib.suppress(Denied):  # a writer need not have the right to read
+            found = await commit(Txn(when, tuple(Get(it) for key in keys for it in lifetime_keys(key))))
+            rows |= {row.key: row for each in found.rows for row in each}
+    for it in changes:
+        if rows[it.key].session if it.key in rows else isinstance(it, Replace):
+            raise unconfirmed_error(it.key)
+    return rows
+
+
+def _ends_lifetime(branch: Sequence[_Operation], key: str) -> bool:
+    """Return whether a branch puts or deletes `key`."""
+    has_prefix = any(isinstance(it, Delete) and it.prefix and key.startswith(it.key) for it in branch)
+    return has_prefix or any(type(it) in (Put, Delete) and it.key == key for it in branch)
 
 
 class ExpirySweeper:
@@ -103,6 +143,7 @@ class ExpirySweeper:
         wall: Callable[[], float],
         is_leader: Callable[[], bool],
         is_time_confirmed: Callable[[], bool] = lambda: True,
+        may_expire: Callable[[], bool] = lambda: False,
     ) -> None:
         self._machine = group.machine
         self._requester = requester
@@ -110,6 +151,7 @@ class ExpirySweeper:
         self._wall = wall
         self._is_leader = is_leader
         self._is_time_confirmed = is_time_confirmed
+        self._may_expire = may_expire  # whether the cluster may store `Expire`
         self._has_guessed = False  # whether a record got its whole `ttl` because the time was unconfirmed
         self._replayed = group.log.last_index  # the log up to here was written before this start
         self._seen = 0  # the last revision that was processed
@@ -137,6 +179,8 @@ class ExpirySweeper:
             if not changes:
                 return
             for change in changes:
+                if change.now is not None and change.before is not None and change.now.value == change.before.value:
+                    continue  # the write has kept the expiry
                 self._due.pop(change.key, None)
                 if change.now is not None:
                     # `now` is the new entry. A revision minus `skipped`, the revisions that restores left out, is its
@@ -210,8 +254,11 @@ class ExpirySweeper:
 
     def _deletion(self, expiries: dict[str, float]) -> Txn:
         """Return the transaction that deletes these expiry records, and each key that has not been rewritten."""
+        records = [entry for key in expiries for entry in self._machine.get(Get(key))]
+        if self._may_expire():  # a condition on its revision would always fail for a busy counter
+            return Txn(then=tuple(Expire(it.key.removeprefix(EXPIRY_PREFIX), record=it.value) for it in records))
         when, then = [], []
-        for expiry in (entry for key in expiries for entry in self._machine.get(Get(key))):
+        for expiry in records:
             key = expiry.key.removeprefix(EXPIRY_PREFIX)
             # Equal revisions mean that the key was not written since its expiry record.
             is_current = any(entry.modified == expiry.modified for entry in self._machine.get(Get(key)))

@@ -5,7 +5,7 @@ runs in a task, which the program's next request can overtake. So each such requ
 revision too, and the lowest one counts.
 
 A watch with `since` has no cursor until a poll has returned changes, or has waited in vain. Until then it compares the
-nonces itself. Every watch compares the cluster's id. After a difference, it warns and follows the new store.
+nonces itself. Every watch compares the cluster's id. After a difference, it raises `Compacted`.
 """
 
 import contextlib
@@ -19,7 +19,6 @@ from fdn.errors import ConfigError, Error
 from fdn.system_requests.reason_codes import reason_of
 from fdn.system_requests.watch_iterator import WatchIterator
 from fdn.values.raw_values import valid_text
-from fdn.warnings.state import WATCH_STARTS_LATE
 
 if TYPE_CHECKING:
     import asyncio
@@ -154,8 +153,8 @@ class _Position:
                 if is_shown(change.key, self._key):
                     yield change
             if found.compacted:
-                self._since = await self._after_compaction(found.compacted)
-            elif is_first and not found.changes:
+                raise self._kv._compacted_error(self._since, found.compacted)
+            if is_first and not found.changes:
                 self._since, self._nonce = int(found.next), after
             elif after > 0 or found.next != self._since:  # a node without a majority sends no nonces
                 self._since, self._nonce = found.next, 0
@@ -182,14 +181,6 @@ class _Position:
             if self._port.is_closed():
                 raise
         return await self._next_reply()
-
-    async def _after_compaction(self, oldest: int) -> int:
-        """Return the current revision for a watch that has reported nothing and has named no revision. Else raise."""
-        if not self._is_implicit:
-            raise self._kv._compacted_error(self._since, oldest)
-        detail = "the store has discarded the changes between the call and the first read"
-        self._port.warnings.warn(WATCH_STARTS_LATE, "kv.watch", detail)
-        return await self._kv._next_revision(self._key, self._prefix)
 
     async def _start(self) -> None:
         if self._port.is_closed():  # a request would reopen the client

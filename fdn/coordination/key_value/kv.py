@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from fdn.consensus.machine import Get, Guard, KeyChange, KeyValue, Put, Txn, TxnResult
-from fdn.coordination.key_value.expiry import added_entries, without_expiry
+from fdn.coordination.key_value.expiry import keeping_lifetimes, without_expiry
 from fdn.coordination.key_value.idle_watches import IdleWatch, IdleWatchPoller
 from fdn.coordination.key_value.kv_requests import read_kind, transaction_of
 from fdn.coordination.key_value.kv_validation import guard_of, ttl_seconds
@@ -76,10 +76,9 @@ class Kv(KvMethods[KeyValue, RowTuple[KeyValue], KeyChange, TxnResult]):
 
     async def _commit(self, steps: dict[str, Any], ttl: Any, guard: Any, timeout: Duration | None) -> TxnResult:
         operation = transaction_of(steps, _guards(guard))
-        result = await self._execute(operation, timeout, ttl)
-        if ttl is None and (added := added_entries(operation, result)) and await self._bridge.drops_expiry(added):
-            self._warn_of_dropped_expiry()
-        return result
+        commit = functools.partial(self._execute, timeout=timeout)
+        keeping = await keeping_lifetimes(operation, ttl, self._bridge.may_keep(), commit)
+        return without_expiry(operation, await self._execute(keeping, timeout, ttl))
 
     async def _execute(self, operation: Txn, timeout: Duration | None, ttl: Duration | None = None) -> TxnResult:
         timeout_s = self._timeout(timeout)

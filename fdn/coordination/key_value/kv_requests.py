@@ -30,8 +30,9 @@ from fdn.consensus.machine import (
     Txn,
     TxnResult,
 )
-from fdn.coordination.key_value.expiry import added_entries, without_expiry
-from fdn.coordination.key_value.kv_validation import is_shown
+from fdn.consensus.machine.commands import Replace
+from fdn.coordination.key_value.expiry import keeping_lifetimes, without_expiry
+from fdn.coordination.key_value.kv_validation import is_shown, ttl_seconds
 from fdn.coordination.key_value.reserved_keys import covers_reserved_keys, spare_reserved_keys
 from fdn.coordination.requests.awaiting import execute_operation, send_request
 from fdn.coordination.requests.messages import ConsensusReply, ConsensusRequestKind, KeyWatchReply, KeyWatchRequest
@@ -77,7 +78,7 @@ class _Condition(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class _Operation(msgspec.Struct, forbid_unknown_fields=True):
-    """`put` with a value, `add` with an amount, `delete` or `get`."""
+    """`put` or `replace` with a value, `add` with an amount, `delete` or `get`."""
 
     op: str
     key: str
@@ -103,7 +104,7 @@ class _Txn(_KvPayload):
     session: int = 0  # the client's own session; 0 for the session of the serving node
     sequence: int = 0
     acknowledged: int = 0
-    # the TTL of the keys that the transaction writes
+    # the TTL of the keys that the transaction writes; above 100 years, it makes them permanent
     ttl_s: Annotated[float, msgspec.Meta(gt=0, le=1e10)] | None = None
 
 
@@ -136,7 +137,7 @@ class KvRequests:
     Args:
         sessions_max: The number of sessions that clients may open here. One client may open half of them.
         expiring: Returns a transaction whose keys expire after the given seconds.
-        drops_expiry: Returns whether the write of one of the given entries has made an expiring key permanent.
+        may_keep: Returns whether the cluster may store `key_rules`.
     """
 
     def __init__(
@@ -145,9 +146,9 @@ class KvRequests:
         loop: asyncio.AbstractEventLoop,
         sessions_max: int,
         expiring: Callable[[Txn, float], Txn],
-        drops_expiry: Callable[[list[KeyValue]], bool] = lambda _: False,
+        may_keep: Callable[[], bool],
     ) -> None:
-        self._drops_expiry = drops_expiry
+        self._may_keep = may_keep
         self._expiring = expiring
         self._requester = requester
         self._loop = loop
@@ -186,26 +187,25 @@ class KvRequests:
 
     async def _txn(self, fields: _Txn) -> dict[str, Any]:
         requested = _transaction(fields, tuple(Guard(guard.kind, guard.name, guard.token) for guard in fields.guards))
-        operation = requested if fields.ttl_s is None else self._expiring(requested, fields.ttl_s)
+        # Commits in this node's session, so that only the last transaction uses the client's sequence number.
+        unnumbered = functools.partial(self._commit, _Txn(fields.timeout_s))
+        operation = await keeping_lifetimes(requested, fields.ttl_s, self._may_keep(), unnumbered)
+        if (ttl_s := ttl_seconds(fields.ttl_s)) is not None:
+            operation = self._expiring(operation, ttl_s)
         if covers_reserved_keys(operation):
             read_entries = functools.partial(self._request, ConsensusRequestKind.READ, timeout_s=fields.timeout_s)
-            # Commits in this node's session, so that only the last transaction uses the client's sequence number.
-            unnumbered = functools.partial(self._commit, _Txn(fields.timeout_s))
             result = await spare_reserved_keys(
                 operation, read_entries, functools.partial(self._commit, fields), unnumbered
             )
         else:
             result = await self._commit(fields, operation)
         result = without_expiry(requested, result)
-        reply = {
+        return {
             "succeeded": result.succeeded,
             "rows": list(map(_entry_maps, result.rows)),
             "count": sum(result.totals),
             "revision": result.revision,
         }
-        if fields.ttl_s is None and self._drops_expiry(added_entries(requested, result)):
-            reply["dropped_expiry"] = True
-        return reply
 
     async def _commit(self, fields: _Txn, operation: Txn) -> TxnResult:
         if not fields.session:
@@ -313,13 +313,15 @@ def _operation(fields: _Operation) -> Put | Delete | Get | Add:
     match fields.op:
         case "put":
             return Put(fields.key, bytes_of(fields.value), fields.ephemeral)
+        case "replace":
+            return Replace(fields.key, bytes_of(fields.value))
         case "delete":
             return Delete(fields.key, fields.prefix)
         case "get":
             return Get(fields.key, fields.prefix, fields.start, fields.limit)
         case "add":
             return Add(fields.key, fields.amount)
-    raise BadRequest(f"op={fields.op!r}", hint="expected put, add, delete or get")
+    raise BadRequest(f"op={fields.op!r}", hint="expected put, replace, add, delete or get")
 
 
 def _entry_maps(entries: tuple[KeyValue, ...]) -> list[dict[str, Any]]:

@@ -3,16 +3,13 @@
 A stored value is bytes. Text is stored as UTF-8, and a typed value as JSON, which any language can read.
 """
 
-from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, TypeAlias
+from collections.abc import Iterable, Mapping
+from typing import Any, ClassVar, Final, Protocol, TypeAlias
 
 from fdn.errors import BadRequest
 from fdn.values.arrays import plain_integer
 from fdn.values.durations import NO_LIMIT_S, Duration, refuse_months, to_seconds
-from fdn.values.raw_values import EXPIRY_PREFIX, bytes_of, valid_text
-
-if TYPE_CHECKING:
-    from fdn.warnings.log import WarningLog
+from fdn.values.raw_values import EXPIRY_PREFIX, bytes_of, is_sequence_mark, valid_text
 
 __all__ = (
     "EXPIRY_PREFIX",
@@ -23,11 +20,12 @@ __all__ = (
     "encode_compared",
     "encode_value",
     "guard_of",
+    "is_permanent",
     "is_shown",
     "is_typed",
     "operation_maps",
+    "refuse_unused_fields",
     "ttl_seconds",
-    "warn_of_ignored_fields",
 )
 
 LATCH_COUNT_SUFFIX: Final = "/fdn.count"  # follows a latch's key: the record of the first countdown's count
@@ -40,11 +38,13 @@ _PLAIN: Final = frozenset((str, bytes, int, bool))
 _PROPERTIES: Final = ("value", "created", "modified", "version")  # indexed by the values of `fdn.Property`
 _OPERATORS: Final = ("equal", "unequal", "less", "greater")  # indexed by the values of `fdn.Operator`
 _COMPARED: Final = ("value", "modified", "version", "created")  # a condition compares the first of these that it has
-# By operation, the fields that the store accepts and ignores.
-_IGNORED: Final = {
-    "put": ("prefix", "start", "limit"),
+# By operation, the fields that have no effect.
+_UNUSED: Final = {
+    "put": ("prefix", "start", "limit", "amount"),
+    "replace": ("ephemeral", "prefix", "start", "limit", "amount"),
     "add": ("value", "ephemeral", "prefix", "start", "limit"),
-    "delete": ("value", "start", "limit"),
+    "delete": ("value", "ephemeral", "start", "limit", "amount"),
+    "get": ("value", "ephemeral", "amount"),
 }
 
 
@@ -100,17 +100,22 @@ def ttl_seconds(ttl: Duration | None) -> float | None:
     refuse_months("ttl", ttl)
     seconds = to_seconds("ttl", ttl, longest=None)
     if seconds is not None and (seconds <= 0 or isinstance(ttl, bool)):
-        raise BadRequest(f"ttl={ttl!r}", hint="expected a duration above 0, or None for a permanent key")
+        raise BadRequest(f"ttl={ttl!r}", hint="expected a duration above 0, or math.inf for a permanent key")
     # A huge TTL, such as `math.inf`, means a permanent key.
     return None if seconds is None or seconds > 100 * NO_LIMIT_S else seconds
+
+
+def is_permanent(ttl: Duration | None) -> bool:
+    """Return whether a `ttl` states that a key has no lifetime. None states nothing."""
+    return ttl is not None and ttl_seconds(ttl) is None
 
 
 def is_shown(key: str, prefix: str) -> bool:
     """Return whether a listing or watch of `prefix` shows `key`.
 
-    Expiry records show only under their own prefix, and a latch's stored count only under its own key.
+    Expiry records show only under their own prefix. A latch's count and a sequence's mark show only under their keys.
     """
-    if key.endswith(LATCH_COUNT_SUFFIX) and key.startswith("fdn.latch/"):
+    if is_sequence_mark(key) or (key.endswith(LATCH_COUNT_SUFFIX) and key.startswith("fdn.latch/")):
         return key == prefix
     return not key.startswith(EXPIRY_PREFIX) or prefix.startswith(EXPIRY_PREFIX)
 
@@ -144,31 +149,28 @@ def operation_maps(given: Iterable[Any]) -> list[dict[str, Any]]:
     return [_checked(it if isinstance(it, Mapping) else _operation(it)) for it in steps]
 
 
-def warn_of_ignored_fields(branches: Iterable[Any], warnings: "Callable[[], WarningLog]") -> None:
-    """Warn of conditions and operations that are maps, and have fields without effect. `strict` raises `BadRequest`.
-
-    Args:
-        branches: The lists `when`, `then` and `otherwise`. Other values are skipped.
-        warnings: Returns the warning log, which a client loads lazily.
-    """
+def refuse_unused_fields(transaction: Any) -> None:
+    """Raise `BadRequest` if a map in `when`, `then` or `otherwise` has a field without effect, or lacks its value."""
+    branches = transaction.values() if isinstance(transaction, Mapping) else ()
     for step in [it for branch in branches if isinstance(branch, list | tuple) for it in branch]:
         if not isinstance(step, dict):
             continue
-        if step.get("op") == "put" and "value" not in step:
-            from fdn.warnings.state import PUT_WITHOUT_VALUE
-
-            warnings().warn_or_refuse(
-                PUT_WITHOUT_VALUE, "a transaction's put", "it has no value, and stores empty text"
+        name = str(step.get("op", "condition"))
+        if name in ("put", "replace") and "value" not in step:
+            raise BadRequest(
+                f"the {name} of {step.get('key')!r:.80} has no value",
+                hint='add the value, or write "value": "" for empty text',
             )
         if "op" in step:
-            ignored = [it for it in _IGNORED.get(str(step["op"]), ()) if step.get(it)]
+            # A client may send every field with its default.
+            unused = [it for it in _UNUSED.get(name, ()) if step.get(it) and (it, step[it]) != ("amount", 1)]
         else:
-            ignored = [it for it in _COMPARED if it in step and step[it] is not None][1:]
-        if ignored:
-            from fdn.warnings.state import TXN_IGNORES_FIELD
-
-            place = f"{ignored[0]} in a transaction's {step.get('op', 'condition')}"
-            warnings().warn_or_refuse(TXN_IGNORES_FIELD, place, f"the store ignores {', '.join(ignored)}")
+            unused = [it for it in _COMPARED if step.get(it) is not None][1:]
+        if unused:
+            raise BadRequest(
+                f"the {name} for {step.get('key')!r:.80} cannot use {', '.join(unused)}",
+                hint="remove the field" if "op" in step else "write one condition for each property",
+            )
 
 
 def _steps(name: str, given: Any) -> Iterable[Any]:

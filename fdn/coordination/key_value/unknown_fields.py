@@ -8,12 +8,11 @@ List items have no names, so each is traced in two steps: from *new* to *known*,
 that `[{"id": "a", "n": 1, "x": 9}]` is stored, and that the type lacks `x`. The update sets `n` to 2, and inserts an
 item in front. The text field `"id": "a"` still identifies the item, so it gets `x` back.
 
-The merged value must decode to the same object as the new value, or it is not used. For example, a validator may read a
-field's former name, and prefer it to the updated field.
+The merged value must decode to the same object as the new value, or the update is refused. For example, a validator may
+read a field's former name, and prefer it to the updated field.
 """
 
 import collections
-from collections.abc import Callable
 from typing import Any, Final
 
 import msgspec
@@ -28,8 +27,12 @@ _parse: Final = msgspec.json.Decoder(float_hook=msgspec.Raw).decode  # a decimal
 _encode: Final = msgspec.json.encode
 
 
-def with_unknown_fields(stored: bytes, new: bytes, kind: Any, on_loss: Callable[[], None]) -> bytes:
-    """Return `new` with the fields of `stored` that `kind` lacks. Call `on_loss` if some of them cannot be kept."""
+def with_unknown_fields(key: str, stored: bytes, new: bytes, kind: Any) -> bytes:
+    """Return `new` with the fields of `stored` that `kind` lacks.
+
+    Raises:
+        BadRequest: Some of those fields cannot be kept.
+    """
     if kind in (bytes, str) or not new.startswith((b"{", b"[")):
         return new
     decode = kv_value_decoder(kind, checks_fields=False)
@@ -44,8 +47,11 @@ def with_unknown_fields(stored: bytes, new: bytes, kind: Any, on_loss: Callable[
     except BadRequest, RecursionError:
         is_equivalent = False
     if unplaced or not is_equivalent:
-        on_loss()
-    return merged if is_equivalent else new
+        raise BadRequest(
+            f"the update of {key!r} would drop stored fields that its type lacks",
+            hint="declare the stored fields, or keep a list's items in a dict; to drop the fields, write with cas",
+        )
+    return merged
 
 
 def is_stored_form(stored: bytes, value: Any) -> bool:

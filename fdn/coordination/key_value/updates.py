@@ -16,7 +16,6 @@ A gap is random up to `gap_trips`, and at least `_GAP_TRIPS_MIN`. A contended wr
 
 import asyncio
 import collections
-import functools
 import inspect
 import math
 import random
@@ -24,15 +23,12 @@ import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from fdn.coordination.key_value.ephemeral import report_permanence
-from fdn.coordination.key_value.kv_validation import EXPIRY_PREFIX, cas_condition, ttl_seconds
+from fdn.coordination.key_value.kv_validation import cas_condition
 from fdn.coordination.key_value.unknown_fields import with_unknown_fields
 from fdn.errors import BadRequest, DeadlineExceeded
 from fdn.messages.kv_codec import encode_kv_value, kv_value_decoder
 from fdn.scopes.background import done_within
-from fdn.values.durations import Duration
 from fdn.values.raw_values import valid_text
-from fdn.warnings.state import UPDATE_DROPS_EXPIRY, UPDATE_DROPS_FIELDS
 
 if TYPE_CHECKING:
     from fdn.coordination.key_value.verbs import KvMethods
@@ -47,7 +43,6 @@ _TURNS_MAX: Final = 16  # writes of one process between two gaps, while its call
 _BACKOFF_TRIPS: Final = 6
 _TRIP_S_MIN: Final = 0.0005
 _TRIP_S_MAX: Final = 0.1
-_KEY_BYTES_MAX: Final = 1024  # `MachineLimits.key_bytes_max`
 
 
 class _LastWrite(NamedTuple):
@@ -65,7 +60,6 @@ class _LastWrite(NamedTuple):
     trip_s: float
     gap_trips: float = 0.0
     turns: int = 0  # the writes since the last gap
-    session: bool = False  # true for an ephemeral key, like `KeyValue.session`
 
 
 _NOTHING: Final = _LastWrite("", b"", 0, -math.inf, 0.0)
@@ -76,7 +70,6 @@ class KvUpdater:
 
     def __init__(self, kv: "KvMethods[Any, Any, Any, Any]") -> None:
         self._kv = kv
-        self._warnings = kv._port.warnings
         self._clock = clock = kv._port.steady
         self._blocks = blocks = kv._port.blocks
         # seeded from the clock, so that runs in virtual time are reproducible
@@ -113,12 +106,10 @@ class KvUpdater:
                 new = await self._compute(function, None if current is None else decode(key, current))
                 data = encode_kv_value(new, kind, await self._kv._may_omit(timeout_s))
                 if entry is not None:
-                    data = with_unknown_fields(entry.value, data, kind, lambda: self._warn_of_fields(function))
+                    data = with_unknown_fields(key, entry.value, data, kind)
                 sent_at = self._clock()
                 former = 0 if entry is None else entry.modified
-                is_ephemeral = bool(former and entry.session) and self._stays_ephemeral(key, options["ttl"])
-                put = {"op": "put", "key": key, "value": data, "ephemeral": is_ephemeral}
-                result = await self._write(key, put, former, options)
+                result = await self._kv._write_if(cas_condition(key, former, None), data, **options)
                 if not result.succeeded:
                     entry = next(iter(result.rows[0]), None)
                     conflicts += 1
@@ -129,11 +120,6 @@ class KvUpdater:
                         await self._wait(self._event(), trips * self._trip_s(sent_at))
                         entry = None
                 else:
-                    # The second result is the expiry record. An equal revision means that the former entry had a TTL.
-                    if any(expiry.modified == former for entries in result.rows[1:] for expiry in entries):
-                        self._warnings.warn(
-                            UPDATE_DROPS_EXPIRY, _place_of(function), "an expiring key has become permanent"
-                        )
                     # Another process writes the key too: this update has lost a race, or the key has changed since
                     # `last`.
                     is_contended = conflicts or (
@@ -145,7 +131,7 @@ class KvUpdater:
                         else last.gap_trips // 2
                     )
                     self._last = _LastWrite(
-                        key, data, result.revision, sent_at, self._trip_s(sent_at), gap, last.turns + 1, is_ephemeral
+                        key, data, result.revision, sent_at, self._trip_s(sent_at), gap, last.turns + 1
                     )
                     self._written[key] = self._last
                     return kv_value_decoder(kind, checks_fields=False)(key, data)
@@ -157,21 +143,6 @@ class KvUpdater:
             maybe_carried_out=False,
             conflicts=conflicts,
         )
-
-    def _stays_ephemeral(self, key: str, ttl: Duration | None) -> bool:
-        """Return whether the update keeps a key ephemeral. Warn if it makes another process's key permanent."""
-        if ttl is None and key not in self._kv._ephemeral_keys:
-            report_permanence(self._warnings, "kv.update")
-        return key in self._kv._ephemeral_keys and (ttl is None or ttl_seconds(ttl) is not None)
-
-    async def _write(self, key: str, put: dict[str, Any], revision: int, options: dict[str, Any]) -> Any:
-        """Compare and set. If the write may end an expiry, the same transaction reads the expiry record."""
-        when = [cas_condition(key, revision, None)]
-        transact = functools.partial(self._kv.txn, when, otherwise=[{"op": "get", "key": key}], **options)
-        has_ttl = options["ttl"] is not None
-        if has_ttl or not revision or len((EXPIRY_PREFIX + key).encode()) > _KEY_BYTES_MAX:
-            return await transact(then=[put])
-        return await transact(then=[put, {"op": "get", "key": EXPIRY_PREFIX + key}])
 
     async def _after_gap(self, key: str) -> _LastWrite:
         """Leave a gap for other processes if one is due, and return this handle's recent write of the key."""
@@ -195,9 +166,6 @@ class KvUpdater:
             getattr(new, "close", bool)()
             raise BadRequest("a blocking client cannot run an `async def` in update", hint="pass a plain function")
         return await new
-
-    def _warn_of_fields(self, function: Callable[[Any], Any]) -> None:
-        self._warnings.warn(UPDATE_DROPS_FIELDS, _place_of(function), "the write drops fields that the type lacks")
 
     def _trip_s(self, sent_at: float) -> float:
         return min(max(self._clock() - sent_at, _TRIP_S_MIN), _TRIP_S_MAX)
@@ -229,9 +197,3 @@ class KvUpdater:
             else:
                 del self._queues[key]
                 self._written.pop(key, None)
-
-
-def _place_of(function: Callable[..., Any]) -> str:
-    """Name an update by its function, because keys often hold ids or tokens."""
-    code = getattr(inspect.unwrap(function), "__code__", None)
-    return "kv.update" if code is None else f"kv.update with {code.co_name} at {code.co_filename}:{code.co_firstlineno}"

@@ -11,11 +11,10 @@ import abc
 import contextlib
 import functools
 import math
-import weakref
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar, cast, overload
 
-from fdn.coordination.key_value.ephemeral import OwnEphemeralKeys, report_permanence
+from fdn.coordination.key_value.ephemeral import OwnEphemeralKeys, current_expiry, lifetime_keys, unconfirmed_error
 from fdn.coordination.key_value.key_watch import KeyChangeIterator, StartingWatches
 from fdn.coordination.key_value.kv_validation import (
     Storable,
@@ -23,9 +22,10 @@ from fdn.coordination.key_value.kv_validation import (
     condition_maps,
     encode_compared,
     encode_value,
+    is_permanent,
     is_typed,
     operation_maps,
-    warn_of_ignored_fields,
+    refuse_unused_fields,
 )
 from fdn.coordination.key_value.paging import pages
 from fdn.coordination.key_value.results import Deletion, ValueDict
@@ -37,7 +37,6 @@ from fdn.values.durations import Duration, to_seconds
 from fdn.values.imported_modules import imported
 from fdn.values.raw_values import valid_text
 from fdn.values.tables import AttributeDict
-from fdn.warnings.state import EPHEMERAL_KEY_MADE_PERMANENT, TXN_ALWAYS_TRUE, UPDATE_DROPS_EXPIRY
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -73,7 +72,6 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
 
     def __init__(self, port: "Port") -> None:
         self._port = port
-        # The keys that this handle has written as ephemeral, so that it notices a write that would make one permanent.
         self._ephemeral_keys = OwnEphemeralKeys()
         self._starting_watches = StartingWatches()
 
@@ -208,7 +206,7 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
         Args:
             key: The key, up to 1 KiB.
             value: The value, up to 1 MiB: bytes, a string, or a dataclass, Struct or pydantic model, stored as JSON.
-            ttl: Delete the key after this duration, unless it is written again. None makes the key permanent.
+            ttl: Delete the key after this duration, unless it is put again. None makes the key permanent.
             ephemeral: Delete the key when this node or client ends, or is silent for too long.
                 The limit is `consensus.session_ttl_s` for a node, and 15 s for a client.
             guard: A held lock or other hold, for fencing. The store refuses the write if the hold has ended by then.
@@ -273,20 +271,19 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
 
         If another writer changes the key meanwhile, `function` runs again with the newer value. It should therefore be
         quick and free of side effects. An exception from `function` reaches the caller, and nothing is written.
-        An ephemeral key of this node or client stays ephemeral. Stored fields that `kind` lacks stay too.
+        The key keeps its expiry, its owner if it is ephemeral, and the stored fields that `kind` lacks.
 
         Args:
             key: The key, up to 1 KiB.
             kind: The type of the value, such as `int`, `list[str]`, a dataclass, a Struct or a pydantic model.
             function: Returns the new value. It may change its argument, which is a fresh copy.
             default: The argument of `function` for a missing key.
-            ttl: Delete the key after this duration, unless it is written again. `math.inf` makes the key permanent.
-                So does None, which warns if the key has had an expiry.
+            ttl: Delete the key after this duration. None keeps its expiry. `math.inf` makes any key permanent.
             guard: A held lock or other hold, for fencing. The store refuses the write if the hold has ended by then.
             timeout: No attempt begins after this time. None uses `calls.timeout_s`, or the client's timeout.
 
         Raises:
-            BadRequest: The stored value or the result of `function` does not fit `kind`.
+            BadRequest: The stored or the new value does not fit `kind`, or stored fields would be lost.
             Conflict: `guard` was lost.
             DeadlineExceeded: Other writers kept winning. `facts["maybe_carried_out"]` is then false.
         """
@@ -330,10 +327,10 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
         Args:
             key: The key, up to 1 KiB.
             value: The value, up to 1 MiB: bytes, a string, or a dataclass, Struct or pydantic model, stored as JSON.
-            ttl: Delete the key after this duration, unless it is written again. None makes the key permanent.
+            ttl: Delete the key after this duration. None keeps its expiry. `math.inf` makes any key permanent.
             revision: The row's expected `modified` revision. Pass 0 to require a missing key.
             expected: The expected value, instead of `revision`. A typed value is compared with the decoded value.
-            ephemeral: Delete the key when this node or client ends. None is False, and warns if the key was ephemeral.
+            ephemeral: None keeps the key's owner. True or False replaces its owner and its expiry, as `put` does.
             guard: A held lock or other hold, for fencing. The store refuses the write if the hold has ended by then.
             timeout: The time limit. None uses `calls.timeout_s`, or the client's timeout.
 
@@ -343,19 +340,12 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
             BadRequest: The call has both or neither of `revision` and `expected`.
         """
         when = cas_condition(key, revision, encode_compared(expected) if is_typed(expected) else expected)
-        put = {"op": "put", "key": valid_text("the key", key), "value": value, "ephemeral": bool(ephemeral)}
-        is_lifetime_stated = ephemeral is not None or ttl is not None
-        if (
-            not is_lifetime_stated
-            and key in self._ephemeral_keys
-            and self._port.warnings.refuses(EPHEMERAL_KEY_MADE_PERMANENT)
-        ):
-            await self._check_permanence(key, "kv.cas", timeout)
-        options: dict[str, Any] = {"ttl": ttl, "guard": guard, "timeout": timeout}
-        result: Any = await self.txn([when], [put], [{"op": "get", "key": key}], **options)
+        valid_text("the key", key)
+        options: dict[str, Any] = {"ephemeral": ephemeral, "ttl": ttl, "guard": guard, "timeout": timeout}
+        result = await self._write_if(when, value, **options)
         # The store compares bytes, and an equal value may have other JSON.
         if not result.succeeded and (stored := _stored_form(result.rows[0], expected)) is not None:
-            result = await self.txn([when | {"value": stored}], [put], [{"op": "get", "key": key}], **options)
+            result = await self._write_if(when | {"value": stored}, value, **options)
         if not result.succeeded:
             found = result.rows[0][0] if result.rows[0] else None
             now = "it does not exist" if found is None else f"it was changed at revision {found.modified}"
@@ -363,9 +353,6 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
             conflict = Conflict(text, hint="read the key again, then retry", row=found)
             conflict._local_facts = ("row",)  # a handler's caller may lack the permission to read the key
             raise conflict
-        # After a success, the put's result holds the former entry. An entry with a session was ephemeral.
-        if not is_lifetime_stated and any(former.session for former in result.rows[0]):
-            report_permanence(self._port.warnings, "kv.cas", is_done=True)
         return int(result.revision)
 
     async def txn(
@@ -380,27 +367,27 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
     ) -> Result:
         """Run an atomic transaction. Conditions and operations may also be dicts, as `fdn kv txn` takes them.
 
+        The result is true if all conditions have held.
+
         Args:
             when: `fdn.Compare` conditions.
             then: The operations to run in order if all conditions hold: `fdn.Put`, `fdn.Delete`, `fdn.Get`, `fdn.Add`.
             otherwise: The operations to run if a condition fails.
-            ttl: The lifetime of the keys that `fdn.Put` and `fdn.Add` write. None makes them permanent.
+            ttl: The lifetime of the keys that `fdn.Put` and `fdn.Add` write. `math.inf` makes them permanent.
+                With None, `fdn.Put` makes its key permanent, and `fdn.Add` keeps the expiry.
             guard: A held lock or other hold, for fencing. The store refuses the write if the hold has ended by then.
             timeout: The time limit. None uses `calls.timeout_s`, or the client's timeout.
 
         Raises:
             Conflict: `guard` was lost.
-            BadRequest: A key or value has a wrong type, or is too large.
+            BadRequest: A key or value has a wrong type, or is too large. Or a dict has a field without effect.
         """
         steps = {
             "when": [await self._encoded_condition(it, timeout) for it in condition_maps(when)],
             "then": [await self._encoded_operation(it, timeout) for it in operation_maps(then)],
             "otherwise": [await self._encoded_operation(it, timeout) for it in operation_maps(otherwise)],
         }
-        warn_of_ignored_fields(steps.values(), lambda: self._port.warnings)
-        for step in steps["then"] + steps["otherwise"]:
-            if step.get("op") == "add" and ttl is None and step.get("key") in self._ephemeral_keys:
-                await self._check_permanence(step["key"], "fdn.Add", timeout)
+        refuse_unused_fields(steps)
         result: Any = None
         try:
             result = await self._starting_watches.before(self._commit(steps, ttl, guard, timeout), is_write=True)
@@ -408,10 +395,8 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
             for step in steps["then" if result is None or result.succeeded else "otherwise"]:
                 if step.get("ephemeral"):
                     self._ephemeral_keys.note(step.get("key", ""))
-                elif result is not None and step["op"] != "get":
+                elif result is not None and step["op"] in ("put", "delete"):
                     self._ephemeral_keys.pop(step["key"], None)
-        if not result.succeeded:
-            result._report_truth_test(functools.partial(_warn_of_truth_test, weakref.ref(self._port)))
         return cast("Result", result)
 
     def watch(self, key: str = "", *, prefix: bool = True, since: int = 0) -> AsyncGenerator[Change]:
@@ -427,7 +412,7 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
                 this call.
 
         Raises:
-            Compacted: The store has discarded the changes at `since`.
+            Compacted: The store has discarded changes that the watch has not reported, or was replaced.
         """
         return KeyChangeIterator(self, key, prefix, since)
 
@@ -502,13 +487,30 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
                 data = _stored_form((await self._read({"key": condition["key"]}, timeout))["rows"], value) or data
         return condition | {"value": data}
 
-    async def _check_permanence(self, key: str, method: str, timeout: Duration | None) -> None:
-        with contextlib.suppress(Denied):  # a writer need not have the right to read
-            if any(entry.session for entry in (await self._read({"key": key}, timeout))["rows"]):
-                report_permanence(self._port.warnings, method)
+    async def _write_if(self, when: dict[str, Any], value: Any, ephemeral: bool | None = None, **options: Any) -> Any:
+        """Write the key of a condition, and keep as much of its lifetime as the caller has not stated.
 
-    def _warn_of_dropped_expiry(self) -> None:
-        self._port.warnings.warn(UPDATE_DROPS_EXPIRY, "fdn.Add", "an expiring key has become permanent")
+        The `options` are those of `txn`. If the condition fails, the result has the key's row.
+        """
+        key, ttl = when["key"], options["ttl"]
+        put = {"op": "put", "key": key, "value": value}
+        transact: Any = functools.partial(self.txn, otherwise=[{"op": "get", "key": key}])
+        if ephemeral is not None or is_permanent(ttl) or when.get("modified") == 0:
+            return await transact([when], [put | {"ephemeral": bool(ephemeral)}], **options)
+        if await self._port.may_note(options["timeout"]):  # a client learns of the confirmation in no other way
+            return await transact([when], [put | {"op": "replace"}], **options)
+        reads = [{"op": "get", "key": it} for it in lifetime_keys(key)]
+        while (result := await transact([when], reads, timeout=options["timeout"])).succeeded:
+            rows = {row.key: row for found in result.rows for row in found}
+            if rows[key].session and key not in self._ephemeral_keys:
+                raise unconfirmed_error(key)
+            writes = [put | {"ephemeral": bool(rows[key].session)}]
+            if ttl is None and (record := current_expiry(rows, key)):
+                writes.append({"op": "put", "key": record.key, "value": record.value})
+            result = await transact([{"key": key, "modified": rows[key].modified}], writes, **options)
+            if result.succeeded or "modified" in when:
+                break
+        return result
 
     def _timeout(self, timeout: Duration | None) -> float:
         return self._port.timeout_s if timeout is None else to_seconds("timeout", timeout)
@@ -588,14 +590,6 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
     @abc.abstractmethod
     async def _next_revision(self, key: str, prefix: bool) -> int:
         """Return the revision at which a watch without `since` starts."""
-
-
-def _warn_of_truth_test(reference: "weakref.ref[Port]") -> None:
-    from fdn.runtime.diagnostics.call_site import call_site
-
-    if (port := reference()) is not None:  # a kept result must not keep its client open
-        place = call_site().replace("__bool__", "tested")
-        port.warnings.warn(TXN_ALWAYS_TRUE, f"kv.txn{place}", "the result is true, but a condition has failed")
 
 
 def _oversized_result(error: BadRequest) -> Any:

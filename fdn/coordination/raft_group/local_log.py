@@ -317,6 +317,7 @@ class LocalLog:
             self._wall,
             lambda: group.known_leader == self._me,
             self._is_time_confirmed,
+            self._member.may_keep,
         )
         group.start(state, is_bootstrapper=is_bootstrapper)
         self._member.update_status()

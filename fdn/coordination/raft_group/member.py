@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from fdn.consensus.identity import NodeId
-from fdn.consensus.machine import KeyValue, Txn
+from fdn.consensus.machine import Txn
 from fdn.consensus.raft import Configuration
 from fdn.coordination.job_queue.item_retries import ItemRetries
-from fdn.coordination.key_value.expiry import ExpirySweeper, has_dropped_expiry, with_expiry
+from fdn.coordination.key_value.expiry import ExpirySweeper, with_expiry
 from fdn.coordination.key_value.kv_requests import KvRequests
 from fdn.coordination.key_value.read_replica import KvReadReplica
 from fdn.coordination.locks.claim_requests import ClaimRequests
@@ -163,7 +163,7 @@ class ConsensusMember:
         self._bootstrap = GroupBootstrap(consensus, loop, self._local)
         self.incidents = self._local.incidents
         self.leases = LeaseKeeper(consensus.identity.name, self.requester, loop, boottime, self._control.is_responsive)
-        self._kv_requests = KvRequests(self.requester, loop, own.client_sessions_max, self.expiring, self.drops_expiry)
+        self._kv_requests = KvRequests(self.requester, loop, own.client_sessions_max, self.expiring, self.may_keep)
         self.retries = ItemRetries(self.requester, loop, wall)
         self._claim_requests = ClaimRequests(self.requester, loop, self.retries)
         self._raft_requests = RaftRequests(self, loop)
@@ -273,10 +273,9 @@ class ConsensusMember:
         """Return `txn` with an expiry for each key that it writes."""
         return with_expiry(txn, ttl_s, self._wall())
 
-    def drops_expiry(self, written: list[KeyValue]) -> bool:
-        """Return whether the local replica shows that one of these writes has made an expiring key permanent."""
-        group = self._local.group
-        return group is not None and any(has_dropped_expiry(group, entry) for entry in written)
+    def may_keep(self) -> bool:
+        """Return whether the log may hold operations that keep the lifetime of a key."""
+        return self._identity.may_write("key_rules")
 
     async def forward_request(self, node: str, request: str, payload: Any, timeout_s: float) -> Any:
         """Forward a system request to the leader, or to the relay that reaches it. The leader's errors are raised."""

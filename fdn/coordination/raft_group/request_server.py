@@ -153,10 +153,12 @@ class RequestServer:
     def _unstored(self, sender: str, requests: Sequence[ConsensusRequest]) -> Sequence[ConsensusRequest]:
         """Return the requests that store nothing. The others are refused, or retried until disks have all votes."""
         is_moving = sees_disk(self._consensus.members)
+        group = self._local.group
+        assert group is not None  # this node leads
         unstored = []
         for request in requests:
             operation = _operation_of(request)
-            if operation is not None and (what := stored_by(operation)):
+            if operation is not None and (what := stored_by(operation, group.machine)):
                 waiting = NoQuorum("the members with a data_dir do not hold all votes yet")
                 self._refuse(sender, [request], waiting if is_moving else no_disk_error(what))
                 continue

@@ -10,7 +10,7 @@ import functools
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from fdn.consensus.machine import KeyValue, Operation, Txn
+from fdn.consensus.machine import Operation, Txn
 from fdn.coordination.requests.messages import ConsensusReply, ConsensusRequestKind
 from fdn.errors import Error
 from fdn.runtime.loops.plane_thread import PlaneHost
@@ -100,10 +100,9 @@ class ConsensusBridge:
         member = await self._host.run(self._consensus.member())
         return await self._host.call(lambda: member.expiring(txn, ttl_s))
 
-    async def drops_expiry(self, written: list[KeyValue]) -> bool:
-        """Return the result of `ConsensusMember.drops_expiry`."""
-        member = self._consensus.started_member
-        return member is not None and await self._host.call(lambda: member.drops_expiry(written))
+    def may_keep(self) -> bool:
+        """Return whether the log may hold operations that keep the lifetime of a key."""
+        return self._consensus.identity.may_write("key_rules")
 
     async def postpone(self, name: str, value: bytes, timeout_s: float) -> None:
         """Dead-letter a job queue item and schedule its retry, with `ItemRetries.postpone`."""

@@ -13,6 +13,7 @@ from fdn.coordination.key_value.kv_validation import EXPIRY_PREFIX
 from fdn.coordination.requests.messages import ConsensusRequest, ConsensusRequestKind, KeyWatchRequest, WaitQueueRequest
 from fdn.errors import Error
 from fdn.keys.rules import prefix_pattern
+from fdn.values.raw_values import is_sequence_mark, written_key
 
 __all__ = ("denial_of",)
 
@@ -66,7 +67,8 @@ def _operation_actions(operation: Operation) -> Iterator[tuple[str, str]]:
     match operation:
         case Txn():
             for condition in operation.when:
-                yield "read", condition.key
+                key = condition.key
+                yield ("write", written_key(key)) if is_sequence_mark(key) else ("read", key)
             expiries = {EXPIRY_PREFIX + it.key for it in operation.when}
             for each in (*operation.then, *operation.otherwise):
                 match each:
@@ -75,7 +77,7 @@ def _operation_actions(operation: Operation) -> Iterator[tuple[str, str]]:
                     case Get() | Delete():
                         yield "read" if isinstance(each, Get) else "write", _keys(each.key, each.prefix)
                     case Put() | Add():
-                        yield "write", each.key.removeprefix(EXPIRY_PREFIX)  # an expiry belongs to its key
+                        yield "write", written_key(each.key)
             for guard in operation.guards:
                 yield "hold", f"{guard.kind.value}/{guard.name}"
         case SkipRevisions() | RefillQueue():

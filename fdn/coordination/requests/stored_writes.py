@@ -7,8 +7,8 @@ those processes. Any other write is acknowledged only by voters with disks.
 from typing import TYPE_CHECKING, Final
 
 from fdn.consensus.claims import ClaimKind, PushItem
-from fdn.consensus.machine import Add, Operation, Put, Txn
-from fdn.consensus.machine.commands import RefillQueue
+from fdn.consensus.machine import Add, Get, Operation, Put, Txn
+from fdn.consensus.machine.commands import RefillQueue, Replace
 
 if TYPE_CHECKING:
     from fdn.consensus.machine import Machine
@@ -35,11 +35,13 @@ def is_stored_key(key: str) -> bool:
     return not key.startswith(_UNSTORED_PREFIXES)
 
 
-def stored_by(operation: Operation) -> str:
+def stored_by(operation: Operation, machine: "Machine") -> str:
     """Describe what an operation may store, for an error message; "" if it stores nothing."""
     if isinstance(operation, PushItem | RefillQueue):
         return f"an item of the queue {operation.name!r}"
     for it in (*operation.then, *operation.otherwise) if isinstance(operation, Txn) else ():
+        if isinstance(it, Replace) and all(row.session for row in machine.get(Get(it.key))):
+            continue
         if (isinstance(it, Add) or (isinstance(it, Put) and not it.ephemeral)) and is_stored_key(it.key):
             return "a release of the configuration" if it.key.startswith("fdn.config/") else f"the key {it.key!r}"
     return ""

@@ -7,7 +7,7 @@ import pytest
 import fdn
 from fdn.settings.config_file import load
 from fdn.testing import Cluster, ProcessCluster, follow_project, virtual
-from fdn.warnings.kinds import AREAS, kinds_of
+from fdn.warnings.kinds import AREAS, WarningKind, kinds_of
 
 app = fdn.App("correct")
 app.stream("orders", "orders.>", keep="1h")
@@ -64,7 +64,7 @@ async def test_the_nearest_correct_program_is_left_alone(kind, is_client, caplog
         (None, "true", False),
         ("strict = true", None, True),
         ("strict = true", "false", False),
-        ('strict = true\nwarnings_off = ["put_without_value"]', None, False),
+        ('strict = true\nwarnings_off = ["sample"]', None, False),
         ("", None, False),
     ],
 )
@@ -72,7 +72,7 @@ async def test_the_nearest_correct_program_is_left_alone(kind, is_client, caplog
 async def test_tests_that_follow_a_project_give_its_verdict(text, variable, refuses, tmp_path, monkeypatch, request):
     async def is_refused(face):
         try:
-            await face.kv.txn(then=[{"op": "put", "key": "a"}])
+            face._port.warnings.warn_or_refuse(WarningKind("sample", "", "mend it", is_refused=True), "here", "wrong")
         except fdn.BadRequest:
             return True
         return False

@@ -262,10 +262,3 @@ def test_ordinary_files_are_read_as_meant(tmp_path):
         [1],
     ]
     assert named_sentence("rule", {"when": "", "severity": "CRITICAL"}).severity == "critical"
-
-
-@virtual
-async def test_a_put_without_a_value_warns(caplog):
-    async with Cluster(1) as cluster:
-        await cluster.client().kv.txn(then=[{"op": "put", "key": "a"}])
-    assert "put_without_value" in warned(caplog)

@@ -174,8 +174,8 @@ def _describe_entry(entry: Mapping[str, Any], chars_max: int, parameters: Parame
 
 
 async def put(send_request: SystemRequester, fields: Mapping[str, Any]) -> None:
-    """Set `key` to `value` if its revision is `modified`, which is 0 for a new key."""
-    await _change(send_request, fields, op="put", value=fields["value"])
+    """Set `key` to `value` if its revision is `modified`, which is 0 for a new key. The key keeps its lifetime."""
+    await _change(send_request, fields, op="replace" if fields["modified"] else "put", value=fields["value"])
 
 
 async def delete(send_request: SystemRequester, fields: Mapping[str, Any]) -> None:

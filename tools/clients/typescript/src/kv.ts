@@ -8,6 +8,8 @@ import { type Duration, deadlineOf, type Limits, seconds, within } from "./time.
 import { encode } from "./values.js";
 
 const POLL_S = 20;
+/** The highest `ttl_s` of the wire, which makes a key permanent. */
+const PERMANENT_S = 1e10;
 const FOREVER = Number.POSITIVE_INFINITY;
 
 export interface Row {
@@ -34,7 +36,7 @@ export interface WriteOptions extends Limits {
   ifVersion?: number;
   /** Fail with `conflict` unless this lock is still held. */
   lock?: Lock;
-  /** The time after which the key is deleted. */
+  /** The time after which the key is deleted, or `Infinity`. Without it, `put` ends an expiry, and `add` keeps it. */
   ttl?: Duration;
 }
 
@@ -124,9 +126,8 @@ export class Kv {
   }
 
   async *#changes(key: string, options: WatchOptions, start: Promise<Position>): AsyncGenerator<Change> {
-    const { prefix = false, since, signal } = options;
+    const { prefix = false, signal } = options;
     const wasOpen = !this.#connection.isClosed;
-    let mayStartLate = !since;
     let page: { skip?: number } = {}; // of a revision that exceeds one message
     for (let position: Position | undefined; ;) {
       let answer: Poll;
@@ -147,14 +148,10 @@ export class Kv {
       const [nonce] = answer.nonces ?? [];
       if (nonce && position.nonce && nonce !== position.nonce) throw replacedError(key);
       if (answer.compacted) {
-        const error = new FdnError("conflict", `the changes of ${key} since revision ${position.next} are forgotten`, {
+        throw new FdnError("conflict", `the changes of ${key} since revision ${position.next} are forgotten`, {
           hint: "read the key, and watch again",
         });
-        if (!mayStartLate) throw error;
-        this.#connection.events.onWarning(error); // the loop has begun long after the call
-        answer = { changes: [], next: 0, compacted: 0 };
       }
-      mayStartLate = false;
       for (const { now, before, ...change } of answer.changes) {
         yield { ...change, now: now ? rowOf(now) : undefined, before: before ? rowOf(before) : undefined };
       }
@@ -189,18 +186,13 @@ export class Kv {
     const fields = new Map<string, unknown>([["then", [operation]]]); // as an object, it would look like a promise
     if (ifVersion !== undefined) fields.set("when", [{ key, version: ifVersion }]);
     if (lock) fields.set("guards", [{ kind: "lock", name: lock.name, token: lock.token }]);
-    if (ttl !== undefined) fields.set("ttl_s", seconds(ttl));
+    if (ttl !== undefined) fields.set("ttl_s", ttl === FOREVER ? PERMANENT_S : seconds(ttl));
     const isHeld = this.#starts.size > 0;
     let committed = this.#connection.writes.commit(encode(fields), options);
     if (isHeld) committed = committed.catch((error) => this.#failHeld(error, options.signal));
     const answer = await committed;
     const { succeeded, rows } = answer as { succeeded: boolean; rows: WireRow[][] };
     if (!succeeded) throw new FdnError("conflict", `the key ${key} does not have version ${ifVersion}`);
-    if ((answer as { dropped_expiry?: boolean }).dropped_expiry) {
-      const message = `kv.add without ttl has made the expiring key ${key} permanent`;
-      const hint = "pass ttl to each add, or use put for a permanent key";
-      this.#connection.events.onWarning(new FdnError("bad_request", message, { hint }));
-    }
     return (rows[0] ?? []).map(rowOf);
   }
 }

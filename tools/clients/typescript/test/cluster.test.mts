@@ -299,4 +299,12 @@ describe("with a cluster", { skip: !process.env.FDN_JOIN && "FDN_JOIN names no n
     }
     assert.deepEqual([await client.kv.delete("till/sum"), await client.kv.get("till/sum")], [true, undefined]);
   });
+
+  test("an addition keeps the expiry of its key, unless its ttl is infinite", async () => {
+    const expires = async () =>
+      (await client.kv.get("hits"))?.modified === (await client.kv.get("fdn.ttl/hits"))?.modified;
+    await client.kv.add("hits", 1, { ttl: "1h" });
+    assert.deepEqual([await client.kv.add("hits"), await expires()], [2, true]);
+    assert.deepEqual([await client.kv.add("hits", 1, { ttl: Number.POSITIVE_INFINITY }), await expires()], [3, false]);
+  });
 });

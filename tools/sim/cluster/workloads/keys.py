@@ -293,6 +293,9 @@ class Keys(Workload):
             put = await world.ask(process, f"kv.put {key} for good", kv.put(key, "permanent"))
             if put.is_ok:
                 self._permanent.append(key)
+        elif read.value is not None:  # the key must still expire
+            change = kv.cas(key, "changed", revision=read.value.modified)
+            await world.ask(process, f"kv.cas {key}", change, (fdn.Conflict,))
 
     # Watches
 

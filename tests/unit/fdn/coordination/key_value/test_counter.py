@@ -31,16 +31,15 @@ async def test_no_two_callers_get_the_same_number() -> None:
 
 
 @virtual
-async def test_a_counter_beside_a_sequence_of_its_name_warns_unless_it_only_seeds_or_reads(caplog) -> None:
+async def test_a_counter_only_seeds_or_reads_the_sequence_of_its_name() -> None:
     async with Cluster(1) as cluster, cluster.client() as client:
         node = cluster[0]
         await node.counter("orders").add(1000)
         assert await node.sequence("orders", block=1).next() == await node.counter("orders").get() == 1001
         await node.kv.delete("fdn.counter/orders")
         assert await node.sequence("orders").next() == 1
-        assert "counter_shares_sequence" not in caplog.text
-        await client.counter("orders").add(-50)
-        await node.sequence("orders").next()
-        assert "sequence orders: it repeats numbers" in caplog.text
-        await node.counter("orders").add()
-        assert "counter orders: its value includes" in caplog.text
+        for face, amount in ((client, -50), (node, 1)):
+            with pytest.raises(BadRequest, match="sequence of that name"):
+                await face.counter("orders").add(amount)
+        assert await client.sequence("orders").next() == 101
+        assert await node.kv.list("fdn.counter/", returns=int) == {"fdn.counter/orders": 200}

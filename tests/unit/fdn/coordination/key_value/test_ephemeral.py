@@ -1,55 +1,12 @@
-"""An ephemeral key ends with its owner, or the writer that makes it permanent is told."""
+"""An ephemeral key ends with its owner."""
 
 import asyncio
-import math
-
-import pytest
 
 import fdn
 import fdn.sync
 from fdn.testing import Cluster, virtual
 from tests.unit.fdn.client.intercepting import intercept
 from tests.unit.fdn.coordination.voters import three_voters
-
-WARNING = "ephemeral_key_made_permanent"
-# Each write of the owner, whether the key stays ephemeral, and whether the write warns.
-WRITES = {
-    "updates": (lambda kv: asyncio.gather(*(kv.update("k", int, abs) for _ in range(3))), True, False),
-    "update for good": (lambda kv: kv.update("k", int, abs, ttl=math.inf), False, False),
-    "cas": (lambda kv: kv.cas("k", "1", expected="0"), False, True),
-    "ephemeral cas": (lambda kv: kv.cas("k", "1", expected="0", ephemeral=True), True, False),
-    "cas for good": (lambda kv: kv.cas("k", "1", expected="0", ephemeral=False), False, False),
-    "add": (lambda kv: kv.txn(then=[fdn.Add("k", 1)]), False, True),
-}
-
-
-@pytest.mark.parametrize("is_strict", [False, True])
-@pytest.mark.parametrize("is_client", [False, True])
-@virtual
-async def test_the_owner_keeps_the_lifetime_or_is_notified(is_client, is_strict, caplog):
-    async with Cluster(1, strict=is_strict) as cluster:
-        kv = (cluster.client(strict=is_strict) if is_client else cluster[0]).kv
-        for name, (write, stays, warns) in WRITES.items():
-            await kv.put("k", "0", ephemeral=True)
-            owner = (await kv.get("k")).session
-            caplog.clear()
-            [outcome] = await asyncio.gather(write(kv), return_exceptions=True)
-            is_refused = warns and is_strict
-            assert isinstance(outcome, Exception) == is_refused, name
-            assert (WARNING in caplog.text + str(outcome)) == warns, name
-            assert (await kv.get("k")).session == (owner if stays or is_refused else 0), name
-
-
-@virtual
-async def test_another_process_takes_no_key_over_and_is_notified(caplog):
-    async with Cluster(1) as cluster:
-        await cluster[0].kv.put("k", "0", ephemeral=True)
-        async with cluster.client() as client:
-            with pytest.raises(fdn.Conflict):
-                await client.kv.cas("k", "1", revision=0, ephemeral=True)
-            await client.kv.update("k", int, abs)
-        assert await cluster[0].kv.get("k")
-        assert WARNING in caplog.text
 
 
 @virtual

@@ -118,12 +118,34 @@ async def test_results_in_an_actors_state_are_no_loss():
 
 @faces
 @virtual
-async def test_testing_a_failed_transaction_for_truth_warns(is_client, caplog):
+async def test_a_failed_transaction_is_false(is_client):
     async with Cluster(1) as cluster:
         kv = (cluster.client() if is_client else cluster[0]).kv
         assert await kv.txn([{"key": "k", "version": 0}], [fdn.Put("k", b"")])
         failed = await kv.txn([{"key": "k", "version": 0}], [fdn.Put("k", b"")])
         assert pickle.loads(pickle.dumps(failed)) == copy.deepcopy(failed) == failed  # noqa: S301
-        assert "txn_always_true" not in caplog.text
-        assert failed
-        assert "txn_always_true" in caplog.text
+        assert not failed
+
+
+@faces
+@virtual
+async def test_a_transaction_with_an_unused_field_or_without_a_value_changes_nothing(is_client):
+    async with Cluster(1) as cluster:
+        face = cluster.client() if is_client else cluster[0]
+        defaults = {"value": "", "amount": 1, "limit": 0}
+        assert await face.kv.txn(
+            [{"key": "a", "modified": 0, "value": None}], [{"op": "delete", "key": "a"} | defaults]
+        )
+        await face.kv.put("a", "1")
+        for when, operation, text in [
+            ([{"key": "a", "value": "1", "modified": 0}], {"op": "delete"}, "cannot use modified"),
+            ([], {"op": "delete", "prefix": True, "start": "b"}, "cannot use start"),
+            ([], {"op": "put", "value": "2", "amount": 2}, "cannot use amount"),
+            ([], {"op": "put"}, "has no value"),
+        ]:
+            then = [operation | {"key": "a"}]
+            with pytest.raises(fdn.BadRequest, match=text):
+                await face.kv.txn(when, then)
+            with pytest.raises(fdn.BadRequest, match=text):
+                await cluster.client().call("fdn.kv.txn", {"when": when, "then": then}, channel="coordination")
+        assert (await face.kv.get("a")).version == 1

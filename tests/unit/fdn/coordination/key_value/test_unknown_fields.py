@@ -5,7 +5,9 @@ import json
 
 import msgspec
 import pydantic
+import pytest
 
+from fdn.errors import BadRequest
 from fdn.testing import Cluster, virtual
 
 
@@ -49,19 +51,21 @@ CASES = [
     (Pair, [1, "x"], Pair(2), [2, "x"]),
 ]
 LOSSES = [
-    (Renamed, {"old": 1}, Renamed(new=2), {"new": 2}),
-    (list[Line], [A, B], [Line("b"), Line("c")], [B, C]),
+    (Renamed, {"old": 1}, Renamed(new=2)),
+    (list[Line], [A, B], [Line("b"), Line("c")]),
 ]
 
 
 @virtual
-async def test_unknown_fields_stay_with_their_records(caplog):
+async def test_unknown_fields_stay_with_their_records_or_the_update_is_refused():
     async with Cluster(1) as cluster:
-        for case in CASES + LOSSES:
-            kind, stored, result, written = case
-            kv = cluster.client().kv  # each client warns once
-            caplog.clear()
+        kv = cluster.client().kv
+        for kind, stored, result in LOSSES:
+            revision = await kv.put("k", json.dumps(stored))
+            with pytest.raises(BadRequest, match="would drop stored fields"):
+                await kv.update("k", kind, lambda _, result=result: result)
+            assert (await kv.get("k")).modified == revision
+        for kind, stored, result, written in CASES:
             await kv.put("k", json.dumps(stored))
             assert await kv.update("k", kind, lambda _, result=result: result) == result
             assert json.loads((await kv.get("k")).value) == written
-            assert ("update_drops_fields" in caplog.text) == (case in LOSSES)

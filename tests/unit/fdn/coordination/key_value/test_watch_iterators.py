@@ -52,16 +52,14 @@ def test_a_blocking_watch_starts_at_its_call():
 
 @faces
 @virtual
-async def test_a_first_read_beyond_the_history_starts_there_and_warns(is_client, caplog):
+async def test_a_first_read_beyond_the_history_raises(is_client):
     async with Cluster(1) as cluster:
         kv = (cluster.client() if is_client else cluster[0]).kv
         changes = kv.watch("k/")
         await asyncio.sleep(1)
         await outrun_history(cluster[0])
-        await time_out(changes)
-        await kv.put("k/1", "")
-        assert (await anext(changes)).key == "k/1"
-        assert "watch_starts_late" in caplog.text
+        with pytest.raises(fdn.Compacted):
+            await asyncio.wait_for(anext(changes), 60)
 
 
 @faces

@@ -102,3 +102,14 @@ def test_the_right_to_compare_a_key_covers_its_expiry(read: Get, further: list[s
     denial_of(ConsensusRequest(1, ConsensusRequestKind.COMMAND, command), lambda *act: acts.append(act))
     request = {"when": [{"key": "a"}], "then": [{"op": "get", "key": read.key, "prefix": read.prefix}]}
     assert acts == list(acts_of("fdn.kv.txn", request)) == [("read", key) for key in ("a", *further)]
+
+
+def test_the_right_to_write_a_key_covers_its_expiry_and_the_mark_of_its_sequence():
+    acts: list[tuple[str, ...]] = []
+    mark = "fdn.counter/a/fdn.sequence"
+    puts = (Put(mark, b""), Put("fdn.ttl/fdn.counter/a", b""))
+    txn = Txn((Compare(mark, Property.VERSION, Operator.EQUAL, 0),), puts)
+    command = msgspec.msgpack.encode(SessionCommand(1, 1, 0, txn))
+    denial_of(ConsensusRequest(1, ConsensusRequestKind.COMMAND, command), lambda *act: acts.append(act))
+    request = {"when": [{"key": mark}], "then": [{"op": "put", "key": it.key} for it in puts]}
+    assert acts == list(acts_of("fdn.kv.txn", request)) == [("write", "fdn.counter/a")] * 3
