@@ -4,8 +4,6 @@ import contextlib
 
 from fdn.services.tasks.face.api import eager_ports
 from fdn.services.tasks.face.eager import EagerPort, EagerTask
-from fdn.testing.project import strictness
-from fdn.warnings.log import WarningLog
 
 __all__ = ("eager_tasks",)
 
@@ -22,8 +20,7 @@ class eager_tasks(contextlib.ContextDecorator):  # noqa: N801
 
     def start(self) -> list[EagerTask]:
         """Begin the block. Without `stop`, it lasts until the process ends, which suits the settings of tests."""
-        warnings = WarningLog(is_strict=strictness.get("strict", False), off=strictness.get("warnings_off", ()))
-        self._port = EagerPort(self._propagate, warnings)
+        self._port = EagerPort(self._propagate)
         eager_ports.append(self._port)
         return self._port.tasks
 

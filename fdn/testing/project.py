@@ -6,13 +6,13 @@ from typing import Any, Final
 
 __all__ = ("follow_project", "strictness")
 
-strictness: Final[dict[str, Any]] = {}  # the defaults of all test clusters and eager blocks, by setting
+strictness: Final[dict[str, Any]] = {}  # the defaults of all test clusters, by setting
 
 
 def follow_project(file: str | os.PathLike[str] | None = "fdn.toml") -> None:
     """Make later tests as strict as the deployed project. Call it in `conftest.py`.
 
-    `Cluster`, `ProcessCluster` and `eager_tasks` then take `strict` and `warnings_off` from the project's settings. The
+    `Cluster` and `ProcessCluster` then take `strict` and `warnings_off` from the project's settings. The
     variables `FDN_STRICT` and `FDN_WARNINGS_OFF` override the file, and a cluster's own arguments override both.
 
     Args:

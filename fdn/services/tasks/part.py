@@ -108,7 +108,6 @@ class TasksPart(Part):
             otel=kernel.recorder.otel,
             runner=kernel.runner,
             clock=kernel.boottime,
-            warnings=kernel.warnings,
             is_draining=lambda: kernel.node._draining,
             begins_steps=lambda: kernel.loop.time() < self._steps_end_at,
             may_note=me.may_note,
@@ -223,7 +222,6 @@ class TasksPart(Part):
             self._has_stopped,
             kernel.identity.node,
             self._pacer,
-            kernel.warnings,
             kernel.identity.may_note,
         )
 

@@ -40,7 +40,6 @@ from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.task_polls import LATER, TaskPolls
 from fdn.services.tasks.value_encoding import too_large
 from fdn.services.tasks.worker.deadlocks import trace_waits
-from fdn.warnings.log import WarningLog
 
 if TYPE_CHECKING:
     from fdn.services.partitions.tenant import Table
@@ -99,12 +98,10 @@ class TaskLeader:
         has_stopped: Callable[[str, int, float], bool] = lambda node, generation, since: False,
         node: str = "",
         pacer: MaintenancePacer | None = None,
-        warnings: WarningLog | None = None,
         may_note: Callable[[], bool] = always_note,
     ) -> None:
         self._node = node
         self._may_note = may_note
-        self._warnings = warnings or WarningLog()
         self._pacer = pacer or MaintenancePacer()
         self._has_stopped = has_stopped
         self._table, self._settings, self._wall = table, settings, wall
@@ -583,9 +580,6 @@ class TaskLeader:
                 is_maintenance &= not has_replies
                 self._complete_waits(name, queue)
                 self._warn_of_headers(name, queue)
-                while queue.store.warnings:
-                    kind, detail = queue.store.warnings.popitem()
-                    self._warnings.warn(kind, f"task {name}", detail)
                 while queue.store.log_lines:
                     is_warning, text = queue.store.log_lines.pop(0)
                     level = logging.WARNING if is_warning else logging.INFO

@@ -12,7 +12,7 @@ Its driver is `TaskLeader`, which commits the changed rows before it sends any r
 | `unique_keys`, `key_aliases`, `periodic_scheduler` | unique and debounced tasks, aliases of keys, and schedules |
 | `crashes`, `false_deaths` | tasks that kill their nodes, and nodes that were wrongly declared dead |
 | `reindexing`, `clock_correction` | repairs after a change of options, and after a clock error |
-| `task_views`, `ignored_options` | results of queries, and warnings about submissions |
+| `task_views` | results of queries |
 """
 
 __all__ = ()

@@ -31,7 +31,6 @@ from fdn.services.tasks.records import (
 )
 from fdn.services.tasks.requests import ENDED, STATES, NewTask, TaskState
 from fdn.services.tasks.settings import TaskSettings
-from fdn.warnings import WarningKind
 
 __all__ = (
     "EXPIRY_TIMER",
@@ -70,7 +69,6 @@ class TaskStore:
         overdue_schedules: The stored schedules that are overdue because their last task has not ended, by due time.
         runners: The boot generation of each node that runs the tasks, by node id. It is stored, so that a new leader
             knows the nodes before they pull.
-        warnings: The detail of each pending warning about this name. The driver empties this map.
         log_lines: For each pending log line, whether it is a warning, and its text. The driver empties this list.
     """
 
@@ -95,7 +93,6 @@ class TaskStore:
         stored = rows.get(f"n/{name}")
         self.row = QueueRow() if stored is None else _decode_row(stored)
         self.is_changed = False
-        self.warnings: dict[WarningKind, str] = {}
         self.log_lines: list[tuple[bool, str]] = []
         # Empty at first, because `get` reads it while the held records are loaded below.
         self.held: dict[int, TaskRecord] = {}

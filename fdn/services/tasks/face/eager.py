@@ -39,7 +39,6 @@ from fdn.values.durations import Duration
 from fdn.values.exception_reports import traceback_text
 from fdn.values.imported_modules import imported
 from fdn.values.type_notes import always_note
-from fdn.warnings.log import WarningLog
 
 __all__ = ("EagerPort", "EagerTask")
 
@@ -105,8 +104,8 @@ class _EagerRun(TaskRun[Any]):
 class EagerPort(Port):
     """A `Port` that replaces the cluster: it takes all submissions of the process, and refuses every other request."""
 
-    def __init__(self, propagates: bool, warnings: WarningLog | None = None) -> None:
-        super().__init__(warnings)
+    def __init__(self, propagates: bool) -> None:
+        super().__init__()
         self.tasks: list[EagerTask] = []
         # Whether a task's error is raised to its submitter. Otherwise it is logged.
         self._propagates = propagates

@@ -21,7 +21,6 @@ from fdn.services.tasks.messages import RunReport, TaskGrant
 from fdn.services.tasks.requests import TaskProgress
 from fdn.services.tasks.settings import TaskSettings
 from fdn.values.type_notes import always_note
-from fdn.warnings.log import WarningLog
 
 __all__ = ("HeldRun", "RunInterrupted", "RunnerHost")
 
@@ -64,7 +63,6 @@ class RunnerHost:
     quarantine: Slots = dataclasses.field(default_factory=lambda: Slots(1, lent_max=math.inf))
     runner: Runner = dataclasses.field(default_factory=Runner)
     clock: Callable[[], float] = _loop_time
-    warnings: WarningLog = dataclasses.field(default_factory=WarningLog)
     worker: str = ""
     is_draining: Callable[[], bool] = lambda: False
     begins_steps: Callable[[], bool] = lambda: True
