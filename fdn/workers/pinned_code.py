@@ -1,7 +1,7 @@
 """An import hook for the forkserver and its workers, which pins the application's modules to the node's version.
 
 The files may change after the node has imported them. Workers that start later must still run the same code as the
-node.
+node. In a worker, the hook also gives an import's random generators their own streams.
 """
 
 import importlib.machinery
@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from fdn.runtime.diagnostics.loaded_code import ModuleSource, is_library_name, is_own_file, read_source
+from fdn.workers.random_streams import ImportedStreams
 
 __all__ = ("PINNED", "pin")
 
@@ -36,15 +37,30 @@ class PinnedCode:
         sources: The application's modules by name.
         started_at: The node's start as Unix time. A file that was modified later is not pinned.
         report: Called with each older application module that this process imports before the node does.
+        streams: The random streams of a worker; None in the forkserver.
     """
 
     def __init__(self) -> None:
         self.sources: dict[str, ModuleSource] = {}
         self.started_at = 0.0
         self.report: Callable[[ModuleSource], None] = lambda source: None
+        self.streams: ImportedStreams | None = None
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: types.ModuleType | None = None
+    ) -> importlib.machinery.ModuleSpec | None:
+        """Return a module's spec, or None to leave it to the other finders."""
+        if (streams := self.streams) is None or streams.is_nested or is_library_name(name):
+            return self._pinned_spec(name, path, target)
+        with streams.nested():  # this finder then gives only a pinned spec
+            specs = (it.find_spec(name, path, target) for it in sys.meta_path if hasattr(it, "find_spec"))
+            spec = next(filter(None, specs), None)
+        if spec is not None and isinstance(loader := spec.loader, importlib.machinery.SourceFileLoader):
+            vars(loader)["exec_module"] = streams.importing()(loader.exec_module)
+        return spec
+
+    def _pinned_spec(
+        self, name: str, path: Sequence[str] | None, target: types.ModuleType | None
     ) -> importlib.machinery.ModuleSpec | None:
         """Return the spec of a pinned module, or None to let Python import from the disk.
 

@@ -9,14 +9,10 @@ import gc
 import hashlib
 import pickle
 import random
-import sys
 import threading
 from collections.abc import Iterator
-from importlib.machinery import ModuleSpec, SourceFileLoader
-from types import ModuleType
 from typing import Any
 
-from fdn.runtime.diagnostics.loaded_code import is_library_name
 from fdn.values.imported_modules import imported
 
 __all__ = ("ImportedStreams", "generator_types", "reduce_generator")
@@ -43,32 +39,21 @@ def reduce_generator(value: Any, label: str) -> Any:
 
 
 class ImportedStreams(threading.local):
-    """A worker's meta path finder. It gives the generators that an import creates or seeds the streams of this worker.
+    """Gives the generators that an import creates or seeds the streams of this worker.
 
     That happens when the outermost import ends, so the values that its modules draw are equal in all workers.
     """
 
     def __init__(self, label: str) -> None:
         self._label = label
-        self._is_nested = False
-
-    def find_spec(self, name: str, path: Any = None, target: ModuleType | None = None) -> ModuleSpec | None:
-        """Return the spec that the other finders give, with a loader that runs the module within `importing`."""
-        if self._is_nested or is_library_name(name):
-            return None
-        with self._nested():
-            specs = (it.find_spec(name, path, target) for it in sys.meta_path if hasattr(it, "find_spec"))
-            spec = next(filter(None, specs), None)
-        if spec is not None and isinstance(loader := spec.loader, SourceFileLoader):
-            vars(loader)["exec_module"] = self.importing()(loader.exec_module)
-        return spec
+        self.is_nested = False
 
     @contextlib.contextmanager
     def importing(self) -> Iterator[None]:
         """Reseed the new generators at the end of the block, and the global ones if the block has changed them."""
         older = _generators()
         global_seeds = self._global_seeds()
-        with self._nested():
+        with self.nested():
             yield
         changed = [it for it, seed in self._global_seeds().items() if global_seeds.get(it) != seed]
         for it in {*changed, *(it for key, it in _generators().items() if key not in older)}:
@@ -78,12 +63,13 @@ class ImportedStreams(threading.local):
                 it.state = type(it)(_seed_from(it, self._label)).state
 
     @contextlib.contextmanager
-    def _nested(self) -> Iterator[None]:
-        was_nested, self._is_nested = self._is_nested, True
+    def nested(self) -> Iterator[None]:
+        """Count this thread's imports within the block as parts of an outer import."""
+        was_nested, self.is_nested = self.is_nested, True
         try:
             yield
         finally:
-            self._is_nested = was_nested
+            self.is_nested = was_nested
 
     def _global_seeds(self) -> dict[Any, int]:
         generators = [vars(random)["_inst"]]

@@ -133,7 +133,8 @@ class _ForkServerProcess:
         """In a new worker: import the modules that are not preloaded, serve the node, and exit normally."""
         gc.enable()
         made: set[str] = set()
-        sys.meta_path.insert(0, streams := ImportedStreams(f"worker {request.number}"))
+        streams = PINNED.streams = ImportedStreams(f"worker {request.number}")
+        sys.meta_path.sort(key=lambda it: it is not PINNED)  # a preloaded module may have put a finder before it
         if missing := {name: file for name, file in request.modules.items() if name not in sys.modules}:
             watch = ImportWatch(is_worker=True)
             with streams.importing():
