@@ -3,7 +3,7 @@
 An error counts against the service that caused it. The classes in `CALLERS_FAULT` are usually the reply to a wrong
 request, like HTTP 4xx, and do not count. They do count if fdn refused a request that the handler itself made, or could
 not send the handler's result. An error that a callee's handler raised on purpose never becomes a fault, however many
-handlers propagate it.
+handlers propagate it. Nor does a `NotFound` with the fact `unknown_id`, such as that of a task.
 
 The traceback distinguishes the cases, so a successful message costs nothing. An error has *escaped* if it passed
 through application code that did not raise it. The code closest to the handler decides, and stores its verdict on the
@@ -87,5 +87,7 @@ def _has_escaped(error: errors.Error) -> bool:
     names = error._class_names or [type(error).__module__]
     if not errors.is_refusal(error) or any(map(errors.is_application, names)):
         return False  # the application's own error, such as "sold out", is a reply for the original caller
+    if error.facts.get("unknown_id"):
+        return False  # a missing record, unlike a missing service, is a reply too
     modules = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_tb(error.__traceback__))
     return any(map(errors.is_application, modules))

@@ -446,7 +446,9 @@ class ActorsPart(Part):
             if request.name not in self._classes():
                 raise self._unknown(request.name)
             raise NotFound(
-                f"actor {actor} has no state, and is not in memory", hint=f"see `fdn actor ls {request.name}`"
+                f"actor {actor} has no state, and is not in memory",
+                hint=f"see `fdn actor ls {request.name}`",
+                unknown_id=True,
             )
         if stored is None or not stored.state:
             return info

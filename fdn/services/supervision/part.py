@@ -103,7 +103,9 @@ class SupervisionPart(Part):
         partitions = await self.kernel.load(PartitionsPart)
         if not isinstance(request, SpawnTree | ChangeTree) and not await partitions.exists():
             if name := getattr(request, "name", ""):
-                raise NotFound(f"no supervision tree is named {name!r}", hint="`fdn actor tree` lists them")
+                raise NotFound(
+                    f"no supervision tree is named {name!r}", hint="`fdn actor tree` lists them", unknown_id=True
+                )
             # Only the list of all trees has no name. Without partitions it is empty.
             return cast("A", ChildList())
         message = TreeRequest(

@@ -404,7 +404,9 @@ class TreeStore:
 
     def _find(self, name: str) -> SupervisionTree:
         if name not in self._trees:
-            raise NotFound(f"no supervision tree is named {name!r}", hint="`fdn actor tree` lists them")
+            raise NotFound(
+                f"no supervision tree is named {name!r}", hint="`fdn actor tree` lists them", unknown_id=True
+            )
         return self._trees[name]
 
     # -- storage and time

@@ -381,7 +381,9 @@ class TasksPart(Part):
         found = await self._collect(messages.FindTask(request.name, task_id), list[TaskInfo])
         if not found:
             what = f"task {request.name}".strip()
-            raise NotFound(f"no {what} has the id {task_id!r}", hint="a finished task is kept for keep=")
+            raise NotFound(
+                f"no {what} has the id {task_id!r}", hint="a finished task is kept for keep=", unknown_id=True
+            )
         if len(found) > 1:
             names = ", ".join(sorted(info.name for info in found))
             raise Conflict(f"the tasks {names} have the id {task_id!r}", hint="pass the task's name too")

@@ -415,7 +415,7 @@ class TaskLeader:
         match message:
             case messages.LoadSteps():
                 if (record := queue.store.get(message.id)) is None:
-                    raise NotFound(f"no task {name} has the id {message.id!r}")
+                    raise NotFound(f"no task {name} has the id {message.id!r}", unknown_id=True)
                 page = workflows.page(message.id, message.after)
                 page.head.submitted_at = record.submitted_at
                 page.head.has_bare_keys = record.has_bare_keys

@@ -115,7 +115,7 @@ class TaskPolls:
     ) -> Any:
         """Reply to an update or a query, or open a long poll that ends at the workflow's next change."""
         if queue is None or (record := queue.store.get(message.id)) is None:
-            raise NotFound(f"no workflow {message.name} has the id {message.id!r}")
+            raise NotFound(f"no workflow {message.name} has the id {message.id!r}", unknown_id=True)
         workflow_reply = queue.store.workflows.reply_to(message, record.state)
         if workflow_reply.state != "pending" or not message.wait_s:
             return workflow_reply

@@ -59,6 +59,12 @@ class Files:
     async def forward(self) -> None:
         await self.node.call("gone.get")
 
+    async def look_up(self, what: str) -> None:
+        if what == "task":
+            await self.node.tasks.get("typo")
+        run = self.node.tasks.run(collect, "typo")
+        await (run.signal("file") if what == "signal" else run.query("file") if what == "query" else run.result())
+
     async def absent(self) -> None:
         raise fdn.NotFound("no such file")
 
@@ -168,6 +174,7 @@ def test_the_json_mark_changes_no_value_and_no_digest(length):
     ("name", "body", "status"),
     [
         ("files.forward", None, 500),
+        *(("files.look_up", it, 404) for it in ("task", "result", "signal", "query")),
         ("files.absent", None, 404),
         ("gone.get", None, 404),
         ("files.plain", {}, 200),

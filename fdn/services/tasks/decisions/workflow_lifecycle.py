@@ -80,7 +80,7 @@ class WorkflowLifecycle:
         if message.start is not None and self._store.get(message.id) is None:
             self._admission.add([message.start], now, None)
         if (record := self._store.get(message.id)) is None:
-            raise NotFound(f"no workflow {message.name} has the id {message.id!r}")
+            raise NotFound(f"no workflow {message.name} has the id {message.id!r}", unknown_id=True)
         if self._store.workflows.inbox.is_duplicate(message):
             return
         if record.state in ENDED:

@@ -131,7 +131,11 @@ class EagerPort(Port):
                 run = _EagerRun(self, task.name, task_id)
                 run.task = task
                 return run
-        raise NotFound(f"no task has the id {task_id!r}", hint="eager_tasks knows only the submissions of its block")
+        raise NotFound(
+            f"no task has the id {task_id!r}",
+            hint="eager_tasks knows only the submissions of its block",
+            unknown_id=True,
+        )
 
     def store(self, function: Callable[..., Any] | str, new: NewTask) -> TaskRun[Any]:
         """Record a submission, and run it. A known id runs again, because one block may span many tests."""

@@ -155,7 +155,11 @@ class TaskGroup(Handle, Generic[_R]):
                 merges |= page.merges
         if self._members and not states:
             group = f" {self._members!r}" if isinstance(self._members, str) else ""
-            raise NotFound(f"no task {self.name} belongs to the group{group}", hint="a finished task is kept for keep=")
+            raise NotFound(
+                f"no task {self.name} belongs to the group{group}",
+                hint="a finished task is kept for keep=",
+                unknown_id=True,
+            )
         return GroupPage(states, size=size, merges=merges)
 
 

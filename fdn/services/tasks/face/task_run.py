@@ -108,7 +108,9 @@ class TaskRun(Handle, Generic[_R]):
         if end.state == "cancelled":
             raise Cancelled(f"task {self.name} {self.id} was cancelled", hint="retry() runs it again")
         if end.state != "succeeded":
-            raise NotFound(f"no task {self.name} has the id {self.id!r}", hint="a finished task is kept for keep=")
+            raise NotFound(
+                f"no task {self.name} has the id {self.id!r}", hint="a finished task is kept for keep=", unknown_id=True
+            )
         packed = end.packed if end.file is None else await self._sender.download(self.name, end.file)
         refuse_unfit_result(f"task {self.name}", packed)
         signature = None if self._definition is None else self._definition.signature
