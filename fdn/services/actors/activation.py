@@ -43,6 +43,7 @@ from fdn.services.actors.context import TurnEffects
 from fdn.services.actors.inner_calls import undone_prefix
 from fdn.services.actors.messages import (
     INNER_PREFIX,
+    ActorAlarm,
     ActorCall,
     ActorGrant,
     ActorRecord,
@@ -64,6 +65,7 @@ __all__ = ("Activation", "ActorTurn")
 _log = logging.getLogger(__name__)
 _FAIL_EARLY_S: Final = 0.1  # a call fails this long before its deadline, so that the caller learns the cause
 _CALL_COST_S: Final = 50e-6  # the overhead of a call outside its method
+_ALARM_MARK: Final = "\t"  # precedes an alarm's name in the name of its mark; no id begins with a tab
 _ALARM_BACKOFF: Final = Backoff(1.0, 300.0)
 _SLICE_S: Final = 0.005  # how long methods that never wait may run before yielding to the event loop
 # A turn shorter than this is quick; see `_is_quick`.
@@ -587,12 +589,25 @@ class Activation:
             self._check_size("submitted tasks", sum(len(entry[2]) for entry in effects.outbox))
             self._next_commit.outbox += effects.outbox
         if alarms is not self.record.alarms:
+            self._pass_on_marks(effects, fired)
             self._next_commit.alarms = self.record.alarms = alarms
         if effects.state is not None:
             self._next_commit.state = self.state = effects.state
             self.record.version = self._host.declared.version
             if effects.notes != self._notes:
                 self._next_commit.notes = self._notes = effects.notes
+
+    def _pass_on_marks(self, effects: TurnEffects, fired: str) -> None:
+        """Give the mark of an alarm that may have begun to its replacement. Clear the mark of one that has ended."""
+        assert self.record is not None
+        for name in self.record.alarms.keys() if effects.deletes else {fired, *effects.alarms}:
+            if (former := self.record.alarms.get(name)) is None:
+                continue
+            kept = self._replies.mark_of(_ALARM_MARK + name)
+            is_replaced = name != fired and not effects.deletes and effects.alarms[name] is not None
+            mark = (kept or (former.at <= effects.now and _first_mark(former))) if is_replaced else 0
+            if mark != kept:
+                self._replies.keep_mark(_ALARM_MARK + name, mark, None, effects.now, self._next_commit.replies)
 
     async def _run_alarm(self, turn: ActorTurn) -> bytes:
         """Run an alarm if it is still due. If its method raises, reschedule it with backoff."""
@@ -607,9 +622,8 @@ class Activation:
         turn.context = Context(host.peers.name, host.peers.node, target, *trace, scope.deadline_at, alarm.headers or {})
         meter = host.peers.meters.get("alarm.in", target, self._loop.time)
         meter.running[id(turn)] = turn.began_at
-        # The time identifies an alarm, but a failure changes it. So a mark keeps it. No id begins with a tab.
-        name, due = f"\t{turn.alarm}", int.from_bytes(struct.pack(">d", alarm.at))
-        mark = (alarm.failures and self._replies.mark_of(name)) or due
+        name = _ALARM_MARK + turn.alarm
+        mark = self._replies.mark_of(name) or _first_mark(alarm)
         try:
             if (method := host.declared.methods.get(alarm.method)) is None:
                 raise BadRequest(f"actor {host.declared.name} has no method {alarm.method}")
@@ -744,6 +758,11 @@ async def _confirm(submissions: Submissions) -> None:
     if submissions.unstored:
         await asyncio.sleep(0)  # a plain method has no task yet, in which it could wait
         await submissions.confirm()
+
+
+def _first_mark(alarm: ActorAlarm) -> int:
+    """Return an alarm's time as a number. It identifies the alarm, so a mark keeps it when the time changes."""
+    return int.from_bytes(struct.pack(">d", alarm.at))
 
 
 def _pop_undone(error: Exception) -> bool:

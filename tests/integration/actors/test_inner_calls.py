@@ -79,6 +79,18 @@ async def test_a_retry_after_an_error_repeats_no_inner_call(is_alarm):
 
 
 @virtual
+async def test_an_alarm_that_is_set_again_after_a_failure_repeats_no_inner_call():
+    async with Cluster(1, app=shop(OSError("no database"))) as cluster:
+        order = cluster[0].actor("order", "a")
+        await order.place_later()
+        await cluster.advance(2.5)
+        for taken in (2, 4):  # after its success, the name belongs to a new alarm
+            await order.place_later()
+            await cluster.advance(10)
+            assert await cluster[0].actor("stock", "tea").take(0) == taken
+
+
+@virtual
 async def test_a_retry_reads_afresh():
     async with Cluster(1, app=shop(OSError("no database"), amounts=[0, 0])) as cluster:
         order = cluster[0].actor("order", "a", id="order-1")
