@@ -85,8 +85,9 @@ class TaskWorker(ServedName):
         is_shared = definition.app == shared_tasks.name
         app_name = "app" if is_shared else definition.app  # a client has no app of its own
         self._origin = "" if definition.is_named else origin_of(function, app_name, is_shared=is_shared)
-        if definition.pool.timeout is not None and not issubclass(DeadlineExceeded, definition.retry_on):
-            # the node enforces the timeout, and cannot evaluate `retry_on`, whose classes live in this process
+        self._rule = definition.retry_rule(0)._replace(has_retries=True)  # the node counts the retries
+        if definition.pool.timeout is not None and not self._rule.should_retry(DeadlineExceeded):
+            # the node enforces the timeout, and cannot evaluate the rule, whose classes live in this process
             self._options["retry_timeouts"] = False
         self._client = client
         # when the last successful ping was sent
@@ -162,8 +163,7 @@ class TaskWorker(ServedName):
                 finally:
                     reports.flush()  # progress behind the reply would be dropped
         except Exception as error:
-            rule = definition.retry_rule(0)._replace(has_retries=True)  # the node counts the retries
-            if not rule.should_retry(type(error)):
+            if not self._rule.should_retry(type(error)):
                 raise _not_retryable(error) from None
             if isinstance(error, RetryAfter):
                 raise await self._retry_request(job, error, body) from None

@@ -124,6 +124,23 @@ async def test_retries_no_retry_validation_errors_and_timeouts_hold_as_on_a_node
             assert ((await run.info()).state, (await run.info()).attempts) == ("failed", attempts), how
 
 
+@pytest.mark.parametrize(
+    "options", [{"no_retry": fdn.DeadlineExceeded}, {"no_retry": Exception}, {"retry_on": KeyError}]
+)
+@virtual
+async def test_a_timeout_that_the_options_exclude_is_not_retried(options):
+    @task(retries=2, timeout="5s", **options)
+    async def slow() -> None:
+        await asyncio.sleep(60)
+
+    async with Cluster(1) as cluster:
+        await cluster.client().work(slow)
+        run = await cluster[0].submit("slow")
+        with pytest.raises(fdn.DeadlineExceeded):
+            await run.result(60)
+        assert ((await run.info()).state, (await run.info()).attempts) == ("failed", 1)
+
+
 @virtual
 async def test_limits_hold_over_workers_and_until_a_cancelled_run_has_stopped():
     running, most, release = [], [0], asyncio.Event()
