@@ -313,14 +313,11 @@ class TaskRun(Handle, Generic[_R]):
 
     async def _cancel_after_run(self) -> None:
         """Cancel the task, but let its present run end."""
-        if await self.status() != "running":
-            await self.cancel()
-        else:
-            await self._sender.send_request(CancelTasks(self.name, [self.id], after_run=True))
+        await self._change(CancelTasks, after_run=True)
 
-    async def _change(self, kind: type[CancelTasks | RetryTasks]) -> bool:
+    async def _change(self, kind: type[CancelTasks | RetryTasks], **options: Any) -> bool:
         """Cancel or retry the task, and return whether it has changed. Raise `NotFound` for an unknown task."""
-        if await self._sender.send_request(kind(self.name, [self.id])):
+        if await self._sender.send_request(kind(self.name, [self.id], **options)):
             return True
         with contextlib.suppress(Denied):  # a caller that may cancel or retry need not have the permission to read
             await self.info()

@@ -134,6 +134,29 @@ async def test_a_revoked_task_ends_its_run_and_is_not_retried(fails, state):
         assert (await run.status(), effects) == (state, ["run"])
 
 
+@virtual
+async def test_a_revocation_stops_no_run_that_begins_at_that_moment():
+    app, ends = fdn.App(), []
+
+    @app.task
+    async def remind() -> None:
+        ends.append(False)
+        await asyncio.sleep(2)
+        ends[-1] = True
+
+    cluster = Cluster(3, app=app)
+    cluster.use_latencies()
+    async with cluster, cluster.client() as client:
+        await (await client.submit(remind)).result()
+        for step in range(20):
+            run = await client.submit(remind, after=1)
+            await asyncio.sleep(0.89 + step / 250)
+            await run._cancel_after_run()
+            await asyncio.sleep(3)
+    assert all(ends)
+    assert 1 < len(ends) < 21
+
+
 def test_celerys_spellings_work():
     assert fdn.AsyncResult("one", app=fdn.App()) == "one"
 
