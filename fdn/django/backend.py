@@ -108,6 +108,7 @@ class TaskBackend(BaseBackend):  # type: ignore[misc]
         Raises:
             ImproperlyConfigured: The transaction's database has no outbox, and `ENQUEUE_ON_COMMIT` is not set.
             BadRequest: Several databases have a transaction, and `OUTBOX` does not name exactly one of them.
+                Or `using` has chosen another queue for a task with `per`, `unique` or `debounce`.
         """
         self.validate_task(task)
         result = new_result(task, secrets.token_hex(16), "READY", args, kwargs)
@@ -165,9 +166,7 @@ class TaskBackend(BaseBackend):  # type: ignore[misc]
         try:
             info = self._client.tasks.get(str(result_id))
         except fdn.NotFound, fdn.BadRequest:
-            missing = self._package.errors.TaskResultDoesNotExist(result_id)
-            missing.add_note("an id from a transaction or an outbox ends if unique or debounce merges its call")
-            raise missing from None
+            raise self._package.errors.TaskResultDoesNotExist(result_id) from None
         task = self._task_of(info.name, info.id, info.priority, info.start_at)
         times = {"enqueued_at": info.submitted_at, "started_at": info.started_at, "finished_at": info.finished_at}
         result = new_result(task, info.id, _STATUSES.get(info.state, "READY"), info.args, info.kwargs, **times)
@@ -192,6 +191,11 @@ class TaskBackend(BaseBackend):  # type: ignore[misc]
         """
         path = result.task.module_path
         name = name_of(path, queue := queue_of(path, result.task.queue_name))
+        if queue != result.task.queue_name:
+            raise fdn.BadRequest(
+                f"task {path} has per, unique or debounce, which compare the calls of one queue, {queue!r}",
+                hint=f"omit queue_name={result.task.queue_name!r} from using(), or declare that queue in @task",
+            )
         try:
             if name not in self._definitions:
                 self._definitions[name] = define(path, self.alias, queue)

@@ -172,7 +172,9 @@ def check_options():
 
     queues = ("default", "slow") * 2
     results = [alone.using(queue_name=it).enqueue() for it in queues]
-    results += [invoice.using(queue_name=it).enqueue(customer="ann") for it in queues]
+    results += [invoice.enqueue(customer="ann") for _ in queues]
+    with pytest.raises(fdn.BadRequest, match="one queue"):
+        invoice.using(queue_name="slow").enqueue(customer="ann")
     assert [finished(it).return_value for it in results] == [None] * 4 + [19] * 4
 
     assert finished(add.enqueue(1, 2, 3)).errors[0].exception_class is fdn.BadRequest
@@ -184,7 +186,11 @@ def check_keys_and_times():
     for merging, version in ((once, 1), (latest, 2)):
         tasks.pause(merging.module_path)
         first = merging.enqueue("home", 1)
-        second = merging.using(queue_name="slow").enqueue(key="home", version=2)
+        second = merging.enqueue(key="home", version=2)
+        with transaction.atomic():
+            third = merging.enqueue("home", 2)
+        eventually("the outbox is empty", lambda: not outbox.rows().exists(), 60)
+        assert merging.get_result(third.id).id == first.id
         tasks.resume(merging.module_path)
         assert (second.id, finished(first).return_value) == (first.id, version)
 
@@ -201,7 +207,7 @@ def check_keys_and_times():
     tasks.pause(stale.module_path)
     assert finished(stale.enqueue()).errors[0].exception_class is fdn.Cancelled
 
-    first, second = book.enqueue("ann", is_refused=True), book.using(queue_name="slow").enqueue("ann")
+    first, second = book.enqueue("ann", is_refused=True), book.enqueue("ann")
     assert finished(first).return_value < finished(second).return_value
     assert first.attempts == 2
 

@@ -131,9 +131,9 @@ class TaskNameMethods(Handle):
                 if not any(it.takes is not None and it.queue_of != name for it in own):
                     known = await self._sender.send_request(CountTasks())
                     return [it.name for it in known if name in (it.name, it.queue_of)] or [name]
-        except (Denied, *UNANSWERED) as error:  # the name's own partition may still be available
-            if any(it.queue_of for it in own):
-                _log.warning("the request for %s skips its other queues, which cannot be listed: %s", name, error)
+        except (Denied, *UNANSWERED):  # the name's own partition may still be available
+            if any(it.queue_of for it in own):  # the operation would miss the other queues
+                raise
         return [name]
 
     async def _warn_if_unfit(self, name: str, positional: int, keywords: builtins.list[str]) -> None:
