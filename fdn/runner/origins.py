@@ -42,17 +42,18 @@ def origin_of(function: Callable[..., Any], app_name: str, *, is_shared: bool = 
     return f"{origin} (source {digest})" if source else origin
 
 
-def are_in_conflict(origin: str, other: str) -> bool:
+def are_in_conflict(origin: str, other: str, *, by_app_name: bool = False) -> bool:
     """Return whether two origins differ in their apps, and also in their modules or their known sources.
 
     Apps without a name differ if their modules do. So a shared task, a moved or changed function and a renamed app
     conflict with nothing. Neither does a text that is no origin, such as the empty one of an explicit name.
+    With `by_app_name`, apps differ only if their names do.
     """
     first, second = _ORIGIN.fullmatch(origin), _ORIGIN.fullmatch(other)
     if first is None or second is None:
         return False
     if first[1] != second[1]:
-        return first[2] != second[2] or first[2] in _UNNAMED_APPS
+        return first[2] != second[2] or (first[2] in _UNNAMED_APPS and not by_app_name)
     return first[2] != second[2] and bool(first[3] and second[3]) and first[3] != second[3]
 
 

@@ -246,7 +246,7 @@ class QueueRow(msgspec.Struct, omit_defaults=True):
             empty string.
         former_keys: The earlier policies from which unfinished tasks may still have their unique keys.
         stopped_schedule: The times of the declared schedule that has stopped last, and when it was due.
-        origin: The `name_origin` of the running nodes, for a new leader that they have not reached yet.
+        origin: The `name_origin` of the nodes that run the name, or that have run it last.
     """
 
     policy: QueuePolicy = QueuePolicy()

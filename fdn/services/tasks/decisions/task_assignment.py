@@ -116,13 +116,21 @@ class Granter:
         return [it.pull for it in self.pullers.values() if it.pull.slots]
 
     def check_origin(self, node: str, origin: str) -> None:
-        """Raise `ConfigError` if another running node has a different function under this default name."""
+        """Raise `ConfigError` if a running node, or an unfinished task, has a different function under this name."""
         running = [(it.pull.name_origin, key) for key, it in self.pullers.items() if it.pull.slots]
         running += [(self._store.row.origin, it) for it in self._store.runners.keys() - self.pullers.keys()]
         for other, key in sorted(running):
             if key != node and are_in_conflict(origin, other):
                 # A node's id is its name, a hyphen and a suffix.
                 raise name_conflict_error(f"the task {self._store.name!r}", origin, other, key.rpartition("-")[0])
+        # A stopped script may return under another file name, so only an app's name shows that the work is another's.
+        store = self._store
+        if are_in_conflict(origin, store.row.origin, by_app_name=True) and any(
+            map(store.count, ("scheduled", "waiting"))
+        ):
+            raise name_conflict_error(
+                f"the task {store.name!r}", origin, store.row.origin, "the node of its stored tasks"
+            )
 
     def open(self, node: str, puller: Puller, now: float) -> None:
         """Register a node's pull, which replaces its previous pull."""

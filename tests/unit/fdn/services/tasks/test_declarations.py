@@ -91,6 +91,23 @@ async def test_modules_of_one_name_conflict_if_apps_and_sources_differ(
             await cluster.advance(2)
 
 
+@pytest.mark.parametrize("place", ["node", "client"])
+@virtual
+async def test_another_app_gets_no_stored_task_of_a_default_name_while_its_worker_is_down(place):
+    ran = []
+    async with Cluster(2) as cluster:
+        stop = await run_on(cluster, place, version("carts", "carts", ran))
+        run = await cluster[0].submit("job", after=20)
+        await cluster.advance(2)
+        await stop()
+        await cluster.advance(30)
+        with pytest.raises(fdn.ConfigError, match="name="):
+            await run_on(cluster, place, version("accounts", "accounts", ran))
+        await run_on(cluster, place, version("renamed", "moved", ran, name="job"))
+        await run.result(10)
+        assert ran == ["renamed"]
+
+
 @virtual
 async def test_a_conflicting_node_whose_check_got_no_reply_takes_no_task(monkeypatch):
     monkeypatch.setattr(part, "_ORIGIN_CHECK_S", 0)
