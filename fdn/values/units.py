@@ -117,9 +117,11 @@ def parse_long_duration(text: str) -> float:
     "6M" is refused as ambiguous: `parse_duration` reads six minutes, but NATS and others read six months.
 
     Raises:
-        ValueError: The text is not a duration, or its only unit is a capital M.
+        ValueError: The text is not a duration, its only unit is a capital M, or it may be a date, such as 20261227.
     """
     seconds = parse_duration(text)
+    if re.fullmatch(r"20\d\d(0[1-9]|1[0-2])(0[1-9]|[12]\d|3[01])", digits := unquote(text)):
+        raise AmbiguousValue(f"{digits} is ambiguous; write {digits}s for seconds, because a date is no duration")
     # N minutes are 60 N seconds, and N months 30 N days: hence `seconds / 2` in the message
     if seconds and (found := re.fullmatch(_NUMBER + r"\s*M", unquote(text))):
         raise AmbiguousValue(

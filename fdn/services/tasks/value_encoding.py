@@ -42,7 +42,7 @@ __all__ = (
 
 _OUTLINED_BYTES_MAX: Final = 1024
 # The recursion limit does not stop the encoder, so it writes values that no reader can follow.
-_UNCHECKED_BYTES_MAX: Final = 1024  # each level takes a byte
+_UNCHECKED_BYTES_MAX: Final = 768  # the deepest nesting that a reader takes; each level takes a byte
 _SETS: Final = frozenset((set, frozenset))
 
 

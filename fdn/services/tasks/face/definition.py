@@ -9,7 +9,6 @@ import dataclasses
 import difflib
 import functools
 import inspect
-import logging
 import math
 import re
 import sys
@@ -48,18 +47,13 @@ __all__ = (
     "refuse_unknown_options",
     "valid_priority",
     "valid_task_name",
-    "warn_if_date",
 )
 
-_log = logging.getLogger(__name__)
 _ATTRIBUTE: Final = "__fdn_task__"
 _NAME: Final = re.compile(r"[\w-]+(\.[\w-]+)*")
 _METHOD_HINT: Final = "declare a function or a @staticmethod, and pass it the data that it needs"
 _NAME_CHARACTERS_MAX: Final = 200
 _PRIORITY_MAX: Final = 1000
-_DATE: Final = re.compile(r"20\d\d(0[1-9]|1[0-2])(0[1-9]|[12]\d|3[01])")
-# The texts that `_warn_once` remembers.
-_NOTES_MAX: Final = 256
 _PERIODS_S: Final = {"second": 1.0, "sec": 1.0, "minute": 60.0, "min": 60.0, "hour": 3600.0, "day": 86_400.0}
 
 
@@ -332,12 +326,6 @@ def parse_duration_option(key: str, value: Duration, least_s: float) -> float:
         raise BadRequest(error.message, hint=error.hint) from None
 
 
-def warn_if_date(key: str, seconds: float) -> None:
-    """Log a warning for a duration whose digits look like a date, such as 20261227."""
-    if _DATE.fullmatch(digits := f"{seconds:.0f}"):
-        _warn_once(f"{key}={digits} is not a date, but {seconds / 86_400:.0f} days in seconds; write a unit, as in 30d")
-
-
 def definition_of(task: Callable[..., Any] | str) -> tuple[str, TaskDefinition | None]:
     """Return the name of a task, and its definition if the caller has the function.
 
@@ -389,16 +377,9 @@ def _seconds(key: str, value: Duration, least_s: float) -> float:
         raise ConfigError(error.message) from None
     # A duration above 3e9 seconds, about 95 years, is shortened and not refused.
     seconds = min(to_seconds(key, value, error=ConfigError, longest=None, required=True), 3e9)
-    warn_if_date(key, seconds)
     if seconds < least_s:
         raise ConfigError(f"{key}={value!r}", hint=f"expected at least {least_s:g} s")
     return seconds
-
-
-@functools.lru_cache(_NOTES_MAX)
-def _warn_once(text: str) -> None:
-    """Log once how an ambiguous value is interpreted. It is no error, because programs with such a value work."""
-    _log.warning("note: %s", text)
 
 
 def _plain_cron(expression: str) -> str:
@@ -422,7 +403,7 @@ def _read_rate(key: str, rate: str | float | None) -> tuple[str, float, float]:
     except ValueError as error:
         raise ConfigError(f"{key}={rate!r}: {error}", hint='such as "50/s", "100/m" or "5/10m"') from None
     if re.fullmatch(r"[\d\s.,]*M", unit):
-        _warn_once(f"{key}={rate!r} counts minutes; write m for minutes, or 30d for a month")
+        raise ConfigError(f"{key}={rate!r} is ambiguous", hint="write m for minutes, or 30d for a month")
     return rate.strip() if isinstance(rate, str) else f"{rate:g}/s", starts, period_s
 
 

@@ -17,7 +17,6 @@ from fdn.services.tasks.face.definition import (
     definition_of,
     parse_duration_option,
     valid_priority,
-    warn_if_date,
 )
 from fdn.services.tasks.requests import FILLED_MAX, INLINE_BYTES_MAX, NewTask
 from fdn.services.tasks.submitting_run import mark_submitter
@@ -151,7 +150,6 @@ def new_task(
     if after is not None:
         refuse_months("after", after)
         task.after_s = max(0.0, to_seconds("after", after, longest=None))
-        warn_if_date("after", task.after_s)
         if task.after_s >= _EPOCH_MIN:
             raise BadRequest(f"after={after!r} is more than 30 years", hint="pass a point in time as at=")
     if at is not None:

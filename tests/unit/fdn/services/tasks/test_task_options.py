@@ -6,6 +6,7 @@ import datetime
 import inspect
 import itertools
 import time
+import types
 from typing import Any
 
 import pytest
@@ -463,22 +464,41 @@ def test_an_outline_of_parameters_takes_the_calls_that_python_takes(function: An
         assert fits_parameters(words, count, list(keywords)) == fits, (count, keywords)
 
 
-@pytest.mark.parametrize(
-    ("options", "notes"),
-    [
-        ({"rate": "5/M"}, ["rate='5/M' counts minutes"]),
-        ({"per": "user", "key_rate": "5 per 6M"}, ["key_rate='5 per 6M' counts minutes"]),
-        ({"expires": "20261227"}, ["expires=20261227 is not a date, but 235 days in seconds"]),
-        ({"keep": 20270101}, ["keep=20270101 is not a date, but 235 days in seconds"]),
-        ({"rate": "5/m", "keep": "235d", "expires": 20_261_327}, []),
-    ],
-)
-def test_a_value_with_two_readings_gets_one_note(
-    options: dict[str, Any], notes: list[str], caplog: pytest.LogCaptureFixture
-):
-    for _ in range(2):
+@pytest.mark.parametrize("options", [{"rate": "5/M"}, {"per": "user", "key_rate": "5 per 6M"}, {"expires": "20261227"}])
+def test_a_value_with_two_readings_is_refused(options: dict[str, Any]):
+    with pytest.raises(fdn.ConfigError, match="is ambiguous"):
         fdn.App().task(name="work", **options)(lambda user: None)
-    assert [it.partition(";")[0] for it in caplog.messages] == [f"note: {it}" for it in notes]
+    fdn.App().task(name="work", rate="5/m", keep="20261227s", expires=20_261_227)(lambda user: None)
+
+
+@pytest.mark.parametrize("depth", [800, 5000])
+@virtual
+async def test_arguments_nest_no_deeper_than_a_reader_can_follow(depth):
+    value: list[Any] = []
+    for _ in range(depth):
+        value = [value]
+    async with Cluster(1) as cluster:
+        with pytest.raises(fdn.BadRequest, match="cannot be stored"):
+            await cluster[0].submit("work", value)
+
+
+@pytest.mark.parametrize("change", ["pause", "resume", "forget", "cancel_all"])
+@virtual
+async def test_a_change_of_all_queues_of_a_name_is_refused_if_they_cannot_be_listed(change, monkeypatch):
+    sent = []
+
+    async def send_request(self, request):
+        if not isinstance(request, CountTasks):
+            sent.append(request)
+        elif request.name:
+            return [types.SimpleNamespace(name="greet", takes=[], queue_of="greet")]
+        raise fdn.Denied("no permission to read all names")
+
+    monkeypatch.setattr(TaskSender, "send_request", send_request)
+    async with Cluster(1) as cluster:
+        with pytest.raises(fdn.Denied):
+            await getattr(cluster[0].tasks, change)("greet", **{"state": "waiting"} if change == "cancel_all" else {})
+    assert not sent
 
 
 @virtual
