@@ -327,6 +327,7 @@ class Assembly:
 
         settings = self.settings
         self._data.links.may_note = node_identity.may_note
+        self._data.links.may_write = node_identity.may_write
         self._dispatcher = Dispatcher(
             node_identity.name,
             node_identity.node,

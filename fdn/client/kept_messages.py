@@ -90,6 +90,9 @@ class KeptMessages:
         """Whether messages of a lost connection have yet to reach the next node."""
         return bool(self._lost or self._repeats)
 
+    def __contains__(self, message: KeptMessage) -> bool:
+        return message.number in self._messages
+
     def links(self) -> set[ClientLink]:
         """Return the links whose nodes have undelivered messages."""
         return {it.link for it in self._messages.values()}

@@ -176,6 +176,25 @@ class PublishOperations:
             raise reused_id_error(subject)
         return Published(published[0], published[1] if id else False)
 
+    def begin_acknowledged(
+        self, subject: str, payload: Any, send_options: Mapping[int, Any], timeout_s: float
+    ) -> "Steps[tuple[KeptMessages, KeptMessage]]":
+        """Queue one attempt of an at-least-once event, for a caller that awaits many ACKs and repeats by itself."""
+        deadline_at = yield from self._wait_for_receiver("events", subject)
+        pending = Pending(subject, "events", self._core.new_number(), deadline_at + timeout_s)
+        meta = self._core.meta_of(None, self._with_delivery(send_options, "at_least_once", confirm=False))
+        kept, message = self._keep(pending, encode(payload, always_note), meta)
+        yield from self._wait_for_turn(kept, message, "events", deadline_at)
+        kept.send(message, pending)
+        pending.signal.add(functools.partial(kept.end_attempt, message))
+        return kept, message
+
+    def is_stored(self, subject: str) -> Steps[bool]:
+        """Return whether a durable stream stores a subject, as far as the node knows."""
+        if self._stored_as_of != self._core.stream_changes:
+            yield from self._fetch_stream_subjects(subject)
+        return self._is_stored(subject)
+
     def cast_acknowledged(
         self,
         target: str,

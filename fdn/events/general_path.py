@@ -225,7 +225,8 @@ class GeneralPath:
     def _send_targets(self, route: SubjectRoute, subject: str, options: SendOptions | None) -> list[SendTarget]:
         """Pick a node for each queue group, and return one target for each receiving node."""
         picked: dict[str, list[QueueGroup]] = {}
-        key = None if options is None else options.key
+        # Both copies of an event from another cluster must reach one node, which drops the second.
+        key = None if options is None else options.key or options.event_id or None
         for group in route.groups:
             node = self.pick(group, subject) if key is None else self._pick_by_key(group, key)
             picked.setdefault(node, []).append(group)

@@ -76,6 +76,7 @@ class _GroupMember(NamedTuple):
     node: str
     is_blocked: bool
     is_client: bool
+    is_mute: bool
 
 
 class SubjectRoute:
@@ -84,9 +85,11 @@ class SubjectRoute:
     Attributes:
         nodes: The ids of the nodes with plain subscribers, which are in no queue group. Each node gets every event.
         groups: The queue groups. One node of each group gets an event.
+        acked_groups: The queue groups as at-least-once events see them, which avoid mute members.
         only: The id of the only receiving node, for the fast path. Empty unless there is exactly one node and no group.
         is_stored: Whether the events must pass the stream gate first.
         is_stamped: Whether a draining node has plain subscribers. A client that moves may then get an event twice.
+        is_forked: Whether the events leave over several links, so that they may reach a cluster twice.
         latest_nodes: The ids of the other nodes on which every matching subscription has `latest=True`.
         patterns: The subscribed patterns that match, by node.
         absent: The ids of the absent nodes, by queue group. The empty name stands for the plain subscribers.
@@ -97,8 +100,10 @@ class SubjectRoute:
 
     __slots__ = (
         "absent",
+        "acked_groups",
         "clients",
         "groups",
+        "is_forked",
         "is_stamped",
         "is_stored",
         "latest_nodes",
@@ -112,8 +117,9 @@ class SubjectRoute:
     def __init__(self, nodes: tuple[str, ...], groups: tuple[QueueGroup, ...]) -> None:
         self.nodes = nodes
         self.groups = groups
+        self.acked_groups = [it.reporting or it for it in groups]
         self.only = nodes[0] if len(nodes) == 1 and not groups else ""
-        self.is_stored = self.is_stamped = False
+        self.is_stored = self.is_stamped = self.is_forked = False
         self.latest_nodes: Collection[str] = ()
         self.patterns: dict[str, list[str]] = {}
         self.absent: dict[str, list[str]] = {}
@@ -152,6 +158,8 @@ class VacantGroups:
         if not self._left_at:
             return set()
         groups = {group for _, group in self._by_subject.matching(subject)}
+        if route.is_stored:  # the stream keeps the event for a link
+            groups = {it for it in groups if not it.startswith(LINK_GROUP_PREFIX)}
         return groups.difference(route.absent, [it.name for it in route.groups])
 
     def _forget(self, interest: tuple[str, str]) -> None:
@@ -171,8 +179,9 @@ class Interests:
         balance: Returns the load balancer for a queue group's name and its members by node, or None for round robin.
         restrict: Returns a member's permission check, or None if the member may do everything. The check takes an
             action and a subject, and returns the error that denies them. The attribute is None without keys.
-        is_stored: Whether a durable stream may store a subject. Such routes, stamped ones, and those that skip an
-            absent node are cached in `stored_routes`.
+        is_stored: Whether a durable stream may store a subject. Such routes, stamped and forked ones, and those that
+            skip an absent node are cached in `stored_routes`.
+        skips_links: Whether the gateways read a subject's events from its stream, so that its route omits them.
         vacancies: Learns of the queue groups that other nodes leave.
         routes: The cached routes on which an event can leave at once.
         changes: The number of changes of the table.
@@ -202,6 +211,7 @@ class Interests:
         self.routes: dict[str, SubjectRoute] = {}
         self.stored_routes: dict[str, SubjectRoute] = {}
         self.is_stored: Callable[[str], bool] = lambda subject: False
+        self.skips_links: Callable[[str], bool] = lambda subject: False
 
     def on_view(self, view: View, silent: Mapping[str, Silence] | None = None) -> None:
         """Apply a membership change, and clear the cached routes if any member's interests or health have changed.
@@ -253,7 +263,8 @@ class Interests:
         if route is None:
             route = self._build_route(subject)
             route.is_stored = self.is_stored(subject)
-            routes = self.stored_routes if route.is_stored or route.is_stamped or route.skipped else self.routes
+            is_special = route.is_stored or route.is_stamped or route.is_forked or route.skipped
+            routes = self.stored_routes if is_special else self.routes
             if len(routes) >= _ROUTES_MAX:
                 routes.clear()  # an occasional reset drops the subjects that are not used again
             routes[subject] = route
@@ -267,8 +278,14 @@ class Interests:
         return [(it.pattern, node, it.queue) for node, it in self._matching(subject) if not it.lost]
 
     def group_of(self, subject: str, name: str) -> QueueGroup | None:
-        """Return a queue group of a subject, or None if it has no member that is present."""
-        return next((it for it in self.route(subject).groups if it.name == name), None)
+        """Return a queue group for a subject's at-least-once events, or None if it has no member that is present."""
+        return next((it for it in self.route(subject).acked_groups if it.name == name), None)
+
+    def is_first_gateway(self, group: str, pattern: str) -> bool:
+        """Return whether this node is the first of the gateways that forward a pattern over a link that is up."""
+        found = self._current().patterns.overlapping(pattern)
+        nodes = [node for node, it in found if (it.pattern, it.queue) == (pattern, group) and not it.blocked]
+        return self._me == min((it for it in nodes if not self._is_absent(it)), default=None)
 
     def place_of(self, subscriber: str) -> Place | None:
         """Return the place of a client's subscription, or None if it has ended."""
@@ -360,6 +377,8 @@ class Interests:
         has_others: set[str] = set()  # the nodes with plain subscribers that no event follows
         for node, interest in self._matching(subject):
             name, members = interest.queue, self._members_at(node, interest)
+            if name.startswith(LINK_GROUP_PREFIX) and self.skips_links(subject):
+                continue
             for member in () if name else members:
                 if member.epoch:
                     clients.setdefault(AWAY if interest.lost else node, []).append((member.id, member.epoch))
@@ -378,7 +397,9 @@ class Interests:
                 patterns[node].append(interest.pattern)
             if name:
                 groups.setdefault(name, []).extend(
-                    _GroupMember(member_name(node, it), node, it.blocked or interest.blocked, bool(it.epoch))
+                    _GroupMember(
+                        member_name(node, it), node, it.blocked or interest.blocked, bool(it.epoch), it.is_mute
+                    )
                     for it in members
                 )
             else:
@@ -396,6 +417,7 @@ class Interests:
             elif name not in groups:  # a wedged member is likelier to return than a silent one
                 route.skipped.setdefault(min(nodes, key=self.is_silent), []).append(name)
         route.is_stamped = any(map(self._drains, plain))
+        route.is_forked = sum(name.startswith(LINK_GROUP_PREFIX) for name in {*groups, *absent}) > 1
         return route
 
     def _members_at(self, node: str, interest: Interest) -> list[Subscriber]:
@@ -410,6 +432,10 @@ class Interests:
         selector = name, tuple(sorted(members))
         if (group := self._groups.get(selector)) is None:
             group = self._groups[selector] = self._new_group(*selector)
+            reporting = [it for it in members if not it.is_mute]
+            group.is_mute = not reporting
+            if 0 < len(reporting) < len(members):
+                group.reporting = self._group(name, reporting)
         return group
 
     def _new_group(self, name: str, members: Sequence[_GroupMember]) -> QueueGroup:

@@ -283,7 +283,7 @@ class KeyHandover:
             envelope = msgspec.structs.replace(envelope, meta={**(envelope.meta or {}), int(MetaKey.ATTEMPT): attempt})
             receipt.begun = False
         delivery = msgspec.structs.replace(delivery, envelope=envelope)
-        member = group.next(envelope.meta)
+        member = group.next(envelope.meta, is_acknowledged=True)
         self._here.pins.add(member, receipt)
         member.deliver(delivery, UnlimitedTicket())
         self.track(member, delivery)

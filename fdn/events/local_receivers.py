@@ -11,6 +11,7 @@ import weakref
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from fdn.events.crossed_events import CrossedEvents
 from fdn.events.flows import ClientSender, EventFlows
 from fdn.events.local_subscriptions import LocalSubscriptions
 from fdn.events.queue import OverflowPolicy, QueuedEvent
@@ -128,6 +129,7 @@ class LocalReceivers:
     Attributes:
         waits: Makes publishers wait for the full subscriptions.
         subscriptions: The subscriptions of this node.
+        crossed: Drops the second copies of events from other clusters.
         handover: Keeps the order of keys whose member leaves. Acknowledged delivery sets it.
         on_refused: Called for each at-least-once event of this node that a client of this node had no space for.
     """
@@ -139,10 +141,12 @@ class LocalReceivers:
         flows: EventFlows,
         senders: WaitingSenders,
         drops: DropLog,
+        crossed: CrossedEvents,
         timeout_s: float,
         loop: asyncio.AbstractEventLoop,
     ) -> None:
         self._node = node
+        self.crossed = crossed
         self._here = self.subscriptions = here
         self._flows = flows
         self._senders = senders
@@ -203,6 +207,8 @@ class LocalReceivers:
     ) -> list[SendTarget]:
         """Deliver an event to the local subscriptions that have space. Return a target for each one that must wait."""
         target.here = self._subscriptions_of(event, target)
+        if target.options is not None and target.options.event_id:
+            target.here = self.crossed.unseen(event, target.here)
         ready, waiting = [], []
         for subscription in target.here:
             if subscription._blocks(event, self._node, target.is_acknowledged) or (
@@ -233,7 +239,7 @@ class LocalReceivers:
         groups = [group for group in target.groups if group.name in local.groups]
         return (
             *(local.plain if target.plain else ()),
-            *(local.groups[group.name].next(event.meta) for group in groups),
+            *(local.groups[group.name].next(event.meta, target.is_acknowledged) for group in groups),
         )
 
     def _delivery_of(self, target: SendTarget, event: Envelope, deadline_at: float) -> QueuedEvent:

@@ -33,7 +33,7 @@ class LocalQueueGroup:
         pins: The keys that stay with a member.
     """
 
-    __slots__ = ("_all", "_members", "_names", "_next", "_owners", "_pins")
+    __slots__ = ("_all", "_members", "_names", "_next", "_owners", "_pins", "reporting")
 
     def __init__(
         self,
@@ -47,6 +47,7 @@ class LocalQueueGroup:
         self._owners = owners
         self._names = tuple(owners)
         self._pins = pins
+        self.reporting: LocalQueueGroup | None = None  # as in `QueueGroup`
         order = tuple(it for it in members if it not in blocked) or tuple(members)
         first %= len(order)
         self._members = (*order[first:], *order[:first])
@@ -70,12 +71,14 @@ class LocalQueueGroup:
             self._next()
         return [(member, run.with_bodies(bodies[place::count])) for place, member in enumerate(order[: len(bodies)])]
 
-    def next(self, meta: Mapping[int, Any] | None = None) -> Subscription[Any]:
+    def next(self, meta: Mapping[int, Any] | None = None, is_acknowledged: bool = False) -> Subscription[Any]:
         """Return the member for an event with this meta.
 
         A key gets its member even if that is full. Any other event gets the next member whose queue has free space, or
         simply the next member if all are full.
         """
+        if is_acknowledged and self.reporting is not None:
+            return self.reporting.next(meta)
         if meta and len(self._all) > 1 and (key := key_of(meta)) is not None:
             return self._member_of(key)
         for _ in self._members:
@@ -336,4 +339,7 @@ class LocalSubscriptions:
             by_name = {member_name(self._node, it._subscriber): it for it in owners}
             group_rotation = LocalQueueGroup(members, by_name, self._blocked, self.pins, self._changes)
             self._groups[members] = group_rotation
+            reporting = tuple(it for it in members if not it._subscriber.is_mute)
+            if 0 < len(reporting) < len(members):
+                group_rotation.reporting = self._group_of(reporting)
         return group_rotation

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import BadRequest, Error
 from fdn.events.broadcast_trees import EventTrees
+from fdn.events.crossed_events import CrossedEvents
 from fdn.events.event_runs import RUN_EVENTS_MIN, SharedRun
 from fdn.events.flows import ClientSender, EventFlows
 from fdn.events.general_path import GeneralPath
@@ -125,7 +126,8 @@ class Publisher:
         self._limited = self.allowances.by_node
         self.flows = flows = EventFlows(node, here, interests, self.allowances)
         timeout_s = settings.calls.timeout_s
-        self.local = LocalReceivers(node, here, flows, links.senders, self._drops, timeout_s, loop)
+        crossed = CrossedEvents(settings.delivery.dedup_window)
+        self.local = LocalReceivers(node, here, flows, links.senders, self._drops, crossed, timeout_s, loop)
         self._remote = RemoteReceivers(links, self.allowances, flows, timeout_s, loop)
         self._links = self._remote.links
         self.general = GeneralPath(node, self.local, self._remote, trees, flows, links.senders, self.get_backlogs, loop)
@@ -224,10 +226,10 @@ class Publisher:
         effective = options or NO_OPTIONS
         if route.is_stored or effective.id is not None:
             gate = self._gate
-            if gate.sink is not None and (stream := gate.known_stream(subject)):  # saves a coroutine
+            if gate.sink is not None and not effective.clusters and (stream := gate.known_stream(subject)):  # faster
                 is_new: bool | None = await gate.sink.store(stream, subject, body, effective.key, effective.id or "")
             else:
-                is_new = await gate.store(subject, body, effective.key, effective.id)
+                is_new = await gate.store(subject, body, effective.key, effective.id, effective.crossing())
             if is_new is False:
                 return Published(0, duplicate=True)
             route = self._stored_routes.get(subject) or self.route(subject)
@@ -255,6 +257,8 @@ class Publisher:
         deadline_at = 0.0 if scope is None else expiry_of(scope)
         if route.is_stamped:
             meta = {**(meta or {}), **self.new_stamp()}
+        if route.is_forked:  # the options replace this id by one from an earlier fork
+            meta = {**(meta or {}), **self.new_event_id()}
         event = Envelope(_EVENT, subject, 0, 0, meta if options is None else options.add_to(meta), body)
         return self.general.send(route, event, deadline_at, options, client)
 
@@ -262,6 +266,22 @@ class Publisher:
         """Return the meta by which a client that moves recognises its second copy of one event."""
         self._stamp += 1
         return {_STAMP: self._stamp}
+
+    def new_event_id(self) -> dict[int, str]:
+        """Return the meta by which another cluster recognises its second copy of one event."""
+        return {int(MetaKey.EVENT_ID): f"{self._node}/{self.new_stamp()[_STAMP]:x}"}
+
+    def check_reports(self, route: SubjectRoute, subject: str) -> None:
+        """Raise `BadRequest` if a queue group could lose an at-least-once event unnoticed.
+
+        The clients of the last release may do that, so the check begins with the upgrade's confirmation.
+        """
+        for group in route.groups:
+            if group.is_mute and self._data_links.may_write("client_instances"):
+                raise BadRequest(
+                    f"no member of the consumer group {group.name} can report that it has handled {subject!r}",
+                    hint="nothing was published; omit delivery=, or upgrade its clients to the feature `handled`",
+                )
 
     def try_forward(self, run: SharedRun) -> bool:
         """Send a client's events at once, to all receivers or to none.

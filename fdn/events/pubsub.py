@@ -64,6 +64,7 @@ __all__ = ("ClientEvents", "Events")
 _NO_TICKET: Final = NoTicket()
 _EVENT: Final = int(Kind.EVENT)  # looking up an enum member costs as much as making an envelope
 _GROUPS: Final = int(MetaKey.GROUPS)
+_EVENT_ID: Final = int(MetaKey.EVENT_ID)
 _SUBSCRIBERS: Final = int(MetaKey.SUBSCRIBERS)
 _TOO_MANY: Final = "prefer few subscriptions with wide patterns"
 
@@ -135,6 +136,9 @@ class Events:
         self.gate = StreamGate(loop, settings)
         self.gate.on_change.append(self._interests.forget_routes)
         self._interests.is_stored = self.gate.captures
+        self._links = plane.links
+        self._has_link_positions = False  # as of the last view
+        self._interests.skips_links = lambda subject: self._has_link_positions and self.gate.stores(subject)
         self.publisher = Publisher(
             node,
             generation,
@@ -345,6 +349,9 @@ class Events:
         self._publishers.difference_update(it for it in view.changed_since(former) if it not in view.members)
         self._drains = self._node in view.members and view.members[self._node].state is NodeState.DRAINING
         self._local.set_draining(self._drains)
+        if self._has_link_positions != self._links.may_write("link_positions"):
+            self._has_link_positions = not self._has_link_positions
+            self._interests.forget_routes()
         self._interests.on_view(view, self.silent.by_node)
         self._trees.set_neighbours(view.broadcast_peers)
         self.publisher.on_view(view)
@@ -389,6 +396,8 @@ class Events:
             targets = self._targets_of_groups(local, envelope.meta)
         if not targets:
             self._count_unwanted(envelope.to, 1, is_for_group=_GROUPS in (envelope.meta or ()))
+        elif envelope.meta is not None and _EVENT_ID in envelope.meta:
+            targets = self.publisher.local.crossed.unseen(envelope, targets)
         for subscription in targets:
             deliver = subscription.deliver  # CPython calls a local faster than a function that is an attribute
             deliver(delivery, ticket)
@@ -426,7 +435,7 @@ class Events:
         self._n_received += 1
         deadline_at = self._loop.time() + event.deadline_ms / 1000 if event.deadline_ms else 0.0
         delivery = QueuedEvent(Envelope(_EVENT, event.subject, 0, 0, event.meta, event.body), publisher, deadline_at)
-        for subscription in local.plain:
+        for subscription in self.publisher.local.crossed.unseen(delivery.envelope, local.plain):
             subscription.deliver(delivery, _NO_TICKET)
 
     def restrict(self, permission_check_of: Callable[[str], Callable[[str, str], Error | None] | None]) -> None:
@@ -452,7 +461,7 @@ class Events:
         local = self._local.of(envelope.to)
         meta = envelope.meta or {}
         groups = meta.get(_GROUPS)
-        targets = local.plain if groups is None else self._targets_of_groups(local, meta)
+        targets = local.plain if groups is None else self._targets_of_groups(local, meta, is_acknowledged=True)
         if isinstance(addressed := meta.get(_SUBSCRIBERS), list):
             ids = {it for it in addressed if isinstance(it, str)}
             targets = [it for it in targets if it._subscriber.id in ids]
@@ -607,14 +616,18 @@ class Events:
             timeout_s = self._drain_timeout_s if subscription._has_long_drain else self.settings.subscribe_timeout_s
             await self.flush_members(subscription.pattern, self._within_deadline(timeout_s))
 
-    def _targets_of_groups(self, local: SubjectSubscriptions, meta: dict[int, Any]) -> list[Subscription[Any]]:
+    def _targets_of_groups(
+        self, local: SubjectSubscriptions, meta: dict[int, Any], is_acknowledged: bool = False
+    ) -> list[Subscription[Any]]:
         """Return the subscriptions that an envelope's list of groups selects: one member of each named group."""
         names = meta[_GROUPS]
         if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
             self._n_malformed += 1
             return []
         targets = list(local.plain) if PLAIN_GROUP in names else []
-        targets += [local.groups[name].next(meta) for name in dict.fromkeys(names) if name in local.groups]
+        targets += [
+            local.groups[name].next(meta, is_acknowledged) for name in dict.fromkeys(names) if name in local.groups
+        ]
         return targets
 
     # -- announcing interests

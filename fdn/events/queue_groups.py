@@ -37,9 +37,12 @@ class QueueGroup:
         size: The number of the members that take turns.
         next: Returns the node of the next member, by round robin or by the given `BalancingPolicy`.
         standby: Further nodes, which only `next_but` returns.
+        reporting: The group without its *mute* members, if it has members of both kinds. A mute member is a client
+            that cannot report handled events.
+        is_mute: Whether all members are mute.
     """
 
-    __slots__ = ("_balance", "_by_key", "_owners", "name", "next", "nodes", "size", "standby")
+    __slots__ = ("_balance", "_by_key", "_owners", "is_mute", "name", "next", "nodes", "reporting", "size", "standby")
 
     def __init__(
         self,
@@ -52,6 +55,8 @@ class QueueGroup:
         self.name = name
         self.nodes = tuple(turns)
         self.standby: Sequence[str] = ()
+        self.reporting: QueueGroup | None = None
+        self.is_mute = False
         # Each node's turns are spread evenly over the cycle.
         spread = sorted(((turn + 0.5) / count, node) for node, count in turns.items() for turn in range(count))
         cycle = collections.deque(node for _, node in spread)

@@ -26,12 +26,13 @@ import asyncio
 import contextlib
 import logging
 import math
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from fdn.errors import DeadlineExceeded, Error, NotFound, Unreachable
 from fdn.events.early_events import EarlyEventBuffer
 from fdn.messages.subject_matching import PatternTrie
+from fdn.runtime.data.send_options import event_id_of
 from fdn.runtime.links.greeter import Greeter
 from fdn.runtime.loops.loop_call import run_there
 from fdn.runtime.loops.plane_thread import PlaneHost
@@ -43,7 +44,7 @@ from fdn.transports.wire.envelope import Envelope, Kind
 if TYPE_CHECKING:
     from fdn.runtime.control.control_plane import ControlPlane
 
-__all__ = ("PART", "EventSink", "RunEvent", "StreamGate")
+__all__ = ("PART", "Crossing", "EventSink", "RunEvent", "StreamGate")
 
 _log = logging.getLogger(__name__)
 PART: Final = "streaming"
@@ -51,6 +52,7 @@ _ALONE_S: Final = 5.0  # how long a restarted member waits for its former cluste
 _HOLD_SHARE: Final = 0.8  # the share of `calls.timeout_s` that events may wait for a redial, so that none times out
 _STRAGGLERS_S: Final = 0.1  # how long to wait for further members' records, if the first ones show no streams
 _RETURN_S: Final = 1.0  # the time within which the current record of a returning member arrives
+Crossing = Mapping[int, Any] | None  # the result of `SendOptions.crossing`, which is stored with the event
 RunEvent = tuple[str, Any, str | bytes | None, str]  # subject, body, key and id
 
 
@@ -65,7 +67,9 @@ class EventSink(Protocol):
     def subjects(self) -> list[str]:
         """Return the patterns of all streams."""
 
-    def store(self, stream: str, subject: str, body: Any, key: str | bytes | None, id: str) -> Awaitable[bool]:
+    def store(
+        self, stream: str, subject: str, body: Any, key: str | bytes | None, id: str, crossing: Crossing = None
+    ) -> Awaitable[bool]:
         """Store an event on a majority of the replicas. The result is False for a duplicate."""
 
     def store_run(self, stream: str, events: Sequence[RunEvent], deadline_at: float) -> Awaitable[Collection[int]]:
@@ -336,7 +340,9 @@ class StreamGate:
         declared = (pattern for stream in self._settings.streams.values() for pattern in stream.subjects)
         return [] if self.sink is None else list(dict.fromkeys((*self.sink.subjects(), *declared)))
 
-    async def store(self, subject: str, body: Any, key: str | bytes | None, id: str | None) -> bool | None:
+    async def store(
+        self, subject: str, body: Any, key: str | bytes | None, id: str | None, crossing: Crossing = None
+    ) -> bool | None:
         """Store an event if a stream has its subject. An `id` other than None demands a stream; it may be empty.
 
         Returns:
@@ -351,7 +357,7 @@ class StreamGate:
         elif self._is_unsure:
             await self.settled()
         if self.sink is not None and (stream := self.sink.stream_of(subject)):
-            return await self.sink.store(stream, subject, body, key, id or "")
+            return await self.sink.store(stream, subject, body, key, id or event_id_of(crossing), crossing)
         if id is not None or self._declared.matching(subject):
             raise self._no_stream(subject, "id=" if id else "durable=True")
         if (early_events := self._early_events) is not None and not early_events.is_full:

@@ -40,7 +40,6 @@ from fdn.scopes.context import Scope, inherited_meta, unpack_headers, unpack_tra
 from fdn.scopes.tracing import parse_trace, traceparent_of
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.values.durations import NO_LIMIT_S
-from fdn.warnings.messages import DELIVERY_ENDS_EARLY
 
 __all__ = ("Event", "Subscription", "after_gap", "event_of", "meta_to_forward", "policy_of")
 
@@ -401,11 +400,6 @@ class Subscription(OnLoop[I_co]):
     def _count_superseded(self) -> None:
         self.superseded += 1
         self._recorder.superseded += 1
-
-    def _warn_of_receipt(self, receiver: str) -> None:
-        """Warn that an at-least-once event is forwarded to a receiver that does not report its handling."""
-        detail = f"an event with delivery= counts as handled when it leaves for {receiver}"
-        self._warnings.warn(DELIVERY_ENDS_EARLY, f"the subscription to {self.pattern}", detail)
 
     async def close(self) -> None:
         """End the subscription, and notify the cluster. Repeated calls are harmless.

@@ -10,6 +10,7 @@ import collections
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final
 
+import blake3
 import msgspec
 
 from fdn.errors import DeadlineExceeded, Error, to_wire
@@ -90,7 +91,7 @@ class AckedMessages:
             ordered_key: The value of `ClientTerm.key`.
         """
         meta = envelope.meta or {}
-        identity = _identity_of(session, meta, ordered_key)
+        identity = _identity_of(session, envelope, options, ordered_key)
         term = identity and identity.term
         if term is not None and self._has_taken(session, term):
             session.reply(Envelope(Kind.ACK, "", envelope.id))
@@ -101,6 +102,7 @@ class AckedMessages:
             confirm=meta.get(MetaKey.DELIVERY) == _CONFIRM,
             priority=options.priority,
             id=options.id,
+            crossing=options.crossing(),
         )
         self._submitting[session] += 1
         try:
@@ -263,10 +265,19 @@ def is_repeated(meta: dict[int, Any] | None) -> bool:
     return False
 
 
-def _identity_of(session: Session, meta: dict[int, Any], ordered_key: str | bytes) -> MessageId | None:
-    """Return the identity of a client's message. A client cannot claim that of another origin."""
+def _identity_of(
+    session: Session, message: Envelope, options: SendOptions, ordered_key: str | bytes
+) -> MessageId | None:
+    """Return the identity of a client's message. A client cannot claim that of another origin.
+
+    An event from another cluster has one identity at all gateways. It covers the subject, which the client may publish.
+    """
+    meta = message.meta or {}
     own: dict[int, Any] = {}
-    if (claimed := read_message_id(meta)) is not None and claimed.origin == session.peer:
+    if options.event_id:
+        digest = blake3.blake3(f"{message.to} {options.event_id}".encode()).digest(length=8)
+        own = {MetaKey.ORIGIN: f"{options.clusters[0][:64]}/", MetaKey.SEQUENCE: int.from_bytes(digest) >> 1 or 1}
+    elif (claimed := read_message_id(meta)) is not None and claimed.origin == session.peer:
         own = {MetaKey.ORIGIN: claimed.origin, MetaKey.SEQUENCE: claimed.sequence}
     if isinstance(term := meta.get(MetaKey.TERM), list):
         own[MetaKey.TERM] = [session.peer, *term, ordered_key]

@@ -260,7 +260,7 @@ class ClientSubscriptions:
                 concurrency=1,
                 latest=request.latest,
                 decoder=_raw,
-                subscriber=_subscriber_of(origin, envelope.id, request.moved) if follows or request.queue else None,
+                subscriber=_subscriber_of(origin, envelope.id, request) if follows or request.queue else None,
                 is_moving=is_moving,
             )
         except Error as error:
@@ -595,8 +595,6 @@ class ClientSubscriptions:
                     meta[int(MetaKey.DEDUP_ID)] = f"{identity.origin}/{identity.sequence}".encode()
             elif queued.is_acknowledged and HANDLED in session.hello.features:
                 meta[int(MetaKey.SEQUENCE)] = 0  # the client repeats the event after a failure, and reports nothing
-            elif subscription.queue and receipt is not None:  # outside a group, no other subscriber could take it over
-                subscription._warn_of_receipt("a client without the feature `handled`")
             if (given := queued.envelope.meta) is not None:
                 # An event published with `latest=` belongs to a series, in which it supersedes older events.
                 if LATEST in given and (series := queued.series) is not None:
@@ -683,10 +681,15 @@ class ClientSubscriptions:
         session.reply(Envelope(Kind.ERROR, "", number, 0, None, encode(to_wire(error, node=self._node))))
 
 
-def _subscriber_of(session: Session, number: int, is_moved: bool) -> Subscriber:
+def _subscriber_of(session: Session, number: int, request: SubscribeBody) -> Subscriber:
     """Return how the node's record lists a client's subscription. A client cannot claim the id of another key's."""
     identity = b"%b/%b/%d" % (session.key or b"", session.peer.encode(), number)
-    return Subscriber(blake3.blake3(identity).hexdigest(length=_ID_BYTES), max(1, session.hello.epoch), moved=is_moved)
+    return Subscriber(
+        id=blake3.blake3(identity).hexdigest(length=_ID_BYTES),
+        epoch=max(1, session.hello.epoch),
+        moved=request.moved,
+        is_mute=bool(request.queue) and HANDLED not in session.hello.features,
+    )
 
 
 def _skip(deliver: _Deliver, delivery: QueuedEvent, ticket: Ticket) -> None:

@@ -166,12 +166,14 @@ class Subscriber(msgspec.Struct, frozen=True, array_like=True, gc=False):
         epoch: The epoch of the client's connection, so that its newest one counts. It is 0 for the node itself.
         blocked: Whether the client of a group member is blocked, so that other members go first.
         moved: Whether the client still reads its former node's backlog, so that publishers need not send it again.
+        is_mute: Whether the client of a group member cannot report handled events, because it lacks that feature.
     """
 
     id: str = ""
     epoch: int = 0
     blocked: bool = False
     moved: bool = False
+    is_mute: bool = False
 
 
 class Interest(msgspec.Struct, frozen=True, omit_defaults=True, gc=False, cache_hash=True):

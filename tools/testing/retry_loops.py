@@ -87,6 +87,7 @@ STAYING: Final = {
         "services/capacity/part:_export",
         "services/dashboard/feeds:_run",
         "services/federation/federation_link:_poll_loop",
+        "services/federation/stream_forwarder:_run",
         "services/healing/part:_heal",
         "services/log/replica_driver:_sweep_forever",
         "services/metrics/part:_keep_history",

@@ -88,6 +88,7 @@ class MetaKey(enum.IntEnum):
     POLICY = 48
     CALLER = 49
     RETURNABLE = 50
+    EVENT_ID = 51
 
 
 class Envelope(msgspec.Struct, array_like=True, gc=False):

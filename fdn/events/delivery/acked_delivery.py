@@ -35,13 +35,7 @@ from fdn.events.delivery.local_delivery import LocalDelivery
 from fdn.events.delivery.message_copies import OpenCopies
 from fdn.events.delivery.receiver import DispatchOutcome, Receiver, ReceiverStats
 from fdn.events.delivery.redelivery import Redelivery, RedeliveryStats
-from fdn.events.delivery.sender import (
-    Destination,
-    Message,
-    MessageCopy,
-    Sender,
-    SenderStats,
-)
+from fdn.events.delivery.sender import Destination, Message, MessageCopy, Sender, SenderStats
 from fdn.events.delivery.transmitter import DeliveryTransmitter
 from fdn.events.delivery.wire_format import (
     QUERY,
@@ -65,6 +59,7 @@ from fdn.messages.route_directory import Directory
 from fdn.messages.send_deadline import extended, send_deadline, timeout_at
 from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.data.data_plane import Origin, Ticket
+from fdn.runtime.data.send_options import event_id_of
 from fdn.runtime.data.unsent import Unsent
 from fdn.runtime.diagnostics.facts import Fact
 from fdn.runtime.links.sessions import Session
@@ -234,7 +229,7 @@ class AckedDelivery:
             members do not count.
 
         Raises:
-            BadRequest: The subject is invalid, or the payload cannot be sent.
+            BadRequest: The subject is invalid, the payload cannot be sent, or a queue group cannot report.
             Overloaded: The retransmit buffer is full, and the caller has chosen not to wait.
             DeadlineExceeded: The buffer stayed full. Or, with `confirm`, a receiver did not acknowledge in time.
             Unreachable: With `confirm`, a receiver is gone without having acknowledged. Or this node stopped while the
@@ -243,11 +238,12 @@ class AckedDelivery:
         # Whether a durable stream has stored the event as new; None without a stream.
         is_new = None
         # an invalid subject raises first
-        is_stored = self._events.publisher.route(subject).is_stored
-        if (is_stored or guarantees.id is not None) and not (client and client.is_repeated):
-            is_new = await self._events.gate.store(
-                subject, payload := encode_value(payload, self._may_note), guarantees.key or None, guarantees.id
-            )
+        route, is_repeated = self._events.publisher.route(subject), client is not None and client.is_repeated
+        if not is_repeated and not guarantees.crossing:  # otherwise no publisher would get the error
+            self._events.publisher.check_reports(route, subject)
+        if (route.is_stored or guarantees.id is not None) and not is_repeated:
+            payload, key = encode_value(payload, self._may_note), guarantees.key or None
+            is_new = await self._events.gate.store(subject, payload, key, guarantees.id, guarantees.crossing)
             # at-least-once sends a duplicate again: the first attempt may have been stored and not delivered
             if is_new is False and guarantees.identified:
                 return Published(0, duplicate=True)
@@ -256,19 +252,21 @@ class AckedDelivery:
         copies: list[tuple[Destination, str]] = []
         route = self._events.publisher.route(subject)  # look up again: the subscribers may have changed during the wait
         for vacant in sorted(self._events.vacancies.of(subject, route)):
-            if client and client.is_repeated:
+            if is_repeated:
                 self._redelivery.await_member(vacant, message)
             else:
                 reason = f"the consumer group {vacant} has no member any more"
                 self._events.recorder.drops.report("event", subject, reason)
         if route.is_stamped:
             message.meta |= self._events.publisher.new_stamp()
+        if route.is_forked or guarantees.crossing:
+            message.meta |= {**self._events.publisher.new_event_id(), **(guarantees.crossing or {})}
         # A plain subscriber is one outside any queue group.
         plain_here = self._node in route.nodes
         copies += (((node, _EVENTS), "") for node in route.nodes if node != self._node)
         groups_here = []
         followers: list[Message] = []
-        for group in route.groups:
+        for group in route.acked_groups:
             if guarantees.key and self._redelivery.must_follow(group.name, message):
                 followers.append(self._redelivery.follow(group.name, message))
                 continue
@@ -278,8 +276,8 @@ class AckedDelivery:
             if pinned is not None:
                 copies.append((pinned, group.name))
                 continue
-            general = self._events.publisher.general
-            node = group.node_of(guarantees.key) if guarantees.key else general.pick(group, subject)
+            hashed = guarantees.key or event_id_of(guarantees.crossing)  # one node must get both copies of an event
+            node = group.node_of(hashed) if hashed else self._events.publisher.general.pick(group, subject)
             if node == self._node or self._keys.is_here(group.name, guarantees.key, subject):
                 groups_here.append(group)
             else:
@@ -720,7 +718,7 @@ class AckedDelivery:
             if kind == Kind.CAST:
                 nodes: Sequence[str] = self._directory.route(group).nodes
             else:
-                nodes = next((each.nodes for each in self._events.publisher.route(to).groups if each.name == group), ())
+                nodes = next((it.nodes for it in self._events.publisher.route(to).acked_groups if it.name == group), ())
         except BadRequest, NotFound, Unreachable:
             return ()
         # This node counts until it stops, and another node while it is alive or suspect.
@@ -749,8 +747,7 @@ class AckedDelivery:
                 message.as_event(), False, (group,), message.deadline_at, self._receipts.issue_local
             ):
                 return None
-            left = next((each for each in publisher.route(message.to).groups if each.name == group.name), None)
-            if left is None:
+            if (left := self._events.routing.group_of(message.to, group.name)) is None:
                 return None  # the queue group has no members any more
             node = left.node_of(guarantees.key) if guarantees.key else left.next()
             if node != self._node and not self._keys.is_here(group.name, guarantees.key, message.to):

@@ -1,7 +1,7 @@
 """The delivery classes that a sender can request, and their options."""
 
-from collections.abc import Awaitable, Callable
-from typing import Final, Literal, TypeAlias, get_args
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Final, Literal, TypeAlias, get_args
 
 import msgspec
 
@@ -29,6 +29,7 @@ class DeliveryGuarantees(msgspec.Struct, frozen=True):
         refuse: Whether a full buffer raises `Overloaded` instead of making the sender wait.
         priority: The send priority, as in `SendOptions`.
         id: The id by which a durable stream deduplicates the event. An empty id only demands a stream.
+        crossing: For an event from another cluster, the result of `SendOptions.crossing`.
     """
 
     identified: bool = False
@@ -38,6 +39,7 @@ class DeliveryGuarantees(msgspec.Struct, frozen=True):
     refuse: bool = False
     priority: int = 0
     id: str | None = None
+    crossing: Mapping[int, Any] | None = None
 
 
 class ClientMessage(msgspec.Struct):

@@ -24,6 +24,7 @@ from fdn.runtime.diagnostics.facts import Fact, HandshakeRefused, LinkDown, Link
 from fdn.runtime.links.greeter import Greeter
 from fdn.runtime.links.link import JOIN_STORM_TIMEOUT_FACTOR, Link, LinkOwner, LinkState
 from fdn.runtime.links.sessions import Session
+from fdn.runtime.membership.version_gate import Format
 from fdn.runtime.membership.view import EMPTY_VIEW
 from fdn.scopes.background import cancel
 from fdn.settings import Settings
@@ -74,6 +75,7 @@ class DataLinks:
         on_events_link_broken: Called with a node id when an open `events` link is lost, or `forget` closes it.
         patterns_of: Returns the subscribed patterns that match a subject, by node.
         may_note: Returns whether every member reads the type notes of values.
+        may_write: Returns whether every member reads a format.
         service_of: Returns the service that a target belongs to.
         on_peer_lost: Called with a node id and a reason when the calls in flight to that node can get no reply any
             more.
@@ -135,6 +137,7 @@ class DataLinks:
         # By default, a target is its own service.
         self.service_of: Callable[[str], str] = str
         self.may_note: Callable[[], bool] = bool
+        self.may_write: Callable[[Format], bool] = lambda name: False
         self.patterns_of: Callable[[str], Mapping[str, Sequence[str]]] = lambda subject: {}
         self.staging: StagingBudget | None = None
         self.lender: Callable[[str], Lender | None] = lambda peer: None

@@ -1,6 +1,6 @@
 """The send options of one message: partition key, priority, conflation name, and whether to wait at a full queue.
 
-They travel as meta fields 2, 3, 23, 24, 28, 30, 32 and 34. A message without options bypasses this module.
+They travel as meta fields 2, 3, 23, 24, 28, 30, 32, 34 and 51. A message without options bypasses this module.
 """
 
 import copy
@@ -22,6 +22,7 @@ __all__ = (
     "Key",
     "SendOptions",
     "clusters_of",
+    "event_id_of",
     "key_of",
     "node_of_key",
     "options_from_wire",
@@ -57,6 +58,7 @@ class SendOptions:
         match: The expression that selects instances. It travels on, because the node selects among its clients.
         clusters: The names of the clusters that the message passed through, in order.
         served: The names of the clusters that get the event over other links.
+        event_id: The id by which this cluster recognises a second copy of another cluster's event; empty for none.
         reply_ms: The deadline of a stream call if its handler returns a single reply; 0 for none.
         lends: Whether the sender lends its buffers until `flush`.
         refused_by: The ids of the nodes and clients that have refused the message's arguments, and do not get it again.
@@ -66,6 +68,7 @@ class SendOptions:
 
     __slots__ = (
         "clusters",
+        "event_id",
         "key",
         "latest",
         "lends",
@@ -112,6 +115,7 @@ class SendOptions:
         self.match = match
         self.clusters = clusters
         self.served: tuple[str, ...] = ()
+        self.event_id = ""
         self.reply_ms = reply_ms
         self.lends = lends
         self.refused_by: tuple[str, ...] = ()
@@ -135,7 +139,13 @@ class SendOptions:
         options = _OptionsWithId(self.key, self.priority, self.latest, self.refuse, "", self.clusters)
         options.id = id
         options.served = self.served
+        options.event_id = self.event_id
         return options
+
+    def crossing(self) -> dict[int, Any]:
+        """Return the meta of a message from another cluster, which every hop keeps."""
+        fields = (MetaKey.CLUSTERS, self.clusters), (MetaKey.SERVED, self.served), (MetaKey.EVENT_ID, self.event_id)
+        return {int(key): value for key, value in fields if value} if self.clusters else {}
 
     def without_match(self) -> "SendOptions":
         """Return these options without `match`, for a node that is already chosen. The expression still travels."""
@@ -162,9 +172,7 @@ class SendOptions:
         if self.priority:
             meta[int(MetaKey.PRIORITY)] = self.priority
         if self.clusters:
-            meta[int(MetaKey.CLUSTERS)] = self.clusters
-            if self.served:
-                meta[int(MetaKey.SERVED)] = self.served
+            meta |= self.crossing()
         if self.reply_ms:
             meta[int(MetaKey.REPLY_MS)] = self.reply_ms
         if self.match:
@@ -212,6 +220,7 @@ def options_from_wire(meta: dict[int, Any] | None) -> SendOptions | None:
         return None
     if options.clusters:
         options.served = clusters_of(meta, MetaKey.SERVED)
+        options.event_id = event_id_of(meta)
     options.refused_by = refusers_of(meta)
     return options
 
@@ -220,6 +229,12 @@ def key_of(meta: Mapping[int, Any] | None) -> Key | None:
     """Return a message's partition key, or None if `meta` holds no valid key."""
     key = meta.get(MetaKey.PARTITION_KEY) if meta else None
     return key if key is not None and _is_key(key) else None
+
+
+def event_id_of(meta: Mapping[int, Any] | None) -> str:
+    """Return the id that an event keeps from cluster to cluster, or empty text if `meta` holds no valid one."""
+    id = meta.get(MetaKey.EVENT_ID) if meta else None
+    return id if isinstance(id, str) and _is_key(id) else ""
 
 
 def reply_ms_of(meta: Mapping[int, Any] | None) -> int:

@@ -30,13 +30,21 @@ __all__ = (
 OLDEST_VERSION: Final = "0.6.0"  # the last release
 
 Format: TypeAlias = Literal[
-    "client_instances", "data_on_disks", "ids_of_tokens", "key_rules", "redacted_errors", "task_rules", "type_notes"
+    "client_instances",
+    "data_on_disks",
+    "ids_of_tokens",
+    "key_rules",
+    "link_positions",
+    "redacted_errors",
+    "task_rules",
+    "type_notes",
 ]
 _SINCE: Final[dict[Format, str]] = {
     "client_instances": "0.7.0",  # members know the clients that serve, subscribe and send
     "data_on_disks": "0.7.0",  # no member holds stored data in memory
     "ids_of_tokens": "0.7.0",  # a gateway derives a request's id from its token and its key
     "key_rules": "0.7.0",  # the log has operations that keep the lifetime of a key
+    "link_positions": "0.7.0",  # a gateway reads stored events from their stream, so publishers send it none
     "redacted_errors": "0.7.0",  # a leader of tasks redacts the errors that it describes
     "task_rules": "0.7.0",  # histories hold cancellations and timers, and a submission takes effect whole
     "type_notes": "0.7.0",  # a value carries a note on its types

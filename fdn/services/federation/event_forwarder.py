@@ -3,33 +3,38 @@
 The gateways of a link share a queue group, in which each publisher uses one member. A gateway whose link is down marks
 its membership as blocked, so publishers use it only if no link is up.
 
-An event waits in three places, in this order:
+`fdn.services.federation.stream_forwarder` forwards the events that a stream stores. They arrive here only until an
+upgrade is confirmed.
+
+An event waits in four places, in this order:
 
 1. The queue of the subscriptions. While it is full, publishers wait.
 2. The *backlog*. It has the event that is being sent, and the *kept* events that have outlasted a cut or a stall. An
    event is kept if it is at-least-once, or if a stream stores its subject. Other events are dropped and counted then.
 3. The *unconfirmed* events, which are sent. A ping follows them, and its reply confirms them. If the connection ends
    first, the kept ones return to the backlog, and the others count as lost.
+4. The *undelivered* at-least-once events, which the remote gateway has yet to pass on. They return likewise. Their
+   publishers keep them until then.
 """
 
 import asyncio
 import collections
 import itertools
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
-from fdn.errors import DeadlineExceeded, Error, Unreachable
+from fdn.errors import DeadlineExceeded, Error, Overloaded, Unreachable
 from fdn.events.delivery.wire_format import read_message_id
 from fdn.events.interests import LINK_GROUP_PREFIX
 from fdn.events.pubsub import Events
 from fdn.events.queue import QueuedEvent
 from fdn.events.subscriptions import Subscription, meta_to_forward
 from fdn.messages.subject_matching import PatternTrie
-from fdn.runtime.data.send_options import clusters_of, key_of
+from fdn.runtime.data.send_options import clusters_of, event_id_of, key_of
 from fdn.scopes.background import cancel_all, done_within, run_all, start_task
 from fdn.services.federation.export_summary import check_hop
-from fdn.services.federation.gateway_client import ENCODED, FederationClient, inlined
+from fdn.services.federation.gateway_client import ENCODED, FederationClient, SentEvent, inlined
 from fdn.services.federation.reverse_tunnel import TunnelHost
 from fdn.settings.federation import FederationSettings
 from fdn.transports.wire.envelope import Envelope, MetaKey
@@ -38,6 +43,7 @@ __all__ = ("EventForwarder", "EventHost")
 
 _log = logging.getLogger(__name__)
 _RETRY_S: Final = 0.1  # after a failure, while the link still counts as up
+_DELIVERED_S: Final = 0.05  # between checks of the undelivered events
 _CLOSE_S: Final = 2.0  # for the last events of a link that closes
 _EVENTS_PER_PASS_MAX: Final = 256  # events sent before the task yields to the event loop
 
@@ -59,7 +65,7 @@ class _Outgoing(NamedTuple):
     delivery: QueuedEvent
     id: str
     is_kept: bool
-    wait_stored: Callable[[], Awaitable[None]] | None = None
+    sent: SentEvent = SentEvent()
 
 
 class EventForwarder:
@@ -89,6 +95,7 @@ class EventForwarder:
         self._backlog: collections.deque[_Outgoing] = collections.deque()
         self._backlog_bytes = 0
         self._unconfirmed: collections.deque[_Outgoing] = collections.deque()
+        self._undelivered: collections.deque[_Outgoing] = collections.deque()
         self._is_up = self._is_cut = False  # both are false until the first poll has ended
         self._changed = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
@@ -97,7 +104,7 @@ class EventForwarder:
     def waiting(self) -> int:
         """The number of events that are neither confirmed nor lost."""
         queued = self._subscriptions[0].pending if self._subscriptions else 0
-        return queued + len(self._backlog) + len(self._unconfirmed)
+        return queued + len(self._backlog) + len(self._unconfirmed) + len(self._undelivered)
 
     def start(self) -> None:
         """Subscribe to the events to forward, unless the link is passive."""
@@ -119,7 +126,7 @@ class EventForwarder:
 
     def forwards(self, event: Envelope) -> bool:
         """Return whether this link is up, and carries an event of this cluster's subscribers."""
-        return self._is_up and bool(self._patterns.matching(event.to)) and self._may_cross(event)
+        return self._is_up and bool(self._patterns.matching(event.to)) and self.may_cross(event)
 
     async def close(self) -> None:
         """Send the last events if the link is up. Give the other at-least-once events back, and count the rest."""
@@ -172,15 +179,22 @@ class EventForwarder:
             return False
         event = delivery.envelope
         self._host.events.recorder.tables["event.in"][event.to].untimed += 1
-        if self._may_cross(event):
+        if self.may_cross(event):
             is_kept = delivery.is_acknowledged or self._host.events.gate.stores(event.to)
-            self._backlog.append(_Outgoing(delivery, self._host.new_event_id(), is_kept))
+            self._backlog.append(_Outgoing(delivery, self._id_of(event), is_kept))
             self._backlog_bytes += len(event.body)
         else:
             delivery.handled()
         return True
 
-    def _may_cross(self, event: Envelope) -> bool:
+    def _id_of(self, event: Envelope) -> str:
+        """Return an event's id. That of an effectively-once event is equal at each gateway that gets the event."""
+        if (identity := read_message_id(event.meta or {})) is not None and MetaKey.CLUSTERS not in (event.meta or ()):
+            return f"{identity.origin}/{identity.sequence:x}"
+        return event_id_of(event.meta) or self._host.new_event_id()
+
+    def may_cross(self, event: Envelope) -> bool:
+        """Return whether the path of an event allows this link, and no other link serves the remote cluster."""
         try:
             check_hop(clusters_of(event.meta), self._settings, self._link, event.to)
         except Error:
@@ -197,8 +211,9 @@ class EventForwarder:
                 continue
             try:
                 connection = self._connection("an event")
-                await run_all((self._send_on(connection), self._confirm_on(connection)))
+                await run_all((self._send_on(connection), self._confirm_on(connection), self._release_delivered()))
             except _Replaced:
+                self._recall_unconfirmed("its remote gateway drains")
                 continue
             except Error as error:
                 reason = error.message
@@ -231,11 +246,10 @@ class EventForwarder:
         if (event := subscription._event(delivery)) is None:  # it has expired, or went to another gateway
             self._pop_backlog()
             return
-        if delivery.receipt is not None:
-            subscription._warn_of_receipt(f"cluster {self.cluster}")
-        meta = meta_to_forward(event) | self._routing_meta(delivery.envelope)
+        meta = meta_to_forward(event) | self.routing_meta(delivery.envelope)
         try:
-            wait_stored = await connection.forward_event(event.subject, inlined(event.payload), meta, outgoing.id)
+            payload = inlined(event.payload)
+            sent = await connection.forward_event(event.subject, payload, meta, outgoing.id, delivery.is_acknowledged)
         except DeadlineExceeded as stall:
             if subscription.full:  # a stalled receiver must not stop this cluster's publishers
                 self._shed(stall.message)
@@ -244,13 +258,16 @@ class EventForwarder:
         except Error as error:
             self._drop(self._pop_backlog().delivery, error)
         else:
-            self._unconfirmed.append(self._pop_backlog()._replace(wait_stored=wait_stored))
+            self._unconfirmed.append(self._pop_backlog()._replace(sent=sent))
             self._changed.set()
 
-    def _routing_meta(self, event: Envelope) -> dict[int, Any]:
+    def routing_meta(self, event: Envelope) -> dict[int, Any]:
+        """Return the meta with which an event crosses, apart from its trace and headers."""
         meta: dict[int, Any] = {int(MetaKey.CLUSTERS): [*clusters_of(event.meta), self._host.cluster]}
         if (key := key_of(event.meta)) is not None:
             meta[int(MetaKey.PARTITION_KEY)] = key
+        if id := event_id_of(event.meta):
+            meta[int(MetaKey.EVENT_ID)] = id
         others = [it.cluster for it in self._host.forwarders() if it is not self and it.forwards(event)]
         if served := [*clusters_of(event.meta, MetaKey.SERVED), *others]:
             meta[int(MetaKey.SERVED)] = served
@@ -268,15 +285,32 @@ class EventForwarder:
     async def _confirm_first(self) -> None:
         """Settle the oldest unconfirmed event, which the remote gateway has read."""
         try:
-            if (wait_stored := self._unconfirmed[0].wait_stored) is not None:
-                await wait_stored()
-        except DeadlineExceeded, Unreachable:
+            if (wait_taken := self._unconfirmed[0].sent.wait_taken) is not None:
+                await wait_taken()
+        except DeadlineExceeded, Overloaded, Unreachable:
             raise
         except Error as refusal:
             self._drop(self._unconfirmed.popleft().delivery, refusal)
         else:
-            self._unconfirmed.popleft().delivery.handled()
-            self.forwarded += 1
+            if (outgoing := self._unconfirmed.popleft()).sent.is_undelivered is None:
+                self._finish(outgoing)
+            else:
+                self._undelivered.append(outgoing)
+
+    async def _release_delivered(self) -> None:
+        while True:
+            await self._until(lambda: bool(self._undelivered))
+            await asyncio.sleep(_DELIVERED_S)
+            # The client keeps a bounded number of events, so the oldest one cannot hold up more than those.
+            while self._undelivered and (is_undelivered := self._undelivered[0].sent.is_undelivered):
+                if is_undelivered():
+                    break
+                self._finish(self._undelivered.popleft())
+                self._changed.set()
+
+    def _finish(self, outgoing: _Outgoing) -> None:
+        outgoing.delivery.handled()
+        self.forwarded += 1
 
     def _has_queued(self) -> bool:
         return self._subscriptions[0].pending > 0
@@ -290,11 +324,11 @@ class EventForwarder:
 
     def _recall_unconfirmed(self, reason: str) -> None:
         """Return the unconfirmed events that may arrive twice to the backlog, and count the others as lost."""
-        while self._unconfirmed:
-            outgoing = self._unconfirmed.pop()
+        while self._unconfirmed or self._undelivered:
+            outgoing = (self._unconfirmed or self._undelivered).pop()
             event = outgoing.delivery.envelope
-            # Only an effectively-once event has a message id.
-            if outgoing.is_kept and read_message_id(event.meta or {}) is None:
+            # An effectively-once event has a message id. Only if it has crossed at least once is a second copy dropped.
+            if outgoing.is_kept and (outgoing.sent.is_undelivered or read_message_id(event.meta or {}) is None):
                 self._backlog.appendleft(outgoing)
                 self._backlog_bytes += len(event.body)
             else:
@@ -323,9 +357,13 @@ class EventForwarder:
         return outgoing
 
     def _drop(self, delivery: QueuedEvent, reason: object) -> None:
-        self.lost += 1
-        self._host.events.recorder.drops.report("event", delivery.envelope.to, f"link {self._link}: {reason}")
+        self.report_lost(delivery.envelope.to, reason)
         delivery.handled()
+
+    def report_lost(self, subject: str, reason: object, count: int = 1) -> None:
+        """Count and log events that will not cross."""
+        self.lost += count
+        self._host.events.recorder.drops.report("event", subject, f"link {self._link}: {reason}", count)
 
 
 class _Replaced(Exception):

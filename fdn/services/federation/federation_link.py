@@ -27,7 +27,7 @@ import contextlib
 import logging
 import random
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 
@@ -46,9 +46,13 @@ from fdn.services.federation.event_forwarder import EventForwarder, EventHost
 from fdn.services.federation.export_summary import EXPORTS, ExportedService, ExportSummary, check_hop, imported
 from fdn.services.federation.gateway_client import ENCODED, FederationClient, accepted, inlined
 from fdn.services.federation.reverse_tunnel import ReverseGateway, ReverseTunnel, TunnelHost
+from fdn.services.federation.stream_forwarder import StreamForwarder
 from fdn.settings.federation import FederationSettings
 from fdn.transports.wire.envelope import MetaKey
 from fdn.values.backoff import Backoff
+
+if TYPE_CHECKING:
+    from fdn.assembly.kernel import Kernel
 
 __all__ = ("FederationLink", "FederationLinkHost", "FederationLinkState")
 
@@ -96,6 +100,7 @@ class FederationLinkHost(EventHost, TunnelHost, Protocol):
         publish: Publishes a fact.
     """
 
+    kernel: "Kernel"
     node_name: str
     rng: random.Random
     publish: Callable[[Fact], object]
@@ -134,6 +139,7 @@ class FederationLink:
         host.rng.shuffle(self._gateways)  # spreads the local gateways over the remote ones
         self._connection: FederationClient | ReverseTunnel | None = None
         self._gate: ReverseGateway | None = None
+        self._stored: StreamForwarder | None = None
         # the digest and the services of the last remote summary
         self._digest = ""
         self._services: Sequence[ExportedService] = ()
@@ -144,11 +150,15 @@ class FederationLink:
     def start(self) -> None:
         """Start polling, unless the link is passive and imports nothing."""
         self.events.start()
+        if self._gateways and self.settings.events:
+            patterns, kernel = self.settings.events, self._host.kernel
+            self._stored = StreamForwarder(self.name, patterns, kernel, self.events, self._event_connection)
         if self._gateways or self.settings.imports:
             self._poll_task = start_task(self._poll_loop(), self._loop, name=f"fdn-federation-{self.name}")
 
     async def close(self) -> None:
         """Close the link. Calls in flight fail."""
+        await self.stop_reading_streams()
         await self.events.close()
         await cancel_all(self._poll_task)
         ended = Unreachable(f"the link {self.name} to cluster {self.cluster!r} was ended")
@@ -156,6 +166,12 @@ class FederationLink:
         self._abandon_gate(ended)
         if self._closing:
             await asyncio.wait(self._closing, timeout=_CLOSE_S)
+
+    async def stop_reading_streams(self) -> None:
+        """Leave the stored events to another gateway, or to the next start."""
+        stored, self._stored = self._stored, None
+        if stored is not None:
+            await stored.close()
 
     async def drain_gate(self) -> None:
         """Let the remote callers choose other gateways of this cluster, and wait briefly for their calls in flight."""

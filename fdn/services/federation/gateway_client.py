@@ -9,13 +9,14 @@ the remote cluster does not accept, and `accepted` those that this cluster does 
 """
 
 from collections.abc import AsyncIterable, Awaitable, Callable, Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
 from fdn.client.client import Client
 from fdn.client.client_operations import Steps
 from fdn.client.connection import Phase
+from fdn.client.handshake import DELIVERY_REPORTS
 from fdn.client.pending import Pending
 from fdn.client.signals import Wait
 from fdn.client.streams import ClientStream
@@ -26,8 +27,9 @@ from fdn.messages.payloads import decoder_of
 from fdn.runtime.data.outlets import body_without_notes
 from fdn.scopes.context import DEADLINE_S_MAX
 from fdn.transports.parcel import Body
+from fdn.transports.wire.envelope import MetaKey
 
-__all__ = ("ENCODED", "FederationClient", "accepted", "inlined")
+__all__ = ("ENCODED", "FederationClient", "SentEvent", "accepted", "inlined")
 
 T = TypeVar("T")
 _POLL_S: Final = 0.05
@@ -44,6 +46,19 @@ def inlined(body: Body) -> msgspec.Raw:
 def accepted(body: Body, may_note: Callable[[], bool]) -> Body:
     """Return a body from another cluster in the form that every member of this cluster reads."""
     return body if may_note() else body_without_notes(body)
+
+
+class SentEvent(NamedTuple):
+    """An event on its way to the remote gateway.
+
+    Attributes:
+        wait_taken: Waits until the remote gateway has stored or kept the event. None if a ping confirms it.
+        is_undelivered: Returns whether the event would die with the remote gateway. It raises `Unreachable` once the
+            connection has ended. None unless the event crosses at least once.
+    """
+
+    wait_taken: Callable[[], Awaitable[object]] | None = None
+    is_undelivered: Callable[[], bool] | None = None
 
 
 class FederationClient(Client):
@@ -100,29 +115,52 @@ class FederationClient(Client):
         await self._run_steps(self._operations.cast(target, payload, None, meta))
 
     async def forward_event(
-        self, subject: str, payload: Any, meta: Mapping[int, Any], id: str = ""
-    ) -> Callable[[], Awaitable[None]] | None:
+        self, subject: str, payload: Any, meta: Mapping[int, Any], id: str, is_acknowledged: bool
+    ) -> SentEvent:
         """Forward an event. If a remote stream stores it, that stream ignores a second event with this `id`.
 
-        Returns:
-            A function that waits until the stream has stored the event, or None if no such wait is open.
+        The remote nodes do so too if the event `is_acknowledged`.
         """
-        pending = self._publishing.begin_storing(subject, payload, meta, id, _STORE_TIMEOUT_S)
-        if pending is None:
-            await self._run_steps(self._publish_behind_stored(subject, payload, meta, id))
-            return None
-        self._last_stored = pending
-        self._pump_soon()
-        return lambda: self._run_steps(self._publishing.finish_storing(pending, meta))
+        return await self._run_steps(self._forward_event(subject, payload, meta, id, is_acknowledged))
 
-    def _publish_behind_stored(self, subject: str, payload: Any, meta: Mapping[int, Any], id: str) -> Steps[None]:
-        """Publish an event when the earlier ones are stored, because it would otherwise overtake them."""
+    def _forward_event(
+        self, subject: str, payload: Any, meta: Mapping[int, Any], id: str, is_acknowledged: bool
+    ) -> Steps[SentEvent]:
+        publishing, connection = self._publishing, self._core.connection
+        if not connection.links["events"].ready:
+            yield from self._operations.wait_sendable("events", self._operations.deadline_at(None))
+        is_stored = yield from publishing.is_stored(subject)
+        # Without this feature, a node drops `clusters` from an acknowledged event, which could then circle for ever.
+        if is_acknowledged and DELIVERY_REPORTS in connection.links["events"].features:
+            if not is_stored:
+                yield from self._wait_for_stored()
+            meta = {**meta, int(MetaKey.EVENT_ID): id}
+            kept, message = yield from publishing.begin_acknowledged(subject, payload, meta, _STORE_TIMEOUT_S)
+            attempt = message.attempt
+            self._last_stored = attempt if is_stored else None
+            self._pump_soon()
+
+            def is_undelivered() -> bool:
+                if self._abandon_error is not None or not message.link.ready:
+                    raise Unreachable(f"the connection to {self.endpoint} was lost")
+                return message in kept
+
+            return SentEvent(lambda: self._run_steps(self._operations.wait_for_reply(attempt)), is_undelivered)
+        if (pending := publishing.begin_storing(subject, payload, meta, id, _STORE_TIMEOUT_S)) is not None:
+            self._last_stored = pending
+            self._pump_soon()
+            return SentEvent(lambda: self._run_steps(publishing.finish_storing(pending, meta)))
+        yield from self._wait_for_stored()
+        yield from publishing.publish(subject, payload, None, meta, id)
+        return SentEvent()
+
+    def _wait_for_stored(self) -> Steps[None]:
+        """Wait until the earlier events are stored, because the next one would otherwise overtake them."""
         until = self._operations.deadline_at(None)
         while self._last_stored is not None and not self._last_stored.over:
             if self._clock() >= until:
                 raise DeadlineExceeded(f"{self.endpoint} has not stored the earlier events")
             yield Wait(self._last_stored.signal, until)
-        yield from self._publishing.publish(subject, payload, None, meta, id)
 
     async def confirm_events(self) -> None:
         """Wait until the remote gateway has read the forwarded events. Raise `Unreachable` if their connection ends."""

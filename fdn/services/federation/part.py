@@ -73,8 +73,9 @@ class Federation(Part):
             self._open(name, link)
 
     async def leave(self) -> None:
-        """Finish the calls that arrive through reverse tunnels."""
-        await asyncio.gather(*(link.drain_gate() for link in self._links.values()))
+        """Finish the calls that arrive through reverse tunnels, and store the links' positions in the streams."""
+        links = self._links.values()
+        await asyncio.gather(*(it.drain_gate() for it in links), *(it.stop_reading_streams() for it in links))
 
     async def close(self) -> None:
         """End every link."""

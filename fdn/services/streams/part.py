@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 import msgspec
 
 from fdn.errors import BadRequest, ConfigError, NotFound, NotLeader, Unreachable
-from fdn.events.stream_gate import RunEvent
+from fdn.events.stream_gate import Crossing, RunEvent
 from fdn.parts import PARTS, PartOf
 from fdn.runtime.control.request_dispatch import dispatch, responds_to
 from fdn.runtime.membership.own_record import OFFERS_BYTES_MAX
@@ -180,10 +180,13 @@ class StreamsPart(LogsPart[StreamLeader]):
 
     # -- for the kernel and for other parts
 
-    def store(self, stream: str, subject: str, body: Any, key: str | bytes | None, id: str) -> asyncio.Future[bool]:
+    def store(
+        self, stream: str, subject: str, body: Any, key: str | bytes | None, id: str, crossing: Crossing = None
+    ) -> asyncio.Future[bool]:
         """Queue an event for its stream. See `fdn.events.stream_gate.EventSink`."""
         scope = get_scope()
-        event = self._new_event(subject, body, key, id, None if scope is None else inherited_meta(scope))
+        meta = None if scope is None else inherited_meta(scope)
+        event = self._new_event(subject, body, key, id, {**(meta or {}), **crossing} if crossing else meta)
         deadline_at = (scope and scope.deadline_at) or self._loop.time() + self.kernel.settings.calls.timeout_s
         return (self._publish_queues.get(stream) or self._new_publish_queue(stream)).put(event, deadline_at)
 

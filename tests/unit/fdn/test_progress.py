@@ -227,7 +227,7 @@ async def test_casts_to_a_hung_client_raise_nothing_within_its_window_of_bytes(s
     monkeypatch.setattr("fdn.forwarding.client_window._CASTS_WITH_PROGRESS_MAX", 64)
     if is_silent:
         monkeypatch.setattr("fdn.forwarding.client_window.ClientWindow._on_report", lambda *report: None)
-    async with Cluster(2, warnings_off=("delivery_ends_early",)) as cluster:
+    async with Cluster(2) as cluster:
         await attach(cluster.client(0), "cast", "work", worker := Worker(1000))
         await send_all(peer(cluster, sender).cast, 500, bytes(100_000), **options)
         worker.hurry.set()

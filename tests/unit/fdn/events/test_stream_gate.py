@@ -28,7 +28,7 @@ async def test_events_wait_for_the_records_and_then_for_the_catalog():
     gate.sink = Mock(is_behind=False, stream_of={"a": "s"}.get, store=AsyncMock())
     gate.changed()
     await held
-    gate.sink.store.assert_awaited_once_with("s", "a", 1, None, "")
+    gate.sink.store.assert_awaited_once_with("s", "a", 1, None, "", None)
     assert not gate.captures("b")
 
 

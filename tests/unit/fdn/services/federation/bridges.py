@@ -12,6 +12,7 @@ from fdn.calls.retry import Retry
 from fdn.errors import DeadlineExceeded, Error, Unreachable
 from fdn.messages.payloads import PLAIN
 from fdn.runtime.data.send_options import SendOptions
+from fdn.services.federation.gateway_client import SentEvent
 from fdn.settings.federation import FederationSettings
 from fdn.testing import Cluster
 from fdn.transports.wire.envelope import MetaKey
@@ -94,8 +95,9 @@ class Bridge:
             await self._lost
         return await self._node._caller.call(target, payload, left_s, PLAIN, Retry(0), _options(meta))
 
-    async def forward_event(self, subject: str, payload: Any, meta: Mapping[int, Any], id: str) -> None:
+    async def forward_event(self, subject: str, payload: Any, meta: Mapping[int, Any], *delivery: Any) -> SentEvent:
         await self._node._events.publisher.publish_with(subject, payload, _options(meta))
+        return SentEvent()
 
     async def confirm_events(self) -> None:
         pass

@@ -28,7 +28,7 @@ def test_a_forwarded_message_keeps_its_meta(node: FakeNode):
                 assert [decode(item) async for item in answer] == [7]
                 assert answer.one
             await west.forward_cast("log.line", "text", META)
-            await west.forward_event("orders.eu", 1, META)
+            await west.forward_event("orders.eu", 1, META, "", False)
         for channel, kind in (("data", CALL), ("data", CAST), ("events", EVENT)):
             heard = await hears(node, channel, kind)
             assert heard[4][23] == ["east"]

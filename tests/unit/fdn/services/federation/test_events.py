@@ -9,12 +9,12 @@ import pytest
 
 import fdn
 from fdn.client.memory_socket import MemoryClientSocket
+from fdn.runtime.membership.identity import NodeIdentity
 from fdn.services.federation.event_forwarder import EventForwarder
 from fdn.testing import until, virtual
 from tests.unit.fdn.services.federation.bridges import World
 
 ORDERS = {"events": ["orders.>"]}
-pytestmark = pytest.mark.filterwarnings("ignore:.*delivery_ends_early")
 
 
 class Wire:
@@ -186,6 +186,115 @@ async def test_an_event_arrives_once_over_a_direct_link_and_a_hub(is_mesh: bool)
         await east.publish("orders.paid", "only the hub")
         await asyncio.sleep(1)
         assert [collections.Counter(it) for it in heard] == [{"both routes": 1, "only the hub": 1}] * 2
+
+
+@pytest.mark.parametrize("how", ["at_most_once", "at_least_once", "stored"])
+@virtual
+async def test_an_event_arrives_once_over_two_hubs_and_two_gateways(how: str):
+    async with World() as world:
+        apps = [with_stream()] if how == "stored" else []
+        south = [await world.start("south", name, *apps, north={}, west={}) for name in ("s1", "s2")]
+        await world.start("west", "w1", *apps, east={}, south={"gateways": ["s1"], "transit": True, **ORDERS})
+        await world.start("north", "n1", east={}, south={"gateways": ["s2"], "transit": True, **ORDERS})
+        east = await world.start("east", "e1", *apps, west={"gateways": ["w1"], **ORDERS})
+        await world.start("east", "e2", north={"gateways": ["n1"], **ORDERS})
+        await asyncio.sleep(5)
+        plain = [await listen(it, "orders.>") for it in south]
+        group = [await listen(it, "orders.>", queue="billing") for it in south]
+        await publish_slowly(east, range(20), delivery=None if apps else how)
+        await asyncio.sleep(2)
+        assert [*plain, sorted(group[0] + group[1])] == [list(range(20))] * 3
+        if apps:
+            assert [it.payload async for it in south[0].replay("orders.>")] == list(range(20))
+
+
+@pytest.mark.parametrize("dies", ["w1", "w2"])
+@virtual
+async def test_an_at_least_once_event_outlives_the_remote_member_that_runs_it(dies: str):
+    async with World() as world:
+        nodes = {name: await world.start("west", name, east={}) for name in ("w1", "w2", "w3")}
+        east = await world.start("east", "e1", west={"gateways": ["w1", "w3"], **ORDERS})
+        await asyncio.sleep(2)
+        if "w3" in east._parts.get("federation")._links["west"].state.gateway:
+            nodes["w1"], nodes["w3"] = nodes["w3"], nodes["w1"]
+        begun = asyncio.Event()
+
+        async def hang(payload: int) -> None:
+            begun.set()
+            await asyncio.sleep(1000)
+
+        await nodes[dies].subscribe("orders.>", hang, queue="billing")
+        await east.publish("orders.new", 1, delivery="at_least_once")
+        await begun.wait()
+        heard = await listen(nodes["w3"], "orders.>", queue="billing")
+        world.kill("west", nodes[dies].name)
+        await until(lambda: heard == [1], "another member gets the event")
+
+
+@virtual
+async def test_effectively_once_events_cross_once_although_confirmations_are_lost(monkeypatch: pytest.MonkeyPatch):
+    wire = Wire(monkeypatch)
+    wire.is_one_way = True
+    async with World() as world:
+        west = await world.start("west", "w1", east={"gateways": ["e1"], **ORDERS})
+        east = await world.start("east", "e1", west={"gateways": ["w1"], **ORDERS})
+        await asyncio.sleep(5)
+        heard = [await listen(west), await listen(east)]
+        await publish_through_a_cut(east, wire, delivery="effectively_once")
+        assert heard == [list(range(100))] * 2
+        assert not forwarder(east).lost
+
+
+@virtual
+async def test_stored_events_outlive_all_gateways_in_order_and_do_not_return():
+    async with World() as world:
+        link = {"gateways": ["w1"], "events": ["orders.new", "orders.paid"]}
+        east = await world.start("east", "e1", with_stream(), west={})
+        west = await world.start("west", "w1", with_stream(), east={"gateways": ["e1"], **ORDERS})
+        for name in ("e2", "e3"):
+            await world.start("east", name)
+        await east.publish("orders.new", "before the link")
+        await asyncio.sleep(1)
+        await world.start("east", "e4", west=link)
+        heard = await listen(west)
+        for number in range(40):
+            if number == 10:
+                world.kill("east", "e4")
+            await east.publish("orders.new" if number % 3 else "orders.paid", number, key=str(number % 4))
+            await asyncio.sleep(0.1)
+        await world.start("east", "e5", west=link)
+        await until(lambda: len(heard) >= 40, "the next gateway sends the events")
+        await asyncio.sleep(2)
+        assert heard == list(range(40))
+        assert len([it async for it in east.replay("orders.>")]) == 41
+
+
+@virtual
+async def test_a_gateway_that_stops_sends_its_last_stored_event():
+    async with World() as world:
+        west = await world.start("west", "w1", east={})
+        east = await world.start("east", "e1", with_stream(), west={"gateways": ["w1"], **ORDERS})
+        heard = await listen(west)
+        await east.publish("orders.new", 1)
+        await world["east"]["e1"].stop()
+        assert heard == [1]
+
+
+@virtual
+async def test_stored_events_cross_before_and_after_an_upgrade_is_confirmed(monkeypatch: pytest.MonkeyPatch):
+    may_write, unconfirmed = NodeIdentity.may_write, {"link_positions"}
+    monkeypatch.setattr(NodeIdentity, "may_write", lambda me, name: name not in unconfirmed and may_write(me, name))
+    async with World() as world:
+        west = await world.start("west", "w1", east={})
+        east = await world.start("east", "e1", with_stream(), west={"gateways": ["w1"], **ORDERS})
+        heard = await listen(west)
+        await publish_slowly(east, range(30))
+        unconfirmed.clear()
+        await world.start("east", "e2")  # a confirmation changes the view too
+        await publish_slowly(east, range(30, 60))
+        await asyncio.sleep(1)
+        assert set(heard) == set(range(60))
+        assert (heard.count(0), heard.count(59)) == (1, 1)
 
 
 @pytest.mark.parametrize(("kind", "count", "size"), [("cast", 3000, 0), ("publish", 400, 2**18)])
