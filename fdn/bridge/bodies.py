@@ -15,8 +15,8 @@ import msgspec
 
 from fdn.errors import BadRequest, Error, from_wire
 from fdn.messages.json_forms.non_finite import encode_json
-from fdn.messages.subject_matching import has_mqtt_wildcard
 from fdn.values.arrays import listed
+from fdn.values.wildcards import has_mqtt_wildcard
 
 __all__ = (
     "BODIES",

@@ -9,10 +9,10 @@ import re
 from typing import Final, Generic, TypeVar
 
 from fdn.errors import BadRequest, ConfigError
+from fdn.values.wildcards import has_mqtt_wildcard
 
 __all__ = (
     "PatternTrie",
-    "has_mqtt_wildcard",
     "is_pattern",
     "valid_event_id",
     "valid_pattern",
@@ -77,11 +77,6 @@ def valid_subscription(pattern: str) -> str:
             hint="join the tokens by dots, and write * for one token, or > for the rest",
         )
     return pattern
-
-
-def has_mqtt_wildcard(pattern: str) -> bool:
-    """Return whether `+` or `#` stands alone between the dots or slashes of a pattern."""
-    return not {"+", "#"}.isdisjoint(pattern.replace("/", ".").split("."))
 
 
 def valid_event_id(id: object) -> str:

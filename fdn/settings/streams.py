@@ -10,6 +10,7 @@ from fdn.errors import ConfigError
 from fdn.settings.fields import Seconds, duration, within
 from fdn.settings.section import Section
 from fdn.settings.validation import check_section
+from fdn.values.wildcards import has_mqtt_wildcard
 
 __all__ = ("StreamSettings", "checked_stream", "checked_streams")
 
@@ -72,6 +73,9 @@ def checked_stream(name: object, stream: Any) -> StreamSettings:
         raise ConfigError(f"{key} = {stream!r}: expected an fdn.StreamSettings", key=key)
     if not stream.subjects:
         raise ConfigError(f"{key} has no subjects", hint=f'add subjects = ["{name}.>"]', key=key)
+    for pattern in filter(has_mqtt_wildcard, stream.subjects):
+        hint = "join the tokens by dots, and write * for one token, or > for the rest"
+        raise ConfigError(f"{key} has {pattern!r}, with a wildcard of MQTT", hint=hint, key=key)
     return stream
 
 

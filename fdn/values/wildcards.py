@@ -1,6 +1,6 @@
 """Comparisons of patterns, in which `*` matches one token, and a final `>` matches one or more."""
 
-__all__ = ("includes", "overlap")
+__all__ = ("has_mqtt_wildcard", "includes", "overlap")
 
 
 def overlap(one: str, other: str, separator: str = ".") -> bool:
@@ -23,3 +23,8 @@ def includes(pattern: str, other: str, separator: str = ".") -> bool:
         if narrow == ">" or wide not in ("*", narrow):
             return False
     return len(tokens) == len(others)
+
+
+def has_mqtt_wildcard(pattern: str) -> bool:
+    """Return whether `+` or `#` stands alone between the dots or slashes of a pattern."""
+    return not {"+", "#"}.isdisjoint(pattern.replace("/", ".").split("."))

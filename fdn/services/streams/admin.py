@@ -341,8 +341,6 @@ class StreamDeclarations:
 
     def _check_subjects(self, name: str, policy: StreamPolicy) -> None:
         for pattern in policy.subjects:
-            if "#" in pattern.split("."):
-                _log.warning("stream %s takes %r literally: '#' is no wildcard; write '>'", name, pattern)
             for other in self._catalog.overlapping(pattern):
                 if other != name and self._catalog.metadata(other).uid:
                     raise Conflict(

@@ -83,9 +83,10 @@ class ReplayCursor:
                 raise NotFound(
                     f"retention has removed the events {self._next} to {page['first'] - 1} of stream {self.stream}",
                     hint=f"replay from sequence {page['first']}",
+                    first=page["first"],
                 )
             if self._uid is None and self._next > page["last"] + 1:
-                text = "the replay begins at sequence %d, but stream %s ends at %d; it may have been created again"
+                text = "the replay begins at sequence %d, but stream %s ends at %d"
                 _log.warning(text, self._next, self.stream, page["last"])
             self.end = end = page["last"] if self.end is None else self.end
             # A page may reach beyond `end`. Its surplus events are dropped, and a later round fetches them again.
@@ -111,21 +112,9 @@ class _LateCursor(ReplayCursor):
             return await super().fill(wait=wait, outage_s=outage_s)
         except Error as error:
             if self._uid is not None:  # otherwise the stream has no leader yet
-                if not isinstance(error, NotFound):
-                    raise  # a new cursor would repeat the stream's events
+                if not isinstance(error, NotFound) or "first" in error.facts:
+                    raise  # a new cursor would repeat the stream's events, or skip the removed ones
                 _log.warning("the replay leaves stream %s: %s", self.stream, error)
-            self.has_failed = True
-            return False
-
-
-class _FormerCursor(ReplayCursor):
-    """The cursor of a stream that has stopped storing the pattern. The replay goes on without it after an error."""
-
-    async def fill(self, *, wait: bool = False, outage_s: float = _OUTAGE_S) -> bool:
-        try:
-            return await super().fill(wait=wait, outage_s=min(outage_s, _OUTAGE_S))
-        except Error as error:
-            _log.warning("the replay lacks the earlier events in stream %s: %s", self.stream, error)
             self.has_failed = True
             return False
 
@@ -229,10 +218,7 @@ def replay(
         names = [stream] if stream else await find_streams(port, pattern, former=former)
         if from_sequence and len(names) > 1:
             raise BadRequest(f"from_sequence is ambiguous: {pattern!r} spans {len(names)} streams", hint="pass stream=")
-        found = [
-            (_FormerCursor if name in former else ReplayCursor)(port, name, pattern, from_sequence or 0, since_at)
-            for name in names
-        ]
+        found = [ReplayCursor(port, name, pattern, from_sequence or 0, since_at) for name in names]
         # Events carry the cluster's time, so `until` is compared with this clock plus the difference.
         skew_s = await port.cluster_time() - port.wall() if follow and until is not None else 0.0
         finds_at = math.inf if stream or from_sequence else port.steady() + POLL_S

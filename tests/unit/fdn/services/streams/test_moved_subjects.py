@@ -121,10 +121,12 @@ async def test_an_existing_group_reads_a_later_stream_from_its_own_start(since):
 
 
 @virtual
-async def test_a_stream_warns_of_a_foreign_wildcard(caplog):
+async def test_a_stream_refuses_a_foreign_wildcard():
     async with Cluster(1) as cluster:
-        await cluster[0].streams.create("orders", "orders.#")
-        assert "'#' is no wildcard" in caplog.text
+        with pytest.raises(fdn.ConfigError, match="wildcard of MQTT"):
+            await cluster[0].streams.create("orders", "orders.#")
+    with pytest.raises(fdn.ConfigError, match="wildcard of MQTT"):
+        release(orders="orders.+.paid")
 
 
 @virtual
@@ -153,7 +155,9 @@ async def test_a_former_stream_without_a_leader_delays_only_its_own_events():
         await node.publish("b", 2)
         await node.subscribe("b", lambda payload: seen.append(payload), durable="g")
         await cluster.advance(1)
-        assert (seen, await payloads(node, "b")) == ([2], [2])
+        assert (seen, await payloads(node, "b", stream="refunds")) == ([2], [2])
+        with pytest.raises(fdn.DeadlineExceeded, match="shop"):
+            await payloads(node, "b")
         await cluster.start(holder)
         await cluster.advance(20)
         assert seen == [2, 1]

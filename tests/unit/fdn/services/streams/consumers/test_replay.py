@@ -76,6 +76,22 @@ async def test_a_following_replay_reads_a_later_stream_and_outlasts_it(is_client
 
 
 @virtual
+async def test_a_following_replay_raises_if_retention_overtakes_it_in_a_later_stream():
+    async with ordering() as cluster:
+        node = cluster[0]
+        events = node.replay("*.a", follow=True)
+        first = asyncio.ensure_future(anext(events))
+        await cluster.advance(1)
+        await node.streams.create("users", ["users.>"], events_max=1)
+        await node.publish("users.a", 1)
+        await first
+        for number in (2, 3):
+            await node.publish("users.a", number)
+        with pytest.raises(fdn.NotFound, match="retention has removed"):
+            await anext(events)
+
+
+@virtual
 async def test_a_replay_from_beyond_the_end_warns(caplog):
     async with ordering(events=[1]) as cluster:
         for start, warns in ((2, False), (3, True)):
