@@ -305,7 +305,7 @@ class ReplicaSettings(Section):
     # updates sooner; each round costs a small message.
     compare_interval_s: Seconds = duration(2.0, 0.05, 3600.0)
 
-    # Seconds that CRDT sets and maps keep tombstones. A member that was away for longer restores the removed entries.
+    # Seconds that CRDT sets and maps keep tombstones. They stay for longer while a replica is absent, if space allows.
     removed_s: Seconds = duration(7 * 86400.0, 60.0, 10 * 365 * 86400.0)
 
     # Total keys, elements and counts in all CRDTs, with tombstones. Further ones raise Overloaded.

@@ -8,6 +8,7 @@ This is the only module that matches them.
     too_large         The reply exceeds one message. Any requested change was applied.
     fenced, conflict  Consensus has refused the fencing token of a hold, or the options of a claim.
     store_full        The key-value store has no room. Voters replicate this message, so its wording never changes.
+    expired           A forwarded change of a CRDT has arrived too late. The fact "now" is the receiver's time.
     lost              A hold has ended before its release.
     replaced          A new cluster has replaced the one that has stored the data of a client.
 

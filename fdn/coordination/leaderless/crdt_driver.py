@@ -50,6 +50,7 @@ _log = logging.getLogger(__name__)
 EVENTUAL: Final = "fdn.eventual"
 SPACE: Final = "eventual"  # the namespace of CRDT entries on the disk
 _PURGE_EVERY_S: Final = 60.0
+_CROWDED_SHARE: Final = 0.75  # of a size limit; a fuller replica keeps no tombstone for an absent one
 _WARN_EVERY_S: Final = 600.0
 _SYNCS_PER_NEW_PEER: Final = 3  # about this many members compare with a new member, at any cluster size
 _CLOCK_SKEW_MAX_S: Final = 86400.0  # the largest accepted clock skew
@@ -66,6 +67,9 @@ class EventualDriver:
         settings: The section `replicas`.
         persist: Persists a write. Returns a future of its completion.
         wall: Returns the seconds since 1970.
+
+    Attributes:
+        horizon: Takes the present time. Returns the time before which every other replica has received all removals.
     """
 
     def __init__(
@@ -83,6 +87,7 @@ class EventualDriver:
         self._loop = loop
         self._rng = rng
         self._wall = wall
+        self.horizon: Callable[[float], float] = lambda now: now
         self._me = NodeId(control.node)
         anti_entropy = AntiEntropySettings(
             interval_s=settings.compare_interval_s,
@@ -102,7 +107,7 @@ class EventualDriver:
         # The disk writes of the current local change. `_carry_out` adds them while `change` feeds the core.
         self._pending_writes: list[asyncio.Future[None]] = []
         self._last_write: asyncio.Future[None] | None = None  # the disk writes in order
-        self._purge_timer = loop.call_later(_PURGE_EVERY_S, self._purge_tombstones)
+        self._purge_timer = loop.call_later(_PURGE_EVERY_S - wall() % _PURGE_EVERY_S, self._purge_tombstones)
 
     def restore(self, copy: Copy) -> None:
         """Load an entry that was stored on the disk."""
@@ -261,9 +266,15 @@ class EventualDriver:
             self._control.broadcast(EVENTUAL, body)
 
     def _purge_tombstones(self) -> None:
-        """Purge the tombstones that are older than `replicas.removed_s`, and schedule the next purge."""
-        self._purge_timer = self._loop.call_later(_PURGE_EVERY_S, self._purge_tombstones)
-        self._driven.feed(PurgeTombstones(int((self._wall() - self._settings.removed_s) * 1000)))
+        """Purge the tombstones that are older than `replicas.removed_s` and the horizon. Schedule the next purge."""
+        # All replicas purge on the full minute. Otherwise each would learn its tombstones again from the others.
+        now = round(self._wall() / _PURGE_EVERY_S) * _PURGE_EVERY_S
+        self._purge_timer = self._loop.call_later(now + _PURGE_EVERY_S - self._wall(), self._purge_tombstones)
+        settings, stats = self._settings, self._replica.stats()
+        horizon = self.horizon(now)
+        if max(stats.entries / settings.parts_max, stats.total_bytes / settings.effective_bytes_max()) > _CROWDED_SHARE:
+            horizon = now  # the absent replica may be gone for good
+        self._driven.feed(PurgeTombstones(int(min(now - settings.removed_s, horizon) * 1000)))
 
 
 def _batches(entries: Iterable[VersionedEntry]) -> Iterator[bytes]:

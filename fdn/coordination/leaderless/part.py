@@ -10,6 +10,7 @@ import contextlib
 import functools
 import hashlib
 import logging
+import math
 import random
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
@@ -25,7 +26,8 @@ from fdn.coordination.leaderless.registers import RegisterNetwork, RegisterReque
 from fdn.coordination.leaderless.replica_holders import KEY_PREFIX, ReplicaHolders
 from fdn.coordination.leaderless.replica_holders import SPACE as ROLLBACK_SPACE
 from fdn.coordination.leaderless.replica_rollback import ReplicaRollback
-from fdn.errors import ConfigError, Conflict, Error, Unreachable
+from fdn.coordination.leaderless.tombstone_horizon import TombstoneHorizon
+from fdn.errors import ConfigError, Conflict, DeadlineExceeded, Error, Unreachable
 from fdn.migrations.copies import add_checksums
 from fdn.parts import PartOf
 from fdn.runtime.control.control_requests import session_var
@@ -37,6 +39,7 @@ from fdn.runtime.membership.view import Member, NodeState, View
 from fdn.runtime.parts.hand_over import PendingMove, StopSafety, eligible_successors, is_retiring, no_successor_reason
 from fdn.runtime.parts.part import Part
 from fdn.scopes.background import settle, start_task, stop_task
+from fdn.system_requests.reason_codes import reason_of
 from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
@@ -51,6 +54,7 @@ _LIVE_STATUSES: Final = ("alive", "suspect")
 _HAND_OVER_SUBJECT: Final = "the eventual data and quorum registers"
 _SUCCESSORS_MAX: Final = 3
 _PEER_REPLY_S: Final = 1.5  # the wait for one reply of a member, during the first sync
+_CHANGE_VALID_S: Final = 1.0  # for a forwarded change: less than a node needs to give a frozen member up
 _STORES_MAX: Final = 64  # registers in flight to a successor
 
 
@@ -90,6 +94,7 @@ class _CrdtChangePayload(msgspec.Struct, forbid_unknown_fields=True, kw_only=Tru
     amount: int = 0
     gone: bool = False
     timeout_s: float = TIMEOUT_S
+    expires_at: float = math.inf  # by the cluster's time; a node sets it when it forwards the change
 
 
 def _affinity(node: str, member: str) -> bytes:
@@ -124,6 +129,8 @@ class LeaderlessPart(Part):
         self._holders, self._rollback = self._recovery_from(())
         self._first_sync = FirstSync(self.eventual, control.send_request)
         self._has_seen_disk = False
+        self._horizon: TombstoneHorizon | None = None
+        self._changed_at_node = ""  # the member to which this node has forwarded its latest change
 
     def _recovery_from(self, stored: Sequence[Copy]) -> tuple[ReplicaHolders, ReplicaRollback]:
         first_ids = [copy for copy in stored if copy.key.startswith(KEY_PREFIX)]
@@ -165,6 +172,9 @@ class LeaderlessPart(Part):
             self._rollback.begin_empty(wall_ms)
         # After a rollback, this node's earlier entries may be lost, so it writes under another id.
         self.eventual.write_as(self._rollback.writer)
+        self._horizon = TombstoneHorizon(found, self._persist, self.kernel.settings.replicas.removed_s)
+        self._horizon.on_members(self._members.values(), self.kernel.wall())
+        self.eventual.horizon = self._horizon.advance
         if storage.trust is Trust.ROLLED_BACK:
             what = f"had {storage.damaged} damaged value(s)" if storage.damaged else "is older than it was"
             self._loss, self._loss_shown_until = f"{folder / COPIES_FILE} {what}", self._loop.time() + _LOSS_SHOWN_S
@@ -249,7 +259,8 @@ class LeaderlessPart(Part):
     async def _forward(self, name: str, payload: Any) -> Any:
         """Forward a request to a member with a replica.
 
-        A node sticks to one member, so that it reads its own writes.
+        A node sticks to one member, so that it reads its own writes. A change expires soon. Otherwise it could wait in
+        a frozen member, and then undo the changes that this node has since made at another member.
         """
         eligible = [it for it in self._peers() if has_disk(it)]
         if self._is_stateless and not eligible:  # a member without a disk refuses the request, unless it runs 0.6.0
@@ -258,7 +269,17 @@ class LeaderlessPart(Part):
             raise self._no_replica_error()
         me = self._identity.name
         member = max(eligible, key=lambda it: (it.reachable, it.state is NodeState.SERVING, _affinity(me, it.name)))
-        return await self._control.send_request(member.node, name, payload, TIMEOUT_S)
+        send = functools.partial(self._control.send_request, member.node, name, timeout_s=TIMEOUT_S)
+        if name != "fdn.eventual.change" or not isinstance(payload, dict) or not self._identity.may_write("key_rules"):
+            return await send(payload)
+        self._changed_at_node = member.node
+        try:
+            return await send(payload | {"expires_at": self.kernel.wall() + _CHANGE_VALID_S})
+        except DeadlineExceeded as error:
+            if reason_of(error) != "expired" or self._changed_at_node != member.node:
+                raise
+            # The member runs, so its link or its clock is the cause.
+            return await send(payload | {"expires_at": error.facts["now"] + TIMEOUT_S})
 
     def _no_replica_error(self) -> Error:
         """Return the error for a CRDT request that no member serves. A member out of reach may have a disk."""
@@ -282,6 +303,8 @@ class LeaderlessPart(Part):
         self._members = view.members
         self._has_seen_disk = self._has_seen_disk or sees_disk(view.members)
         self._holders.on_members(self._stateful_members())
+        if self._horizon is not None:
+            self._horizon.on_members(view.members.values(), self.kernel.wall())
         if self._hand_over_task is not None and not self.kernel.consensus.is_retiring:
             self._hand_over_task.cancel()
             self._hand_over_task, self._obstacle = None, ""
@@ -332,6 +355,14 @@ class LeaderlessPart(Part):
                 change = ObjectUpdate(it.kind, it.name, it.key, bytes_of(it.value), it.amount, it.gone)
                 if change.gone:  # a removal covers only the entries that a replica holds
                     await self._forward_during_first_sync(name, payload)
+                if (now := self.kernel.wall()) > it.expires_at:
+                    raise DeadlineExceeded(
+                        f"the change has reached node {self._identity.name} too late",
+                        hint="repeat it",
+                        reason="expired",
+                        now=now,
+                        maybe_carried_out=False,
+                    )
                 changed = await self.eventual.change(change)
                 if source := self._first_sync.source:  # that member answers the reads, which must see this change
                     await self._store_on(source, changed)

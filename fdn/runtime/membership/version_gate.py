@@ -43,7 +43,7 @@ _SINCE: Final[dict[Format, str]] = {
     "client_instances": "0.7.0",  # members know the clients that serve, subscribe and send
     "data_on_disks": "0.7.0",  # no member holds stored data in memory
     "ids_of_tokens": "0.7.0",  # a gateway derives a request's id from its token and its key
-    "key_rules": "0.7.0",  # the log has operations that keep the lifetime of a key
+    "key_rules": "0.7.0",  # the log can keep the lifetime of a key, and a forwarded change of a CRDT expires
     "link_positions": "0.7.0",  # a gateway reads stored events from their stream, so publishers send it none
     "redacted_errors": "0.7.0",  # a leader of tasks redacts the errors that it describes
     "task_rules": "0.7.0",  # histories hold cancellations and timers, and a submission takes effect whole

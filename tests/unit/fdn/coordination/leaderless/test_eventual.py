@@ -4,6 +4,7 @@ import pytest
 
 import fdn
 from fdn.coordination.leaderless import first_sync
+from fdn.coordination.leaderless.part import _affinity
 from fdn.errors import Overloaded
 from fdn.settings import ReplicaSettings
 from fdn.testing import Cluster, until, virtual
@@ -167,3 +168,69 @@ async def test_replicas_that_fill_at_once_converge_or_warn(each, converges, capl
         sizes = [len(await node.eventual.set("seen").elements()) for node in cluster.nodes]
         assert (sizes == [2 * each] * 2) == converges
         assert ("the replicas differ" in caplog.text) != converges
+
+
+@pytest.mark.parametrize("absence", ["stop", "partition"])
+@virtual
+async def test_a_long_absence_restores_no_removed_entry_and_loses_no_change(absence):
+    async with Cluster(2, replicas=ReplicaSettings(removed_s=60)) as cluster:
+        await cluster[0].eventual.set("s").add("removed")
+        await cluster.advance(5)
+        cluster.partition([0])
+        await cluster[1].eventual.set("s").add("unsent")
+        await cluster[0].eventual.set("s").discard("removed")
+        if absence == "stop":
+            cluster.kill("n2")
+            await cluster.stop("n1")
+            await cluster.start("n1")
+        await cluster.advance(130)
+        cluster.heal()
+        if absence == "stop":
+            await cluster.start("n2")
+        await cluster.advance(200)
+        for node in cluster.nodes:
+            assert await node.eventual.set("s").elements() == {"unsent"}
+            assert node._parts.get("leaderless").eventual.entry_count() == 1  # the tombstone is purged
+
+
+@virtual
+async def test_a_replica_that_never_returns_does_not_let_tombstones_fill_the_others():
+    async with Cluster(2, replicas=ReplicaSettings(removed_s=60, parts_max=4)) as cluster:
+        running = cluster[0].eventual.set("running")
+        await running.elements()
+        cluster.kill("n2")
+        for elements in ("abcd", "efgh"):
+            await cluster.advance(130)
+            for element in elements:
+                await running.add(element)
+                await running.discard(element)
+
+
+@virtual
+async def test_a_change_that_waits_in_a_frozen_replica_does_not_undo_a_later_one():
+    async with Cluster(3) as cluster:
+        flags = (await cluster.start("w", stateless=True)).eventual.map("flags")
+        await cluster.settle()
+        await flags.put("banner", "first")
+        await cluster.advance(5)
+        frozen = max(("n1", "n2", "n3"), key=lambda name: _affinity("w", name))
+        cluster.pause(frozen)
+        with pytest.raises(fdn.DeadlineExceeded):
+            await flags.put("banner", "stale")
+        await cluster.advance(5)
+        await flags.put("banner", "latest")
+        cluster.resume(frozen)
+        await cluster.advance(20)
+        assert [await node.eventual.map("flags").items() for node in cluster.nodes] == [{"banner": b"latest"}] * 4
+
+
+@virtual
+async def test_a_change_outlasts_a_short_freeze_of_its_replica_and_counts_once():
+    async with Cluster(1) as cluster:
+        visits = (await cluster.start("w", stateless=True)).eventual.counter("visits")
+        await cluster.settle()
+        await visits.add()
+        cluster.pause("n1")
+        asyncio.get_running_loop().call_later(1.5, cluster.resume, "n1")
+        await visits.add()
+        assert await visits.value() == 2
