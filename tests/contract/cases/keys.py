@@ -153,15 +153,6 @@ async def case_an_update_keeps_the_lifetime_and_unknown_fields(api, scene):
     assert (json.loads(row.value)["newer"], warned) == (True, [])
 
 
-async def case_cas_keeps_the_owner_and_a_failed_transaction_is_false(api, scene):
-    await api.kv.cas(scene.name, "1", revision=0, ephemeral=True)
-    session = (await api.kv.get(scene.name)).session
-    await api.kv.cas(scene.name, "2", expected="1")
-    assert await api.kv.txn([{"key": scene.name, "value": "2"}], [{"op": "add", "key": scene.name}])
-    assert not await api.kv.txn([{"key": scene.name, "value": "2"}])
-    assert (await api.kv.get(scene.name)).session == session != 0
-
-
 async def case_a_watch_follows_a_listing(api, scene):
     for number, returns in enumerate((None, None, int)):  # the first listing is empty
         listing = await api.kv.list(scene.name, returns=returns)

@@ -268,3 +268,12 @@ async def case_serve_returns_a_service_and_flush_a_count(api, scene):
     async with await api.serve(scene.name, lambda: 1) as service:
         assert await api.call(service.name) == 1
     assert await api.flush() == 0
+
+
+async def case_cas_keeps_the_owner_and_a_failed_transaction_is_false(api, scene):
+    await api.kv.cas(scene.name, "1", revision=0, ephemeral=True)
+    session = (await api.kv.get(scene.name)).session
+    await api.kv.cas(scene.name, "2", expected="1")
+    assert await api.kv.txn([{"key": scene.name, "value": "2"}], [{"op": "add", "key": scene.name}])
+    assert not await api.kv.txn([{"key": scene.name, "value": "2"}])
+    assert (await api.kv.get(scene.name)).session == session != 0
