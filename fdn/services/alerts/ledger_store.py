@@ -57,6 +57,11 @@ class LedgerStore:
         return self._lease.holder
 
     @property
+    def is_stored(self) -> bool:
+        """Whether the store had a ledger at the last read or write."""
+        return self._revision > 0
+
+    @property
     def is_dirty(self) -> bool:
         """Whether the replica has changes that are not stored."""
         return self.ledger.differs_from(self._base)

@@ -13,7 +13,7 @@ replica of the ledger, with the same mark. It merges that replica when the major
 - `STANDBY`: any other node that may notify. It does not evaluate, and follows the stored ledger only among the first
   `_REPLICAS`.
 - `WATCHER`: it may not notify, and never changes its role. It evaluates for `watch_s` after a request, and only while
-  it is first.
+  it is first. `WatcherStore` stores the operators' changes.
 """
 
 import asyncio
@@ -34,6 +34,7 @@ from fdn.services.alerts.ledger_store import LedgerStore
 from fdn.services.alerts.notification_delivery import AlertDelivery
 from fdn.services.alerts.roles import NotifierRole, succession
 from fdn.services.alerts.settings import AlertSettings
+from fdn.services.alerts.watcher_store import WatcherStore
 from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
@@ -68,7 +69,10 @@ class Notifier:
         self.settings = settings
         self._me = kernel.identity.node
         self._run_id = f"{self._me}/{kernel.identity.generation}"
-        self.store = LedgerStore(self._me, functools.partial(kernel.control.send_request, self._me))
+        send_request = functools.partial(kernel.control.send_request, self._me)
+        self.store = LedgerStore(self._me, send_request)
+        # A watcher neither reads nor writes `store`, and so keeps one ledger for good.
+        self._watcher_store = WatcherStore(self.store.ledger, LedgerStore(self._me, send_request), settings.history_max)
         self.evaluator = AlertEvaluator(part, settings)
         self.delivery = AlertDelivery(self.store, settings, kernel.settings.cluster, kernel.wall)
         self._now = kernel.host.loop.time
@@ -120,11 +124,16 @@ class Notifier:
             self._fingerprint = fingerprint
             self._woken.set()
 
-    async def commit(self, known: set[str]) -> None:
-        """Store an operator's change at once. `known` are the ids in the history before the change."""
+    async def commit(self, known: set[str]) -> bool:
+        """Store an operator's change at once, and return whether that has succeeded.
+
+        `known` are the ids in the history before the change.
+        """
         self._write_journal(known)
         await self._save()
+        is_stored = not self.store.is_dirty if self.settings.may_notify else await self._watcher_store.commit()
         self._woken.set()
+        return is_stored
 
     async def _loop(self) -> None:
         while self._now() < self._ends_at:
@@ -158,7 +167,11 @@ class Notifier:
             return 0.0
         if self.role is NotifierRole.STANDBY:
             return self.settings.interval_s
-        await self.evaluator.collect(self.store.ledger)
+        if self.role is NotifierRole.WATCHER:
+            merging = self._watcher_store.merge(self.kernel.control.last_view)
+            await asyncio.gather(merging, self.evaluator.collect(self.store.ledger))
+        else:
+            await self.evaluator.collect(self.store.ledger)
         async with self._sending:
             known = set(self.store.ledger.history)
             wait_s = self.evaluator.apply(self.store.ledger)

@@ -69,8 +69,8 @@ class AlertRequestHandler:
         alerts = ledger.acknowledge(
             change.match, change.by or "operator", change.comment, self._now, close=change.close
         )
-        await self._notifier.commit(known)
-        return self._listing(ledger, alerts) | {"stored": not self._notifier.store.is_dirty}
+        is_stored = await self._notifier.commit(known)
+        return self._listing(ledger, alerts) | {"stored": is_stored}
 
     @responds_to(SilenceAlerts)
     async def _silence(self, change: SilenceAlerts) -> dict[str, Any]:
@@ -78,8 +78,8 @@ class AlertRequestHandler:
         known, alerts = set(ledger.history), [each for each in ledger.open_alerts() if each.matches(change.match)]
         silence = AlertSilence(change.match, self._now + change.for_s, change.by or "operator", change.comment)
         ledger.silence(silence, self._now, self._notifier.settings.alerts_max)
-        await self._notifier.commit(known)
-        return self._listing(ledger, alerts) | {"stored": not self._notifier.store.is_dirty}
+        is_stored = await self._notifier.commit(known)
+        return self._listing(ledger, alerts) | {"stored": is_stored}
 
     async def _ledger(self) -> AlertLedger:
         """Return the ledger, after waiting a bounded time for the notifier's first round."""

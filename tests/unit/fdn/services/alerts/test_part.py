@@ -24,6 +24,43 @@ async def test_without_a_notifier_one_node_evaluates_on_request_for_a_while():
 
 
 @virtual
+async def test_without_a_notifier_the_changes_of_operators_outlast_the_evaluating_node():
+    async with Cluster(4, parts={"alerts": QUICK}) as cluster:
+        await ask(cluster[1])
+        cluster.kill("n4")
+        await cluster.advance(15)
+        assert (await ask(cluster[0], "silence", match="disk*"))["stored"]
+        assert (await ask(cluster[0], "ack", match="node_gone:n4", by="ann"))["stored"]
+        await cluster.advance(5)
+        cluster.kill("n2")
+        await cluster.advance(15)
+        listed = await ask(cluster[0])
+        assert [it["match"] for it in listed["silences"]] == ["disk*"]
+        assert {it["id"]: it["acked_by"] for it in listed["alerts"]}["node_gone:n4"] == "ann"
+        events = [it["event"] for it in (await ask(cluster[0], "history"))["history"]]
+        assert events[:3] == ["firing", "silenced", "acknowledged"]
+
+
+@virtual
+async def test_a_node_that_evaluates_on_request_leaves_the_alerts_of_a_notifier_and_gives_it_its_silences():
+    settings = {"alerts": QUICK | {"rules": ["deep: depth > 5"]}}
+    async with Cluster(3, parts={"alerts": QUICK}) as cluster:
+        cluster[0].metrics.gauge("depth").set(9)
+        notifier = await cluster.start(parts=settings)
+        await cluster.advance(10)
+        [sent] = (await ask(notifier))["alerts"]
+        await notifier.stop()
+        await cluster.advance(5)
+        assert (await ask(cluster[0], "silence", match="disk*"))["stored"]
+        await cluster.advance(10)
+        notifier = await cluster.start(parts=settings)
+        await cluster.advance(10)
+        listed = await ask(notifier)
+        assert [(it["id"], it["told_at"]) for it in listed["alerts"]] == [(sent["id"], sent["told_at"])]
+        assert [it["match"] for it in listed["silences"]] == ["disk*"]
+
+
+@virtual
 async def test_a_bad_rule_fails_the_start():
     async with Cluster() as cluster:
         with pytest.raises(fdn.ConfigError, match=r"alerts\.rules"):
