@@ -6,8 +6,8 @@ import itertools
 import os
 import threading
 import types
-from collections.abc import Collection, Iterable
-from typing import Final, TypeAlias
+from collections.abc import Callable, Collection, Iterable
+from typing import Any, Final, TypeAlias
 
 import msgspec
 
@@ -67,17 +67,24 @@ def is_idle(locations: StackLocations) -> bool:
 
 
 def folded_stacks(
-    loop: asyncio.AbstractEventLoop, tasks_max: int, skipped_threads: Collection[int | None] = ()
+    loop: asyncio.AbstractEventLoop,
+    tasks_max: int,
+    skipped_threads: Collection[int | None] = (),
+    selects: Callable[[StackLocations, asyncio.Task[Any] | None], bool] = lambda locations, task: True,
 ) -> list[FoldedStack]:
     """Group the equal stacks of the threads and of at most `tasks_max` tasks of `loop`. Busy stacks come first.
 
-    The current thread and the threads with the ids `skipped_threads` are left out.
+    The current thread and the threads with the ids `skipped_threads` are left out. So is each stack that `selects`
+    rejects, which gets None as the task of a thread.
     """
     counts: collections.Counter[tuple[str, StackLocations]] = collections.Counter()
     own = {threading.get_ident(), *skipped_threads}
-    counts.update(("thread", locations_of(frame)) for ident, frame in current_frames().items() if ident not in own)
+    threads = (locations_of(frame) for ident, frame in current_frames().items() if ident not in own)
+    counts.update(("thread", locations) for locations in threads if selects(locations, None))
     for task in itertools.islice(asyncio.all_tasks(loop), tasks_max):
-        counts["task", _places(frame for frame, _ in await_chain(task.get_coro()) if frame)[-FRAMES_MAX:]] += 1
+        locations = _places(frame for frame, _ in await_chain(task.get_coro()) if frame)
+        if selects(locations, task):
+            counts["task", locations[-FRAMES_MAX:]] += 1
     stacks = [
         FoldedStack(
             kind,

@@ -6,11 +6,12 @@ replies. Live calls are recorded by a tap on one method, which the command insta
 
 import asyncio
 import collections
+import inspect
 import linecache
 import logging
 import os
 import threading
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
 from msgspec import Meta
@@ -18,15 +19,19 @@ from msgspec import Meta
 from fdn.errors import Conflict, Denied, Overloaded
 from fdn.runtime.control.cluster_query import ClusterQuery, gather
 from fdn.runtime.control.request_fields import read
-from fdn.runtime.diagnostics.folded_stacks import FoldedStack, folded_stacks
+from fdn.runtime.diagnostics.folded_stacks import FoldedStack, StackLocations, folded_stacks, is_user_file
 from fdn.runtime.diagnostics.log_ring import LOG_RING, clipped
 from fdn.runtime.parts.part import Part
 from fdn.scopes.background import cancel
+from fdn.scopes.context import callees_var
 from fdn.services.debug.profile import sample
 from fdn.services.debug.tap import CallTap
 from fdn.services.debug.traced_values import CallCondition
 from fdn.transports.offload import offload
 from fdn.values.redaction import redacted, redacted_source
+
+if TYPE_CHECKING:
+    from fdn.handlers.services import Service
 
 __all__ = ("DebugPart",)
 
@@ -39,6 +44,10 @@ _TAPS_MAX: Final = 16
 _TAP_IDLE_TIMEOUT_S: Final = 15.0  # a tap that is not polled for this long is removed
 # with the process id, this identifies a log ring; process ids alone repeat across machines
 _INTERPRETER_ID: Final = os.urandom(8).hex()
+
+
+class _StacksQuery(ClusterQuery):
+    service: str = ""  # selects the stacks that run a handler of this service
 
 
 class _ProfileQuery(ClusterQuery):
@@ -70,6 +79,8 @@ class _LogsQuery(ClusterQuery):
     level: int = 0
     service: str = ""
     trace_id: str = ""
+    text: str = ""  # a part of the redacted message, in any case
+    until: float = 0.0  # the latest time of a line; 0 sets no bound
     limit: Annotated[int, Meta(ge=0, le=2000)] = 100
     cursor: dict[str, int] = msgspec.field(default_factory=dict)  # by process, the last line number that the reader has
 
@@ -101,7 +112,7 @@ class DebugPart(Part):
     async def handle_request(self, name: str, payload: Any) -> Any:
         match name.removeprefix("fdn.debug."):
             case "stacks":
-                return await self._stacks(name, read(payload, ClusterQuery))
+                return await self._stacks(name, read(payload, _StacksQuery))
             case "profile":
                 return await self._profile(name, read(payload, _ProfileQuery))
             case "tap":
@@ -112,9 +123,12 @@ class DebugPart(Part):
                 return await self._read_tap(name, read(payload, _ReadQuery))
         return await self._logs(name, read(payload, _LogsQuery))
 
-    async def _stacks(self, name: str, query: ClusterQuery) -> Any:
+    async def _stacks(self, name: str, query: _StacksQuery) -> Any:
         if query.local:
-            return await offload(_stacks_with_code, self.kernel.loop, threading.get_ident())
+            service = self.kernel.dispatcher.service(query.service) if query.service else None
+            if query.service and service is None:
+                return []
+            return await offload(_stacks_with_code, self.kernel.loop, threading.get_ident(), service)
         replies, coverage = await gather(self, name, query, list[FoldedStack])
         merged: dict[object, FoldedStack] = {}
         for node, stacks in replies.items():
@@ -230,21 +244,42 @@ class DebugPart(Part):
         last, rows = max((line.number for line in lines), default=after), []
         for line in lines:
             service, trace_id = services.get(id(line.callees), ""), line.trace_id.hex()
+            if 0 < query.until < line.at:
+                continue
             if line.level >= query.level and query.service in ("", service) and trace_id.startswith(query.trace_id):
                 level = logging.getLevelName(line.level).lower()
                 rows.append((line.number, _LogRow(line.at, node, service, level, line.logger, line.message, trace_id)))
+        if query.text:
+            rows = await offload(_rows_with, rows, query.text.lower())
         excess = max(0, len(rows) - query.limit)
         found = await offload(_redacted_rows, rows[excess:]) if rows[excess:] else {}
         # skipped are the lines that have left the ring unread, and those beyond the limit
         return process, last, last - after - len(lines) + excess, found
 
 
+def _rows_with(rows: list[tuple[int, _LogRow]], text: str) -> list[tuple[int, _LogRow]]:
+    """Select the rows that contain `text` outside their secrets, so that a search cannot guess a secret."""
+    return [(n, row) for n, row in rows if text in row.message.lower() and text in redacted(row.message).lower()]
+
+
 def _redacted_rows(rows: list[tuple[int, _LogRow]]) -> dict[int, _LogRow]:
     return {number: msgspec.structs.replace(row, message=redacted(row.message)) for number, row in rows}
 
 
-def _stacks_with_code(loop: asyncio.AbstractEventLoop, control_thread: int) -> list[FoldedStack]:
-    stacks = folded_stacks(loop, _TASKS_MAX, [control_thread])[:_STACKS_MAX]
+def _stacks_with_code(
+    loop: asyncio.AbstractEventLoop, control_thread: int, service: "Service | None"
+) -> list[FoldedStack]:
+    functions = [] if service is None else [inspect.unwrap(method.function) for method in service.methods.values()]
+    handlers = {(code.co_qualname, code.co_filename) for it in functions if (code := getattr(it, "__code__", None))}
+    # fdn wraps the handlers of some services, such as those of actors. Any stack may then be theirs.
+    is_wrapped = not any(is_user_file(file) for _, file in handlers)
+
+    def selects(locations: StackLocations, task: asyncio.Task[Any] | None) -> bool:
+        if service is None or (task is not None and task.get_context().get(callees_var) is service.callees):
+            return True
+        return is_wrapped or any((function, file) in handlers for function, file, _ in locations)
+
+    stacks = folded_stacks(loop, _TASKS_MAX, [control_thread], selects)[:_STACKS_MAX]
     for stack in stacks:
         codes = (clipped(redacted_source(linecache.getline(it.file, it.line).strip()), 200) for it in stack.frames)
         stack.frames = [msgspec.structs.replace(it, code=code) for it, code in zip(stack.frames, codes, strict=True)]
