@@ -1,13 +1,14 @@
-"""The dashboard's feeds of actors. Only the feed of a single actor shows state, and needs permission to read it."""
+"""The dashboard's feeds and actions of actors. Only one actor's feed shows state, and needs permission to read it."""
 
 import asyncio
 import json
+from collections.abc import Mapping
 from typing import Any, Final
 
 import msgspec
 
 from fdn.errors import NotFound
-from fdn.services.actors.requests import ActorInfo, ListActors, ShowActor
+from fdn.services.actors.requests import ActorInfo, ListActors, MoveActor, ShowActor, StopActor
 from fdn.services.dashboard.details.queries import Parameters, SystemRequester, request_typed
 
 __all__ = ("ACTIONS", "FEEDS")
@@ -64,6 +65,18 @@ async def actor_search(ask: SystemRequester, parameters: Parameters) -> dict[str
     return {"found": [f"{it.name}/{it.key}" for it in found[:_FOUND_MAX]]}
 
 
+async def stop(send_request: SystemRequester, fields: Mapping[str, Any]) -> None:
+    """Remove the actor whose `CLASS/KEY` is `name` from memory."""
+    name, _, key = fields["name"].partition("/")
+    await request_typed(send_request, StopActor(name, key))
+
+
+async def move(send_request: SystemRequester, fields: Mapping[str, Any]) -> None:
+    """Move the actor whose `CLASS/KEY` is `name` to `node`."""
+    name, _, key = fields["name"].partition("/")
+    await request_typed(send_request, MoveActor(name, key, fields["node"].strip()))
+
+
 def _text(value: Any) -> str:
     """Format a value as JSON, or with `repr` if JSON cannot hold its keys."""
     try:
@@ -77,4 +90,4 @@ def _row(info: msgspec.Struct, without: str) -> dict[str, Any]:
 
 
 FEEDS: Final = {"actors": actors, "actor": actor, "actor_search": actor_search}
-ACTIONS: Final[dict[str, Any]] = {}
+ACTIONS: Final = {"actor.stop": stop, "actor.move": move}

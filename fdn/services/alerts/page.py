@@ -4,13 +4,22 @@ import asyncio
 from collections.abc import Mapping
 from typing import Any, Final
 
+from fdn.errors import Conflict, NoQuorum
 from fdn.services.alerts.requests import (
     AckAlerts,
+    AlertChange,
     AlertHistory,
     ListAlerts,
     SilenceAlerts,
 )
-from fdn.services.dashboard.details.queries import Parameters, SystemRequester, given, request_typed, selection
+from fdn.services.dashboard.details.queries import (
+    Parameters,
+    SystemRequester,
+    given,
+    refuse_changed,
+    request_typed,
+    selection,
+)
 from fdn.values.durations import to_seconds
 
 __all__ = ("ACTIONS", "FEEDS")
@@ -35,16 +44,30 @@ async def alerts(send_request: SystemRequester, parameters: Parameters) -> dict[
 
 
 async def acknowledge(send_request: SystemRequester, fields: Mapping[str, Any]) -> None:
-    """Acknowledge the alerts that `match` selects, or `close` them."""
-    await request_typed(send_request, AckAlerts(fields["match"], fields["actor"], **given(fields, "comment", "close")))
+    """Acknowledge the alerts that `match` selects, or `close` them. `seen` is an alert's start and acknowledger."""
+    match, listed = fields["match"], (await request_typed(send_request, ListAlerts()))["alerts"]
+    refuse_changed("the alert", next(([it["since"], it["acked_by"]] for it in listed if it["id"] == match), []), fields)
+    await _change(send_request, AckAlerts(match, fields["actor"], **given(fields, "comment", "close")))
 
 
 async def silence(send_request: SystemRequester, fields: Mapping[str, Any]) -> None:
-    """Silence the alerts that `match` selects for `duration`. A duration of 0 ends the silence."""
+    """Silence the alerts that `match` selects for `duration`. A duration of 0 ends the silence.
+
+    `seen` is the end of the silence that the operator saw, or 0 for none.
+    """
     for_s = to_seconds("duration", fields["duration"], required=True)
-    await request_typed(
-        send_request, SilenceAlerts(fields["match"], fields["actor"], for_s=for_s, **given(fields, "comment"))
-    )
+    match, silences = fields["match"], (await request_typed(send_request, ListAlerts()))["silences"]
+    until = next((it["until"] for it in silences if it["match"] == match), 0)
+    if until and fields.get("seen") == 0:
+        raise Conflict(f"{match!r} is silenced already", hint="end that silence first")
+    refuse_changed("the silence", until, fields)
+    await _change(send_request, SilenceAlerts(match, fields["actor"], for_s=for_s, **given(fields, "comment")))
+
+
+async def _change(send_request: SystemRequester, change: AlertChange) -> None:
+    if not (await request_typed(send_request, change))["stored"]:
+        hint = "the node that evaluates stores it once consensus has a majority, and loses it if it stops earlier"
+        raise NoQuorum("the change applies, but is not stored yet", hint=hint)
 
 
 FEEDS: Final = {"alerts": alerts}

@@ -20,6 +20,7 @@ from fdn.services.config.requests import (
     FixConfig,
     GetConfig,
     KeepConfig,
+    OverrideConfig,
     PromoteConfig,
     RollbackConfig,
     SetConfig,
@@ -27,9 +28,11 @@ from fdn.services.config.requests import (
 from fdn.services.dashboard.details.queries import (
     Parameters,
     SystemRequester,
+    fingerprint,
     given,
     hides_value,
     matching,
+    refuse_changed,
     request_typed,
 )
 from fdn.values.durations import to_seconds
@@ -38,7 +41,7 @@ from fdn.values.units import parse_share
 
 __all__ = ("ACTIONS", "FEEDS")
 
-_CHANGES: Final = (SetConfig, RollbackConfig, PromoteConfig, KeepConfig, DropConfig, FixConfig)
+_CHANGES: Final = (SetConfig, OverrideConfig, RollbackConfig, PromoteConfig, KeepConfig, DropConfig, FixConfig)
 _VALUES: Final = ("value", "before", "after", "running", "expected", "ours", "theirs", "kept")
 _DRIFT_ROWS_MAX: Final = 200
 
@@ -53,6 +56,7 @@ async def config(send_request: SystemRequester, parameters: Parameters) -> dict[
         "release": found["release"],
         "values": {row["path"]: _as_text(row, parameters) for row in found["values"]},
         "missing": dict.fromkeys(found["silent"], "silent"),
+        "seen": _overrides_seen(status),
         **_as_text(given(status, "trial", "overrides"), parameters),
     }
 
@@ -74,16 +78,22 @@ async def drift(send_request: SystemRequester, parameters: Parameters) -> dict[s
     """Return the values that differ from the desired ones, and the paths that no program reads."""
     report = await request_typed(send_request, ConfigDrift())
     rows = {kind: _as_text(report[kind][:_DRIFT_ROWS_MAX], parameters) for kind in ("drift", "unread")}
-    return rows | {"missing": dict.fromkeys(report["silent"], "silent")}
+    return rows | {"missing": dict.fromkeys(report["silent"], "silent"), "seen": _drift_seen(report)}
 
 
 async def change(kind: type[ConfigWrite], send_request: SystemRequester, fields: Mapping[str, Any]) -> None:
     """Send the write request `kind` for a dashboard action.
 
-    If `fields` has `trial`, the action is refused unless that release is still on trial.
+    The fields `base`, `trial` and `seen` describe what the operator saw. The action is refused if that has changed.
     """
     request = {"author": fields["actor"], **given(fields, "why", "path", "node", "base", "release")}
-    if kind is SetConfig:
+    if kind in (KeepConfig, DropConfig):
+        refuse_changed("an override", _overrides_seen(await request_typed(send_request, ConfigStatus())), fields)
+    elif kind is FixConfig:
+        refuse_changed("the drift", _drift_seen(await request_typed(send_request, ConfigDrift())), fields)
+    elif fields.get("unset"):
+        request["unset"] = (request.pop("path"),)
+    elif kind in (SetConfig, OverrideConfig):
         # The dialog of a secret opens empty, so an untouched dialog must not erase the secret.
         if (
             fields["value"] == ""
@@ -91,6 +101,9 @@ async def change(kind: type[ConfigWrite], send_request: SystemRequester, fields:
         ):
             raise BadRequest("the new secret is empty", hint="enter it, or remove it with `fdn config unset`")
         request["values"] = {request.pop("path"): fields["value"]}
+    if kind is OverrideConfig:
+        refuse_changed("an override", _overrides_seen(await request_typed(send_request, ConfigStatus())), fields)
+        request["ttl_s"] = to_seconds("duration", fields["duration"], required=True)
     if "first" in fields:  # the share of the nodes in a trial's canary group
         try:
             request["first"] = parse_share(str(fields["first"]))
@@ -102,8 +115,17 @@ async def change(kind: type[ConfigWrite], send_request: SystemRequester, fields:
         if (status["trial"] or {}).get("release") != fields["trial"]:
             raise Conflict(f"the trial of release {fields['trial']} has ended", hint="look at the releases")
         # This names the stable release, so a rollback only ends the trial and cannot undo an earlier release.
-        request["release"] = status["release"]
+        request |= {"release": status["release"], "base": fields["trial"]}
     await request_typed(send_request, kind(**request))
+
+
+def _overrides_seen(status: Mapping[str, Any]) -> int:
+    return fingerprint(sorted((it["ends_at"], it["path"]) for it in status["overrides"]))
+
+
+def _drift_seen(report: Mapping[str, Any]) -> int:
+    rows = _as_text(report["drift"], {"redacted": "1"})
+    return fingerprint([(it["node"], it["path"], it.get("running"), it.get("expected")) for it in rows])
 
 
 def _as_text(data: Any, parameters: Parameters, field: str = "", path: str = "") -> Any:

@@ -210,6 +210,10 @@ class Releaser:
             # The healer has just released on top of the release to undo. Undo that release, and not the healer's.
             if is_overtaken and head.stable.by.author == HEALER and head.stable.parent == first_seen[0][1]:
                 head = replace(head, stable=await self.read_release(head.stable.parent, request.timeout_s))
+            elif request.release is not None and request.base not in (None, head.last, newest):
+                raise Conflict(
+                    f"the configuration has changed since release {request.base}", hint="look at the releases"
+                )
             elif is_overtaken or request.base not in (None, head.last, newest):
                 raise Conflict("the configuration has just changed", hint="name the release to return to")
             if not head.last:
@@ -309,6 +313,8 @@ class Releaser:
         async def step(head: ConfigHead) -> HeadUpdate:
             if head.trial is None or head.trial.is_by_healer:  # only the healer's verdict may promote its trial
                 raise NotFound("no release is on trial", hint="`fdn config history` shows how the last trial ended")
+            if request.base not in (None, head.trial.release.number):
+                raise Conflict(f"the trial of release {request.base} has ended", hint="look at the releases")
             return end_trial(head, True, f"promoted by {request.author}: {request.why}".removesuffix(": "))
 
         return await self._await_sync((await self.update_head(step, request.timeout_s))[1][-1], _ChangeValidation())

@@ -36,6 +36,8 @@ FEEDS: Final[dict[str, Callable[[SystemRequester, Parameters], Awaitable[dict[st
 ACTIONS: Final[dict[str, Callable[[SystemRequester, Mapping[str, Any]], Awaitable[Any]]]] = {
     "kv.put": coordination_feeds.put,
     "kv.delete": coordination_feeds.delete,
+    "claim.revoke": coordination_feeds.revoke,
+    "semaphore.resize": coordination_feeds.resize,
     **{name: action for page in _PAGES for name, action in resolve(f"{page}:ACTIONS").items()},
 }
 

@@ -34,8 +34,9 @@ _DETAIL_S: Final = 2.0
 _HISTORY_S: Final = 5.0
 # Operators edit the values of these feeds, so they are redacted only for a saved page, which passes `redacted=1`.
 _EDITABLE_FEEDS: Final = ("key", "keys", "config", "releases", "drift")
-# These fields need no redaction here: they hold figures, or source lines that the nodes have redacted.
-_UNREDACTED_FIELDS: Final = ("timeline", "charts", "nodes", "stacks", "spans", "failures", "groups")
+# These fields need no redaction here: they hold figures, source lines that the nodes have redacted, or the ids that a
+# bulk action sends back.
+_UNREDACTED_FIELDS: Final = ("timeline", "charts", "nodes", "stacks", "spans", "failures", "groups", "selected")
 _EVENTS_MAX: Final = 200
 _EVENTS_PER_UPDATE: Final = 25
 _PAYLOAD_CHARACTERS: Final = 500

@@ -40,15 +40,20 @@ _HEADERS: Final = {
 _TYPES: Final = {".html": "text/html", ".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
 _LOGIN: Final = """<!doctype html><html lang="en"><meta name="viewport" content="width=device-width">
 <meta name="color-scheme" content="light dark"><link rel="icon" href="data:,"><title>fdn: sign in</title>
-<main><h1>This dashboard needs a valid token</h1>
+<main><h1>This dashboard needs a valid token</h1>{refusal}
 <form method="post"><label>Token <input name="token" type="password" required autofocus></label>
 <button>Sign in</button></form>
 <p>Use a token from the tokens file, or the link that <code>fdn dashboard</code> printed.</p></main></html>
 """
+_WRONG_TOKEN: Final = (
+    '<p role="alert"><strong>That token is not valid.</strong> It is mistyped, or has been removed.</p>'
+)
 _FEEDS_PER_VIEWER: Final = 8
 # The audit log records these fields, which name the object of an action. Other fields may hold a secret.
 _AUDITED_FIELDS: Final = (
     "key",
+    "kind",
+    "name",
     "path",
     "release",
     "trial",
@@ -62,6 +67,7 @@ _AUDITED_FIELDS: Final = (
     "id",
     "state",
     "error",
+    "label",
 )
 _TRANSFER_TIMEOUT_S: Final = 30.0  # timeout for reading a request's body, and for a write to a viewer
 _HEADER_BYTES_MAX: Final = 65_536  # the cookies of every application under the proxy's host name arrive here
@@ -168,10 +174,12 @@ class DashboardServer:
         token = token.strip().replace(" ", "+")
         user = self._authenticator.find("token", self._tickets.pop(token, token))
         if user is None:
-            return _unauthorised(request)
+            return _unauthorised(request, _WRONG_TOKEN)
         response = web.Response(status=303, headers={**_HEADERS, "Location": "./"})
         # Without `Path`, a browser limits the cookie to the folder that it sees, which includes a proxy's prefix.
-        name, is_tls = self._cookie_name(user), request.headers.get("X-Forwarded-Proto", "").lower().startswith("https")
+        name = self._cookie_name(user)
+        # The form's `Origin` shows TLS behind any proxy. A link has no such header.
+        is_tls = any(request.headers.get(it, "").lower().startswith("https") for it in ("Origin", "X-Forwarded-Proto"))
         cookies = [f"{name}={user.secret('cookie')}; HttpOnly; SameSite=Lax{'; Secure' * is_tls}"]
         # expire this dashboard's other valid cookies, so that the new sign-in takes effect
         for earlier in () if self._authenticator.anonymous else self._sessions(request).keys() - {name}:
@@ -347,10 +355,10 @@ def _refusal(error: Error, status: int = 0, /, **headers: str) -> web.Response:
     return _response(body, "application/json", status or status_of(error), **headers)
 
 
-def _unauthorised(request: web.BaseRequest) -> web.Response:
+def _unauthorised(request: web.BaseRequest, refusal: str = "") -> web.Response:
     challenge = {"WWW-Authenticate": 'Bearer realm="fdn"'}
     if request.path.endswith("/"):
-        return _response(_LOGIN.encode(), "text/html", 401, **challenge)
+        return _response(_LOGIN.format(refusal=refusal).encode(), "text/html", 401, **challenge)
     return _refusal(
         Denied("a valid token is required", hint="reload the page, or send a bearer token"), 401, **challenge
     )

@@ -1,11 +1,13 @@
 """The dashboard's data feeds for durable streams and their dead letters, and its actions on dead letters."""
 
 import asyncio
+import contextlib
 import functools
+import itertools
 from collections.abc import Mapping
 from typing import Any, Final
 
-from fdn.errors import BadRequest
+from fdn.errors import BadRequest, Conflict, NotFound
 from fdn.services.dashboard.details.queries import Parameters, SystemRequester, given, history, matching, request_typed
 from fdn.services.streams.consumers.requests import (
     DropDeadLetters,
@@ -25,6 +27,8 @@ from fdn.system_requests.typed import plain
 __all__ = ("ACTIONS", "FEEDS")
 
 _ROWS_MAX: Final = 50
+_SELECTED_MAX: Final = 1000
+_SETTLED_AT_ONCE: Final = 50
 _BACKLOG: Final = {
     "fdn_consumer_lag_events": "lag",
     "fdn_consumer_lag_seconds": "lag_s",
@@ -80,11 +84,33 @@ async def group_history(ask: SystemRequester, parameters: Parameters) -> dict[st
     return await history(ask, parameters, _BACKLOG, "group", where={"stream": name}, members=holders)
 
 
-async def retry_all(ask: SystemRequester, fields: Mapping[str, Any]) -> None:
-    """Retry every dead letter of one group."""
-    if not fields["group"]:
-        raise BadRequest("retrying all dead letters needs a group")
-    await request_typed(ask, RetryDeadLetters(fields["stream"], fields["group"]))
+async def letter_selection(send_request: SystemRequester, parameters: Parameters) -> dict[str, Any]:
+    """The sequence numbers of the oldest dead letters of one group, for the dialog of a bulk action."""
+    dead = await request_typed(
+        send_request, ListDeadLetters(parameters["stream"], parameters["group"], limit=_SELECTED_MAX)
+    )
+    selected = [row["sequence"] for row in dead["letters"]]
+    rest = f"These are the oldest of {dead['total']:,}. Repeat the action, or use `fdn stream dead`."
+    return {"selected": selected, "count": len(selected), "note": rest if dead["total"] > len(selected) else ""}
+
+
+async def settle_all(kind: type[GroupQuery[int]], send_request: SystemRequester, fields: Mapping[str, Any]) -> None:
+    """Retry or drop the `selected` dead letters of one group."""
+
+    async def settle_one(request: GroupQuery[int]) -> int:
+        with contextlib.suppress(NotFound):
+            return await request_typed(send_request, request)
+        return 0
+
+    requests = [kind(*_one_letter({**fields, "sequence": it})) for it in fields["selected"]]
+    count = 0
+    for batch in itertools.batched(requests, _SETTLED_AT_ONCE, strict=False):
+        count += sum(await asyncio.gather(*map(settle_one, batch)))
+    if count < len(requests):
+        raise Conflict(
+            f"the action has changed {count:,} of the {len(requests):,} selected dead letters",
+            hint="the other letters have been retried or dropped meanwhile",
+        )
 
 
 async def letter(ask: SystemRequester, parameters: Parameters) -> dict[str, Any]:
@@ -109,9 +135,11 @@ FEEDS: Final = {
     "stream_search": stream_search,
     "group_history": group_history,
     "letter": letter,
+    "letter_selection": letter_selection,
 }
 ACTIONS: Final = {
-    "dead.retry_all": retry_all,
+    "dead.retry_all": functools.partial(settle_all, RetryDeadLetters),
+    "dead.drop_all": functools.partial(settle_all, DropDeadLetters),
     "dead.retry": functools.partial(settle, RetryDeadLetters),
     "dead.drop": functools.partial(settle, DropDeadLetters),
 }

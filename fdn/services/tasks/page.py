@@ -8,12 +8,14 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.errors import BadRequest, NotFound
+from fdn.errors import BadRequest, Conflict, NotFound
 from fdn.services.dashboard.details.queries import (
     Parameters,
     SystemRequester,
+    fingerprint,
     history,
     matching,
+    refuse_changed,
     request_typed,
     selection,
 )
@@ -40,16 +42,18 @@ from fdn.services.tasks.requests import (
     SignalWorkflow,
     StepInfo,
     TaskInfo,
+    TaskSchedule,
 )
 from fdn.services.tasks.time_filter import TIME_FILTER_PAGE_MAX, skipped_text
 from fdn.services.tasks.value_encoding import pack_arguments, pack_value
-from fdn.system_requests.typed import plain
+from fdn.system_requests.typed import Request, plain
 
 __all__ = ("ACTIONS", "FEEDS")
 
 _ROWS_MAX: Final = 50
 _SEARCHED_PAGES_MAX: Final = 10  # pages searched for one response of the `tasks` feed
 _CHANGED_PAGES_MAX: Final = 20  # pages read for one bulk action, or for one group's progress
+_SELECTED_BYTES_MAX: Final = 900_000  # the ids of a bulk action must fit the body of its request
 _BYTES_SHOWN_MAX: Final = 64
 # A text with at least this many words is a cron expression, and not a period.
 _CRON_FIELDS: Final = 5
@@ -108,17 +112,7 @@ async def task_name_search(send_request: SystemRequester, parameters: Parameters
 async def task_schedules(send_request: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """The stored schedules of the task `name` whose ids follow `after`."""
     page = await request_typed(send_request, ListSchedules(parameters["name"], parameters.get("after", "")))
-    rows = [
-        {
-            "name": it.id,
-            "schedule": it.schedule,
-            "next_run_at": it.next_run_at,
-            "last_id": it.last_id,
-            "arguments": ", ".join([*map(_text, it.args), *(f"{key}={_text(at)}" for key, at in it.kwargs.items())]),
-        }
-        for it in page
-    ]
-    return {"schedules": rows}
+    return {"schedules": [*map(_schedule_row, page)]}
 
 
 async def task_group(send_request: SystemRequester, parameters: Parameters) -> dict[str, Any]:
@@ -153,7 +147,7 @@ async def pause(is_paused: bool, send_request: SystemRequester, fields: Mapping[
 
 
 async def schedule(send_request: SystemRequester, fields: Mapping[str, Any]) -> None:
-    """Store a schedule. `when` is a cron expression or a period, and `arguments` is a JSON list."""
+    """Add a schedule. `when` is a cron expression or a period, and `arguments` is a JSON list."""
     try:
         args = json.loads(fields["arguments"].strip() or "[]")
     except ValueError, RecursionError:
@@ -166,12 +160,26 @@ async def schedule(send_request: SystemRequester, fields: Mapping[str, Any]) -> 
     else:
         # 0.01 is the shortest period, in seconds.
         given.every_s = parse_duration_option("every", when, 0.01)
+    if await _stored_schedule(send_request, fields):
+        raise Conflict(f"the schedule {fields['id'].strip()!r} exists already", hint="delete it, or choose another id")
     await request_typed(send_request, PutSchedule(fields["task"], given))
 
 
 async def unschedule(send_request: SystemRequester, fields: Mapping[str, Any]) -> None:
     """Delete a stored schedule."""
+    refuse_changed(f"the schedule {fields['id']!r}", (await _stored_schedule(send_request, fields)).get("seen"), fields)
     await request_typed(send_request, DeleteSchedule(fields["task"], fields["id"]))
+
+
+async def _stored_schedule(send_request: SystemRequester, fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the row of the schedule `id` of `task`, or an empty one."""
+    wanted = fields["id"].strip()
+    request = ListSchedules(fields["task"], wanted[:-1])
+    while request.after < wanted and (page := await request_typed(send_request, request)):
+        if found := [it for it in page if it.id == wanted]:
+            return _schedule_row(found[0])
+        request.after = page[-1].id
+    return {}
 
 
 async def change_one(
@@ -206,26 +214,56 @@ async def signal(send_request: SystemRequester, fields: Mapping[str, Any]) -> No
     )
 
 
+async def select_all(
+    kind: type[CancelTasks | RetryTasks], send_request: SystemRequester, parameters: Parameters
+) -> dict[str, Any]:
+    """The names and ids of the tasks that a bulk action would change, for its dialog. Nothing is changed."""
+    selected: list[tuple[str, str]] = []
+
+    async def pretend(request: Request[Any]) -> Any:
+        if isinstance(request, CancelTasks | RetryTasks):
+            selected.extend((request.name, it) for it in request.ids)
+            return request.ids
+        return await request_typed(send_request, request)
+
+    query = _bulk_query(parameters)
+    count, skipped = await cancel_or_retry_all(pretend, kind, query, time.time(), _CHANGED_PAGES_MAX)
+    while len(msgspec.json.encode(selected)) > _SELECTED_BYTES_MAX:
+        del selected[len(selected) // 2 :]
+    notes = [f"The selection has {skipped_text(skipped)}."] if skipped else []
+    # `cancel_or_retry_all` advances this cursor, so it is still set if the page limit has ended the search.
+    if query.before or len(selected) < count:
+        notes.append("More tasks may match. Repeat the action, or use `fdn task retry` or `fdn task cancel`.")
+    return {"selected": selected, "count": len(selected), "note": " ".join(notes)}
+
+
 async def change_all(
     kind: type[CancelTasks | RetryTasks], send_request: SystemRequester, fields: Mapping[str, Any]
 ) -> None:
-    """Retry or cancel the tasks that a list's filters select."""
-    if not fields["state"]:
-        raise BadRequest("changing all tasks needs a state")
-    query = _query(
-        {key: value for key, value in fields.items() if value} | {"name": fields.get("task") or ""}, PAGE_MAX
-    )
-    count, skipped = await cancel_or_retry_all(
-        functools.partial(request_typed, send_request), kind, query, time.time(), _CHANGED_PAGES_MAX
-    )
-    # `cancel_or_retry_all` advances this cursor, so it is still set if the page limit has ended the action.
-    if query.before:
-        raise BadRequest(
-            f"only the newest {_CHANGED_PAGES_MAX * query.limit:,} tasks were looked at and changed",
-            hint="`fdn task retry` and `fdn task cancel` have no limit",
+    """Retry or cancel those of the `selected` tasks that the list's filters still select."""
+    selected = {(name, task_id) for name, task_id in fields["selected"]}
+    unlisted = set(selected)
+
+    async def send(request: Request[Any]) -> Any:
+        reply = await request_typed(send_request, request)
+        if isinstance(request, ListTasks):
+            reply.tasks = [it for it in reply.tasks if (it.name, it.id) in unlisted]
+            unlisted.difference_update((it.name, it.id) for it in reply.tasks)
+            reply.next = reply.next if unlisted else ""
+        return reply
+
+    count, _ = await cancel_or_retry_all(send, kind, _bulk_query(fields), time.time())
+    if count < len(selected):
+        raise Conflict(
+            f"the action has changed {count:,} of the {len(selected):,} selected tasks",
+            hint="the other tasks have left the selection, or need an action by id",
         )
-    if skipped:
-        raise BadRequest(f"the action has changed {count:,} of the listed tasks, and {skipped_text(skipped)}")
+
+
+def _bulk_query(fields: Mapping[str, Any]) -> ListTasks:
+    if not fields.get("state"):
+        raise BadRequest("changing all tasks needs a state")
+    return _query({key: value for key, value in fields.items() if value} | {"name": fields.get("task") or ""}, PAGE_MAX)
 
 
 def _named(parameters: Parameters) -> dict[str, str]:
@@ -244,6 +282,16 @@ def _query(parameters: Parameters, limit: int) -> ListTasks:
     labels = {key: value} if sign else {}
     limit = min(limit, TIME_FILTER_PAGE_MAX) if since else limit
     return ListTasks.from_payload(texts | bounds | {"states": states, "limit": limit, "labels": labels})
+
+
+def _schedule_row(it: TaskSchedule) -> dict[str, Any]:
+    arguments = ", ".join([*map(_text, it.args), *(f"{key}={_text(value)}" for key, value in it.kwargs.items())])
+    row = {"name": it.id, "schedule": it.schedule, "arguments": arguments}
+    return row | {
+        "seen": fingerprint(f"{it.schedule} {arguments}"),
+        "next_run_at": it.next_run_at,
+        "last_id": it.last_id,
+    }
 
 
 def _step(info: StepInfo) -> dict[str, Any]:
@@ -275,6 +323,8 @@ FEEDS: Final = {
     "task_search": task_search,
     "task_name_search": task_name_search,
     "task_schedules": task_schedules,
+    "task_retry_selection": functools.partial(select_all, RetryTasks),
+    "task_cancel_selection": functools.partial(select_all, CancelTasks),
     "task_group": task_group,
     "task_runs": task_runs,
     "task_backlog": task_backlog,

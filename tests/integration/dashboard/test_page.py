@@ -81,7 +81,7 @@ class Page(Browser):
         self.click("main button", button, row)
         for name, value in fields.items():
             self.wait(f"document.querySelector('dialog [name={name}]').value = {json.dumps(value)}")
-        self.click("dialog button", "Confirm")
+        self.click("dialog button:enabled", "Confirm")
 
     def confirm(self, button, **fields):
         self.submit(button, **fields)

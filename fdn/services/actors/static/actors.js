@@ -1,11 +1,13 @@
 // Actors: the load of each node, where each actor runs, and one actor with its state.
 
+import { action } from "./actions.js";
 import { pageUrl } from "./address.js";
 import { h } from "./dom.js";
 import { bytes, number, percent, time } from "./format.js";
 import { needsCard } from "./overview.js";
 import * as ui from "./widgets.js";
 
+const STOP = "The actor leaves the memory. Its saved state and its alarms stay, and its next call starts it.";
 const NODES = [
   ui.column("Node", "name", ui.nodeLink),
   ui.figure("In memory", "active"),
@@ -62,6 +64,10 @@ function actorPage({ name = "" }, overview) {
         Version: row.version || null,
       }),
       ui.link("actors", { prefix: kind }, "Actors of this class"),
+      row.node && [
+        action("Move", "actor.move", { name }, { about: name, fields: { node: ["To the node", ""] } }),
+        action("Stop", "actor.stop", { name }, { about: name, effect: STOP }),
+      ],
     ),
     ui.card(
       "Saved state",

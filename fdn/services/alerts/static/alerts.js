@@ -22,8 +22,8 @@ const SILENCES = [
   ui.moment("Until", "until"),
   ui.column("By", "by"),
   ui.prose("Comment", "comment"),
-  ui.figure("Action", null, (_, { match }) =>
-    action("End", "alerts.silence", { match, duration: "0s" }, { about: `the silence of ${match}` }),
+  ui.figure("Action", null, (_, { match, until: seen }) =>
+    action("End", "alerts.silence", { match, duration: "0s", seen }, { about: `the silence of ${match}` }),
   ),
 ];
 const HISTORY = [
@@ -35,7 +35,7 @@ const HISTORY = [
 ];
 
 export const alertsPage = () => [
-  ui.heading("Alerts", action("New silence", "alerts.silence", {}, NEW_SILENCE)),
+  ui.heading("Alerts", action("New silence", "alerts.silence", { seen: 0 }, NEW_SILENCE)),
   ui.live("alerts", period(), ({ alerts, omitted, silences, history, truncated, notifier, outputs }) => [
     Object.entries(outputs ?? {}).map(
       ([name, hint]) => hint && ui.problem({ message: `The output ${name} fails.`, hint }),
@@ -64,15 +64,16 @@ function causes(alerts) {
     .map((alert) => ({ ...alert, name: alert.id, title: alert.text, level: level(alert), below: below(alert) }));
 }
 
-function tools({ id: match, text, state, absent_since, silenced, acked_by, told_at, perhaps_twice }) {
+function tools({ id: match, text, state, since, absent_since, silenced, acked_by, told_at, perhaps_twice }) {
   const told = told_at > 0 && `told ${time(told_at)}${perhaps_twice ? ", perhaps twice" : ""}`;
+  const seen = [since, acked_by];
   const tool = (label, name, fields, values) =>
     action(label, name, { match, ...values }, { about: `“${text}”`, effect: EFFECTS[label], fields });
   return [
     [absent_since > 0 && state === "firing" ? `over since ${time(absent_since)}` : state, told, silenced && "silenced", acked_by && `acknowledged by ${acked_by}`].map(ui.tag),
-    !acked_by && tool("Acknowledge", "alerts.ack", COMMENT),
-    acked_by && tool("Close", "alerts.ack", COMMENT, { close: true }),
-    !silenced && tool("Silence", "alerts.silence", SILENCE),
+    !acked_by && tool("Acknowledge", "alerts.ack", COMMENT, { seen }),
+    acked_by && tool("Close", "alerts.ack", COMMENT, { close: true, seen }),
+    !silenced && tool("Silence", "alerts.silence", SILENCE, { seen: 0 }),
   ];
 }
 

@@ -1,4 +1,4 @@
-"""The dashboard's feeds for consensus, claims and the key-value store, and its actions on keys.
+"""The dashboard's feeds for consensus, claims and the key-value store, and its actions on claims and keys.
 
 A *feed* is a function that returns a JSON map for the page. A *claim* is a lock, semaphore, election or barrier.
 `fdn.line.look` lists the wait queues of one kind, with the number of waiters in `waits`.
@@ -17,11 +17,18 @@ from typing import Any, Final
 from fdn.errors import BadRequest, Conflict, Denied, Error
 from fdn.keys.request_permissions import owners_of
 from fdn.metrics.query import QUERY
-from fdn.services.dashboard.details.queries import Parameters, SystemRequester, given, hides_value, history
+from fdn.services.dashboard.details.queries import (
+    Parameters,
+    SystemRequester,
+    given,
+    hides_value,
+    history,
+    refuse_changed,
+)
 from fdn.system_requests.reason_codes import reason_of
 from fdn.values.redaction import REDACTED
 
-__all__ = ("claims", "consensus", "delete", "key", "keys", "lock_history", "put", "queue_history")
+__all__ = ("claims", "consensus", "delete", "key", "keys", "lock_history", "put", "queue_history", "resize", "revoke")
 
 _KINDS: Final = ("lock", "semaphore", "election", "barrier", "queue")
 _RESERVED: Final = ("fdn.", "fdn/")  # adjacent in sort order, so one jump skips both
@@ -80,6 +87,8 @@ async def claims(send_request: SystemRequester, parameters: Parameters) -> dict[
             f"{wait_queue['name']} {wait_queue['kind']}"
         ] = {
             "title": wait_queue["name"],
+            "holders": [holder["claim"] for holder in holders],
+            "permits": wait_queue["size"],
             "owners": sorted({holder["owner"] or "?" for holder in holders}),
             **({"token": holders[0]["token"], "at": holders[0]["asked_ms"] / 1000} if holders else {}),
             **given(wait_queue, "kind", "held", "waits", "items"),
@@ -96,6 +105,24 @@ async def claims(send_request: SystemRequester, parameters: Parameters) -> dict[
         row = rows.get(f"{labels.get('queue') or labels['lock']} {labels.get('kind', 'queue')}", {})
         row[_AGES[each["name"]]] = each["value"]
     return result
+
+
+async def revoke(send_request: SystemRequester, fields: Mapping[str, Any]) -> None:
+    """End the claims `holders` on the lock or election `name`. A later holder keeps its claim."""
+    if fields["kind"] not in ("lock", "election"):
+        raise BadRequest("only a lock or an election can be taken from its holder")
+    claim = {**given(fields, "kind", "name"), "done": False}
+    were_held = [await send_request("fdn.line.leave", claim | {"claim": it}) for it in fields["holders"]]
+    if not any(were_held):
+        raise Conflict(f"the holder of {fields['name']!r} has changed", hint="cancel, and look at the page again")
+
+
+async def resize(send_request: SystemRequester, fields: Mapping[str, Any]) -> None:
+    """Give the semaphore `name` a number of `permits`."""
+    name, size = fields["name"], int(fields["permits"])
+    for semaphore in await send_request("fdn.line.look", {"kind": "semaphore", "name": name}):
+        refuse_changed(f"the semaphore {name!r}", semaphore["size"], fields)
+    await send_request("fdn.line.resize", {"name": name, "size": size})
 
 
 async def queue_history(send_request: SystemRequester, parameters: Parameters) -> dict[str, Any]:

@@ -8,27 +8,30 @@ import asyncio
 import collections
 import contextlib
 import math
+import zlib
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, Protocol, TypeAlias
 
 import msgspec
 
-from fdn.errors import BadRequest, Error
+from fdn.errors import BadRequest, Conflict, Error
 from fdn.metrics.error_share import HANDLER_FAULTS, is_in_share
 from fdn.metrics.query import QUERY, MetricPoint, MetricsResult
 from fdn.system_requests.typed import A, Request
-from fdn.values.redaction import is_secret_name
+from fdn.values.redaction import is_secret_name, redacted
 
 __all__ = (
     "Parameters",
     "SystemRequester",
     "call_figures",
     "client_figures",
+    "fingerprint",
     "given",
     "hides_value",
     "history",
     "matching",
     "metrics",
+    "refuse_changed",
     "request_members",
     "request_typed",
     "rounded",
@@ -59,6 +62,17 @@ async def request_typed(send_request: SystemRequester, request: Request[A]) -> A
 def hides_value(name: str, parameters: Parameters) -> bool:
     """Return whether a feed is read for a saved page, and the name of a key or a setting suggests a secret."""
     return "redacted" in parameters and is_secret_name(name)
+
+
+def fingerprint(shown: object) -> int:
+    """Return a checksum of what a feed shows, which the page sends back as `seen`. It covers no redacted text."""
+    return zlib.crc32(redacted(ascii(shown)).encode())
+
+
+def refuse_changed(what: str, current: object, fields: Mapping[str, Any]) -> None:
+    """Raise `Conflict` unless `current` is what the operator saw: the action's field `seen`, if it has one."""
+    if fields.get("seen", current) != current:
+        raise Conflict(f"{what} has changed since you opened this dialog", hint="cancel, and look at the page again")
 
 
 def given(parameters: Mapping[str, Any], *names: str) -> dict[str, Any]:

@@ -1,5 +1,6 @@
 // Job queues, and locks with their relatives: semaphores, elections and barriers.
 
+import { action } from "./actions.js";
 import { number, seconds } from "./format.js";
 import { historyCard } from "./history.js";
 import { needsCard } from "./overview.js";
@@ -13,6 +14,22 @@ const CONTENTION = {
   waits: { title: "Waiters", show: number, top: 2 },
   held_s: { title: "Held for", show: seconds },
 };
+
+const REVOKE = {
+  lock: ["Break", "The holder may still be at work. The next waiter gets the lock at once."],
+  election: ["Depose", "The leader may still be at work. The next candidate leads at once."],
+};
+
+function claimButton(_, { title: name, kind, holders, owners, permits }) {
+  const about = `${kind} ${name}`;
+  if (kind === "semaphore") {
+    const dialog = { about, effect: "The holders keep their permits.", fields: { permits: ["Permits", permits] } };
+    return action("Resize", "semaphore.resize", { name, seen: permits }, dialog);
+  }
+  const [label, effect] = REVOKE[kind] ?? [];
+  const dialog = { about: `${about}, held by ${owners.join(", ")}`, effect };
+  return label && holders.length > 0 && action(label, "claim.revoke", { kind, name, holders }, dialog);
+}
 
 const omission = (omitted) => omitted > 0 && ui.quiet(`${number(omitted)} less busy names are not shown`);
 
@@ -48,6 +65,7 @@ export function locksPage(_, overview) {
     ui.prose("Held by", "owners", (owners) => owners.join(", ")),
     ui.column("Asked at", "at", ui.moment().show, "moment wide"),
     ui.column("Token", "token", number, "figure wide"),
+    ui.figure("Action", null, claimButton),
   ];
   return [
     ui.heading("Locks"),

@@ -23,7 +23,9 @@ export const stacksPage = ({ node, service }) => [
 
 export function stacksCard(where) {
   const draw = ({ stacks, omitted }) => [
-    stackList(stacks.filter((stack) => address().idle || !stack.idle)),
+    where.service && stacks.every((stack) => stack.idle && !address().idle)
+      ? ui.empty("No handler of this service was running. A node's page shows all its stacks.")
+      : stackList(stacks.filter((stack) => address().idle || !stack.idle)),
     ui.cut(omitted > 0, `${count(omitted, "more stack")} are left out. Select a node to see them.`),
   ];
   return ui.card(
@@ -64,12 +66,14 @@ export const logsPage = ({ node, service, level }) => [
 export function logsCard(where, first) {
   const draw = ({ lines, truncated }) => {
     const rows = ui.rowsOf(lines, ui.newestFirst).filter((line) => ui.contains(line.message, address().text));
-    const note = "Older lines are left out. Select a range, a node or a level to see them.";
+    const note = "Older lines are left out. Select a range, a node, a level or a text to see them.";
     return [ui.table("logs", rows, LINES, { first, none: "No log line matches." }), ui.cut(truncated, note)];
   };
+  // A saved file holds the lines with the text that was searched, and narrows those itself.
+  const text = saved ? new URLSearchParams(saved.hash.split("?")[1]).get("text") : address().text;
   return ui.card(
     "Recent log lines",
-    ui.live("logs", { ...where, ...(where.trace_id ? {} : period()) }, draw),
+    ui.live("logs", { ...where, text, ...(where.trace_id ? {} : period()) }, draw),
     ui.filter("Contains", "text"),
   );
 }

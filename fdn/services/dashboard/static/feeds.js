@@ -8,6 +8,7 @@ const CACHED_MAX = 24;
 const RETRY_MS = 2000;
 const SILENCE_MS = 10_000;
 
+export const LOST = "The dashboard's server does not answer.";
 export const saved = JSON.parse(document.getElementById("saved")?.textContent ?? "null");
 export const connection = { paused: false, lost: false, session: {} };
 
@@ -125,9 +126,11 @@ function merged(target, patch) {
   return result;
 }
 
-/** Fetch JSON. A refusal throws an error with the server's `message` and `hint`. */
+/** Fetch JSON. A refusal throws an error with the server's `message` and `hint`. Any other error has `isLost`. */
 export async function request(url, options) {
-  const response = await fetch(url, { signal: AbortSignal.timeout(3 * SILENCE_MS), ...options });
-  if (response.ok) return response.json();
-  throw Object.assign(new Error(`The node answered ${response.status}.`), await response.json().catch(() => ({})));
+  const response = await fetch(url, { signal: AbortSignal.timeout(3 * SILENCE_MS), ...options }).catch(() => null);
+  const body = await response?.json().catch(() => null);
+  if (body && response.ok) return body;
+  const status = response ? ` The HTTP status is ${response.status}.` : ""; // such as a proxy's 502
+  throw Object.assign(new Error(LOST + status), body?.message ? body : { isLost: true });
 }

@@ -1,11 +1,11 @@
 // The frame around every page, the keyboard shortcuts, and the loop that draws.
 
 import { actionDialog } from "./actions.js";
-import { address, change, changedUrl, pageUrl, period } from "./address.js";
+import { address, change, changedUrl, period } from "./address.js";
 import { h, redraw, update } from "./dom.js";
-import { connection, feed, feedsOf, saved, subscribe } from "./feeds.js";
+import { connection, feed, feedsOf, LOST, saved, subscribe } from "./feeds.js";
 import { clock, day, time } from "./format.js";
-import { MENU, pageNamed } from "./pages.js";
+import { MENU, menuUrl, pageNamed } from "./pages.js";
 import { save } from "./save.js";
 import { openSearch, searchDialog } from "./search.js";
 import * as ui from "./widgets.js";
@@ -28,7 +28,7 @@ function menu(current, overview) {
   const item = ({ page, title, icon: path }) =>
     h(
       "a",
-      { href: pageUrl(page), "aria-current": page === shown && "page" },
+      { href: menuUrl(page), "aria-current": page === shown && "page" },
       icon(path),
       title,
       page === "overview" && needs > 0 && h("span.badge", { title: "Needs you" }, needs),
@@ -41,7 +41,7 @@ function menu(current, overview) {
     groups.map(([group, pages]) => [h("small", group), pages.map(item)]),
     h(
       "select",
-      { key: shown, "aria-label": "Page", onchange: ({ target }) => (location.hash = pageUrl(target.value)) },
+      { key: shown, "aria-label": "Page", onchange: ({ target }) => (location.hash = menuUrl(target.value)) },
       groups.map(([label, pages]) => h("optgroup", { label }, pages.map(option))),
     ),
     h("footer", overview && h("p", `Served by ${overview.served_by}`), h("p", connection.session.role)),
@@ -132,10 +132,7 @@ function drawBody() {
   const { name, id } = address();
   const page = pageNamed(address().page);
   const key = `${page.page} ${name ?? id}`;
-  const lost = {
-    message: "The dashboard's server does not answer.",
-    hint: "The page keeps trying. Any other node can serve the dashboard too.",
-  };
+  const lost = { message: LOST, hint: "The page keeps trying. Any other node can serve the dashboard too." };
   const trouble = connection.lost ? (connection.refusal ?? lost) : error;
   const problems = [trouble, saving.error].filter(Boolean);
   const focused = document.activeElement;

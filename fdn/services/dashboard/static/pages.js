@@ -3,11 +3,13 @@
 // It adds cards to the overview by exporting `OVERVIEW`: functions that take the overview feed.
 // It adds results to the search by exporting `SEARCH`: for each feed that takes `text`, a function of a `found` entry.
 
+import { pageUrl } from "./address.js";
 import { channelsPage } from "./channels.js";
 import { locksPage, queuesPage } from "./claims.js";
 import { consensusPage } from "./consensus.js";
 import { logsPage, stacksPage } from "./debug.js";
 import { eventsPage } from "./events.js";
+import { saved } from "./feeds.js";
 import { keysPage } from "./keys.js";
 import { nodePage } from "./node.js";
 import { overviewPage } from "./overview.js";
@@ -39,6 +41,8 @@ const PAGES = [
 const UNKNOWN = { title: "Not found", draw: () => [heading("Not found"), empty("No page has this address.")] };
 const GROUPS = Map.groupBy(PAGES, ({ group }) => group);
 const byPlace = (a, b) => (a.place ?? 2) - (b.place ?? 2);
+const isOffered = ({ page }) => !saved || page in saved.menu;
 
-export const MENU = [...GROUPS].flatMap(([group, pages]) => (group ? pages.toSorted(byPlace) : []));
+export const MENU = [...GROUPS].flatMap(([group, pages]) => (group ? pages.filter(isOffered).sort(byPlace) : []));
+export const menuUrl = (page) => saved?.menu[page] ?? pageUrl(page);
 export const pageNamed = (name) => PAGES.find(({ page }) => page === name) ?? UNKNOWN;

@@ -1,6 +1,6 @@
 // Writes the dashboard and its data as one HTML file, which runs the same modules without a network.
 
-import { address, period } from "./address.js";
+import { address, pageUrl, period } from "./address.js";
 import { feed, feedsOf, readOnce } from "./feeds.js";
 import { MENU, pageNamed } from "./pages.js";
 import { newestFirst, rowsOf, worstFirst } from "./widgets.js";
@@ -16,15 +16,20 @@ const redacting = (spelled) =>
 
 export async function save(overview) {
   const { cluster, at } = overview;
-  const [hash, feeds] = [location.hash, await collect(overview)];
-  const href = URL.createObjectURL(new Blob([await html({ hash, feeds })], { type: "text/html" }));
+  const { hash } = location;
+  const open = pageNamed(address().page);
+  const pages = MENU.filter(({ group }) => group !== "Data").map(({ page }) => ({ page }));
+  // The menu of the file leads to the open page as it was seen, because the file holds no other view of it.
+  const menu = { [open.under ?? open.page]: hash, ...Object.fromEntries(pages.map(({ page }) => [page, pageUrl(page)])) };
+  const feeds = await collect(overview, pages);
+  const href = URL.createObjectURL(new Blob([await html({ hash, menu, feeds })], { type: "text/html" }));
   const stamp = new Date(at * 1000).toISOString().replace(/:|\.\d+/g, "");
   Object.assign(document.createElement("a"), { href, download: `fdn-${cluster}-${stamp}.html` }).click();
   setTimeout(() => URL.revokeObjectURL(href), 60_000);
 }
 
 /** Copy the feeds in view, then fetch those of other pages. The "Data" pages are saved only while they are open. */
-async function collect(overview) {
+async function collect(overview, pages) {
   const feeds = {};
   const add = async (addresses) => {
     const entries = feedsOf(() => [
@@ -46,8 +51,7 @@ async function collect(overview) {
     rowsOf(map, worstFirst)
       .slice(0, PAGES_MAX)
       .map(({ name }) => ({ page, name }));
-  const menu = MENU.filter(({ group }) => group !== "Data").map(({ page }) => ({ page }));
-  await add([address(), ...menu, ...worst("service", overview.services), ...worst("node", overview.nodes)]);
+  await add([address(), ...pages, ...worst("service", overview.services), ...worst("node", overview.nodes)]);
   const traces = Object.values(feeds).flatMap(({ data }) => rowsOf(data?.traces, newestFirst).slice(0, TRACES_MAX));
   await add(traces.map(({ name }) => ({ page: "trace", id: name })));
   return feeds;

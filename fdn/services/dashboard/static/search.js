@@ -3,7 +3,7 @@
 import { pageUrl, spell } from "./address.js";
 import { h, redraw } from "./dom.js";
 import { feed, request, saved } from "./feeds.js";
-import { MENU } from "./pages.js";
+import { MENU, menuUrl } from "./pages.js";
 import { partModules } from "./parts.js";
 import * as ui from "./widgets.js";
 
@@ -38,7 +38,7 @@ function type(text, overview) {
 function find({ text, answers }, { services, nodes }) {
   const named = (kind, map) =>
     ui.rowsOf(map, ui.worstFirst).map(({ name, level }) => ({ kind, name, level, url: pageUrl(kind, { name }) }));
-  const pages = MENU.map(({ page, title }) => ({ kind: "page", name: title, url: pageUrl(page) }));
+  const pages = MENU.map(({ page, title }) => ({ kind: "page", name: title, url: menuUrl(page) }));
   const traces = traceIds(text.toLowerCase()).map((id) => ({ kind: "trace", name: id, url: pageUrl("trace", { id }) }));
   const ofParts = answers.flatMap(({ results }) => results);
   const closeness = ({ name }) => (name === text) + name.toLowerCase().startsWith(text.toLowerCase());

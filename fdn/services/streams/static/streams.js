@@ -38,8 +38,16 @@ const groupFields = (marks) => [
   ui.column("Handled", "handled", number, "figure wide"),
   ui.figure("Dead", "dead"),
   ui.figure("Action", null, (_, { stream, group, dead }) => {
-    const [about, effect] = [`dead letters of ${group}`, `The group gets ${count(dead, "event")} again.`];
-    return dead > 0 && action("Retry all", "dead.retry_all", { stream, group }, { about, effect });
+    const bulk = { feed: "letter_selection", noun: "dead letter" };
+    const all = (label, name, effect) => action(label, name, { stream, group }, { about: `of ${group}`, effect, bulk });
+    return (
+      dead > 0 &&
+      h(
+        ".tools",
+        all("Retry all", "dead.retry_all", "The group gets these events again."),
+        all("Drop all", "dead.drop_all", "The group gives these events up for good."),
+      )
+    );
   }),
 ];
 const LETTERS = [

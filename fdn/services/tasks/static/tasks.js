@@ -98,7 +98,8 @@ const pauseButton = (_, { name: task, paused_at }) =>
 
 /** The stored schedules of one name. */
 function schedulesCard(task, after) {
-  const remove = (_, { name: id }) => action("Delete", "task.unschedule", { task, id }, { about: `${task} ${id}` });
+  const remove = (_, { name: id, seen }) =>
+    action("Delete", "task.unschedule", { task, id, seen }, { about: `${task} ${id}` });
   const columns = [
     ui.column("Id", "name"),
     ui.column("Schedule", "schedule"),
@@ -233,9 +234,11 @@ export function tasksPage({ name, state, error, node, label, group, after, befor
   const concerns = ({ kind = "", subject }) => /^(task|workflow)_/.test(kind) && (!name || subject.split("@")[0] === name);
   const noName = name ? "No task has this name." : ["No task exists. ", ui.code("@app.task"), " declares one."];
   const selected = [name && `named ${name}`, error && `with “${error}”`, node && `of ${node}`, from && "in the range"];
-  const about = [state, "tasks", ...selected, label && `with ${label}`].filter(Boolean).join(" ");
-  const changeAll = ({ label, verb, effect }) =>
-    action(label.replace(/\w+/, "$& all"), `task.${verb}_all`, { task: name, ...filters }, { about, effect });
+  const about = [...selected, label && `with ${label}`].filter(Boolean).join(" ");
+  const changeAll = ({ label, verb, effect }) => {
+    const dialog = { about, effect, bulk: { feed: `task_${verb}_selection`, noun: `${state} task` } };
+    return action(label.replace(/\w+/, "$& all"), `task.${verb}_all`, { task: name, ...filters }, dialog);
+  };
   const list = ({ tasks, next }) => [
     ui.table(
       "tasks",

@@ -68,6 +68,7 @@ async def test_the_dashboard_reports_the_tasks_that_its_action_has_spared(monkey
         async def ask(name, payload):
             return await client.call(name, payload, channel="coordination")
 
-        with pytest.raises(fdn.BadRequest, match="spared 1 scheduled"):
-            await ACTIONS["task.cancel_all"](ask, fields)
+        selection = await FEEDS["task_cancel_selection"](ask, fields)
+        assert "spared 1 scheduled" in selection["note"]
+        await ACTIONS["task.cancel_all"](ask, fields | selection)
         assert len((await FEEDS["tasks"](ask, fields))["tasks"]) == 1

@@ -41,7 +41,8 @@ async def test_the_newest_dead_letters_come_first_and_the_backlog_has_a_history(
         assert await sequences() + await sequences(offset="50") == list(range(60, 0, -1))
         assert max((await feed(here, "group_history", name="orders"))["charts"]["dead"]["billing"].values()) == 60
         with pytest.raises(fdn.BadRequest):
-            await act(here, "dead.retry_all", stream="orders", group="")
-        await act(here, "dead.retry_all", stream="orders", group="billing")
+            await act(here, "dead.retry_all", stream="orders", group="", selected=[1])
+        selected = (await feed(here, "letter_selection", stream="orders", group="billing"))["selected"]
+        await act(here, "dead.retry_all", stream="orders", group="billing", selected=selected)
         await cluster.advance(30)
         assert {row["attempts"] for row in (await feed(here, "stream", name="orders"))["letters"].values()} == {4}
