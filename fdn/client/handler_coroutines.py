@@ -43,6 +43,8 @@ async def serve_job(client: Driver, job: ClientJob) -> None:
     span = job.begin_span() if SDK in sys.modules else None
     result: Any
     try:
+        if job.service.overdue:
+            await _wait_for_thread(client, job.service.overdue.get(_key_of(job)))
         items = client._request_items(job) if handler.takes_items else None
         if job.retries and not handler.is_generator:
             await _run_with_retries(client, job)
@@ -70,6 +72,9 @@ async def serve_job(client: Driver, job: ClientJob) -> None:
                 replied()
     except BaseException as error:  # SystemExit, too: the caller needs a reply
         submissions.has_ended = True
+        if client._BLOCKS and (thread := overdue_thread(error)) and (key := _key_of(job)):
+            running = {other: it for other, it in job.service.overdue.items() if not it.done()}
+            job.service.overdue = running | {key: thread}
         if span is not None:
             end_span(span, client.name, job.caller, error)
         failure = error
@@ -82,6 +87,18 @@ async def serve_job(client: Driver, job: ClientJob) -> None:
     else:
         if span is not None:
             end_span(span, client.name, job.caller, None)
+
+
+def _key_of(job: ClientJob) -> str | bytes:
+    """Return the key of a cast whose service keeps the order of keys, or else empty text."""
+    is_cast = not job.number or Meta.DELIVERY in job.meta
+    key = job.meta.get(Meta.PARTITION_KEY) if is_cast and job.service.concurrency == 1 else None
+    return key if isinstance(key, str | bytes) else ""
+
+
+async def _wait_for_thread(client: Driver, thread: Any) -> None:
+    while thread is not None and not thread.done():
+        await client._await_steps(client._operations.sleep(_THREAD_POLL_S))
 
 
 async def _send_reply(client: Driver, job: ClientJob, submissions: Submissions, result: Any) -> Any:
@@ -113,8 +130,7 @@ async def _rerun(client: Driver, job: ClientJob) -> None:
             thread, pause_s = overdue_thread(error), retry_pause_s(error, failures)
             if job.service.is_draining and pause_s > DRAINED_PAUSE_S_MAX:
                 raise
-        while thread is not None and not thread.done():
-            await client._await_steps(client._operations.sleep(_THREAD_POLL_S))
+        await _wait_for_thread(client, thread)
         await client._await_steps(client._operations.sleep(pause_s))
         job.meta = {**job.meta, Meta.ATTEMPT: job.meta.get(Meta.ATTEMPT, 0) + 1}  # the earlier runs
 

@@ -175,6 +175,7 @@ class ServedName:
         retries: The number of reruns of a cast whose handler has raised. None depends on the cast's delivery class.
         serial_targets: The plain handlers that run one at a time. Their at-least-once casts wait for `cast_turn`.
         cast_turn: The asyncio lock that keeps the order of those casts across reruns.
+        overdue: By a cast's key, the end of its handler's thread, which has outlasted its time limit.
         own_thread: The only thread of a blocking client's service with `threads=1`, or None.
         on_end: Called when the service ends.
         finished: The number of jobs that have ended.
@@ -229,6 +230,7 @@ class ServedName:
             "concurrency": concurrency,
         }
         self.concurrency = concurrency
+        self.overdue: dict[str | bytes, Any] = {}
         self.takes_items = takes_items
         self.handler = handler
         self.methods = methods or {}

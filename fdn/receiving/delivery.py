@@ -176,9 +176,15 @@ class Marks:
     __slots__ = ()
     _deliveries: ClassVar[tuple[Delivery, ...]] = ()  # an instance's `__dict__` overrides it
     _blocks: ClassVar[tuple[Submissions, ...]] = ()  # of its `with` blocks; overridden likewise
+    _is_replayed: ClassVar[bool] = False  # overridden likewise
 
     def __enter__(self) -> Self:
-        if self._deliveries and self._deliveries is not UNHELD:
+        if self._deliveries is UNHELD:
+            if self._is_replayed:
+                return self
+            hint = "remove the `with`: a handler's return acknowledges its event, and an exception fails it"
+            raise BadRequest("this event belongs to its handler, so no block can settle it", hint=hint)
+        if self._deliveries:
             block = (begin_block(),)
             vars(self)["_blocks"] = self._blocks + block
             for delivery in self._deliveries:

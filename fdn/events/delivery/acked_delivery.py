@@ -488,9 +488,9 @@ class AckedDelivery:
         """
         self._stopping |= stopping
         count, unacked = 0, self._sender.unacked
-        for receipt in self._receipts.open_receipts():
+        for receipt in self._receipts.open_receipts() if stopping else self._receipts.movable():
             # A receipt may have ended during this loop, together with an earlier one of its key.
-            if receipt.open > 0 and receipt.group and (stopping or not receipt.begun):
+            if receipt.open > 0 and receipt.group:
                 # revoked: another node can take the message, so this node must not handle it
                 receipt.revoked = self._receipts.has_other_member(
                     receipt.envelope.kind, receipt.envelope.to, receipt.group

@@ -100,6 +100,12 @@ class ReceiptTracker:
         """Return the open receipts, oldest first."""
         return list(self._open)
 
+    def movable(self) -> list[Receipt]:
+        """Return the open receipts that have not begun, oldest first, apart from those behind a run of their key."""
+        keys = {it: key_of(it.envelope.meta) for it in self._open}
+        running = {(it.group, key) for it, key in keys.items() if it.begun and key is not None}
+        return [it for it, key in keys.items() if not it.begun and (it.group, key) not in running]
+
     def open_in(self, group: str, node: str) -> list[tuple[Receipt, str]]:
         """Return a group's open receipts, oldest first, each with its sender's node id. `node` is this node's id."""
         return [(it, node if state is None else state.peer) for it, state in self._open.items() if it.group == group]

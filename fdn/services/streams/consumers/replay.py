@@ -274,6 +274,7 @@ def replay(
                     raise BadRequest(
                         f"event {stored.sequence} of stream {cursor.stream}: {error.message}", hint=hint
                     ) from None
+                vars(event)["_is_replayed"] = True
                 yield event
                 if cursor.events or await cursor.fill(outage_s=outage_s):
                     heapq.heappush(heads, (cursor.events[0].time, place))

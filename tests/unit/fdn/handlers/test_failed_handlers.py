@@ -343,6 +343,28 @@ def test_an_overdue_thread_of_a_blocking_class_keeps_its_key(kind, sent, options
         assert [log.get(timeout=10) for _ in later] == later
 
 
+@pytest.mark.parametrize("sent", [{}, ACKED])
+def test_an_overdue_thread_of_a_blocking_client_keeps_the_key_of_its_cast(sent):
+    log, released = queue.SimpleQueue(), threading.Event()
+
+    def work(name: str) -> None:
+        log.put(name)
+        if name == "a1":
+            released.wait(30)
+
+    with embedded() as (node, client):
+        client.serve("work", work, handler_timeout=0.2, concurrency=1, retries=0)
+        try:
+            for name in ("a1", "b1", "a2"):
+                node.cast("work", name, key=name[0], **sent)
+            assert [log.get(timeout=10), log.get(timeout=10)] == ["a1", "b1"]
+            with pytest.raises(queue.Empty):
+                log.get(timeout=0.3)
+        finally:
+            released.set()
+        assert log.get(timeout=10) == "a2"
+
+
 @pytest.mark.parametrize("group", ["", "group"])
 @pytest.mark.parametrize("kind", ["Client", "sync.Node", "sync.Client"])
 def test_a_drain_of_the_other_classes_awaits_no_long_pause(kind, group):

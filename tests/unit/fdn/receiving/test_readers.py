@@ -14,7 +14,7 @@ import pytest
 
 import fdn
 import fdn.sync
-from fdn.testing import Cluster, virtual
+from fdn.testing import Cluster, until, virtual
 
 KINDS = pytest.mark.parametrize("kind", ["queue", "durable"])
 SIDES = pytest.mark.parametrize("side", ["node", "client"])
@@ -190,6 +190,30 @@ async def test_the_event_of_a_failed_task_and_a_dropped_event_come_again(side, k
         assert (await events.acquire(10)).attempt == 2
         gc.collect()
         assert (await events.acquire(10)).attempt == 3
+
+
+@SIDES
+@KINDS
+@virtual
+async def test_a_handler_cannot_enter_its_event(side, kind):
+    refusals = []
+
+    async def bill(event: fdn.Event):
+        with pytest.raises(fdn.BadRequest, match="belongs to its handler") as refused, event:
+            pytest.fail("the block has begun")
+        refusals.append(refused)
+
+    async with orders(side, kind, count=1, handler=bill):
+        await until(lambda: refusals)
+
+
+@virtual
+async def test_a_replayed_event_may_be_entered():
+    async with Cluster(1) as cluster:
+        await cluster[0].streams.create("orders", ["orders"])
+        await cluster[0].publish("orders", 1)
+        with await anext(cluster[0].replay("orders")) as event:
+            assert event.payload == 1
 
 
 @SIDES

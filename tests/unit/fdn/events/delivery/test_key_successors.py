@@ -191,3 +191,23 @@ async def test_a_confirmation_waits_until_an_event_behind_returned_events_is_acc
         assert finished == [0, KEYS]
         assert await cluster[0].flush() == 0
         await subscribing
+
+
+@pytest.mark.parametrize("publisher", [0, 1])
+@virtual
+async def test_a_running_handler_keeps_its_key_beyond_the_time_of_a_drain(publisher):
+    finished = []
+
+    async def slow(order: int):
+        await asyncio.sleep(0 if order else 5)
+        finished.append(order)
+
+    async with Cluster(2, drain_timeout_s=1) as cluster:
+        await cluster[0].subscribe("orders", slow, queue="billing")
+        await publish(cluster[publisher], range(BACKLOG))
+        await cluster[1].subscribe("orders", recorder(finished), queue="billing")
+        assert not await cluster[0].drain()
+        await publish(cluster[publisher], range(BACKLOG, 2 * BACKLOG))
+        assert {it % KEYS for it in finished} == {1, 2, 3}
+        await asyncio.sleep(10)
+        assert by_key(finished) == by_key(range(2 * BACKLOG))

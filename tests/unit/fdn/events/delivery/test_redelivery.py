@@ -69,7 +69,11 @@ async def test_another_member_handles_what_a_receiver_leaves(form, end):
         else:
             await {"drain": first.drain, "close": close}.get(end, first.stop)()
         await asyncio.sleep(12 if end == "kill" else 1)
-        still_runs = end == "drain" or (end == "close" and form in ("handler", "ordered"))
+        if end == "drain":
+            assert not billing.billed  # the running handler keeps the key
+            await first.stop()
+            await asyncio.sleep(1)
+        still_runs = end == "close" and form in ("handler", "ordered")
         assert sorted(billing.billed) == list(range(still_runs, 5))
         assert set(billing.attempts) == {2}
 
