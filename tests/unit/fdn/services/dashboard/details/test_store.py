@@ -49,6 +49,8 @@ async def test_a_change_applies_only_to_the_revision_that_was_seen():
                 await act(here, name, key="a", value="3", modified=modified)
         await act(here, "kv.delete", key="a", modified=newer)
         assert await feed(here, "key", key="a") == {"modified": 0}
+        await act(here, "kv.put", key="a", value="2", modified=await here.kv.put("a", "1", ephemeral=True))
+        assert [(row.value, bool(row.session)) for row in await here.kv.list("a")] == [(b"2", True)]
 
 
 @virtual
