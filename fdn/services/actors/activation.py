@@ -37,7 +37,7 @@ from fdn.scopes.background import start_task
 from fdn.scopes.context import Context, Scope, get_scope, new_span, new_trace, scope_var
 from fdn.scopes.process_exits import contain_exits
 from fdn.scopes.submissions import Submissions, set_submissions
-from fdn.services.actors.actor_instance import MAY_BE_UNDONE, ActorInstance, IsolatedInstance, TurnInput
+from fdn.services.actors.actor_instance import ActorInstance, IsolatedInstance, TurnInput
 from fdn.services.actors.call_deduplication import KeptReplies
 from fdn.services.actors.context import TurnEffects
 from fdn.services.actors.inner_calls import undone_prefix
@@ -90,6 +90,7 @@ class ActorTurn(msgspec.Struct, eq=False):
         budget_s: The time that the call had left when it arrived on this node.
         is_brief: Whether the turn took less than `_BRIEF_S`.
         is_overdue: Whether the method was cancelled at its deadline.
+        earlier: The value for `CallOutcome.earlier`.
     """
 
     method: str
@@ -105,6 +106,7 @@ class ActorTurn(msgspec.Struct, eq=False):
     is_alone: bool = False  # the call has not waited in any queue, so it is never refused
     is_brief: bool = False
     is_overdue: bool = False
+    earlier: int = 0
 
 
 class Activation:
@@ -501,18 +503,17 @@ class Activation:
         left_s = turn.context.deadline_at - turn.began_at
         if call.is_repeated:
             replies.prolong(call, wall(), self._next_commit.replies)
+        is_inner = not call.number and call.id.startswith(INNER_PREFIX)
         if (result := replies.find(call, digest, headers, wall())) is not None:
+            turn.earlier = replies.earlier_changes(call) if is_inner else 0
             if call.is_repeated and call.handle is not None:
                 replies.keep_for_duplicates(call, digest, result, wall(), left_s, self._next_commit.replies)
             return result
         # A handle's id with its number, and an inner call's id, stand for the arguments too.
         origin = call.id, call.number or replies.mark_of(call.id)
-        is_inner = not call.number and call.id.startswith(INNER_PREFIX)
         try:
             effects = await self._run_method(turn, origin if call.number or is_inner else (*origin, digest))
         except Exception as error:
-            if _pop_undone(error) and not call.number:
-                replies.keep_mark(call.id, turn.number, call.task, wall(), self._next_commit.replies)
             replies.keep_error(call, digest, error, wall(), left_s, self._next_commit.replies)
             raise
         is_read = self._host.declared.is_saved and effects.state is None and not effects.alarms and not effects.outbox
@@ -632,7 +633,6 @@ class Activation:
             meter.ended(turn.began_at)
         except Exception as error:
             meter.ended(turn.began_at, error)
-            mark = turn.number if _pop_undone(error) else mark
             self._replies.keep_mark(name, mark, None, host.peers.wall(), self._next_commit.replies)
             backoff_s = _ALARM_BACKOFF.delay_s(alarm.failures + 1)
             _log.error(
@@ -741,8 +741,10 @@ class Activation:
         self.task.cancel()
 
     def _reply(self, turn: ActorTurn, outcome: bytes | BaseException) -> None:
-        node = self._host.peers.node
-        _resolve(turn, outcome if isinstance(outcome, BaseException) else CallOutcome(node, outcome, turn.is_brief))
+        if isinstance(outcome, BaseException):
+            _resolve(turn, outcome)
+        else:
+            _resolve(turn, CallOutcome(self._host.peers.node, outcome, turn.is_brief, turn.earlier))
 
 
 def _resolve(turn: ActorTurn, reply: _Reply | BaseException) -> None:
@@ -763,11 +765,6 @@ async def _confirm(submissions: Submissions) -> None:
 def _first_mark(alarm: ActorAlarm) -> int:
     """Return an alarm's time as a number. It identifies the alarm, so a mark keeps it when the time changes."""
     return int.from_bytes(struct.pack(">d", alarm.at))
-
-
-def _pop_undone(error: Exception) -> bool:
-    """Return whether a refusal has the fact `MAY_BE_UNDONE`, and keep that fact from the caller."""
-    return isinstance(error, Conflict) and bool(getattr(error, "facts", {}).pop(MAY_BE_UNDONE, False))
 
 
 def _outbox_bytes(commit: CommitActor) -> int:

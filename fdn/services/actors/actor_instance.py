@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.errors import BadRequest, ConfigError, Conflict
+from fdn.errors import BadRequest, ConfigError
 from fdn.messages.interceptors import FunctionRun
 from fdn.metrics.error_share import blame_handler
 from fdn.runner.current_node import transaction_var
@@ -34,9 +34,8 @@ from fdn.services.actors.state_codec import LoadedState
 from fdn.services.actors.state_parts import Content, own_copy
 from fdn.values.process_hooks import ProcessHooks
 
-__all__ = ("MAY_BE_UNDONE", "ActorInstance", "IsolatedInstance", "TurnInput")
+__all__ = ("ActorInstance", "IsolatedInstance", "TurnInput")
 
-MAY_BE_UNDONE: Final = "may_be_undone"  # a fact of a refusal, whose retry must derive new ids for its inner calls
 _WORKER_HOOKS: Final = ProcessHooks()  # those of an isolated actor, which last as long as its process
 
 
@@ -113,10 +112,8 @@ class ActorInstance:
                     result = function(**arguments)
                 if method.waits and inspect.isawaitable(result):
                     result = await result
-            except Conflict as error:
-                if call.inner is not None and call.inner.may_be_undone(error):
-                    error.facts = {**getattr(error, "facts", {}), MAY_BE_UNDONE: True}
-                raise
+                if call.inner is not None:
+                    call.inner.check_replay(method.target)
             finally:
                 self._context._call = None
                 call.close()

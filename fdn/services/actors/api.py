@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar, o
 
 import msgspec
 
-from fdn.errors import BadRequest, Conflict, Denied, Error, NotFound, Overloaded, Unreachable, may_have_run
+from fdn.errors import BadRequest, Denied, Error, NotFound, Overloaded, Unreachable, may_have_run
 from fdn.messages.payloads import DECODE_ERRORS, decoder_for, validation_error
 from fdn.runner.call_admission import admission_refusal
 from fdn.services.actors.context import call_var
@@ -107,12 +107,12 @@ class _ActorCaller:
         self._first_calls: dict[tuple[str, object], FirstCall] = {}  # by (class, key)
         self.mailbox_limits: dict[str, int] = {}  # the `mailbox_max` of the imported classes that declare one
 
-    async def send(self, name: str, method: str, call: ActorCall, timeout_s: float | None) -> bytes:
-        """Return a call's encoded result. In a burst, the call first waits in its class's `CallWindow`."""
+    async def send(self, name: str, method: str, call: ActorCall, timeout_s: float | None) -> CallOutcome:
+        """Return a call's outcome. In a burst, the call first waits in its class's `CallWindow`."""
         port = self._port
         # A blocking port has no event loop on which a call could wait for the window.
         if port.blocks:
-            return (await self._send(name, method, call, timeout_s)).result
+            return await self._send(name, method, call, timeout_s)
         window = self._windows.get(name) or self._new_window(name)
         number = window.enter(now := port.steady())
         # The number 0 means that the call must wait for the window.
@@ -133,7 +133,7 @@ class _ActorCaller:
                 window.on_reply(number, now, is_brief=False)
             raise
         window.on_reply(number, now, outcome.is_brief)
-        return outcome.result
+        return outcome
 
     async def _send_in_order(
         self, name: str, method: str, call: ActorCall, timeout_s: float | None, *, has_waited: bool = False
@@ -292,15 +292,13 @@ class ActorProxy(Handle):
         if self._id:
             call.task = task_of(self._id)
         if self._id or outer is None or not outer.origin:
-            return await self._caller.send(self._name, method, call, self._timeout_s)
+            return (await self._caller.send(self._name, method, call, self._timeout_s)).result
         inner = outer.inner_calls()
         call.task = outer.turn.task
-        call.id = inner.next_id(f"{self._name}/{self._key}", method, args, kwargs, outer.is_handling())
-        try:
-            return await self._caller.send(self._name, method, call, self._timeout_s)
-        except Conflict as error:
-            inner.refusals.append(error)
-            raise
+        actor = f"{self._name}/{self._key}"
+        call.id = inner.next_id(actor, method, args, kwargs, outer.is_handling())
+        inner.on_reply(actor, outcome := await self._caller.send(self._name, method, call, self._timeout_s))
+        return outcome.result
 
 
 class _MethodProxy(ActorProxy):

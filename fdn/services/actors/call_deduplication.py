@@ -30,6 +30,7 @@ import msgspec
 
 from fdn.errors import Conflict, from_wire, is_refusal, to_wire
 from fdn.migrations.actors import has_digest_with_marks
+from fdn.services.actors.inner_calls import origin_prefix
 from fdn.services.actors.messages import INNER_PREFIX, ActorCall, KeptReply, TaskKey, pack
 from fdn.services.actors.settings import ActorSettings
 from fdn.values.type_notes import may_have_notes, without_notes
@@ -187,6 +188,8 @@ class KeptReplies:
             reply = KeptReply(
                 0, digest, now + self._settings.dedup_window_s, result, call.task, now, _checksum(headers)
             )
+            if call.id.startswith(INNER_PREFIX) and call.chain:
+                reply = msgspec.structs.replace(reply, turn=call.chain[-1][2])
             self._put(call.id, reply, call.task is not None, now, changes)
         if call.number or call.is_repeated or is_inner_read:
             self.keep_for_duplicates(call, digest, result, now, left_s, changes)
@@ -212,6 +215,18 @@ class KeptReplies:
             brief_s = min(left_s + _SLACK_S, self._settings.dedup_window_s)
             keep_s = self._settings.repeat_window_s if call.is_repeated else brief_s
             self._put(call_id, KeptReply(number, digest, now + keep_s, result), call.is_repeated, now, changes)
+
+    def earlier_changes(self, call: ActorCall) -> int:
+        """Return `CallOutcome.earlier` for an inner call whose reply is kept."""
+        first, turn = self._kept(call.id), call.chain[-1][2] if call.chain else 0
+        if first is None or first.turn in (0, turn):
+            return 0
+        prefix = origin_prefix(call.id)
+        return sum(
+            it.since >= first.since and it.turn != turn and call_id.startswith(prefix)
+            for cache in (self._inner, self._long_term)
+            for call_id, it in cache.replies.items()
+        )
 
     def mark_of(self, name: str) -> int:
         """Return the number that `keep_mark` has kept under a name, or 0."""
@@ -291,13 +306,8 @@ class KeptReplies:
                 self._long_term.replies[call_id] = renewed(reply, now, self._settings.dedup_window_s)
             elif (ends_at := reply.since + self._settings.dedup_window_s) > now:
                 # The task has ended, so the reply becomes an ordinary short-term reply of a user's id (number 0).
-                self._put(
-                    call_id,
-                    KeptReply(0, reply.digest, ends_at, reply.result, headers=reply.headers),
-                    False,
-                    now,
-                    changes,
-                )
+                ordinary = msgspec.structs.replace(reply, number=0, expires_at=ends_at, task=None)
+                self._put(call_id, ordinary, False, now, changes)
             else:
                 self._long_term.drop(call_id)
 

@@ -10,6 +10,9 @@ calls so far.
 An *undoing* is a further call to an actor, made while the method handles an exception. Its id is
 `fdn.inner.ORIGIN!RANDOM`. If it changes that actor, the same commit drops the replies of `ORIGIN` there. So the next
 attempt acts again, even after a crash.
+
+Any other later change of that actor may be an undoing too, or further work. An attempt that repeats it has the same
+effect under both readings. So an attempt that gets an earlier reply must repeat all later changes, or it is refused.
 """
 
 import collections
@@ -23,28 +26,25 @@ import msgspec
 
 from fdn.errors import Conflict
 from fdn.messages.encoding import encode_fields
-from fdn.services.actors.messages import INNER_PREFIX
+from fdn.services.actors.messages import INNER_PREFIX, CallOutcome
 from fdn.values.entropy import random_bytes
 from fdn.values.unset_marks import MAPS, SCALARS, without_marks
 
-__all__ = ("InnerCalls", "packed_by_value", "undone_prefix")
+__all__ = ("InnerCalls", "origin_prefix", "packed_by_value", "undone_prefix")
 
 _EXACT: Final = decimal.Context(decimal.MAX_PREC, Emin=decimal.MIN_EMIN, Emax=decimal.MAX_EMAX)
 _ONE_FORM: Final = SCALARS - {float}
 
 
 class InnerCalls:
-    """The inner calls of one attempt.
-
-    Attributes:
-        refusals: The errors with which other actors have refused calls.
-    """
+    """The inner calls of one attempt."""
 
     def __init__(self, origin: object) -> None:
         self._prefix = INNER_PREFIX + _hash(repr(origin).encode())
         self._equal_calls = collections.Counter[str]()
         self._actors = collections.Counter[str]()
-        self.refusals = collections.deque[Conflict](maxlen=1000)
+        self._replayed = collections.Counter[str]()  # by actor
+        self._to_replay = collections.Counter[str]()
 
     def next_id(self, actor: str, method: str, args: Sequence[Any], kwargs: Mapping[str, Any], is_handler: bool) -> str:
         """Return the id of a call. `is_handler` says that the calling code handles an exception."""
@@ -55,12 +55,25 @@ class InnerCalls:
         self._equal_calls[call] += 1
         return f"{self._prefix}.{call}-{self._equal_calls[call]}"
 
-    def may_be_undone(self, refusal: Conflict) -> bool:
-        """Return whether the method has raised `refusal` itself, after a second call to some actor.
+    def on_reply(self, actor: str, outcome: CallOutcome) -> None:
+        """Count a reply that an earlier attempt has got first."""
+        if outcome.earlier:
+            self._replayed[actor] += 1
+            self._to_replay[actor] = max(self._to_replay[actor], outcome.earlier)
 
-        A method that refuses handles no exception, so its undoings look like any other call.
-        """
-        return max(self._actors.values(), default=0) > 1 and not any(it is refusal for it in self.refusals)
+    def check_replay(self, target: str) -> None:
+        """Raise `Conflict` if the attempt has got an actor's earlier reply, and has omitted a later change of it."""
+        for actor in self._to_replay - self._replayed:
+            raise Conflict(
+                f"{target} has got an earlier run's reply from actor {actor}, "
+                "and has not repeated that run's later call, which may have undone it",
+                hint="undo a call in `except` or `finally`, or pass id= to a call that is no undoing",
+            )
+
+
+def origin_prefix(call_id: str) -> str:
+    """Return the beginning that an inner call's id shares with those of the same outer call."""
+    return call_id.rpartition(".")[0] + "."
 
 
 def undone_prefix(call_id: str) -> str:

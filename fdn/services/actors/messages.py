@@ -92,11 +92,14 @@ class CallOutcome(msgspec.Struct, tag="done", omit_defaults=True):
 
     Attributes:
         is_brief: Whether the method returned so quickly that more concurrent calls would not raise the throughput.
+        earlier: If an earlier run of the calling method has got this reply: the number of the earlier runs' changes
+            of this actor, from this call on.
     """
 
     holder: str
     result: bytes
     is_brief: bool = False
+    earlier: int = 0
 
 
 class ActorAlarm(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -122,6 +125,7 @@ class KeptReply(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
         task: The task or workflow that keeps the reply renewed while it lives.
         since: The time of the call, if it had a user's id.
         headers: The checksum of the headers of a call with a user's id. An earlier release has stored None.
+        turn: For an inner call, the number of the calling turn.
     """
 
     number: int
@@ -131,6 +135,7 @@ class KeptReply(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     task: TaskKey | None = None
     since: float = 0.0
     headers: int | None = None
+    turn: int = 0
 
 
 class ActorRecord(msgspec.Struct, omit_defaults=True):

@@ -102,11 +102,11 @@ async def test_a_retry_reads_afresh():
 
 @virtual
 async def test_an_inner_call_with_other_arguments_is_another_call():
-    async with Cluster(1, app=shop(OSError("no database"), amounts=[30, 20])) as cluster:
+    async with Cluster(1, app=shop(OSError("no database"), amounts=[30, 0])) as cluster:
         order = cluster[0].actor("order", "a", id="order-1")
         with pytest.raises(fdn.RemoteError):
             await order.place()
-        assert await order.place() == 51
+        assert await order.place() == 31
 
 
 class Basket(pydantic.BaseModel):
@@ -187,15 +187,20 @@ def travel(handling: str) -> fdn.App:
         def start(self) -> None:
             self.state = 1
 
+        def read(self) -> int:
+            return self.state
+
         async def book(self) -> None:
+            self.state += 10
             await self.node.actor(Count, "meals").add(1)
             await self._seats(1)
             if not failures:
                 return
             error = failures.pop()
-            if handling == "refusal":
+            if handling.startswith("plain"):
                 await self._seats(-1)
-                raise fdn.Conflict("no funds")
+                await asyncio.sleep(20 * (handling == "plain crash"))
+                raise fdn.Conflict("no funds") if handling == "plain refusal" else error
             if handling == "bare refusal":
                 raise fdn.Conflict("no funds")
             if handling == "inner refusal":
@@ -219,7 +224,7 @@ def travel(handling: str) -> fdn.App:
     return app
 
 
-@pytest.mark.parametrize("handling", ["finally", "exit", "task", "read", "refusal", "bare refusal", "inner refusal"])
+@pytest.mark.parametrize("handling", ["finally", "exit", "task", "read", "bare refusal", "inner refusal"])
 @virtual
 async def test_a_retry_acts_again_only_where_the_failed_run_has_undone_its_call(handling):
     async with Cluster(1, app=travel(handling)) as cluster:
@@ -229,7 +234,26 @@ async def test_a_retry_acts_again_only_where_the_failed_run_has_undone_its_call(
         await node.actors.stop("count", "seats")
         await node.actor("trip", "a", id="once").book()
         counts = [await node.actor("count", it).add(0) for it in ("seats", "places", "meals")]
-        assert counts == [1, 1, 1 + (handling == "refusal")]
+        assert counts == [1, 1, 1]
+
+
+@pytest.mark.parametrize("handling", ["plain", "plain refusal", "plain crash"])
+@virtual
+async def test_a_retry_that_omits_a_later_change_of_an_inner_actor_is_refused(handling):
+    async with Cluster(3, app=travel(handling)) as cluster, cluster.client() as client:
+        await cluster.advance(10)
+        await client.actor("trip", "a").start()
+        await client.actors.move("trip", "a", to="n3")
+        book = client.actor("trip", "a", timeout=90, id="once").book
+        first = asyncio.create_task(book())
+        await cluster.advance(5)
+        cluster.kill("n3")
+        with pytest.raises(fdn.Error):
+            await first
+        with pytest.raises(fdn.Conflict, match=r"count/seats.*may have undone"):
+            await book()
+        assert await client.actor("trip", "a").read() == 1
+        assert [await client.actor("count", it).add(0) for it in ("seats", "places", "meals")] == [0, 0, 1]
 
 
 @virtual
