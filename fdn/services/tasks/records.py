@@ -407,6 +407,12 @@ class ParentLink(msgspec.Struct, frozen=True, array_like=True):
     key: str
     sequence: int
     undone_name: str = ""  # the child's name if its entry has an undo
+    ancestors: tuple[str, ...] = ()  # the distinct names of the parent's own ancestors
+
+    @property
+    def lineage(self) -> tuple[str, ...]:
+        """The distinct names of the child's ancestors."""
+        return self.ancestors if self.name in self.ancestors else (*self.ancestors, self.name)
 
 
 class WorkflowRow(msgspec.Struct, omit_defaults=True):

@@ -243,10 +243,10 @@ class KeyLimits:
         return len({*owners, *running}) >= concurrency
 
     def _has_share(self, record: TaskRecord) -> bool:
-        """Return whether a task owns its key, or is a child that uses its parent's share of the name's limit."""
+        """Return whether a task owns its key, or uses its ancestor's share of the name's limit."""
         store, head = self._store, self._store.workflows.head(record.id)
-        is_own_child = head.parent is not None and head.parent.name == store.name
-        return head.key == record.key or (is_own_child and store.row.policy.per == WHOLE_NAME)
+        is_descendant = head.parent is not None and store.name in head.parent.lineage
+        return head.key == record.key or (is_descendant and store.row.policy.per == WHOLE_NAME)
 
     def _block(self, record: TaskRecord) -> None:
         if self._store.row.policy.per == WHOLE_NAME and self._has_share(record):

@@ -226,7 +226,14 @@ class WorkflowStore:
                 step.due_at = step.until or (step.due_at and now + step.due_at)
                 self._put(task_id, head, step, now, known)
                 if (child := message.children.get(step.key)) is not None:
-                    link = ParentLink(self._name, task_id, step.key, step.sequence, step.name if step.has_undo else "")
+                    link = ParentLink(
+                        name=self._name,
+                        id=task_id,
+                        key=step.key,
+                        sequence=step.sequence,
+                        undone_name=step.name if step.has_undo else "",
+                        ancestors=head.parent.lineage if head.parent else (),
+                    )
                     self.outbox.append(messages.AddChild(step.name, child, link, is_constrained, head.repeated))
                 if step.kind == "race":
                     self._drop_losers(task_id, head, step.key)

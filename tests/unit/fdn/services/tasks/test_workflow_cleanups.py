@@ -305,8 +305,9 @@ async def test_a_replay_does_not_wait_for_a_lock_whose_block_has_ended(lock, is_
             )
 
 
+@pytest.mark.parametrize("child", ["tree", "branch"])
 @virtual
-async def test_a_workflows_children_of_its_own_name_use_its_share_of_concurrency():
+async def test_a_workflows_descendants_of_its_own_name_use_its_share_of_concurrency(child):
     app, running = fdn.App("shop"), list[int]()
 
     async def work() -> None:
@@ -317,7 +318,11 @@ async def test_a_workflows_children_of_its_own_name_use_its_share_of_concurrency
     @app.workflow(concurrency=2)
     async def tree(depth: int, flow: fdn.Flow) -> int:
         await flow.step(work)
-        return 1 + sum(await asyncio.gather(*(flow.child(tree, depth - 1) for _ in range(3 * bool(depth)))))
+        return 1 + sum(await asyncio.gather(*(flow.child(child, depth - 1) for _ in range(3 * bool(depth)))))
+
+    @app.workflow(concurrency=1)
+    async def branch(depth: int, flow: fdn.Flow) -> int:
+        return await flow.child(tree, depth)
 
     async with Cluster(1, app=app) as cluster:
         runs = [await cluster[0].submit("tree", 2) for _ in range(5)]
