@@ -36,6 +36,9 @@ from fdn.services.outbox.outbox_table import columns_of, read_task
 from fdn.services.tasks.face.api import eager_ports, store_task
 from fdn.services.tasks.face.definition import TaskDefinition
 from fdn.services.tasks.face.submission import new_task
+from fdn.services.tasks.records import WorkflowExport
+from fdn.services.tasks.requests import INLINE_BYTES_MAX
+from fdn.values.type_notes import without_notes
 
 __all__ = ("TaskBackend", "client")
 
@@ -169,7 +172,11 @@ class TaskBackend(BaseBackend):  # type: ignore[misc]
             raise self._package.errors.TaskResultDoesNotExist(result_id) from None
         task = self._task_of(info.name, info.id, info.priority, info.start_at)
         times = {"enqueued_at": info.submitted_at, "started_at": info.started_at, "finished_at": info.finished_at}
-        result = new_result(task, info.id, _STATUSES.get(info.state, "READY"), info.args, info.kwargs, **times)
+        args, kwargs = info.args, info.kwargs
+        if info.arguments_bytes > INLINE_BYTES_MAX:  # `info` omits the large ones
+            stored = msgspec.msgpack.decode(self._client.tasks.run(info.name, info.id).export(), type=WorkflowExport)
+            args, kwargs = msgspec.msgpack.decode(without_notes(stored.packed))
+        result = new_result(task, info.id, _STATUSES.get(info.state, "READY"), args, kwargs, **times)
         # Django counts attempts by the length of `worker_ids`.
         result.worker_ids.extend([info.node] * info.attempts)
         if info.state == "succeeded":

@@ -240,6 +240,8 @@ def check_results(node_pid):
     missing = importlib.import_module(f"{PACKAGE}.exceptions").TaskResultDoesNotExist
     added = add.get_result(finished(add.using(queue_name="slow").enqueue(2, id=3)).id)
     assert (added.return_value, added.args, added.kwargs, added.attempts) == (5, [2], {"id": 3}, 1)
+    large = repeat.get_result(finished(repeat.enqueue("x" * 20_000, times=0)).id)
+    assert (large.args, large.kwargs) == (["x" * 20_000], {"times": 0})
     assert (added.task.priority, added.task.queue_name, added.worker_ids) == (7, "slow", ["n1"])
     assert added.enqueued_at <= added.started_at <= added.finished_at <= timezone.now()
 
