@@ -47,6 +47,7 @@ LOCAL_OPTIONS: Final = frozenset(
     ("name", "retry_on", "no_retry", "threads", "processes", "memory", "recycle_after", "soft_timeout")
 )
 _SLOTS: Final = 16
+_BUSY_S: Final = 0.25  # before a run is given back whose only possible workers are busy
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -143,7 +144,8 @@ def _positional_call(packed: bytes, stored: str, declared: str) -> tuple[list[ms
         if len(moved := rebind(args, named, stored, f"{declared},*-")[0]) == len(args):
             return moved, kwargs
     text = f"the task was stored for the parameters ({stored[:300]}), and its worker takes ({declared[:300]})"
-    raise BadRequest(text, hint="keep the names, add parameters only at the end, and retry the task", no_retry=True)
+    hint = "start a worker that keeps the names, and adds parameters only at the end"
+    raise BadRequest(text, hint=hint, unfit_arguments=True, lost_name=True)
 
 
 class ClientTaskRunner(TaskRunner):
@@ -160,7 +162,8 @@ class ClientTaskRunner(TaskRunner):
         super().__init__(offer.definition, host)
         self.offers: dict[RemoteWorker, WorkerOffer] = {}
         self._pull_number = max(self._pull_number, pull_number)
-        self._build = ""  # this node does not have the workers' functions
+        # This node does not have the workers' functions, so it counts as a build of its own.
+        self._build = f"workers of {host.node}"
         self._node_slots = None  # `tasks.concurrency` protects the node's own processor
         self._takes_more = False
 
@@ -202,22 +205,38 @@ class ClientTaskRunner(TaskRunner):
         limits = limits_of("task", self._definition, run.holding, run.flag_cancelled)
         sent: list[WorkerRun] = []
         try:
-            return await self._place.run(about, self._send, (run, packed, sent), {}, limits)
+            return await self._place.run(about, self._send_until_taken, (run, packed, sent), {}, limits)
         except DeadlineExceeded:
             # a run that the worker never began is given back, and does not count as timed out
             if sent and not await asyncio.shield(sent[-1].begun):
                 raise RunInterrupted(RunReport(run.grant.token, "stopped")) from None
             raise
 
-    async def _send(self, run: HeldRun, packed: bytes, sent: list[WorkerRun]) -> msgspec.Raw:
-        """Send a run to the least loaded worker, and return its encoded result. The run is appended to `sent`."""
+    async def _send_until_taken(self, run: HeldRun, packed: bytes, sent: list[WorkerRun]) -> msgspec.Raw:
+        """Send a run to the least loaded worker that takes its arguments, and return its encoded result."""
+        refused: set[RemoteWorker] = set()
+        while True:
+            untried = {it: offer.slots for it, offer in self.offers.items() if not it.is_leaving and it not in refused}
+            free = [it for it in untried if not it.is_blocked and it.running < untried[it]]
+            if not free:  # a worker has left since the pull, is blocked, or has refused the arguments
+                if refused:
+                    await asyncio.sleep(_BUSY_S)
+                raise RunInterrupted(RunReport(run.grant.token, "stopped"))
+            # Prefer a worker with usable capacity, and then the lowest share of slots in use.
+            worker = min(free, key=lambda it: (it.running >= it.capacity(untried[it]), it.running / untried[it]))
+            try:
+                return await self._send(worker, run, packed, sent)
+            except Error as error:
+                if error.facts.pop("unfit_arguments", False) is not True:
+                    raise
+                error.facts.pop("no_retry", None)
+                refused.add(worker)
+                if all(it.is_leaving or it in refused for it in self.offers):
+                    raise RunInterrupted(self._mismatch_report(run.grant, error)) from None
+
+    async def _send(self, worker: RemoteWorker, run: HeldRun, packed: bytes, sent: list[WorkerRun]) -> msgspec.Raw:
+        """Send a run to a worker, and return its encoded result. The run is appended to `sent`."""
         grant = run.grant
-        slots = {it: offer.slots for it, offer in self.offers.items() if not it.is_leaving and not it.is_blocked}
-        free = [it for it in slots if it.running < slots[it]]
-        if not free:  # a worker has left since the pull, or is blocked
-            raise RunInterrupted(RunReport(grant.token, "stopped"))
-        # Prefer a worker with usable capacity, and then the lowest share of slots in use.
-        worker = min(free, key=lambda it: (it.running >= it.capacity(slots[it]), it.running / slots[it]))
         body: dict[str, Any] = {"id": grant.id, "attempt": grant.runs + 1}
         parameters = parameter_list(self.offers[worker].definition.policy().parameters)
         if self.offers[worker].is_packed:

@@ -3,7 +3,7 @@
 The node's side is `ClientTaskRunner`, which holds the grants, and applies the slots, the timeout and the count of
 retries. A *grant* is the permission for one run, and a *slot* is the capacity for one concurrent run. The worker
 decodes the arguments, and decides which exceptions may be retried. It signals that decision in its error's facts:
-`no_retry`, `retry_after_s` and `has_arguments`.
+`no_retry`, `unfit_arguments`, `retry_after_s` and `has_arguments`.
 
 The same coroutines serve both clients. On the blocking client (`_BLOCKS`) they never suspend, and `at_once` runs them.
 """
@@ -23,7 +23,7 @@ from fdn.client.bodies import plain
 from fdn.client.client_operations import END
 from fdn.client.serving import ClientJob, ServedName
 from fdn.declarations import shared_tasks
-from fdn.errors import Cancelled, ConfigError, DeadlineExceeded, Error, from_wire, to_wire
+from fdn.errors import BadRequest, Cancelled, ConfigError, DeadlineExceeded, Error, from_wire, to_wire
 from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import is_async_handler
 from fdn.parts import TASK_PREFIX
@@ -141,7 +141,10 @@ class TaskWorker(ServedName):
                 definition.signature.check(body["packed"], is_first=bool(body.get("unvalidated")))
             values = definition.signature.read_stored(body["packed"])
         except Error as error:
-            raise _not_retryable(error) from None
+            refusal = _not_retryable(error)
+            if isinstance(error, BadRequest):
+                refusal.facts["unfit_arguments"] = True
+            raise refusal from None
         about = FunctionRun("task", definition.name, body["id"], body["attempt"])
         reports = None if client._BLOCKS else PostedCalls(asyncio.get_running_loop())
         for key, kind in definition.signature.supplied.items():

@@ -83,8 +83,6 @@ class ParkedTaskRouter:
     Only the tasks that a running node has yet to try are in memory. After a node's start, a sweep reads the other
     parked tasks from disk, one page at a time. The attempts are not stored, so a new leader offers every task again.
 
-    A client worker gets no parked task, because its pull names no build.
-
     Args:
         pulls: Returns the last pull of each node that takes tasks.
     """
@@ -208,5 +206,5 @@ def _boot(pull: PullTasks) -> _Boot:
 
 
 def _may_try(pull: PullTasks, tried: _Boots) -> bool:
-    # A draining node has 0 `slots`, and a client worker has an empty `build`.
+    # A draining node has 0 `slots`, and client workers on a node of 0.6.0 have an empty `build`.
     return bool(pull.slots and pull.build) and _boot(pull) not in tried

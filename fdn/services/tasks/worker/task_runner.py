@@ -614,7 +614,7 @@ class TaskRunner:
         finally:
             observers.end(otel, token, "", failure)
 
-    def _mismatch_report(self, grant: TaskGrant, error: BadRequest) -> RunReport:
+    def _mismatch_report(self, grant: TaskGrant, error: Error) -> RunReport:
         """Report arguments that do not fit this node's function. The leader decides whether the task fails."""
         _log.info("task %s %s: %s", self._name, grant.id, error.message, extra={"task": self._name})
         return RunReport(grant.token, "failed", _encode(to_wire(error, node=self._host.node)), is_misfit=True)

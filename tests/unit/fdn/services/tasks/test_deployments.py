@@ -82,6 +82,30 @@ async def test_keys_duplicates_and_large_arguments_follow_the_names(worker):
     assert effects == [1, "ann", 2, "ann"]
 
 
+@pytest.mark.parametrize("is_running", [False, True])
+@virtual
+async def test_a_task_with_a_lost_parameter_waits_for_a_clients_worker_that_takes_it(is_running):
+    @fdn.App().task(name="pay", slots=1)
+    async def fitting(amount: int) -> int:
+        await asyncio.sleep(1)
+        return amount
+
+    @fdn.App().task(name="pay")
+    async def renamed(cents: int = 0) -> int:
+        return -1
+
+    async with Cluster(1) as cluster, cluster.client() as client:
+        if is_running:
+            await cluster.client().work(fitting)
+        await client.work(renamed)
+        runs = [await client.submit(fitting, it) for it in range(3)]
+        if not is_running:
+            await cluster.advance(5)
+            assert [await it.status() for it in runs] == ["scheduled"] * 3
+            await cluster.client().work(fitting)
+        assert [await it.result(30) for it in runs] == [0, 1, 2]
+
+
 @virtual
 async def test_a_submission_before_the_first_declaration_gets_its_names():
     old, _, new, _ = releases()
