@@ -267,9 +267,8 @@ class ActorContext:
 
         effects, named = self._current_call("submit").effects, {**(kwargs or {}), **keywords}
         options = {"id": id or None, "after": after, "at": at, "priority": priority}
-        refuse_ambiguous(
-            task, args, named, [key for key, it in options.items() if it is not None], has_kwargs=kwargs is not None
-        )
+        given = {key: it for key, it in options.items() if it is not None}
+        refuse_ambiguous(task, args, named, given, has_kwargs=kwargs is not None)
         id = id or random_bytes(12).hex()
         entry = task_entry(
             task,
@@ -282,6 +281,7 @@ class ActorContext:
             priority=priority,
             now=effects.time(),
             is_constrained=effects.is_constrained,
+            loose=given if kwargs is None else None,
         )
         effects.outbox.append((entry.partition, entry.tenant, entry.request))
         return id

@@ -13,7 +13,7 @@ import msgspec
 from fdn.errors import BadRequest, Error
 from fdn.services.partitions.tenant import OutboxEntry, partition_of
 from fdn.services.tasks.face.definition import definition_of
-from fdn.services.tasks.face.submission import StartTime, new_task, new_task_id, refuse_ambiguous
+from fdn.services.tasks.face.submission import StartTime, loose_options, new_task, new_task_id, refuse_ambiguous
 from fdn.services.tasks.messages import TENANT, AddTasks, FindTask
 from fdn.services.tasks.requests import NewTask, TaskInfo
 from fdn.services.tasks.value_encoding import choose_form
@@ -37,8 +37,11 @@ def task_entry(
     priority: int | None = None,
     now: float | None = None,
     is_constrained: bool = True,
+    loose: Mapping[str, object] | None = None,
 ) -> OutboxEntry:
     """Return the outbox entry that submits a task. No limit refuses it, and a duplicate changes nothing.
+
+    `loose` has the options that the caller has passed among the function's keywords.
 
     Raises:
         BadRequest: An option is invalid, or the arguments do not fit or exceed 256 KiB.
@@ -46,6 +49,8 @@ def task_entry(
     name, definition = definition_of(task)
     wall = time.time if now is None else lambda: now
     new = new_task(name, definition, args, kwargs, wall, is_constrained, id=id, after=after, at=at, priority=priority)
+    if definition is None and loose:
+        new.loose_options = loose_options(loose)
     return outbox_entry(name, new, may_note=may_note, is_constrained=is_constrained)
 
 

@@ -145,6 +145,8 @@ class NewTask(msgspec.Struct, omit_defaults=True):
         submitter: The name of the gateway's token that has chosen `id`, or empty. Another token cannot reuse the id.
         parent: The id of the submitting task, if it has the same name. The submission does not merge into that task.
         keeps_id: Whether `id` must find the task into which the submission merges.
+        origin: That of the submitter's function, if it has a default name; see `fdn.runner.origins`.
+        loose_options: The options that a submitter without the function has passed among the function's keywords.
     """
 
     id: str = ""
@@ -168,6 +170,8 @@ class NewTask(msgspec.Struct, omit_defaults=True):
     submitter: Annotated[str, msgspec.Meta(max_length=256)] = ""
     parent: Annotated[str, msgspec.Meta(max_length=256)] = ""
     keeps_id: bool = False
+    origin: Annotated[str, msgspec.Meta(max_length=1000)] = ""
+    loose_options: Annotated[tuple[Literal["id", "after", "at", "priority"], ...], msgspec.Meta(max_length=4)] = ()
 
     @property
     def has_merge_or_expiry(self) -> bool:

@@ -14,7 +14,7 @@ from fdn.services.tasks.records import QueuePolicy, TaskRecord
 from fdn.services.tasks.requests import NewSchedule, NewTask
 from fdn.values.stored_arguments import fits_parameters
 
-__all__ = ("name_arguments", "name_early_work")
+__all__ = ("name_arguments", "name_early_work", "withheld_option")
 
 _EARLY_MAX: Final = 256  # of each kind of work, so that the leader stays responsive
 
@@ -34,6 +34,18 @@ def name_arguments(
         # Arguments that do not fit are meant for another release of the function.
         if (args or kwargs) and (policy.takes is None or fits_parameters(policy.takes, len(args), kwargs)):
             each.parameters = policy.parameter_list
+
+
+def withheld_option(task: NewTask, policy: QueuePolicy) -> str:
+    """Return one of a submission's `loose_options` that the declared function would take as a keyword, or empty."""
+    takes = {it.removesuffix("=") for it in policy.takes or policy.parameters}
+    if any(it.startswith("**") for it in takes):
+        return task.loose_options[0]
+    try:
+        args, _ = split_arguments(task.packed)
+    except ValueError, RecursionError:  # the run reports unreadable arguments
+        return ""
+    return next((it for it in task.loose_options if it in takes and it not in policy.parameters[: len(args)]), "")
 
 
 def name_early_work(store: TaskStore, scheduler: PeriodicScheduler, now: float) -> None:

@@ -10,7 +10,7 @@ from typing import Protocol
 
 import msgspec
 
-from fdn.errors import BadRequest, Cancelled, Conflict, Error, Overloaded, to_wire
+from fdn.errors import BadRequest, Cancelled, ConfigError, Conflict, Error, Overloaded, to_wire
 from fdn.services.tasks.arguments import (
     arguments_digest,
     conflicting_id,
@@ -20,7 +20,7 @@ from fdn.services.tasks.arguments import (
     has_moved_arguments,
     priority_refusal,
 )
-from fdn.services.tasks.decisions.declared_names import name_arguments
+from fdn.services.tasks.decisions.declared_names import name_arguments, withheld_option
 from fdn.services.tasks.decisions.merged_ids import MergedIds
 from fdn.services.tasks.decisions.submitted_options import differing_options, submitted_options
 from fdn.services.tasks.decisions.task_assignment import Granter
@@ -86,7 +86,8 @@ class TaskAdmission:
         Raises:
             Conflict: An id belongs to another submission. A promised task is stored as failed instead.
             Overloaded: The name or a unique key has too many unfinished tasks.
-            BadRequest: A task names a file that is incomplete.
+            BadRequest: A task names a file that is incomplete. Or it is meant for another function, or has an
+                ambiguous option; a promised task is stored as failed then.
             Error: `refusal`, if a task is new.
         """
         self.name_arguments(tasks)
@@ -96,7 +97,11 @@ class TaskAdmission:
             known = new.get(task.id) or store.get(task.id)
             if known is None and may_merge and (known := self._queue.merged_ids.known(task.id)) is not None:
                 stored[task.id] = known.id
-            if known is None:
+            if known is None and (doubt := self._ambiguity(task)):
+                if not is_promised:
+                    raise doubt
+                self.store_task(task, now, error=doubt, request=request)
+            elif known is None:
                 new[task.id], request_of[task.id] = task, request
             elif conflict := self._conflict(known, task) or self._reuse(known, task, request, now):
                 if not is_promised:
@@ -106,6 +111,8 @@ class TaskAdmission:
                     self.store_task(msgspec.structs.replace(task, id=own_id), now, error=error)
         if new and not is_promised:
             self._admit(new.values(), refusal)
+        if new and not (store.runners or self._queue.unfinished):  # the tasks keep the name for their app
+            store.row.origin = next(iter(new.values())).origin or store.row.origin
         stored |= {
             key: self.store_task(task, now, may_merge=may_merge, is_constrained=is_constrained, request=request_of[key])
             for key, task in new.items()
@@ -250,6 +257,22 @@ class TaskAdmission:
         for file in filter(None, files):
             if not self._store.files.is_complete(file) or files.count(file) > 1:
                 raise BadRequest(f"file {file.id} is incomplete or taken", hint="upload each task's file before it")
+
+    def _ambiguity(self, task: NewTask) -> BadRequest | None:
+        """Return the error for a submission of another function with this name, or with an ambiguous option."""
+        if task.origin and task.origin != self._store.row.origin:
+            try:
+                self._queue.granter.check_origin("", task.origin)
+            except ConfigError as conflict:
+                return BadRequest(conflict.message, hint=conflict.hint)
+        if task.loose_options:
+            policies = [it.policy for it in self._queue.granter.pulls()] or [self._store.row.policy]
+            if all(options := [withheld_option(task, it) for it in policies]):
+                return BadRequest(
+                    f"{options[0]}= may be an option of submit, or a keyword for task {self._store.name}",
+                    hint="pass the function's keywords as kwargs={...}, which may be empty",
+                )
+        return None
 
     def _conflict(self, known: TaskRecord | NewTask, task: NewTask) -> Conflict | None:
         """Return the error for a submission that is no duplicate of the task with its id."""

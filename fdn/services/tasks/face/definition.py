@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from fdn.declarations import shared_tasks
 from fdn.errors import BadRequest, ConfigError, Error
 from fdn.services.tasks.face.celery_options import CELERY_HINTS
 from fdn.services.tasks.face.parameter_outline import outline_parameters
@@ -102,6 +103,15 @@ class TaskDefinition:
         origin = f"{module}.{place}"
         # a factory function may define one task for each app
         return f"{origin} of the app {self.app!r}" if "<locals>" in place else origin
+
+    @functools.cached_property
+    def name_origin(self) -> str:
+        """The origin that a submission states. A stub and a shared task belong to no app, and so have none."""
+        if self.is_named or self.app in ("", shared_tasks.name):
+            return ""
+        from fdn.runner.origins import origin_of  # imported late: a submitter by name never needs it
+
+        return origin_of(self.function, self.app)
 
     def __getstate__(self) -> dict[str, Any]:
         # A closure is pickled for a worker process with its attributes, and the signature's decoders cannot be pickled.

@@ -26,7 +26,16 @@ from fdn.values.entropy import random_bytes, wall_ms
 from fdn.values.type_notes import without_notes
 from fdn.values.unset_marks import without_marks
 
-__all__ = ("StartTime", "new_task", "new_task_id", "read_call", "refuse_ambiguous", "valid_arguments", "valid_task_id")
+__all__ = (
+    "StartTime",
+    "loose_options",
+    "new_task",
+    "new_task_id",
+    "read_call",
+    "refuse_ambiguous",
+    "valid_arguments",
+    "valid_task_id",
+)
 
 StartTime: TypeAlias = datetime.datetime | datetime.date | float | str
 _OPTIONS: Final = ("id", "after", "at", "priority")
@@ -66,7 +75,15 @@ def read_call(
     kwargs = {**options.pop("kwargs", {}), **options}
     if chosen:
         refuse_ambiguous(task, args, kwargs, chosen, has_kwargs=has_kwargs)
-    return name, new_task(name, definition, args, kwargs, wall, **chosen)
+    new = new_task(name, definition, args, kwargs, wall, **chosen)
+    if definition is None and not has_kwargs:
+        new.loose_options = loose_options(chosen)
+    return name, new
+
+
+def loose_options(options: Mapping[str, object]) -> tuple[Any, ...]:
+    """Return the value for `NewTask.loose_options`. Only the leader knows whether the function takes them."""
+    return tuple(key for key in _OPTIONS if key in options)
 
 
 def refuse_ambiguous(
@@ -128,6 +145,7 @@ def new_task(
         noted = definition.signature.validated(noted) if checks else noted
         definition.signature.read_stored(noted)  # as a worker will
         task.is_checked = True
+        task.origin = definition.name_origin
         task.parameters = definition.signature.parameter_list if args or kwargs else ""
     task.packed = without_notes(noted)
     # The leader compares arguments of this size by their bytes, which the marks of equal values may change.

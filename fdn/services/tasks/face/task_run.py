@@ -273,6 +273,8 @@ class TaskRun(Handle, Generic[_R]):
         """Return the stored form of a signal's or an update's value, and the submission for `start=`."""
         packed = pack_value(what, value, always_note)
         first = self._start(start)
+        if first is not None and first.origin and not await self._port.may_note():
+            first.origin = ""  # a node of 0.6.0 refuses it
         return await self._sender.stored_form(packed), first and await self._sender.choose_form(first)
 
     def _start(self, args: Sequence[Any] | None) -> NewTask | None:

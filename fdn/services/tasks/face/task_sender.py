@@ -175,8 +175,11 @@ class TaskSender:
         for task in filter(_is_undecided, tasks):
             await self.choose_form(task)
         # A node of 0.6.0 refuses the fields that it does not know.
-        if not self._port.is_local and any(it.parent or it.keeps_id for it in tasks) and not await self._may_note():
-            tasks = [msgspec.structs.replace(it, parent="", keeps_id=False) for it in tasks]
+        has_new_fields = (it.parent or it.keeps_id or it.origin or it.loose_options for it in tasks)
+        if not self._port.is_local and any(has_new_fields) and not await self._may_note():
+            tasks = [
+                msgspec.structs.replace(it, parent="", keeps_id=False, origin="", loose_options=()) for it in tasks
+            ]
         return await self.send_request(SubmitTasks(name, list(tasks)))
 
     async def _upload(self, name: str, task: NewTask) -> None:

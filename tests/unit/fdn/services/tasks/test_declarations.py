@@ -326,3 +326,48 @@ async def test_a_method_is_no_task():
         assert await (await cluster[0].submit(Calculator().double, 2)).result(10) == 4
         with pytest.raises(fdn.BadRequest, match="bound method"):
             await cluster[0].submit(Calculator().total, 1, 2)
+
+
+@pytest.mark.parametrize("is_client", [False, True])
+@virtual
+async def test_a_submission_of_another_apps_function_with_this_default_name_is_refused(is_client):
+    ran = []
+    async with Cluster(1) as cluster:
+        submit = (cluster.client() if is_client else cluster[0]).submit
+        carts, accounts = (version(it, it, ran) for it in ("carts", "accounts"))
+        run = await submit(carts.tasks["job"].function)
+        with pytest.raises(fdn.ConfigError, match="name="):
+            await run_on(cluster, "node", accounts)
+        for _ in ("stored", "running"):
+            with pytest.raises(fdn.BadRequest, match="name="):
+                await submit(accounts.tasks["job"].function)
+            await run_on(cluster, "node", carts)
+            await run.result(10)
+        for app in (version("carts", "moved"), version("accounts", "accounts", name="job")):
+            await (await submit(app.tasks["job"].function)).result(10)
+        assert ran == ["carts"] * 3
+
+
+@pytest.mark.parametrize("function", [lambda a, **rest: rest, lambda a, id=0: {"id": id}])
+@virtual
+async def test_a_submission_by_name_withholds_no_keyword_from_the_function(function):
+    app = fdn.App()
+    app.task(name="job")(function)
+
+    @app.actor("clerk")
+    class Clerk:
+        state: int
+        me: fdn.ActorContext
+
+        def order(self) -> str:
+            return self.me.submit("job", 1, id="of-actor")
+
+    async with Cluster(1, app=app) as cluster:
+        client = cluster.client()
+        await cluster.advance(2)
+        with pytest.raises(fdn.BadRequest, match="kwargs="):
+            await client.submit("job", 1, id=7)
+        assert await (await client.submit("job", 1, id=8, kwargs={"id": 7})).result(10) == {"id": 7}
+        task_id = await client.actor(Clerk, "a").order()
+        await cluster.advance(2)
+        assert [(it.id, it.state) for it in await client.tasks.list("job") if it.id != "8"] == [(task_id, "failed")]
