@@ -79,7 +79,6 @@ from fdn.transports.wire.envelope import Kind
 from fdn.transports.wire.handshake import Identity
 from fdn.values.imported_modules import imported
 from fdn.values.process_hooks import ProcessHooks
-from fdn.warnings.log import WarningLog
 
 if TYPE_CHECKING:
     from fdn.assembly.access_control import AccessControl
@@ -140,7 +139,6 @@ class Assembly:
         self._rng = rng
         self._clock = ClusterClock(wall)
         self._wall = self._clock.now
-        self._warnings = WarningLog(is_strict=settings.strict, off=settings.warnings_off, clock=self._wall)
         self._injected = injected
         # With several lanes, even a message without options needs an options object, so that it gets a lane.
         self._no_options = NO_OPTIONS if settings.data.parallelism > 1 else None
@@ -231,7 +229,6 @@ class Assembly:
             self._loop,
             metrics.targets_max if metrics.messages else 0,
             self._span_ring(),
-            self._warnings,
         )
         self._recorder.otel = self._otel
         created: list[ControlPlane] = []  # lets a start that is cancelled during the construction still close the plane
@@ -462,7 +459,7 @@ class Assembly:
                 from fdn.assembly.access_checks import denial_problems
 
                 found += denial_problems(self._access, self._kernel)
-            return [*found, *(workers.problems(node_identity.name) if plane == "data" else self._warnings.problems())]
+            return [*found, *(workers.problems(node_identity.name) if plane == "data" else ())]
 
         self._clock.on_jump = parts.on_clock
         self._closers.append(lambda: self._host.run(self._clock.close()))
@@ -480,7 +477,6 @@ class Assembly:
             started_at=self._loop.time(),
             recorder=self._recorder,
             journal=self._journal,
-            warnings=self._warnings,
             audit=None if self._access is None else self._access.audit,
             loop_lag=self._loop_lag,
             load=parts.load,

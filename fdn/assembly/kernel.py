@@ -33,7 +33,6 @@ from fdn.runtime.membership.view import View
 from fdn.runtime.parts.part import Part
 from fdn.runtime.parts.part_host import PartHost
 from fdn.settings import Settings
-from fdn.warnings.log import WarningLog
 
 if TYPE_CHECKING:
     from fdn.assembly.access_control import AccessControl
@@ -131,7 +130,6 @@ class Kernel(msgspec.Struct, frozen=True, kw_only=True):
     started_at: float  # loop time
     recorder: Recorder
     journal: Journal
-    warnings: WarningLog
     audit: Callable[..., None] | None  # `AuditLog.write`; None for a node without keys
     loop_lag: HistogramMetric  # of the user's loop
     load: PartLoader

@@ -99,8 +99,6 @@ async def _run(invocation: Invocation, socket_options: list[BridgeOptions], key_
         cluster=settings.cluster,
         timeout=invocation.timeout_s,
         key_file=settings.key_file,
-        strict=settings.strict,
-        warnings_off=settings.warnings_off,
     )
     loop = asyncio.get_running_loop()
     stopped: asyncio.Future[None] = loop.create_future()

@@ -52,8 +52,6 @@ def connected(invocation: Invocation, *, reconnect: bool = False, keeps_types: b
     from fdn.sync import Client
 
     settings = invocation.load().settings
-    # These settings are passed only if they are set, so that the client's defaults apply otherwise.
-    strictness = {name: value for name in ("strict", "warnings_off") if (value := getattr(settings, name))}
     targets = settings.join or (default_target(),)
     give_up_at = time.monotonic() + invocation.timeout_s
     failures: list[Error] = []
@@ -68,7 +66,6 @@ def connected(invocation: Invocation, *, reconnect: bool = False, keeps_types: b
             timeout=max(share_s, 0.01),
             reconnect=reconnect,
             key_file=settings.key_file,
-            **strictness,
         )
         if not keeps_types:
             client._receive_plain_forms()

@@ -50,8 +50,6 @@ def _connect() -> "fdn.sync.Client":
         cluster=settings.cluster,
         timeout=settings.calls.timeout_s,
         key_file=settings.key_file,
-        strict=settings.strict,
-        warnings_off=settings.warnings_off,
     )
     try:
         client.connect()

@@ -50,7 +50,7 @@ While you write it: `fdn run $package.app:app --reload`. The tests: `python -m p
 | `$package/greeter.py`, `$package/counter.py` | the services |
 | `$package/app.py` | the app: what a node of it serves, and does by itself |
 | `fdn.toml` | settings of nodes and commands that are started here |
-| `tests/` | whole nodes in one process, on a virtual clock, as strict as `fdn.toml` |
+| `tests/` | whole nodes in one process, on a virtual clock |
 
 `fdn new service NAME` adds a service.
 """,
@@ -78,7 +78,6 @@ strict = true
 cluster = "$name"
 bind = "tcp://127.0.0.1:$port+"  # the + means: if taken, the next free group of ports
 join = ["tcp://127.0.0.1:$port"]  # the first node finds itself there, and waits for nobody
-strict = true  # refuse a request of which fdn would ignore a part, instead of warning
 """,
     "$package/__init__.py": '"""$name."""\n',
     "$package/contracts.py": '''"""What can be called: services implement these, callers give them to `node.proxy`."""
@@ -181,7 +180,7 @@ async def report(node: fdn.Node) -> None:
 
 from fdn.testing import follow_project
 
-# The tests refuse what the running project refuses.
+# The tests take the project's settings about warnings.
 follow_project(Path(__file__).parent.parent / "fdn.toml")
 """,
     "tests/test_$package.py": """import fdn

@@ -17,7 +17,7 @@ or cast.
 
 import contextlib
 import functools
-from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from fdn.client.bodies import Body, plain
@@ -48,7 +48,6 @@ from fdn.values.type_notes import always_note
 
 if TYPE_CHECKING:
     from fdn.client.flow_waits import FlowWaits
-    from fdn.warnings.log import WarningLog
 
 __all__ = ("END", "FOREVER", "ClientOperations", "Steps", "node_timeout_s")
 
@@ -75,8 +74,6 @@ class ClientOperations:
         clock: Returns monotonic seconds.
         rand: Returns a random number from 0 to 1.
         timeout_s: The default timeout.
-        is_strict: Whether to refuse a request that would cause a warning.
-        warnings_off: The ids of the warnings to ignore.
         sender: Returns an identity of the current task or thread.
 
     Attributes:
@@ -89,15 +86,10 @@ class ClientOperations:
         clock: Callable[[], float],
         rand: Callable[[], float],
         timeout_s: float,
-        is_strict: bool = False,
-        warnings_off: Sequence[str] = (),
         # `bool()` is constant, so by default all senders count as one.
         sender: Callable[[], object] = bool,
     ) -> None:
         self._sender = sender
-        self._is_strict = is_strict
-        self._warnings_off = warnings_off
-        self.write_warning: Callable[[str], object] | None = None  # takes the warnings in place of their logger
         self.core = core
         self.timeout_s = timeout_s
         self.progress_timeout_s = 0.0
@@ -109,13 +101,6 @@ class ClientOperations:
         self._rand = rand
         self._events_ping: Pending | None = None
         self._connection = core.connection
-
-    @functools.cached_property
-    def warnings(self) -> "WarningLog":
-        """The client's warnings."""
-        from fdn.warnings.log import WarningLog  # imported late, because `logging` would slow the start of a script
-
-        return WarningLog(is_strict=self._is_strict, off=self._warnings_off, write=self.write_warning)
 
     @functools.cached_property
     def flow_waits(self) -> "FlowWaits":

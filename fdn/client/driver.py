@@ -23,12 +23,11 @@ from fdn.client.core import Core
 from fdn.client.environment import (
     DEFAULT_CLUSTER,
     NO_KEY,
+    check_strictness,
     cluster_of,
     key_file_of,
     seeds_of,
-    strict_of,
     valid_client_name,
-    warnings_off_of,
 )
 from fdn.client.inbox import Inbox
 from fdn.client.pending import Pending
@@ -50,7 +49,6 @@ if TYPE_CHECKING:
     from fdn.client.direct import ClientAccess, DirectCalls
     from fdn.declarations import AppContents
     from fdn.messages.interceptors import Dispatch, Interceptor
-    from fdn.warnings.log import WarningLog
 
 __all__ = ("DROPPED_POLL_S", "LOOP_CLIENT", "Driver", "decode_as")
 
@@ -122,8 +120,7 @@ class Driver:
         timeout = to_seconds("timeout", timeout, required=True)
         self.cluster = cluster = cluster_of(cluster, os.environ, seeds)
         self.key_file = key_file = key_file_of(key_file, os.environ, seeds if has_seeds else ())
-        self._is_strict = strict_of(strict, os.environ)
-        self._warnings_off = warnings_off_of(warnings_off, os.environ)
+        check_strictness(strict, warnings_off, os.environ)
         self._in_memory = seeds[0].startswith("memory://")
         self._clock: Callable[[], float] = monotonic
         rand: Callable[[], float] = _rand
@@ -151,9 +148,7 @@ class Driver:
         # a program's own `fdn.Node()` ignores `FDN_CLUSTER`, and so has the default name
         if may_be_default and cluster != DEFAULT_CLUSTER:
             self._core.connection.fallback_cluster = str(DEFAULT_CLUSTER)
-        self._operations = ClientOperations(
-            self._core, self._clock, rand, timeout, self._is_strict, self._warnings_off, self._sender_id
-        )
+        self._operations = ClientOperations(self._core, self._clock, rand, timeout, self._sender_id)
         self._operations.progress_timeout_s = timeout if is_default_timeout else 0.0
         self._publishing = PublishOperations(self._operations, self._clock)
         self._is_direct = direct
@@ -216,8 +211,6 @@ class Driver:
             cluster=self.cluster,
             reconnect=False,
             key_file=self.key_file,
-            strict=False,
-            warnings_off=self._warnings_off,
         )
         if not self._is_direct:
             return None
@@ -299,10 +292,6 @@ class Driver:
             self._in_background(lambda: self._drain_service(service))
         else:
             await self._await_steps(self._stops.drain_service(service))
-
-    @property
-    def _warnings(self) -> "WarningLog":
-        return self._operations.warnings
 
     async def _await_steps(self, steps: Steps[_T]) -> _T:
         """Run an operation to its end, from a coroutine that serves both clients. Only the asyncio client suspends."""

@@ -11,12 +11,11 @@ from fdn.values.text import TRUTH_WORDS, full_address, unquote
 __all__ = (
     "DEFAULT_CLUSTER",
     "NO_KEY",
+    "check_strictness",
     "cluster_of",
     "key_file_of",
     "seeds_of",
-    "strict_of",
     "valid_client_name",
-    "warnings_off_of",
 )
 
 
@@ -89,31 +88,19 @@ def key_file_of(given: str | None, env: Mapping[str, str], seeds: Sequence[str] 
     return named
 
 
-def strict_of(given: bool | None, env: Mapping[str, str]) -> bool:
-    """Return the given `strict`, or else `FDN_STRICT`.
+def check_strictness(strict: bool | None, warnings_off: Iterable[str] | None, env: Mapping[str, str]) -> None:
+    """Check the two settings about warnings, which a client shares with nodes. A client has no warning.
 
     Raises:
-        ConfigError: The value is neither true nor false.
+        ConfigError: `strict` is neither true nor false, or `warnings_off` is no list.
     """
-    source, value = ("FDN_STRICT", env.get("FDN_STRICT", "")) if given is None else ("strict", given)
-    is_strict = TRUTH_WORDS.get(unquote(str(value)).lower() or "false")
-    if is_strict is None:
+    source, value = ("FDN_STRICT", env.get("FDN_STRICT", "")) if strict is None else ("strict", strict)
+    if (unquote(str(value)).lower() or "false") not in TRUTH_WORDS:
         raise ConfigError(f"{source} is {value!r}", hint="expected true or false", key="strict")
-    return is_strict
+    if warnings_off:
+        from fdn.warnings.ids import checked_ids  # imported late, because most clients do not need it
 
-
-def warnings_off_of(given: Iterable[str] | None, env: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the given ids of warnings, or else those of `FDN_WARNINGS_OFF`.
-
-    Raises:
-        ConfigError: An entry names no warning.
-    """
-    ids = _entries(env.get("FDN_WARNINGS_OFF", "")) if given is None else given
-    if not ids:
-        return ()
-    from fdn.warnings.kinds import checked_ids  # imported late, because most clients do not need it
-
-    return checked_ids(ids)
+        checked_ids(warnings_off)
 
 
 def _entries(variable: str) -> list[str]:

@@ -4,7 +4,6 @@ The client imports this module when it creates its first handle.
 """
 
 import contextlib
-import functools
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
@@ -18,7 +17,6 @@ from fdn.values.durations import Duration
 
 if TYPE_CHECKING:
     from fdn.client.client_methods import CoordinationDriver
-    from fdn.warnings.log import WarningLog
 
 __all__ = ("ClientPort",)
 
@@ -31,10 +29,6 @@ class ClientPort(Port):
         self.client = client
         self.blocks = client._BLOCKS
         self.reconnects = client._core.reconnects
-
-    @functools.cached_property
-    def warnings(self) -> "WarningLog":
-        return self.client._warnings
 
     async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
         return await resolved(self.client.call(name, payload, timeout=timeout_s, channel="coordination"))

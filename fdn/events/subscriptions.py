@@ -217,7 +217,6 @@ class Subscription(OnLoop[I_co]):
         self._on_gap: Callable[[], object] = bool  # tells a client at once that events may have been missed
         # An iterator's drain is short, because publishers may wait for its queue, and its reader for the drain.
         self._has_long_drain = False
-        self._warnings = recorder.warnings
         self._meters = recorder.tables["event.in"]
         self.pattern = valid_subscription(pattern)
         self._meters.declare(self.pattern)

@@ -117,8 +117,7 @@ def _would_change(loaded: LoadedSettings, variable: str, text: str) -> bool:
     key = key_of(variable)
     if key == "environment":
         return unquote(text).lower() != loaded.environment
-    # The process's own warnings read the variable of `warnings_off`.
-    if field_of(key) is None or key == "warnings_off" or loaded.origins.get(key) == _ARGUMENT:
+    if field_of(key) is None or loaded.origins.get(key) == _ARGUMENT:
         return False
     value: Any = checked_value(key, text, variable)
     return bool((tuple(map(parse_join, value)) if key == "join" else value) != value_of(loaded.settings, key))

@@ -36,7 +36,6 @@ from fdn.metrics.histogram import HistogramMetric
 from fdn.scopes.context import Scope, scope_var
 from fdn.transports.wire.envelope import Envelope
 from fdn.values.wildcards import includes
-from fdn.warnings.log import WarningLog
 
 __all__ = ("OTHER", "FoldedSubject", "Meter", "MeterTable", "Recorder", "RunTimer", "WorkMeters")
 
@@ -403,9 +402,7 @@ class Recorder(Observer):
         loop: asyncio.AbstractEventLoop,
         targets_max: int = 0,
         spans: SpanRing | None = None,
-        warnings: WarningLog | None = None,
     ) -> None:
-        self.warnings = warnings or WarningLog()
         self.is_on = targets_max > 0
         self.spans = spans if spans is not None and self.is_on else SpanRing()
         self.now = _clock_of(loop)

@@ -32,7 +32,8 @@ from fdn.errors import ConfigError
 __all__ = ("ScopeBlock",)
 
 _GENERATORS: Final = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
-_OWN_READERS: Final = ("fdn.", "concurrent.futures.thread")  # a handler's generator may run on a pool's thread
+# A handler's generator may run on a pool's thread. A fixture of pytest wants its block to apply to the test.
+_OWN_READERS: Final = ("fdn.", "concurrent.futures.thread", "_pytest.fixtures")
 _AWAITING: Final = ("YIELD_VALUE", "RESUME", "JUMP_BACKWARD_NO_INTERRUPT", "END_SEND")  # the rest of `__aenter__`
 _ENTRIES: Final = (  # the functions by which `contextlib` enters a context manager for its caller
     contextlib._GeneratorContextManager.__enter__.__code__,

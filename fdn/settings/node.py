@@ -39,7 +39,7 @@ from fdn.settings.workers import WorkerSettings
 from fdn.transports.channel import Channel
 from fdn.values.addresses import Bind, parse_advertise, parse_bind, parse_join, parse_listen
 from fdn.values.text import split_list
-from fdn.warnings.kinds import checked_ids
+from fdn.warnings.ids import checked_ids
 
 __all__ = (
     "TABLES",
@@ -186,10 +186,11 @@ class Settings(Section):
     # `fdn topology set` changes a running cluster.
     topology: str = one_of(_TOPOLOGY_UNSET, "hyparview", "client-server", "static", "auto")
 
-    # Refuse a request that would cause a warning, where fdn can do so before any effect. Stored work is never refused.
+    # Refuse a request that would cause a warning, where that warning allows it. No present warning does, because fdn
+    # always refuses unusable input.
     strict: bool = False
 
-    # The ids of warnings that this node neither reports nor refuses.
+    # The ids of warnings to turn off. An id that names no warning is allowed.
     warnings_off: tuple[str, ...] = ()
 
     links: LinkSettings = dataclasses.field(default_factory=LinkSettings)

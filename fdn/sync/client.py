@@ -88,9 +88,8 @@ class Client(BlockingDriver, BlockingClientVerbs):
             seeds.
         key_file: The client's secret key from `fdn keys issue`. The file `authorized` beside it lists the trusted
             nodes. `FDN_KEY_FILE` replaces the default; an empty path means no key.
-        strict: Refuse a request that would cause a warning, where the client can do so before any effect. None reads
-            `FDN_STRICT`.
-        warnings_off: The ids of warnings that the client neither logs nor refuses. None reads `FDN_WARNINGS_OFF`.
+        strict: As the node's setting. A client has no warning to refuse.
+        warnings_off: As the node's setting. A client has no warning to turn off.
         direct: Call the only member that serves a name directly, where it is reachable. That saves a hop. See
             docs/explanation/switching.md.
 

@@ -73,7 +73,6 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
     def _set_up(self) -> None:
         self._log = LogQueue()
         self._deferred = DeferredSends(self._log, "fdn.client")
-        self._operations.write_warning = functools.partial(self._reference.call, type(self)._write_warning)
         self._postponed: collections.deque[Callable[[], object]] = collections.deque()  # for the lock's next holder
         self._closer = 0  # the interrupted thread that must close the client when its method ends
         self._main_thread = threading.main_thread().ident
@@ -220,11 +219,6 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
             polls += 1
             if polls >= _DEADLOCK_POLLS and holds_logging_lock():
                 raise cannot_wait(LOGGING_DEADLOCK)
-
-    def _write_warning(self, text: str) -> None:
-        self._log.add("fdn.warnings", text)
-        if not self._lock._is_owned():
-            self._write_log()
 
     def _write_log(self) -> None:
         if self._is_own_thread():

@@ -17,7 +17,7 @@ class BlockingPort(Port):
     """Passes requests to a node's port. Its coroutines never suspend."""
 
     def __init__(self, run: Run, port: Port) -> None:
-        super().__init__(port.warnings)
+        super().__init__()
         self._run, self._port = run, port
         self._may_note = False
         self.is_local = port.is_local

@@ -16,7 +16,6 @@ asyncio nor logging. It is not public API.
 """
 
 import abc
-import functools
 import math
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar
@@ -29,7 +28,6 @@ from fdn.values.monotonic_clock import monotonic
 
 if TYPE_CHECKING:
     from fdn.system_requests.typed import Request
-    from fdn.warnings.log import WarningLog
 
 __all__ = ("Port", "RetrySafety")
 
@@ -59,18 +57,8 @@ class Port(RetryClock):
     reconnects = False
     is_local = False
 
-    def __init__(self, warnings: "WarningLog | None" = None) -> None:
-        if warnings is not None:
-            # This takes the place of the cached property below.
-            self.warnings = warnings
+    def __init__(self) -> None:
         self._handles: dict[object, Any] = {}
-
-    @functools.cached_property
-    def warnings(self) -> "WarningLog":
-        """The warning log of the node or client."""
-        from fdn.warnings.log import WarningLog
-
-        return WarningLog()
 
     def cached_handle(self, key: object, make: Callable[[Self], A]) -> A:
         """Return the cached handle for `key`. The first use creates it with `make`."""

@@ -40,8 +40,6 @@ from fdn.transports.keys import Keys
 from fdn.transports.limits import Limits
 from fdn.transports.memory import MemoryTransport
 from fdn.values.durations import Duration, to_seconds
-from fdn.warnings.log import WarningLog
-from fdn.warnings.testing import REAL_TIME_IN_TEST
 
 __all__ = ("Cluster", "Which")
 
@@ -130,8 +128,7 @@ class Cluster(Hardware):
         self._wipes: collections.Counter[str] = collections.Counter()
         # The temporary folder of the nodes' default data directories.
         self._identities: tempfile.TemporaryDirectory[str] | None = None
-        # Apart from the nodes' logs, so that a test finds no notice among their problems.
-        self._warnings = WarningLog()
+        self._real_waits: set[str] = set()  # the calls that have had their warning
         # Without a machine, a client's work would belong to the node whose message has caused it.
         self.network.other_clients = SimulatedMachine("")
         if self._trial is not None:
@@ -191,7 +188,7 @@ class Cluster(Hardware):
             *nodes: The client's seeds. The default is all running nodes, and all nodes under `under_faults`.
             name: The name of the client, and of its machine for faults. The default is the next of c1, c2 and so on.
                 The name of a closed client starts a successor on that client's machine.
-            **options: The keyword arguments of `fdn.Client`. `strict` and `warnings_off` default to the nodes' values.
+            **options: The keyword arguments of `fdn.Client`.
         """
         seeds = [*map(self._find, nodes)] or (self._running() if self._trial is None else self.nodes)
         assert seeds, "no node runs"
@@ -199,7 +196,6 @@ class Cluster(Hardware):
         if name in self._machines and not (namesakes and all(it._operations.closed for it in namesakes)):
             raise BadRequest(f"a node or an open client is named {name!r} already", hint="pass another name")
         defaults: dict[str, Any] = {"cluster": seeds[0].settings.cluster, "key_file": ""}
-        defaults |= {name: getattr(seeds[0].settings, name) for name in ("strict", "warnings_off")}
         name = name or f"c{len(self.network.clients) + 1}"
         client = Client(*map(self._address, seeds), name=name, **defaults | options)
         self._clients.append(client)
@@ -431,8 +427,14 @@ class Cluster(Hardware):
 
     def _warn_of_real_time(self, method: str, seconds: float) -> None:
         is_long = seconds > _REAL_WAIT_S_MAX and not isinstance(asyncio.get_running_loop(), VirtualLoop)
-        if is_long and not any(REAL_TIME_IN_TEST.id in node.settings.warnings_off for node in self.nodes):
-            self._warnings.warn(REAL_TIME_IN_TEST, f"{method}({seconds:.0f})", "this event loop waits in real time")
+        is_off = any("real_time_in_test" in node.settings.warnings_off for node in self.nodes)
+        if is_long and not is_off and (call := f"{method}({seconds:.0f})") not in self._real_waits:
+            self._real_waits.add(call)
+            logging.getLogger("fdn.warnings").warning(
+                "%s: this event loop waits in real time; decorate the test with @fdn.testing.virtual "
+                "[fdn warning real_time_in_test]",
+                call,
+            )
 
     def _wall(self, loop: asyncio.AbstractEventLoop) -> float:
         return _MIDNIGHT + loop.time() - STARTS_AT + self._skipped_s

@@ -10,7 +10,7 @@ strictness: Final[dict[str, Any]] = {}  # the defaults of all test clusters, by 
 
 
 def follow_project(file: str | os.PathLike[str] | None = "fdn.toml") -> None:
-    """Make later tests as strict as the deployed project. Call it in `conftest.py`.
+    """Give later tests the deployed project's settings about warnings. Call it in `conftest.py`.
 
     `Cluster` and `ProcessCluster` then take `strict` and `warnings_off` from the project's settings. The
     variables `FDN_STRICT` and `FDN_WARNINGS_OFF` override the file, and a cluster's own arguments override both.

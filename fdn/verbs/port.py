@@ -31,7 +31,7 @@ class NodePort(Port):
     is_local = True
 
     def __init__(self, node: "Assembly") -> None:
-        super().__init__(node._warnings)
+        super().__init__()
         self._node = node
 
     async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:

@@ -10,7 +10,7 @@ import msgspec
 
 __all__ = ("CODE_WARNING", "Problem", "ProblemList")
 
-CODE_WARNING: Final = "code_warning"  # the kind of the notices that `fdn.warnings` reports
+CODE_WARNING: Final = "code_warning"  # the kind of the notices in which a member of 0.6.0 reports its warnings
 
 
 class Problem(msgspec.Struct, frozen=True, kw_only=True):

@@ -13,7 +13,6 @@ import inspect
 import queue
 import time
 from pathlib import Path
-from unittest import mock
 
 from _pytest.assertion.rewrite import rewrite_asserts
 
@@ -52,14 +51,6 @@ def _on_threads(*functions):
 async def resolved(value):
     """Return the result of a verb that only one of the asyncio classes awaits."""
     return await value if inspect.isawaitable(value) else value
-
-
-@contextlib.contextmanager
-def warnings():
-    """Collect the ids of warnings. The log would omit a place that the node has reported for another class."""
-    ids = []
-    with mock.patch("fdn.warnings.log.WarningLog.warn", lambda log, kind, *_: ids.append(kind.id)):
-        yield ids
 
 
 _BLOCKING_NAMES = {

@@ -56,16 +56,9 @@ def test_no_python_is_left_out(document: Path):
 
 CARELESS = """
 import logging
-from fdn.testing import Cluster, virtual
-from fdn.warnings.kinds import WarningKind
 
-@virtual
-async def main():
-    logging.basicConfig(filename="unread.log", level=logging.ERROR)
-    async with Cluster(1) as cluster:
-        cluster[0]._warnings.warn(WarningKind("sample", "", "mend it"), "line 1", "a planted mistake")
-
-main()
+logging.basicConfig(filename="unread.log", level=logging.ERROR)
+logging.getLogger("fdn.warnings").warning("a planted mistake [fdn warning sample]")
 """
 
 

@@ -1,4 +1,4 @@
-"""Generates the reference pages from the code: API, settings, commands, errors, warnings, facts, counters.
+"""Generates the reference pages from the code: API, settings, commands, errors, facts, counters.
 
 The description of a setting or a counter is its comment in the source, so that it is written only once. This module
 imports fdn, so `tools docs` imports it only inside `.venv`.
@@ -34,8 +34,6 @@ from fdn.settings import config_file
 from fdn.settings.node import part_sections
 from fdn.values import units
 from fdn.verbs.stats import NodeStats
-from fdn.warnings.kinds import AREAS, kinds_of
-from fdn.warnings.log import NOTICE_S, NOTICES_MAX, PLACES_MAX
 from tools.docs import api_reference, face_types
 from tools.docs.error_index import messages_in
 
@@ -62,7 +60,6 @@ def pages() -> Mapping[str, str]:
         "settings": _settings(),
         "cli": _cli(),
         "errors": _errors(),
-        "warnings": _warnings(),
         "facts": _facts(),
         "stats": _stats(),
     }
@@ -256,39 +253,6 @@ def _cell(text: str) -> str:
     plain = ["".join(f"\\{char}" if char in "|*_<>" else char for char in part) for part in parts[::2]]
     code = [f"`{part}`".replace("|", "\\|") for part in parts[1::2]]
     return "".join(piece for pair in itertools.zip_longest(plain, code, fillvalue="") for piece in pair)
-
-
-# -- warnings
-
-_WARNINGS_HEAD: Final = f"""# Warnings
-
-When fdn accepts a request and then ignores, replaces or drops a part of it, the node or client warns.
-A warning names the place and the remedy, and no payload's value.
-It is no fix: a wrong result, a loss or a leak under default settings is a fault, also where this page lists it.
-
-- The logger `fdn.warnings` gets one line for each place, for at most {PLACES_MAX} places of each id.
-  The line ends with `[fdn warning ID]`. It is no Python warning, so `-W error` does not raise it.
-- `fdn problems` lists the {NOTICES_MAX} newest warnings of each node as notices of the kind `code_warning`.
-  A notice stays for {NOTICE_S / 60:g} minutes after the last occurrence.
-  It changes no exit status, readiness, alert or upgrade.
-
-| Setting | Variable | Effect |
-|---|---|---|
-| `strict = true` | `FDN_STRICT` | Raises an error instead, before any effect. `error.facts["warning"]` is the id. |
-| `warnings_off = ["ID"]` | `FDN_WARNINGS_OFF` | Turns off the warning and the refusal of these ids. |
-
-Both are [settings](settings.md#strict) of a node, and arguments of a client. They apply in the process that notices
-the mistake, so set them on nodes and clients alike. `fdn new` turns `strict` on. Stored work is never refused."""
-
-
-def _warnings() -> Iterator[str]:
-    yield _WARNINGS_HEAD
-    for area, heading in AREAS.items():
-        yield from ("", f"## {heading}")
-        for kind in kinds_of(area):
-            under_strict = "the request is refused" if kind.is_refused else "it stays a warning"
-            yield from ("", f"### `{kind.id}`", "", _cell(kind.harm), "")
-            yield f"Remedy: {_cell(kind.remedy.removesuffix('.'))}. Under `strict`, {under_strict}."
 
 
 # -- facts

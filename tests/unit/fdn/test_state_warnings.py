@@ -12,15 +12,6 @@ from fdn.testing import Cluster, virtual
 faces = pytest.mark.parametrize("is_client", [False, True])
 
 
-@contextlib.contextmanager
-def warns(caplog, kind, strict=False):
-    """Demand the test's first warning, or a refusal, from the block."""
-    assert "fdn warning" not in caplog.text
-    with pytest.raises(fdn.Error, match=f"strict refuses {kind}") if strict else contextlib.nullcontext():
-        yield
-    assert strict or f"[fdn warning {kind}]" in caplog.text
-
-
 @faces
 @virtual
 async def test_the_second_move_of_a_failed_item_is_logged(is_client, caplog):

@@ -46,7 +46,6 @@ _RESTORE_REMAINDER: Final = 13  # never coincides with a faultless seed or a `_P
 _ORDERLY_ONE_IN: Final = 10
 _ORDERLY_REMAINDER: Final = 7  # never coincides with a restore, a faultless seed or a `_PATIENT_ONE_IN` seed
 _MESSAGES: Final = ("calls", "events", "flows")  # each seed without faults runs these workloads
-_WARNING: Final = "code_warning"
 _TTL_ROUND_TRIPS: Final = 40
 _POLL_S: Final = 0.5
 _JUDGE_S: Final = 600.0
@@ -301,7 +300,6 @@ class _Run:
     async def _judge_problems(self, judge: Process, nemesis: ShapeNemesis) -> None:
         is_patient = self._recipe.seed % _PATIENT_ONE_IN == _PATIENT_ONE_IN - 1
         expected = {kind for workload in self._cluster.workloads for kind in workload.PROBLEMS}
-        expected.add(_WARNING)
         expected.update(() if is_patient else _REMEMBERED)
         lasting = {it for workload in self._cluster.workloads for it in workload.lasting_problems()}
         ends_at = self.world.now + (_REMEMBERED_S if is_patient else _PROBLEMS_S)
@@ -312,10 +310,6 @@ class _Run:
                 problems = await judge.api.problems.ls()
                 unheard = [f"node_gone:{name}" for name in nemesis.unwitnessed()]
                 unheard += ["partition"] * (len(unheard) > 1)  # any other silent node has a problem of its own
-                for it in problems:
-                    if it.kind == _WARNING:  # its notice stays, so no wait would end it
-                        warning = it.id.partition("/")[0]
-                        self.world.require(warning in expected, f"hygiene: a needless {warning}", it.sentence)
                 excused = lasting.union(unheard)
                 left = [
                     f"{it.id}: {it.sentence}" for it in problems if it.kind not in expected and it.id not in excused

@@ -293,7 +293,7 @@ class Workload:
     Attributes:
         NAME: The feature, for the command line.
         RARE: The states that a long run must reach, each prefixed with `NAME`, such as `locks: lease expired`.
-        PROBLEMS: The kinds of problem that the workload causes on purpose, and its warnings as `code_warning:ID`.
+        PROBLEMS: The kinds of problem that the workload causes on purpose.
         IS_JUDGED_ALONE: Whether no other `judge` may run beside this workload's.
         IS_BASIC: Whether a plain seed may draw the workload.
     """

@@ -8,11 +8,9 @@ import sys
 import time
 from collections.abc import Sequence
 from typing import Final, NamedTuple
-from unittest import mock
 
 import fdn
 from fdn.testing import virtual
-from fdn.warnings.log import WarningLog
 from tools.runs import Targets, equal, exit_status
 from tools.sim.options.draws import FEATURES
 from tools.sim.options.model import Difference
@@ -43,15 +41,13 @@ def play_seed(seed: int) -> Played:
             story = Story(seed, world, grants)
             try:
                 await story.play()
-                if warn.called:
-                    raise Difference(f"the product warns with {warn.call_args.args[0].id}")
                 played.append(Played("", story))
             except (Difference, fdn.Error) as difference:
                 played.append(Played(str(difference), story))
 
     logging.disable(logging.CRITICAL)
     try:
-        with grant_numbers() as grants, mock.patch.object(WarningLog, "warn") as warn:
+        with grant_numbers() as grants:
             run(grants)
     finally:
         logging.disable(logging.NOTSET)

@@ -320,7 +320,7 @@ class _OwnPort(Port):
     """The port of the node's own subscriptions. It works until the part closes, and copies no batch of events."""
 
     def __init__(self, part: ConsumersPart) -> None:
-        super().__init__(part.kernel.warnings)
+        super().__init__()
         self._part, self._kernel = part, part.kernel
 
     async def send_request(self, request: Request[A], timeout: Duration | None = None) -> A:

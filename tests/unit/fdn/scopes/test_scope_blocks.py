@@ -151,3 +151,13 @@ async def test_another_task_may_end_a_context_manager():
     await asyncio.create_task(stack.enter_async_context(managed()))
     await stack.aclose()
     assert is_clean()
+
+
+@pytest.fixture
+def tenant():
+    with fdn.headers({"tenant": "a"}):
+        yield
+
+
+def test_a_fixtures_block_applies_to_its_test(tenant):
+    assert current_scope().headers == {"tenant": "a"}

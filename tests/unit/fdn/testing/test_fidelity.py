@@ -11,7 +11,6 @@ import pytest
 
 import fdn
 from fdn.testing import Cluster, eventually, under_faults, until, virtual
-from fdn.warnings import testing
 
 
 def warnings_of(caplog):
@@ -21,8 +20,7 @@ def warnings_of(caplog):
 
 
 def of_tests(caplog):
-    ids = {getattr(testing, name).id for name in testing.__all__}
-    return [it for it in warnings_of(caplog) if it in ids]
+    return [it for it in warnings_of(caplog) if it == "real_time_in_test"]
 
 
 @virtual
@@ -292,17 +290,17 @@ async def test_a_quick_thread_takes_no_virtual_time(monkeypatch):
         assert loop.time() == began
 
 
-@pytest.mark.parametrize("verb", ["advance", "skip"])
-def test_a_long_wait_in_real_time_gets_a_warning(verb, caplog):
+@pytest.mark.parametrize(("verb", "off"), [("advance", []), ("skip", []), ("skip", ["real_time_in_test"])])
+def test_a_long_wait_in_real_time_gets_a_warning(verb, off, caplog):
     async def wait():
-        async with Cluster(1) as cluster:
+        async with Cluster(1, strict=True, warnings_off=off) as cluster:
             await getattr(cluster, verb)(0.01)
             assert not of_tests(caplog)
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(getattr(cluster, verb)("1h"), 0.01)
 
     asyncio.run(wait())
-    assert of_tests(caplog) == ["real_time_in_test"]
+    assert of_tests(caplog) == ([] if off else ["real_time_in_test"])
 
 
 @virtual
