@@ -497,7 +497,7 @@ class Node(
             if "_pools" in vars(self):
                 await self._pools.warm()
             self._closers += [app._mark_in_use(self.name, self._loop) for app in self._apps]
-            self._registry._register_stored()
+            self.registry._register_stored()
             await self._own_services.start(_SETTLE_TIMEOUT_S)
             self._events.predecessor.on_started()
             self._dispatcher.is_restarting = False

@@ -209,7 +209,7 @@ class RegistryDirectory:
         if "@" in target:
             raise BadRequest(f"{target!r} with match={match!r}", hint="pass either an instance or match=")
         offered = self.index.serving(target)
-        matching = wanted.select(offered)
+        matching = tuple(wanted.select(offered))
         route = self._route_among(target, matching, wanted)
         if route is None:
             raise self._no_match(target, match, matching) if _best(offered) else self._none_ready(target)

@@ -149,8 +149,8 @@ def _has_yield(code: types.CodeType, entered_at: int) -> bool:
     # The statement stores or discards the value of `__enter__` in the first instruction that its handler protects.
     body = next((it for it in bytecode if it.offset > entered_at and it.opname not in _AWAITING), None)
     exits = {it.offset for it, following in itertools.pairwise(bytecode) if following.opname == "WITH_EXCEPT_START"}
-    own = body and next((it for it in handlers(body.offset) if it in exits), None)
+    own = next((it for it in handlers(body.offset) if it in exits), None) if body else None
     # An `await` is a YIELD_VALUE with an argument. So is a `yield from`, which no async generator has.
     is_async = code.co_flags & inspect.CO_ASYNC_GENERATOR
     yields = (it for it in bytecode if it.opname == "YIELD_VALUE" and not (is_async and it.arg))
-    return any(own in handlers(it.offset) for it in yields)
+    return own is not None and any(own in handlers(it.offset) for it in yields)

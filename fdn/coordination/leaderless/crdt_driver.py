@@ -50,7 +50,7 @@ _log = logging.getLogger(__name__)
 EVENTUAL: Final = "fdn.eventual"
 SPACE: Final = "eventual"  # the namespace of CRDT entries on the disk
 _PURGE_EVERY_S: Final = 60.0
-_CROWDED_SHARE: Final = 0.75  # of a size limit; a fuller replica keeps no tombstone for an absent one
+_FULL_SHARE: Final = 0.75  # of a size limit; a fuller replica keeps no tombstone for an absent one
 _WARN_EVERY_S: Final = 600.0
 _SYNCS_PER_NEW_PEER: Final = 3  # about this many members compare with a new member, at any cluster size
 _CLOCK_SKEW_MAX_S: Final = 86400.0  # the largest accepted clock skew
@@ -272,7 +272,7 @@ class EventualDriver:
         self._purge_timer = self._loop.call_later(now + _PURGE_EVERY_S - self._wall(), self._purge_tombstones)
         settings, stats = self._settings, self._replica.stats()
         horizon = self.horizon(now)
-        if max(stats.entries / settings.parts_max, stats.total_bytes / settings.effective_bytes_max()) > _CROWDED_SHARE:
+        if max(stats.entries / settings.parts_max, stats.total_bytes / settings.effective_bytes_max()) > _FULL_SHARE:
             horizon = now  # the absent replica may be gone for good
         self._driven.feed(PurgeTombstones(int(min(now - settings.removed_s, horizon) * 1000)))
 

@@ -55,11 +55,15 @@ class ExitingNode(Protocol):
     async def _stop_at_exit(self, *, is_interrupted: bool) -> None: ...
 
 
-class _LastingExecutor(OnDemandExecutor, concurrent.futures.ThreadPoolExecutor):
+class _LastingExecutor(concurrent.futures.ThreadPoolExecutor):
     """A loop's default executor after the main thread's end. asyncio accepts only a `ThreadPoolExecutor`."""
 
-    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Do nothing, because no thread is idle."""
+    def __init__(self) -> None:
+        super().__init__()
+        self._lasting = OnDemandExecutor("fdn-exit", _THREADS_MAX, daemon=True)
+
+    def submit[T](self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> concurrent.futures.Future[T]:
+        return self._lasting.submit(fn, *args, **kwargs)
 
 
 class LoopEnd:
@@ -83,7 +87,7 @@ class LoopEnd:
         """Give the loop an executor that lasts, and drain the nodes unless another thread of the program goes on."""
         if not self._is_exiting and self._pid == os.getpid():
             self._is_exiting = True
-            self._loop.set_default_executor(_LastingExecutor("fdn-exit", _THREADS_MAX, daemon=True))
+            self._loop.set_default_executor(_LastingExecutor())
             if is_last_thread():
                 self.at_exit("drain")
 

@@ -219,9 +219,7 @@ class ClientTaskRunner(TaskRunner):
             untried = {it: offer.slots for it, offer in self.offers.items() if not it.is_leaving and it not in refused}
             free = [it for it in untried if not it.is_blocked and it.running < untried[it]]
             if not free:  # a worker has left since the pull, is blocked, or has refused the arguments
-                if refused:
-                    await asyncio.sleep(_BUSY_S)
-                raise RunInterrupted(RunReport(run.grant.token, "stopped"))
+                break
             # Prefer a worker with usable capacity, and then the lowest share of slots in use.
             worker = min(free, key=lambda it: (it.running >= it.capacity(untried[it]), it.running / untried[it]))
             try:
@@ -233,6 +231,9 @@ class ClientTaskRunner(TaskRunner):
                 refused.add(worker)
                 if all(it.is_leaving or it in refused for it in self.offers):
                     raise RunInterrupted(self._mismatch_report(run.grant, error)) from None
+        if refused:
+            await asyncio.sleep(_BUSY_S)
+        raise RunInterrupted(RunReport(run.grant.token, "stopped"))
 
     async def _send(self, worker: RemoteWorker, run: HeldRun, packed: bytes, sent: list[WorkerRun]) -> msgspec.Raw:
         """Send a run to a worker, and return its encoded result. The run is appended to `sent`."""

@@ -409,7 +409,7 @@ class GroupCoordinator:
 
     @property
     def _first_unread(self) -> int:
-        return min(it.cursor for it in (self.position, *self.position.passed)) + 1
+        return min([self.position.cursor, *(it.cursor for it in self.position.passed)]) + 1
 
     @property
     def _has_unread(self) -> bool:

@@ -125,8 +125,8 @@ class Granter:
                 raise name_conflict_error(f"the task {self._store.name!r}", origin, other, key.rpartition("-")[0])
         # A stopped script may return under another file name, so only an app's name shows that the work is another's.
         store = self._store
-        if are_in_conflict(origin, store.row.origin, by_app_name=True) and any(
-            map(store.count, ("scheduled", "waiting"))
+        if are_in_conflict(origin, store.row.origin, by_app_name=True) and (
+            store.count("scheduled") or store.count("waiting")
         ):
             raise name_conflict_error(
                 f"the task {store.name!r}", origin, store.row.origin, "the node of its stored tasks"
