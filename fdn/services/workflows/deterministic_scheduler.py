@@ -111,7 +111,7 @@ class Scheduler:
         self.tasks: weakref.WeakSet[asyncio.Task[Any]] | tuple[()] = ()  # most workflows start none
         self.outer_error = sys.exception()
         self.is_busy = False
-        self.is_in_turn = False
+        self.is_in_turn = True  # each pass repeats the function's start too
         self.stepped: dict[asyncio.Task[Any], None] | None = None
         self.on_frozen: Callable[[], None] | None = None
         # None once the scheduler is closed.

@@ -91,7 +91,8 @@ async def check_history(
     try:
         signature.read_stored(stored.packed, stored.parameters)
     except BadRequest as error:
-        if not only_undoes:
+        is_cancelled = has_undone or CANCELLATION in head.timers or 0 < head.accepted >= head.sequence
+        if not (only_undoes and is_cancelled):
             return HistoryVerdict(error.message)
     context = Context(node="", node_id="", caller="", target=stored.name, trace_id="", span_id="", deadline_at=math.inf)
 

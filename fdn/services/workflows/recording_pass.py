@@ -4,19 +4,22 @@ import asyncio
 import contextvars
 import itertools
 from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 import msgspec
 
 from fdn.coordination.locks.claim_ticket import ClaimTicket
 from fdn.scopes.background import done_within, start_task
 from fdn.services.tasks import messages
-from fdn.services.tasks.decisions.workflow_retries import LOCK_HOLDER, is_finished_work
+from fdn.services.tasks.decisions.parked_tasks import parked_error
+from fdn.services.tasks.decisions.workflow_retries import CALLS_MADE, LOCK_HOLDER, is_finished_work
 from fdn.services.tasks.messages import RunReport, StepPage, TaskGrant
 from fdn.services.tasks.records import StepRow, WorkflowRow
 from fdn.services.tasks.requests import STEP_BYTES_MAX, NewTask
 from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.worker.run_state import RunInterrupted
+from fdn.services.workflows.call_identity import Call
+from fdn.services.workflows.change_review import RESTORE_HINT
 from fdn.services.workflows.deterministic_scheduler import owner_var
 from fdn.services.workflows.history_cursor import FlowCursor
 from fdn.services.workflows.past_holds import Marks, Request
@@ -25,7 +28,7 @@ from fdn.services.workflows.unsettled_steps import UnsettledSteps
 from fdn.services.workflows.waits import OpenWaits
 from fdn.services.workflows.workflow_pass import Body, WorkflowPass
 
-__all__ = ("AFTER_ALL_KEYS", "BATCH_MAX", "RecordingPass")
+__all__ = ("AFTER_ALL_KEYS", "BATCH_MAX", "RecordingPass", "drop_released", "note_hold")
 
 # A page after this key has no entries, and so loads only the head.
 AFTER_ALL_KEYS: Final = "\U0010ffff"
@@ -88,6 +91,8 @@ class RecordingPass(WorkflowPass):
         # The locks that the code has taken outside steps, each with the number of the calls before it.
         self._tickets: dict[ClaimTicket, int] = {}
         self._past_holds: asyncio.Task[set[Request]] | None = None  # finds the requests whose block has ended
+        # Whether a new step follows external work. No stored outcome leads a replay there, so `CALLS_MADE` must.
+        self._has_unstored_path = False
 
     def write_unawaited(self, step: StepRow) -> None:
         (unawaited := self._new_future()).cancel()
@@ -132,6 +137,37 @@ class RecordingPass(WorkflowPass):
                 f"{what} would exceed tasks.steps_max or tasks.history_bytes_max", hint, is_mismatch=False
             )
         return bool(self._park_reason)
+
+    def _parked(self) -> RunInterrupted:
+        packed = parked_error(self._park_reason, self._park_hint, is_mismatch=self._is_mismatch)
+        return RunInterrupted(RunReport(self._token, "parked", packed))
+
+    def _is_behind(self) -> bool:
+        """Return whether the code has yet to reach an entry, or a step that an earlier run has begun."""
+        _, calls = self.history.head.timers.get(CALLS_MADE, (0, 0.0))
+        return bool(self.history.unmatched) or len(self.history.calls) < calls
+
+    def _park_before_cleanup(self, error: BaseException | None) -> None:
+        """Park a workflow that must be cancelled, if its function cannot start, or raises before it has caught up."""
+        reason = self._defect_reason(error) or ("" if self.history.calls else self._park_reason)
+        if reason and self.history.ahead() and not self._is_cleanup_waived():
+            self._park_for_cleanup(reason, RESTORE_HINT, is_mismatch=True)
+
+    def _on_hold_overdue(self) -> None:
+        if not self._must_undo:  # a time limit of the code must not skip the clean-up either
+            raise RunInterrupted(RunReport(self._token, "stopped"))
+        if not self._is_cleanup_waived():
+            reason = "another holder has a lock that the clean-up needs"
+            self._park_for_cleanup(reason, f"run `fdn task resume {self.id}` once it is free", is_mismatch=False)
+
+    def _is_cleanup_waived(self) -> bool:
+        return 0 < self.history.head.accepted >= self.history.head.sequence
+
+    def _park_for_cleanup(self, reason: str, remedy: str, *, is_mismatch: bool) -> NoReturn:
+        self._park_reason = ""
+        hint = f"{remedy}; `fdn task resume {self.id} --force` runs the undos without the clean-up"
+        self.request_park(reason, hint, is_mismatch=is_mismatch)
+        raise self._parked()
 
     def _park_if_hold_was_lost(self) -> None:
         """Park the workflow if it holds a lock again, in whose block an earlier run has finished a step.
@@ -258,6 +294,9 @@ class RecordingPass(WorkflowPass):
         fields["limit_s"] = 0.0 if self._is_undoing or self._must_undo else self._limit_s
         if self._body is not None and (timers := self._scheduler.timers).unsent:
             fields["timers"] = timers.take_unsent(may_overflow=self._may_store_timers()) | fields.get("timers", {})
+        if self._has_unstored_path:
+            self._has_unstored_path = False
+            fields["timers"] = fields.get("timers", {}) | {CALLS_MADE: (0, float(len(self.history.calls)))}
         fields["unsettled"] = self._unsettled.for_record(self.history.steps)
         message = messages.RecordSteps(self.name, self._token, build=self.build, has_undo=bool(self.undos), **fields)
         if (reply := await self._send_request(message)) is None:  # the grant is revoked
@@ -266,3 +305,16 @@ class RecordingPass(WorkflowPass):
         if (rows := msgspec.convert(reply, _ROWS)) and rows[0].is_last_run:
             self._is_last_run = True
         return rows
+
+
+def note_hold(tickets: dict[ClaimTicket, int], calls: dict[str, Call], ticket: ClaimTicket) -> None:
+    """Add a hold that the code has taken outside a step."""
+    if owner_var.get() is not None:  # `owner_var` is None inside a step's function
+        drop_released(tickets)
+        tickets[ticket] = len(calls)
+
+
+def drop_released(tickets: dict[ClaimTicket, int]) -> None:
+    """Remove the holds that have ended."""
+    for ticket in [it for it in tickets if it.is_released]:
+        del tickets[ticket]

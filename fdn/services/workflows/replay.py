@@ -38,12 +38,10 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.coordination.locks.claim_ticket import ClaimTicket
 from fdn.coordination.locks.claims import on_hold_var
 from fdn.errors import DeadlineExceeded, Error
 from fdn.scopes.background import cancel, done_within, start_task
 from fdn.services.tasks import messages
-from fdn.services.tasks.decisions.parked_tasks import parked_error
 from fdn.services.tasks.decisions.workflow_retries import CANCELLATION, LOCK_HOLDER, TIMER, WAIT_FOR_TASKS
 from fdn.services.tasks.messages import RunReport, TaskGrant
 from fdn.services.tasks.records import UNDO, StepRow, WorkflowRow
@@ -57,7 +55,7 @@ from fdn.services.workflows.compensations import open_children, plan_undos, run_
 from fdn.services.workflows.deterministic_scheduler import owner_var
 from fdn.services.workflows.failed_path import failed_path
 from fdn.services.workflows.history_cursor import FlowCursor
-from fdn.services.workflows.recording_pass import AFTER_ALL_KEYS, BATCH_MAX, RecordingPass
+from fdn.services.workflows.recording_pass import AFTER_ALL_KEYS, BATCH_MAX, RecordingPass, drop_released, note_hold
 from fdn.services.workflows.rehearsal import Rehearsal, has_wait_for_tasks, position_before_finally, reaches_cleanup
 from fdn.services.workflows.step_errors import unpack_error
 from fdn.services.workflows.steps import GRACE_S, StepWithheld, interrupt_step
@@ -131,6 +129,7 @@ class Replay(RecordingPass):
 
     async def admit(self, call: Call) -> StepRow | None:
         key = call.row.key
+        self._has_unstored_path |= call.row.kind == "step" and not self._scheduler.is_in_turn
         if call.row.has_undo or not self._can_start_now():
             # Sort by ordinal: waits that a race has removed arrive here in another order in a replay than in the first
             # run.
@@ -276,7 +275,7 @@ class Replay(RecordingPass):
             has_undone |= bool(self.history.head.undoing_from)
             self._must_undo = has_undone or must_cancel or was_cancelled
             # Each lock that the code takes is then noted in `_tickets`.
-            on_hold_var.set(functools.partial(_note_hold, self._tickets, self.history.calls))
+            on_hold_var.set(functools.partial(note_hold, self._tickets, self.history.calls))
             code = self._begin(body)
         head, tasks = self.history.head, [code]
         self.is_loaded = False
@@ -285,7 +284,7 @@ class Replay(RecordingPass):
             if not self._must_undo and (head.is_cancelling or (self._has_timed_out and self._holds_lock())):
                 self._must_undo = must_cancel = True
                 is_expired = self._has_timed_out
-            if must_cancel and not code.done():
+            if must_cancel:
                 await self._cancel_code(code, body)
             error = failure = self._failure(code)
             await self._check_transient(error)
@@ -360,6 +359,9 @@ class Replay(RecordingPass):
 
     async def _cancel_code(self, code: "asyncio.Task[Any]", body: Body) -> None:
         """Cancel the code that has replayed its history, and run its clean-up. The position is stored first."""
+        self._park_before_cleanup(_error_of(code))
+        if code.done():
+            return
         if (self._starts or self._park_reason) and self.history.ahead() and await reaches_cleanup(self, body):
             # Changed code has stopped at an added step or a mismatch. It must catch up, or it would miss the clean-up.
             await self._drive(code, body, catches_up=True)
@@ -472,10 +474,6 @@ class Replay(RecordingPass):
         """Return the keys of the entries whose errors have caused `error`."""
         return [key for key, it in self.raised.items() if is_cause(it, error)]
 
-    def _parked(self) -> RunInterrupted:
-        packed = parked_error(self._park_reason, self._park_hint, is_mismatch=self._is_mismatch)
-        return RunInterrupted(RunReport(self._token, "parked", packed))
-
     async def _check_end(self, code: "asyncio.Task[Any]", error: BaseException | None, body: Body) -> None:
         """Check that the code has ended without leaving its history, and send the last visible changes.
 
@@ -577,7 +575,7 @@ class Replay(RecordingPass):
                     is_replayed = self._is_stalled() and not self._park_reason
                 elif catches_up:
                     is_replayed = not (self.history.ahead() and (self._futures or self._park_reason))
-                elif self.history.unmatched and self._waits_for_lag and self._awaits_external():
+                elif self._is_behind() and self._waits_for_lag and self._awaits_external():
                     self._waits_for_lag = await done_within(LAG_S_MAX, self._changed.wait())
                     continue
             restarts = self._restart_arguments is not None and not self._is_undoing
@@ -678,7 +676,7 @@ class Replay(RecordingPass):
         """Return whether this run must cancel its code itself, because the end of the run would free a lock."""
         holds_lock = self._holds_lock() and not task.done()
         if not (holds_lock or self._watch):
-            _drop_released(self._tickets)
+            drop_released(self._tickets)
             return False
         if (marks := self._take_marks()) or holds_lock != bool(self._watch):
             await self._record(timers=marks | {LOCK_HOLDER: (self._token * holds_lock, 0.0)})
@@ -742,7 +740,7 @@ class Replay(RecordingPass):
         The code must have matched its whole history and still be running. Nothing may be waiting to be stored, and the
         history must have space.
         """
-        must_check = self._tickets or self._has_overdue_timer
+        must_check = self._tickets or self._has_overdue_timer or self._has_unstored_path
         must_stop = self._park_reason or self._has_timed_out or self._is_last_run or must_check
         continues = not (self._has_ended() or must_stop or self._must_undo or self._is_undoing)
         is_due = self._writes or self._stopping or self._may_have_changes() or self._scheduler.timers.unsent
@@ -770,22 +768,11 @@ class Replay(RecordingPass):
                 it.key: it.name for it in rows if it.has_undo and it.key not in self._review.adopted
             }
             await self._send_changes()
-        if self._scheduler.timers.unsent or self._unsettled.needs_record(steps):
+        if self._scheduler.timers.unsent or self._has_unstored_path or self._unsettled.needs_record(steps):
             await self._store([])
         for _, future in () if self._park_reason else starts:
             if not future.done():
                 future.set_result(None)
-
-
-def _note_hold(tickets: dict[ClaimTicket, int], calls: dict[str, Call], ticket: ClaimTicket) -> None:
-    if owner_var.get() is not None:  # `owner_var` is None inside a step's function
-        _drop_released(tickets)
-        tickets[ticket] = len(calls)
-
-
-def _drop_released(tickets: dict[ClaimTicket, int]) -> None:
-    for ticket in [it for it in tickets if it.is_released]:
-        del tickets[ticket]
 
 
 def _control_state(head: WorkflowRow) -> tuple[object, ...]:

@@ -583,6 +583,9 @@ class WorkflowPass:
             return False
         return self._waits_for_lag and self.holds.is_behind(self.highest_turn)
 
+    def _on_hold_overdue(self) -> None:
+        """Handle a branch that has not got its former hold again within the time that outcomes wait for it."""
+
     def _has_timer_in_memory(self) -> bool:
         return bool(self._scheduler.timers.in_memory({*self.history.races.tasks()}))
 
@@ -616,6 +619,8 @@ class WorkflowPass:
             await done_within(_LAG_POLL_S, self._became_idle.wait())
             lagged_s += loop.time() - began
             # Give up eventually: a code change may have removed the expected entry, and the await may never end.
+            if lagged_s >= self._lag_s_max and self._lacks_hold():
+                self._on_hold_overdue()
             self._waits_for_lag = lagged_s < self._lag_s_max
             self._scheduler.wake()
         self._changed.clear()
@@ -630,7 +635,8 @@ async def _stand_in(owner: "weakref.ref[WorkflowPass]", body: Body, spec: ClaimS
     holds = run.holds = run.holds or PastHolds(run.history.head.timers)
     if await run.is_past(request := holds.enter(spec), body):
         return await holds.stand_in(request)
-    if (hold := await holds.take(request, acquire, LAG_S_MAX)) is not None:
+    # The driver gives up first, in `_on_hold_overdue`.
+    if (hold := await holds.take(request, acquire, 2 * LAG_S_MAX)) is not None:
         holds.mark(request, hold, run.highest_turn)
     return hold
 

@@ -7,6 +7,7 @@ from typing import Final
 from fdn.services.tasks.records import BEFORE, FORMER, UNDO, StepRow, WorkflowRow
 
 __all__ = (
+    "CALLS_MADE",
     "CANCELLATION",
     "CLEANUP",
     "FIRED",
@@ -22,7 +23,8 @@ __all__ = (
 # The prefix of the keys of the entries that hold timers of `asyncio`. An entry below `FIRED` holds many fired timers.
 TIMER: Final = "timer/"
 FIRED: Final = f"{TIMER}fired/"
-# Three keys of `WorkflowRow.timers`.
+# Four keys of `WorkflowRow.timers`.
+CALLS_MADE: Final = "calls made"  # has the number of calls up to the last step that has followed external work
 CANCELLATION: Final = "cancellation"  # has the last sequence number before the code was cancelled
 LOCK_HOLDER: Final = "lock holder"  # has the token of a run that holds a lock, and so watches for a cancellation itself
 WAIT_FOR_TASKS: Final = "wait_for tasks"  # marks a history in which `asyncio.wait_for` has started tasks

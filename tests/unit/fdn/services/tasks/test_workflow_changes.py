@@ -607,6 +607,8 @@ async def test_a_workflow_whose_arguments_no_longer_fit_does_not_fail_without_it
         await cluster.start("new", new, stateless=True)
         await run.cancel()
         await cluster.advance(3)
+        await run.resume(force=True)  # it has parked, because the former code may have a clean-up
+        await cluster.advance(3)
         assert effects == ["charge", "refund payment"]
 
 

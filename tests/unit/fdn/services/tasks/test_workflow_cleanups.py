@@ -36,12 +36,17 @@ async def undo(what: str) -> None:
     effects.append(f"-{what}")
 
 
+async def pause() -> None:
+    await asyncio.sleep(1)
+
+
 def app_of(source: str, timeout: str | None = None, **names: Any) -> fdn.App:
     app, names = fdn.App("shop"), globals() | {"anyio": anyio, "contextlib": contextlib, "functools": functools} | names
     source = f"step = lambda *args, **options: flow.step(do, *args, **options)\n{textwrap.dedent(source)}"
     exec(f"async def order(flow: fdn.Flow, node: fdn.Node):\n{textwrap.indent(source, '    ')}", names)  # noqa: S102
     app.workflow(timeout=timeout)(names["order"])
     app.task(do)
+    app.service("pause")(pause)
     return app
 
 
@@ -56,6 +61,8 @@ CLEANED = ["stop", "bill"]
     [
         (GUARDED.format("await step('slow', 99)"), CLEANED),
         (GUARDED.format("await asyncio.sleep(99)"), CLEANED),
+        ("await node.call('pause')\n" + GUARDED.format("await step('slow', 99)"), CLEANED),
+        ("await step(1); await node.call('pause')\n" + GUARDED.format("await step('slow', 99)"), [1, *CLEANED]),
         (GUARDED.format("await step('late', 12, undo=undo)"), ["late", *CLEANED, "-late"]),
         ("try: await step('work')\nfinally: await step('stop'); await step('free', 12)", ["work", "stop", "free"]),
         (GUARDED.format("await asyncio.shield(step('slow', 20))"), [*CLEANED, "slow"]),
@@ -446,3 +453,62 @@ async def test_a_retry_parks_before_it_acts_on_what_it_read_under_its_former_hol
         await run.retry()
         await cluster.advance(2)
         assert ("was lost" in (await run.info()).error, effects) == (True, ["read", "fail"])
+
+
+@pytest.mark.parametrize("is_forced", [False, True])
+@pytest.mark.parametrize("defect", ["arguments", "error"])
+@virtual
+async def test_a_cancellation_parks_if_the_function_cannot_reach_its_history(defect, is_forced):
+    async def fitting(size: int, flow: fdn.Flow) -> None:
+        await flow.step(do, "rent", undo=undo)
+        try:
+            await flow.signal("go")
+        finally:
+            await flow.step(do, "stop")
+
+    async def arguments(size: str, flow: fdn.Flow) -> None: ...
+
+    async def error(size: int, flow: fdn.Flow) -> None:
+        raise KeyError(size)
+
+    old_app, new_app = fdn.App(), fdn.App()
+    old_app.workflow(name="order")(fitting)
+    new_app.workflow(name="order")(arguments if defect == "arguments" else error)
+    async with Cluster(1) as cluster:
+        old = await cluster.start("old", old_app, stateless=True)
+        run = await cluster[0].submit("order", 1)
+        await cluster.advance(2)
+        await old.stop()
+        await run.cancel()
+        await cluster.start("new", new_app, stateless=True)
+        await cluster.advance(3)
+        assert ("parked" in (await run.info()).error, effects) == (True, ["rent"])
+        await (run.resume(force=True) if is_forced else cluster.start("rescuer", old_app, stateless=True))
+        await cluster.advance(3)
+        assert (await run.status(), effects) == ("cancelled", ["rent", *["stop"] * (not is_forced), "-rent"])
+
+
+@pytest.mark.parametrize("wait", ["flow.signal('go')", "step('slow', 999)"])
+@pytest.mark.parametrize("how", ["cancelled", "limited"])
+@virtual
+async def test_a_rival_that_holds_the_lock_after_a_restart_makes_no_workflow_skip_its_cleanup(how, wait):
+    source = f"""
+        async with asyncio.timeout({60 if how == "limited" else None}), node.lock('device'):
+            try: await {wait}
+            finally: await step('stop')
+    """
+    async with Cluster(1) as cluster:
+        worker = await cluster.start("worker", app_of(source), stateless=True, drain_timeout_s=1)
+        run = await cluster[0].submit("order")
+        await cluster.advance(2)
+        await worker.stop()
+        async with cluster[0].lock("device"):
+            await cluster.start("worker")
+            if how == "cancelled":
+                await run.cancel()
+            await cluster.advance(320)
+            assert await run.status() == ("scheduled" if how == "cancelled" else "running")
+        if how == "cancelled":
+            await run.resume()
+        await cluster.advance(70)
+        assert (await run.status(), effects) == ("cancelled" if how == "cancelled" else "failed", ["stop"])
