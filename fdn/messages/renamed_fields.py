@@ -2,6 +2,8 @@
 
 The new field would start from its default. That is right after an unrelated change, and loses a value after a renaming.
 A class that reads only some fields on purpose says so with `__fdn_partial__ = True`.
+
+An `array_like` Struct stores no names, so a short array does not show where its class has gained a field.
 """
 
 import collections
@@ -59,7 +61,9 @@ def renamed_fields(stored: Any, value: Any, kind: Any = Any) -> Iterator[str]:
     if getattr(type(value), "__pydantic_root_model__", False):
         pairs = [(stored, value.root)]
     elif isinstance(stored, list) and isinstance(value, msgspec.Struct):
-        pairs = zip(stored[value.__struct_config__.tag is not None :], msgspec.structs.astuple(value), strict=False)
+        stored = stored[value.__struct_config__.tag is not None :]
+        yield from _shift(type(value), len(stored))
+        pairs = zip(stored, msgspec.structs.astuple(value), strict=False)
     elif isinstance(stored, list) and isinstance(value, list | tuple | collections.deque):
         pairs = zip(stored, value, strict=False)
     elif isinstance(stored, dict) and isinstance(value, dict):
@@ -86,6 +90,21 @@ def _loss(record: type, unknown: Collection[Any], defaulted: Sequence[str]) -> I
     if unknown and defaulted and not getattr(record, "__fdn_partial__", False):
         lost = min(map(str, unknown))
         yield f"{record.__name__} lacks the stored field {lost}, and {defaulted[0]} would get its default"
+
+
+def _shift(record: type[msgspec.Struct], count: int) -> Iterator[str]:
+    """Yield a sentence if an array of `count` values lacks a field, and a new one may have taken its neighbour's value.
+
+    A new field has a default, so that needs a stored value at the place of such a field.
+    """
+    fields = record.__struct_fields__
+    is_exempt = record.__struct_config__.omit_defaults or getattr(record, "__fdn_partial__", False)
+    if not is_exempt and len(fields) - len(record.__struct_defaults__) < count < len(fields):
+        yield (
+            f"the stored array has {count} of the {len(fields)} fields of {record.__name__}, and a field that was "
+            f"inserted before {fields[count]} would take its neighbour's value; add fields only at the end, and say so "
+            "with `__fdn_partial__ = True`"
+        )
 
 
 def _other_keys(value: Any) -> set[str | None]:

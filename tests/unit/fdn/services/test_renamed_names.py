@@ -1,5 +1,6 @@
 """A default never replaces a stored value, and each remedy for a lost field is one line."""
 
+import contextlib
 import dataclasses
 import typing
 
@@ -170,3 +171,25 @@ async def test_a_task_waits_through_a_renaming_and_its_rollback(how, has_functio
             await cluster.advance(100)
             info = await cluster[0].tasks.get("r")
             assert (info.state, info.result) == outcome
+
+
+class Inserted(msgspec.Struct, array_like=True, tag="refund"):
+    user: str
+    fee: int = 0
+    cents: int = 0
+
+
+class Appended(Inserted):
+    __fdn_partial__ = True
+
+
+@pytest.mark.parametrize(
+    ("kind", "stored", "fits"),
+    [(Inserted, [500], False), (Inserted, [], True), (Inserted, [1, 500], True), (Appended, [500], True)],
+)
+def test_a_short_array_does_not_fit_if_a_field_may_have_been_inserted(kind, stored, fits):
+    def refund(record: kind) -> None: ...
+
+    packed = msgspec.msgpack.encode(([["refund", "ann", *stored]], {}))
+    with contextlib.nullcontext() if fits else pytest.raises(fdn.BadRequest, match="before cents"):
+        TaskSignature("refund", refund).read_stored(packed)
