@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 from fdn.values.arrays import is_array
 from fdn.workers.used_source import used_statements
 
-__all__ = ("CodeDigest", "digest_of", "enclosing_names", "global_names", "is_interactive")
+__all__ = ("CodeDigest", "code_blocks", "digest_of", "enclosing_names", "global_names", "is_interactive", "start_of")
 
 _PROCESS: Final = os.urandom(8).hex()
 _SCALARS: Final = (str, bytes, float, complex, bool, type(None))
@@ -148,11 +148,11 @@ def _variable_names(code: CodeType, scope: str) -> tuple[frozenset[str], frozens
     instructions = [it for block in code_blocks(code) for it in dis.get_instructions(block)]
     reads = [it for it in instructions if it.opname == f"LOAD_{scope}"]
     # `cache[key] = value` and `seen.add(key)` begin at the position of their variable
-    changes = {_start_of(it) for it in instructions if _is_change(it)}
+    changes = {start_of(it) for it in instructions if _is_change(it)}
     return (
         frozenset(it.argval for it in reads),
         frozenset(it.argval for it in instructions if it.opname == f"STORE_{scope}"),
-        frozenset(it.argval for it in reads if _start_of(it) in changes),
+        frozenset(it.argval for it in reads if start_of(it) in changes),
     )
 
 
@@ -162,7 +162,8 @@ def _is_change(instruction: dis.Instruction) -> bool:
     return instruction.opname in ("STORE_ATTR", "STORE_SUBSCR", "STORE_SLICE", "DELETE_SUBSCR")
 
 
-def _start_of(instruction: dis.Instruction) -> object:
+def start_of(instruction: dis.Instruction) -> object:
+    """Return the line and the column at which the source of an instruction begins."""
     return instruction.positions and (instruction.positions.lineno, instruction.positions.col_offset)
 
 

@@ -56,7 +56,7 @@ class _Variable(NamedTuple):
 
 
 class CopiedGlobals:
-    """Records the variables of one pickle. Pass `record` to `fdn.workers.pickling.dumps`.
+    """Records the variables of one pickle. Pass `record` and `record_variable` to `fdn.workers.pickling.dumps`.
 
     Args:
         replace: Returns a true value for an object that stays in this process.
@@ -85,6 +85,11 @@ class CopiedGlobals:
             self._watch(name, name, functools.partial(namespace.get, name, _UNDEFINED))
         for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
             self._watch(id(cell), name, functools.partial(_value_in, cell))
+
+    def record_variable(self, module: ModuleType, name: str) -> None:
+        """Record a variable of an imported module that travels with the pickle."""
+        full_name = f"{module.__name__}.{name}"
+        self._watch(full_name, full_name, functools.partial(vars(module).get, name, _UNDEFINED))
 
     def changed(self) -> str:
         """Return the name of a variable that has changed since its copy, or empty."""

@@ -33,6 +33,7 @@ import cloudpickle
 import msgspec
 
 from fdn.values.exception_reports import raw_message_of
+from fdn.workers.module_variables import ModuleVariable, assign, assigned_variables, variables_read
 from fdn.workers.pipe import INLINE_BYTES_MAX
 from fdn.workers.random_streams import reduce_generator
 
@@ -64,6 +65,7 @@ def dumps(
     on_globals: _OnGlobals | None = None,
     *,
     stream: str | None = None,
+    on_variable: Callable[[types.ModuleType, str], None] | None = None,
 ) -> list[bytes | memoryview]:
     """Return the pickle of `value`, followed by its large buffers, which are not copied.
 
@@ -73,7 +75,9 @@ def dumps(
         modules: Receives the names of the modules that the pickle refers to.
         on_globals: Gets each function that travels by value with its global variables.
         stream: Gives new streams to the random generators of such functions and classes; the label of
-            `reduce_generator`. Other generators arrive equal, unless a `Definition` holds them.
+            `reduce_generator`. Other generators arrive equal, unless a `Definition` holds them. With a label, the
+            pickle also has the variables that `fdn.workers.module_variables` selects.
+        on_variable: Gets the module and the name of each such variable.
     """
     buffers: list[bytes | memoryview] = []
 
@@ -88,6 +92,9 @@ def dumps(
     pickler.replace, pickler.modules = replace, set() if modules is None else modules
     pickler.on_globals = on_globals
     pickler.stream = stream
+    if stream is not None and (variables := assigned_variables()):
+        pickler.code = []
+        value = _Followed(value, _Assignments(variables, on_variable))
     pickler.dump(value)
     return [file.getvalue(), *buffers]
 
@@ -111,6 +118,20 @@ class Definition(NamedTuple):
 
 class _EndOfDefinition:
     """Follows the value of a `Definition` in the pickle."""
+
+
+class _Followed(NamedTuple):
+    """Pickles as its value. `after` is pickled and loaded afterwards, only for its effect."""
+
+    value: Any
+    after: object
+
+
+class _Assignments(NamedTuple):
+    """Pickles as the assignment of those `variables` that the code in the pickle reads."""
+
+    variables: list[ModuleVariable]
+    on_variable: Callable[[types.ModuleType, str], None] | None
 
 
 class PortableError:
@@ -148,6 +169,7 @@ class _WorkerPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle 
     modules: set[str]
     on_globals: _OnGlobals | None
     stream: str | None
+    code: list[object] | None = None  # collects the functions and classes, if `_Assignments` follow
     _open_definitions = 0
 
     def reducer_override(self, value: Any) -> Any:
@@ -157,6 +179,12 @@ class _WorkerPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle 
         if type(value) is _EndOfDefinition:
             self._open_definitions -= 1
             return tuple, ()
+        if type(value) is _Followed:
+            return operator.getitem, (tuple(value), 0)
+        if type(value) is _Assignments:
+            return self._reduce_assignments(value)
+        if self.code is not None and isinstance(value, type | types.FunctionType | _CACHED):
+            self.code.append(value)
         if self._open_definitions and self.stream is not None and (new := reduce_generator(value, self.stream)):
             return new
         if isinstance(value, types.ModuleType):
@@ -189,6 +217,13 @@ class _WorkerPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle 
         elif self.replace is not None and (replaced := self.replace(value)) is not None:
             return replaced
         return super().reducer_override(value)
+
+    def _reduce_assignments(self, assignments: _Assignments) -> Any:
+        read = variables_read(assignments.variables, self.code or ())
+        if assignments.on_variable is not None:
+            for module, name in read:
+                assignments.on_variable(module, name)
+        return assign, (Definition([(module.__name__, name, vars(module)[name]) for module, name in read]),)
 
     def _reduce_class(self, kind: type) -> Any:
         """Reduce a class that is sent by value, with a token that identifies it when it comes back."""

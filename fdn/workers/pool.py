@@ -446,7 +446,12 @@ class WorkerPool:
         try:
             stream = f"worker {self._serial} of {self.name}"
             buffers = dumps(
-                Definition(self.function), self._proxied.replace, self._modules, copied.record, stream=stream
+                Definition(self.function),
+                self._proxied.replace,
+                self._modules,
+                copied.record,
+                stream=stream,
+                on_variable=copied.record_variable,
             )
         except Exception as error:
             raise ConfigError(

@@ -5,6 +5,7 @@ import dataclasses
 import functools
 import os
 import random
+import subprocess
 import sys
 import types
 
@@ -430,3 +431,49 @@ async def test_a_field_that_an_autoreload_adds_arrives(shell):
             setattr(point, name, getattr(wider, name))
         shell.autoreload()
         assert [it.y for it in await round_trips(point(1, 7))] == [7, 7]
+
+
+SETTINGS = """
+import os
+RATE, OFFSET, HITS, LINK = int("1"), 0, 0, None
+def _rate(): return RATE
+def price(cents):
+    global LINK
+    LINK = LINK or os.getpid()
+    return cents * _rate(), LINK
+"""
+SCRIPT = """
+import threading, types
+import fdn, fdn.sync, rates
+
+app = fdn.App()
+app.service("price", processes=1)(rates.price)
+
+@app.service("own", processes=1)
+def own(cents):
+    box = types.SimpleNamespace()
+    box.OFFSET = rates.OFFSET
+    return cents + box.OFFSET, 0
+
+def main():
+    import rates as same
+    same.OFFSET = 5
+
+rates.RATE, rates.LINK = 2, threading.Lock()
+with fdn.sync.Node(app, bind="tcp://127.0.0.1:0", data_dir=":temp:") as node, node.executor(local=True) as executor:
+    first = node.call("price", 100, timeout=60)
+    rates.HITS += 1
+    assert node.call("price", 100, timeout=60) == first, "a variable that the function does not read replaces no worker"
+    main()
+    print(first[0], node.call("own", 100, timeout=60)[0], executor.submit(rates.price, 100).result(60)[0])
+    rates.OFFSET, rates.RATE = 6, 3
+    print(node.call("own", 100, timeout=60)[0], executor.submit(rates.price, 100).result(60)[0])
+    print(node.call("price", 100, timeout=60)[0])
+"""
+
+
+def test_workers_follow_a_scripts_assignment_to_an_imported_module(tmp_path):
+    (tmp_path / "rates.py").write_text(SETTINGS)
+    (tmp_path / "script.py").write_text(SCRIPT)
+    ended = subprocess.run([sys.executable, "script.py"], cwd=tmp_path, capture_output=True, text=True, timeout=120)
+    assert ended.stdout.split() == ["200", "105", "200", "106", "300", "300"], ended.stderr
