@@ -104,7 +104,7 @@ async def test_an_id_gives_the_existing_task_until_it_expires():
         again, other, new = await asyncio.gather(
             node.submit("note", id=" a ", kwargs={"id": "", "number": 1}),
             node.submit("note", 2, "", id="a"),
-            node.submit("note", 3, id=17),
+            node.submit("note", 3, id=17, kwargs={}),
             return_exceptions=True,
         )
         assert isinstance(other, fdn.Conflict)
