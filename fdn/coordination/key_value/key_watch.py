@@ -2,7 +2,7 @@
 
 A watch without `since` reads the store's revision at its call. The blocking forms wait for that read. With asyncio it
 runs in a task, which the program's next request can overtake. So each such request of the same handle offers its own
-revision too, and the lowest one counts.
+revision too, and the lowest one counts. The first poll waits for those offers.
 
 A watch with `since` has no cursor until a poll has returned changes, or has waited in vain. Until then it compares the
 nonces itself. Every watch compares the cluster's id. After a difference, it raises `Compacted`.
@@ -11,7 +11,7 @@ nonces itself. Every watch compares the cluster's id. After a difference, it rai
 import contextlib
 import math
 import weakref
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from fdn.coordination.key_value.kv_validation import is_shown
@@ -67,10 +67,12 @@ class StartingWatches:
         return self._offer(request, is_write) if self._positions else request
 
     async def _offer(self, request: Awaitable[_T], is_write: bool) -> _T:
-        references = tuple(self._positions)
-        result: Any = await request
-        for reference in references:
-            if reference in self._positions and (position := reference()) is not None:
+        positions = [position for it in tuple(self._positions) if (position := it()) is not None]
+        with contextlib.ExitStack() as offers:
+            for position in positions:
+                offers.enter_context(position.offer_due())
+            result: Any = await request
+            for position in positions:
                 position.offer(result["revision"] + (0 if is_write else 1))
         return result  # type: ignore[no-any-return]
 
@@ -90,6 +92,8 @@ class _Position:
         self._since = since
         self._is_implicit = not since  # until the first reply, if the caller has named no revision
         self._has_polled = False
+        self._takes_offers = True
+        self._offers_due: set[asyncio.Future[None]] = set()
         self._nonce = 0  # of the revision before `_since`, while that is no cursor; not positive if unknown
         self._cluster_id = ""
         self._error: Error | None = None
@@ -97,8 +101,23 @@ class _Position:
         self.starting: asyncio.Task[None] | None = None
 
     def offer(self, revision: int) -> None:
-        """Start at `revision` or earlier."""
-        self._since = min(self._since or revision, revision)
+        """Start at `revision` or earlier, unless the watch has begun to read."""
+        if self._takes_offers:
+            self._since = min(self._since or revision, revision)
+
+    @contextlib.contextmanager
+    def offer_due(self) -> Iterator[None]:
+        """Delay the first poll during a request that may overtake the start. Its reply may still come later."""
+        if self.starting is None:
+            yield
+            return
+        self._offers_due.add(due := self.starting.get_loop().create_future())
+        try:
+            yield
+        finally:
+            self._offers_due.discard(due)
+            if not due.get_loop().is_closed():
+                due.set_result(None)
 
     def start_in_background(self) -> None:
         """Begin to read the first revision, if the watch needs one and an event loop runs."""
@@ -133,6 +152,8 @@ class _Position:
             was_open = not self._port.is_closed()
             await self._join_start()
             self._kv._starting_watches.discard(self)
+            await self._join_offers()
+            self._takes_offers = False
             if was_open and self._port.is_closed():
                 return
             if not self._since and self._error is not None and self._port.steady() < self._failed_at + _FRESH_S:
@@ -197,6 +218,12 @@ class _Position:
             import asyncio
 
             await asyncio.wait([self.starting])
+
+    async def _join_offers(self) -> None:
+        if self._offers_due:
+            import asyncio
+
+            await asyncio.wait(self._offers_due)
 
 
 def _nonces_of(reply: Any) -> tuple[int, int]:

@@ -41,6 +41,31 @@ async def test_a_watch_reports_the_changes_between_its_call_and_its_first_read(i
         assert (await asyncio.wait_for(anext(changes), 5)).key == "k/1"
 
 
+@faces
+@pytest.mark.parametrize("reads_at_once", [False, True])
+@virtual
+async def test_a_watch_reports_a_later_write_whose_reply_follows_its_start(is_client, reads_at_once, monkeypatch):
+    async with Cluster(1) as cluster:
+        kv = (cluster.client() if is_client else cluster[0]).kv
+        next_revision, put = type(kv)._next_revision, type(kv)._put
+
+        async def late_start(*arguments):
+            await asyncio.sleep(1)
+            return await next_revision(*arguments)
+
+        async def late_reply(*arguments):
+            reply = await put(*arguments)
+            await asyncio.sleep(2)
+            return reply
+
+        monkeypatch.setattr(type(kv), "_next_revision", late_start)
+        monkeypatch.setattr(type(kv), "_put", late_reply)
+        changes = kv.watch("k/")
+        first = asyncio.ensure_future(anext(changes)) if reads_at_once else None
+        revision = await kv.put("k/1", "")
+        assert (await asyncio.wait_for(first or anext(changes), 5)).revision == revision
+
+
 def test_a_blocking_watch_starts_at_its_call():
     with fdn.sync.Node(data_dir=":temp:") as node, fdn.sync.Client(node.endpoint, timeout=60) as client:
         for watcher, writer in ((node, client), (client, node)):
