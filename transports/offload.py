@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, TypeVarTuple
 if TYPE_CHECKING:
     import asyncio
 
-__all__ = ("EXECUTOR", "DiskExecutor", "DiskThread", "OnDemandExecutor", "offload")
+__all__ = ("EXECUTOR", "DiskExecutor", "DiskThread", "JobThread", "OnDemandExecutor", "offload")
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -79,6 +79,10 @@ def _run_in_order(jobs: "queue.SimpleQueue[_Task | None]") -> None:
         del job, deliver  # an idle thread keeps no arguments and no result
 
 
+class JobThread(threading.Thread):
+    """A thread of an `OnDemandExecutor`. It ends with its jobs, so it is no sign that the program goes on."""
+
+
 class OnDemandExecutor(concurrent.futures.Executor):
     """An executor without idle threads. It needs no shutdown, and starts empty in a forked child.
 
@@ -104,7 +108,7 @@ class OnDemandExecutor(concurrent.futures.Executor):
                 self._jobs.append(job)
                 return future
             with contextlib.suppress(RuntimeError):
-                threading.Thread(target=self._work, args=(job,), name=self._name, daemon=self._daemon).start()
+                JobThread(target=self._work, args=(job,), name=self._name, daemon=self._daemon).start()
                 self._threads += 1
                 return future
         if deliver := _run(job):  # Python starts no thread during the exit

@@ -23,9 +23,12 @@ def run_before_executors_end(hook: Callable[[], None]) -> None:
 
 
 def is_last_thread() -> bool:
-    """Return whether only daemons and the executors' threads run beside the main thread."""
+    """Return whether only daemons and the threads of executors, also fdn's own, run beside the main thread."""
+    from fdn.transports.offload import JobThread  # here, so that a client's import stays light
+
     pooled = {thread for name, table in _POOLS.items() for thread in list(getattr(sys.modules.get(name), table, ()))}
-    return all(it.daemon or it in pooled or it is threading.main_thread() for it in threading.enumerate())
+    others = (it for it in threading.enumerate() if it is not threading.main_thread())
+    return all(it.daemon or it in pooled or isinstance(it, JobThread) for it in others)
 
 
 @functools.cache

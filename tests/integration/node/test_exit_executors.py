@@ -7,7 +7,7 @@ import pytest
 
 PROGRAM = """
 import asyncio, atexit, concurrent.futures, sys, threading
-import fdn, fdn.sync
+import fdn, fdn.sync, fdn.transports.offload
 
 form = sys.argv[1]
 app, pool, is_ending = fdn.App("rows"), concurrent.futures.ThreadPoolExecutor(), threading.Event()
@@ -48,11 +48,13 @@ else:
     if form == "atexit":
         sender.subscribe("last", lambda event: print(event.payload))
         atexit.register(sender.publish, "last", "bye")
+if form == "offload":  # fdn's own job, such as the write of a file, lasts until the executors have ended
+    fdn.transports.offload.EXECUTOR.submit(threading.main_thread().join)
 is_ending.set()
 """
 
 
-@pytest.mark.parametrize("form", ["node", "idle_loop", "client", "client_app", "thread", "atexit"])
+@pytest.mark.parametrize("form", ["node", "idle_loop", "client", "client_app", "thread", "atexit", "offload"])
 def test_handlers_use_executors_during_the_exit(form):
     done = subprocess.run([sys.executable, "-c", PROGRAM, form], capture_output=True, text=True, timeout=120)
     expected = [*map(str, range(10)), *["bye"] * (form == "atexit")]
