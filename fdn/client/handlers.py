@@ -19,6 +19,7 @@ from fdn.messages.delivery_receipt import attempt_of
 from fdn.messages.interceptors import Dispatch, Incoming
 from fdn.metrics.error_share import blame_caller
 from fdn.scopes.context import Context, context_of, get_scope
+from fdn.scopes.scope_blocks import note_stream_decorators
 from fdn.values.imported_modules import after_autoreload
 from fdn.values.type_notes import always_note
 
@@ -100,6 +101,7 @@ class Handler:
         hints = {key: _node_hint(it) for key, it in handler_hints(name, function).items()}
         self._signature = signature = signature_of(name, function, strict=False, hints=hints, may_note=may_note)
         self.config_error = signature.config_error
+        note_stream_decorators(function)
         self._function = signature.adapt(wrapped := wrap(function))
         self._receiver = receiver
         self.dispatch = dispatch

@@ -37,6 +37,7 @@ from fdn.runner.call_admission import CallAdmission
 from fdn.runner.current_node import node_id_var
 from fdn.runner.function_runner import Runner
 from fdn.scopes.context import scope_var
+from fdn.scopes.scope_blocks import note_stream_decorators
 from fdn.scopes.submissions import UNAWAITED, set_submissions
 from fdn.values.imported_modules import after_autoreload
 
@@ -151,6 +152,7 @@ class Method:
         self.target = target
         underlying = function.func if isinstance(function, functools.partial) else function
         self.idempotent = is_idempotent(function)
+        note_stream_decorators(function)
         # fdn's own services ignore unknown arguments, because newer peers may add some.
         self.signature: Signature = (
             signature_of(target, function, strict=False, may_note=service.may_note, selects=service.system)

@@ -22,14 +22,15 @@ import inspect
 import itertools
 import sys
 import types
-from collections.abc import Iterator
+import weakref
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 import msgspec
 
 from fdn.errors import ConfigError
 
-__all__ = ("ScopeBlock",)
+__all__ = ("ScopeBlock", "note_stream_decorators")
 
 _GENERATORS: Final = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 # A handler's generator may run on a pool's thread. A fixture of pytest wants its block to apply to the test.
@@ -43,6 +44,18 @@ _ENTRIES: Final = (  # the functions by which `contextlib` enters a context mana
 )
 _BLOCK: Final = "a block of fdn.headers, fdn.deadline or fdn.trace"
 _innermost: contextvars.ContextVar["ScopeBlock | None"] = contextvars.ContextVar("fdn_block", default=None)
+_stream_decorators: Final[weakref.WeakSet[types.CodeType]] = weakref.WeakSet()
+
+
+def note_stream_decorators(handler: Callable[..., Any]) -> None:
+    """Record the generators that wrap a served handler. They pass its items on to fdn, so it may yield in a block."""
+
+    def note(wrapper: Any) -> bool:
+        if isinstance(code := getattr(wrapper, "__code__", None), types.CodeType) and code.co_flags & _GENERATORS:
+            _stream_decorators.add(code)
+        return False
+
+    inspect.unwrap(handler.func if isinstance(handler, functools.partial) else handler, stop=note)
 
 
 class ScopeBlock:
@@ -126,11 +139,17 @@ def _refuse_around_yield(frame: types.FrameType) -> None:
         frame = caller
     if caller is None or not frame.f_code.co_flags & _GENERATORS or caller.f_globals is vars(contextlib):
         return
-    if not caller.f_globals.get("__name__", "").startswith(_OWN_READERS) and _has_yield(frame.f_code, frame.f_lasti):
+    while caller.f_code in _stream_decorators and caller.f_back is not None and not _is_own_reader(caller):
+        caller = caller.f_back
+    if not _is_own_reader(caller) and _has_yield(frame.f_code, frame.f_lasti):
         raise ConfigError(
             f"{_BLOCK} encloses a yield of {frame.f_code.co_qualname}, so it would apply to the generator's reader",
             hint="move the yield out of the block, or open the block around the loop that reads the generator",
         )
+
+
+def _is_own_reader(frame: types.FrameType) -> bool:
+    return bool(frame.f_globals.get("__name__", "").startswith(_OWN_READERS))
 
 
 @functools.lru_cache(256)

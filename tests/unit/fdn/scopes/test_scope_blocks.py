@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import contextvars
+import functools
 from collections.abc import AsyncIterator, Iterator
 
 import pytest
@@ -103,6 +104,31 @@ async def test_a_handlers_generator_may_yield_in_a_block(on_client):
         for handler in (tenants, plain_tenants) if on_client else (tenants,):
             await client.serve(handler.__name__, handler) if on_client else cluster[0].serve(handler.__name__, handler)
             assert [it async for it in cluster[0].stream(handler.__name__)] == ["a", "a"]
+
+
+@pytest.mark.parametrize("on_client", [False, True])
+@virtual
+async def test_a_decorated_handler_may_yield_in_a_block_only_to_fdn(on_client):
+    def logged(function):
+        @functools.wraps(function)
+        async def wrapper():
+            async for item in function():
+                yield item
+
+        return wrapper
+
+    @logged
+    @logged
+    async def tenants() -> AsyncIterator[str]:
+        with fdn.headers({"tenant": "a"}):
+            for _ in range(2):
+                yield current_scope().headers["tenant"]
+
+    async with Cluster(1) as cluster, cluster.client() as client:
+        await (client if on_client else cluster[0]).serve("tenants", tenants)
+        assert [it async for it in cluster[0].stream("tenants")] == ["a", "a"]
+        with pytest.raises(fdn.ConfigError, match="encloses a yield"):
+            await anext(tenants())
 
 
 @each_block
