@@ -113,8 +113,10 @@ class OwnServices:
         """Return the current offer of one service; None if the service has ended."""
         return self._own.compose_one(service, self._declared(service))
 
-    def register(self, offer: Offer, description: ServiceDescription, checks: Sequence[Check]) -> None:
-        """Register and announce an external service, and run its checks.
+    def register(
+        self, offer: Offer, description: ServiceDescription, checks: Sequence[Check], *, is_held: bool = False
+    ) -> None:
+        """Register and announce an external service, and run its checks. With `is_held`, it begins drained.
 
         Raises:
             Conflict: This node serves a service of this name.
@@ -128,6 +130,7 @@ class OwnServices:
             if self._own.external_count >= self._settings.external_max:
                 raise BadRequest(f"{self._settings.external_max} services are registered here", hint="deregister some")
         self._own.register(offer, description)
+        self._own.condition(service).is_held |= is_held
         self._set_check_status(service, self.checker.set_checks(service, checks, description.endpoint))
         self._cancel_announcing()  # the record that has this service has all other changes too
         try:
@@ -145,6 +148,11 @@ class OwnServices:
         self._own.deregister(service)
         self.checker.forget(service)
         self.announce_soon()
+
+    def is_held_at(self, service: str, endpoint: str) -> bool:
+        """Return whether an external service has this endpoint and is held, so that a registration keeps the hold."""
+        is_same = self._own.is_external(service) and self._own.endpoint_of(service) == endpoint
+        return is_same and self._own.condition(service).is_held
 
     def set_held(self, service: str, held: bool) -> None:
         """Set whether a service is held, so that it gets no new calls.

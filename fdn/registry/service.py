@@ -127,11 +127,12 @@ class Registry(Handle):
     def _register_and_store(self, wanted: Registration) -> bool:
         """Register a service for an operator, and return whether the registration outlives this node's process."""
         former = self._stored.entries.get(wanted.service)
-        self._stored.put(wanted.service, wanted)
+        was_held = wanted.service in self._stored.held
+        self._stored.put(wanted.service, wanted, is_held=self._own().is_held_at(wanted.service, wanted.endpoint))
         try:
             self._register(**msgspec.structs.asdict(wanted))
         except Error:
-            self._stored.put(wanted.service, former)
+            self._stored.put(wanted.service, former, is_held=was_held)
             raise
         return self._stored.file is not None
 
@@ -139,7 +140,7 @@ class Registry(Handle):
         """Register the stored services at the node's start. A refused one stays stored until it is deregistered."""
         for entry in self._stored.entries.values():
             try:
-                self._register(**msgspec.structs.asdict(entry))
+                self._register(**msgspec.structs.asdict(entry), is_held=entry.service in self._stored.held)
             except Error as error:
                 _log.error("the stored external service %s is not announced: %s", entry.service, error)
 
@@ -152,6 +153,7 @@ class Registry(Handle):
         labels: Mapping[str, str] | None,
         weight: int,
         checks: Sequence[CheckSpec],
+        is_held: bool = False,
     ) -> None:
         parsed_checks = checks_of(service, checks)
         if any(check.scheme in ("call", "heartbeat") for check in parsed_checks):
@@ -160,7 +162,7 @@ class Registry(Handle):
             )
         description = ServiceDescription(service, labels or {}, weight, endpoint)
         offer = Offer(valid_name(service), version=version, capabilities=tuple(sorted(capabilities)), external=True)
-        self._own().register(offer, description, parsed_checks)
+        self._own().register(offer, description, parsed_checks, is_held=is_held)
 
     def deregister(self, service: str) -> None:
         """Remove an external service.
@@ -180,7 +182,7 @@ class Registry(Handle):
         Raises:
             NotFound: This node has no such service.
         """
-        self._own().set_held(service, True)
+        self._set_held(service, True)
 
     def resume(self, service: str) -> None:
         """Return a held service to load balancing.
@@ -188,7 +190,12 @@ class Registry(Handle):
         Raises:
             NotFound: This node has no such service.
         """
-        self._own().set_held(service, False)
+        self._set_held(service, False)
+
+    def _set_held(self, service: str, is_held: bool) -> None:
+        own = self._own()
+        self._stored.put(service, self._stored.entries.get(service), is_held=is_held)
+        own.set_held(service, is_held)
 
     def beat(self, service: str) -> None:
         """Send a heartbeat to the service's `heartbeat` check.

@@ -29,6 +29,7 @@ class Registration(msgspec.Struct, forbid_unknown_fields=True):
 
 class _Content(msgspec.Struct):
     services: list[Registration]
+    held: list[str] = []
 
 
 class StoredRegistrations:
@@ -37,28 +38,34 @@ class StoredRegistrations:
     Attributes:
         file: The file, or None on a node without a disk.
         entries: The registrations, by service. Callers only read it.
+        held: The services among them that are drained. Callers only read it.
     """
 
     def __init__(self, folder: Path | None) -> None:
         self.file = folder and folder / _FILE
         self.entries: dict[str, Registration] = {}
+        self.held: set[str] = set()
         try:
             if self.file and self.file.exists():
                 content = msgspec.json.decode(verified(self.file.read_bytes()), type=_Content)
                 self.entries = {it.service: it for it in content.services}
+                self.held = set(content.held)
         except (OSError, ValueError) as error:
             _log.error("%s cannot be read; repeat `fdn service register` for its services: %s", self.file, error)
 
-    def put(self, service: str, entry: Registration | None) -> None:
-        """Store a service's registration, or remove it.
+    def put(self, service: str, entry: Registration | None, *, is_held: bool = False) -> None:
+        """Store a service's registration and its hold, or remove it.
 
         Raises:
             Unreachable: The file cannot be written. Nothing has changed.
         """
         entries = {name: it for name, it in (self.entries | {service: entry}).items() if it}
-        if self.file and entries != self.entries:
+        held = self.held | {service} if entry and is_held else self.held - {service}
+        if self.file and (entries, held) != (self.entries, self.held):
+            content = _Content([*entries.values()], sorted(held))
             try:
-                replace_file(self.file, with_checksum(msgspec.json.encode(_Content([*entries.values()]))))
+                replace_file(self.file, with_checksum(msgspec.json.encode(content)))
             except OSError as error:
                 raise Unreachable(f"{self.file} cannot be written: {error}", hint="repair the disk") from error
         self.entries = entries
+        self.held = held

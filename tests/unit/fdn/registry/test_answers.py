@@ -84,3 +84,21 @@ async def test_a_restart_keeps_the_registrations_that_no_program_of_the_node_rep
         assert list(node.registry.services()) == ["db", "who"]
         node.registry.deregister("who")
         assert await node.call("who") == "me"
+
+
+@virtual
+async def test_a_restart_keeps_the_drain_of_a_stored_registration():
+    async with Cluster(1) as cluster:
+        node = cluster[0]
+        for service in ("drained", "moved", "repeated", "resumed"):
+            await node.ask("n1", "fdn.node.register", {"service": service, "endpoint": "10.0.0.5:5432"})
+            await node.ask("n1", "fdn.node.hold", service)
+        await node.ask("n1", "fdn.node.register", {"service": "moved", "endpoint": "10.0.0.6:5432"})
+        await node.ask("n1", "fdn.node.register", {"service": "repeated", "endpoint": "10.0.0.5:5432"})
+        with pytest.raises(fdn.Error, match="HOST:PORT"):
+            await node.ask("n1", "fdn.node.register", {"service": "drained", "endpoint": "nowhere"})
+        await node.ask("n1", "fdn.node.resume", "resumed")
+        cluster.kill("n1")
+        node = await cluster.start("n1")
+        ready = {service: instances[0].ready for service, instances in node.registry.services().items()}
+        assert ready == {"drained": False, "moved": True, "repeated": False, "resumed": True}
