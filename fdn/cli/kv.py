@@ -222,11 +222,13 @@ def watch(invocation: Invocation, /, prefix: str, since: int) -> None:
 @cluster_options
 @click.argument("transaction")
 @click.pass_obj
-def txn(invocation: Invocation, /, transaction: str) -> None:
+def txn(invocation: Invocation, /, transaction: str) -> int:
     """Run a TRANSACTION atomically: JSON with `when`, `then` and `otherwise`; - reads it from standard input.
 
     `when` lists conditions, each a `key` with a `value`, a `modified` revision or a `version` that it must have. If all
     hold, the operations of `then` are done, else those of `otherwise`; an `op` is `put`, `add`, `delete` or `get`.
+
+    The exit status is 8 if a condition has failed.
     """
     try:
         given = json.loads(text_of(read_stdin(), "standard input") if transaction == "-" else transaction)
@@ -240,6 +242,7 @@ def txn(invocation: Invocation, /, transaction: str) -> None:
     invocation.emit(result | {"rows": [[_format_entry(row) for row in rows] for rows in result["rows"]]})
     if (shown := sum(map(len, result["rows"]))) < result["count"]:
         note(f"note: {shown} of {result['count']} rows are shown; `fdn kv ls` lists all keys")
+    return 0 if result["succeeded"] else Conflict.code
 
 
 def _txn(invocation: Invocation, request: Mapping[str, Any]) -> dict[str, Any]:

@@ -42,6 +42,13 @@ def test_a_key_is_set_only_if_it_is_what_was_read(store: FakeCluster, capsys: py
     assert store.asked[-1][2]["when"] == [{"key": "color", "modified": 5}]
 
 
+def test_a_transaction_whose_condition_fails_prints_its_result_and_exits_with_a_conflict(store, capsys):
+    store.answers["fdn.kv.txn"] = lambda me, asked: {"succeeded": not asked["when"], "rows": [], "count": 0}
+    for when, status in (([], 0), ([{"key": "job", "version": 0}], 8)):
+        assert run(["kv", "txn", json.dumps({"when": when}), "--json"]) == status
+        assert json.loads(capsys.readouterr().out)["succeeded"] == (not status)
+
+
 def test_nothing_to_remove(store: FakeCluster) -> None:
     store.answers["fdn.kv.txn"] = lambda me, asked: {"succeeded": True, "rows": [[]], "count": 0, "revision": 7}
     assert run(["kv", "del", "color"]) == 4
