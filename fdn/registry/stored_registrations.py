@@ -6,7 +6,6 @@ from typing import Final
 
 import msgspec
 
-from fdn.consensus.storage.files import replace_file, verified, with_checksum
 from fdn.errors import Unreachable
 
 __all__ = ("Registration", "StoredRegistrations")
@@ -47,6 +46,8 @@ class StoredRegistrations:
         self.held: set[str] = set()
         try:
             if self.file and self.file.exists():
+                from fdn.consensus.storage.files import verified  # here, so that a start loads no consensus
+
                 content = msgspec.json.decode(verified(self.file.read_bytes()), type=_Content)
                 self.entries = {it.service: it for it in content.services}
                 self.held = set(content.held)
@@ -62,6 +63,8 @@ class StoredRegistrations:
         entries = {name: it for name, it in (self.entries | {service: entry}).items() if it}
         held = self.held | {service} if entry and is_held else self.held - {service}
         if self.file and (entries, held) != (self.entries, self.held):
+            from fdn.consensus.storage.files import replace_file, with_checksum
+
             content = _Content([*entries.values()], sorted(held))
             try:
                 replace_file(self.file, with_checksum(msgspec.json.encode(content)))
