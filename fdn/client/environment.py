@@ -98,7 +98,7 @@ def check_strictness(strict: bool | None, warnings_off: Iterable[str] | None, en
     if (unquote(str(value)).lower() or "false") not in TRUTH_WORDS:
         raise ConfigError(f"{source} is {value!r}", hint="expected true or false", key="strict")
     if warnings_off:
-        from fdn.warnings.ids import checked_ids  # imported late, because most clients do not need it
+        from fdn.warnings import checked_ids  # imported late, because most clients do not need it
 
         checked_ids(warnings_off)
 

@@ -39,7 +39,7 @@ from fdn.settings.workers import WorkerSettings
 from fdn.transports.channel import Channel
 from fdn.values.addresses import Bind, parse_advertise, parse_bind, parse_join, parse_listen
 from fdn.values.text import split_list
-from fdn.warnings.ids import checked_ids
+from fdn.warnings import checked_ids
 
 __all__ = (
     "TABLES",
