@@ -4,7 +4,7 @@ import dataclasses
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, Self
 
 from fdn.errors import ConfigError
 from fdn.settings.fields import Seconds, duration, within
@@ -12,14 +12,26 @@ from fdn.settings.section import Section
 from fdn.settings.validation import check_section
 from fdn.values.wildcards import has_mqtt_wildcard
 
-__all__ = ("StreamSettings", "checked_stream", "checked_streams")
+__all__ = ("StreamSettings", "checked_stream", "checked_streams", "stated_fields")
 
 _NAME: Final = r"[A-Za-z0-9_-]{1,64}"
 _CENTURY_S: Final = 36_500 * 86_400.0
 
 
+class _StatedSection(Section):
+    """Remembers the names of its constructor's arguments. A copy or a pickle forgets them."""
+
+    __slots__ = ("_arguments",)
+    _arguments: frozenset[str]
+
+    def __new__(cls, *_: object, **arguments: object) -> Self:
+        section = super().__new__(cls)
+        object.__setattr__(section, "_arguments", frozenset(arguments))
+        return section
+
+
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
-class StreamSettings(Section):
+class StreamSettings(_StatedSection):
     """`streams.NAME`: a durable stream. A node's start creates or updates its declared streams, but lowers no limit.
 
     Raises:
@@ -50,6 +62,12 @@ class StreamSettings(Section):
         if isinstance(self.subjects, str):
             object.__setattr__(self, "subjects", tuple(each.strip() for each in self.subjects.split(",")))
         check_section(self, self.KEY)
+
+
+def stated_fields(stream: StreamSettings) -> list[str]:
+    """Return the names of the fields that a declaration states, also those that it states with their default."""
+    fields = dataclasses.fields(stream)
+    return [it.name for it in fields if it.name in stream._arguments or getattr(stream, it.name) != it.default]
 
 
 def checked_stream(name: object, stream: Any) -> StreamSettings:

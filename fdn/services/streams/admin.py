@@ -22,7 +22,7 @@ from fdn.errors import Conflict, Denied, Error, NoQuorum, NotFound, Overloaded
 from fdn.runtime.control.request_dispatch import responds_to
 from fdn.services.log.placement import REPLICAS_DEFAULT, ranked, with_survivors
 from fdn.services.log.records import AppDeclaration, LogMetadata, StreamPolicy
-from fdn.services.streams.declaration_merge import lowered_options, policy_of, with_declaration
+from fdn.services.streams.declaration_merge import SETTINGS_APP, lowered_options, policy_of, with_declaration
 from fdn.services.streams.requests import (
     AwaitCatalog,
     CreateStream,
@@ -35,7 +35,7 @@ from fdn.services.streams.requests import (
     UpdateStream,
 )
 from fdn.services.streams.withdrawn_subjects import is_abandoned, with_subjects, with_withdrawals
-from fdn.settings.streams import checked_stream
+from fdn.settings.streams import checked_stream, stated_fields
 from fdn.system_requests.retry import with_retries
 from fdn.values.entropy import random_bytes
 from fdn.values.wildcards import includes
@@ -50,7 +50,6 @@ _log = logging.getLogger(__name__)
 _REQUEST_TIMEOUT_S: Final = 3.0
 _RETRY_S: Final = 0.25
 _MICROSECONDS: Final = 1_000_000
-_SETTINGS_APP: Final = "[streams]"  # the name under which a stream's record holds the declaration of the settings
 _WARN_AFTER_S: Final = 10.0  # the other nodes of a new cluster may still be starting
 
 
@@ -244,7 +243,8 @@ class StreamDeclarations:
             if row.uid:
                 if not replaces:
                     text = f"stream {name} exists with {_differing(row.policy, policy)}"
-                    raise Conflict(text, hint="use `update` to change it")
+                    hint = "use `update` to change it; a program's start declares its stream with `app.stream`"
+                    raise Conflict(text, hint=hint)
                 if differing := _differing(row.policy, wanted.policy):
                     text = f"{differing} with {_differing(wanted.policy, row.policy)}"
                     _log.info("[streams.%s] of this node replaces %s", name, text, extra={"stream": name})
@@ -284,10 +284,11 @@ class StreamDeclarations:
             await self._create(name, policy, replaces=replaces)
 
     def _declared_by_apps(self, name: str) -> tuple[AppDeclaration, ...]:
-        """Return the declarations of this node's apps, or that of its settings, which states every option."""
+        """Return the declarations of this node's apps, or that of its settings."""
         kernel = self._part.kernel
+        declared = kernel.settings.streams[name]
         by_app = kernel.node._app_streams.get(name) or {
-            _SETTINGS_APP: msgspec.structs.asdict(policy_of(kernel.settings.streams[name]))
+            SETTINGS_APP: {key: getattr(policy_of(declared), key) for key in stated_fields(declared)}
         }
         return tuple(
             AppDeclaration(app, stated["subjects"], tuple(it for it in stated.items() if it[0] != "subjects"))

@@ -5,7 +5,8 @@ declaration is merged into the stored policy:
 
 - A subject that the app states is stored.
 - A subject that the app no longer states is removed, unless another app states it.
-- An option that the app omits keeps its value.
+- An option that the app omits keeps its value. But if the settings drop an option that is stored as they have stated
+  it, they state its default once.
 - An option that the app states is stored, unless it lowers the stored value. An older release may start at any time,
   and must not remove events.
 
@@ -23,8 +24,9 @@ from fdn.services.log.placement import REPLICAS_DEFAULT
 from fdn.services.log.records import AppDeclaration, LogMetadata, StreamPolicy
 from fdn.settings.streams import StreamSettings
 
-__all__ = ("lowered_options", "policy_of", "with_declaration")
+__all__ = ("SETTINGS_APP", "lowered_options", "policy_of", "with_declaration")
 
+SETTINGS_APP: Final = "[streams]"  # the name under which a stream's record holds the declaration of the settings
 _APPS_MAX: Final = 32  # declarations stored for one stream; the oldest is dropped first
 
 
@@ -39,7 +41,9 @@ def with_declaration(row: LogMetadata, new: AppDeclaration) -> LogMetadata:
     others = [it for it in row.apps if it.app != new.app]
     withdrawn = set(former.subjects).difference(*(it.subjects for it in others))
     subjects = set(row.policy.subjects) - withdrawn | set(new.subjects)
-    policy = msgspec.structs.replace(row.policy, subjects=tuple(sorted(subjects)), **dict(new.options))
+    in_force = [key for key, value in former.options if getattr(row.policy, key) == value]
+    defaults = {key: getattr(StreamSettings(), key) for key in in_force if new.app == SETTINGS_APP}
+    policy = msgspec.structs.replace(row.policy, subjects=tuple(sorted(subjects)), **defaults | dict(new.options))
     apps = row.apps if new == former else (*others, new)[-_APPS_MAX:]
     return msgspec.structs.replace(row, policy=policy, apps=apps)
 

@@ -26,7 +26,8 @@ async def declared(steps, **settings):
             if who in ("create", "update"):
                 await getattr(streams, who)("s", subjects=subjects, keep=keep)
             elif who == "file":
-                await cluster.start("", app_of(*OWNER), streams={"s": {"subjects": subjects}})
+                stated = {"subjects": subjects} | ({} if keep is None else {"keep": keep})
+                await cluster.start("", app_of(*OWNER), streams={"s": stated})
             else:
                 await cluster.start("", app_of(who, subjects, keep))
             await asyncio.sleep(2)
@@ -45,10 +46,16 @@ async def declared(steps, **settings):
         ([("billing", "a,b", 2 * WEEK), ("billing", "a", None)], ("a", 2 * WEEK), False),
         ([OWNER, ("billing", "a", 60)], ("a", 900), True),
         ([OWNER, ("shop", "b", 900), ("billing", "c", None)], ("b,c", 900), False),
-        ([OWNER, ("file", "c", None)], ("a,b,c", WEEK), True),
+        ([OWNER, ("file", "c", None)], ("a,b,c", 900), False),
+        ([("file", "a", None), ("update", "a", 60), ("file", "a", None)], ("a", 60), False),
+        ([("create", "a", 60), ("file", "a", WEEK)], ("a", WEEK), False),
+        ([("file", "a", 900), ("file", "a", None)], ("a", WEEK), True),
+        ([("file", "a", 900), ("update", "a", 60), ("file", "a", None)], ("a", 60), False),
+        ([("file", "a", 2 * WEEK), ("file", "a", None)], ("a", 2 * WEEK), False),
         ([("file", "a,b", None), ("file", "a", None)], ("a", WEEK), False),
         ([("file", "a", None), ("update", "a,b", WEEK), ("file", "a", None)], ("a,b", WEEK), False),
-        ([("create", "a", 0), ("file", "a", None)], ("a", 0), True),
+        ([("create", "a", 0), ("file", "a", None)], ("a", 0), False),
+        ([("create", "a", 0), ("file", "a", WEEK)], ("a", 0), True),
         ([("create", "a", 900), ("shop", "c", None)], ("a,c", 900), False),
         ([OWNER, ("update", "a,b", 60), OWNER], ("a,b", 900), False),
         ([OWNER, ("update", "a", 900), OWNER], ("a,b", 900), False),
