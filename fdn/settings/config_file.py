@@ -64,6 +64,8 @@ _KERNEL_FIELDS: Final = dict(kernel_fields())
 _PART_SECTIONS: Final = frozenset(part_sections())  # each is imported only if a source names it
 _ENVIRONMENT: Final = "environment"
 _SECTIONS: Final = frozenset(key.partition(".")[0] for key in _KERNEL_FIELDS if "." in key) | _PART_SECTIONS
+# In these sections, a table without options declares something too. An empty `[services.NAME]` would hide `"*"`.
+_DECLARING_SECTIONS: Final = ("federation", "streams")
 # The options of each section that has named tables, such as `[services.NAME]`.
 _OPTIONS: Final = {
     section: {field.name: field for field in dataclasses.fields(table)} for section, table in TABLES.items()
@@ -157,10 +159,14 @@ def load(
     origins = _Origins()
     overridden: dict[str, tuple[str, object]] = {}
     environment = ""
+    empty_tables: list[str] = []
     for source in sources:
         for found in source:
             if found.key == _ENVIRONMENT:
                 environment = _environment(found)
+                continue
+            if _is_empty_table(found.key, found.raw):
+                empty_tables.append(found.key)
                 continue
             value = _read_value(found)
             if values.get(found.key, value) != value:
@@ -171,7 +177,7 @@ def load(
         if origins[key] == "default":
             values[key], origins[key] = value, f"environment {environment}"
     return LoadedSettings(
-        settings=_assemble(values, origins),
+        settings=_assemble(values, origins, empty_tables),
         origins=origins,
         ignored=tuple(f"{name} (did you mean {near}?)" if near else name for name, near in unknown.items()),
         files=tuple(paths),
@@ -252,7 +258,7 @@ def _from_file(path: Path, source: str, skipped_keys: frozenset[str] = frozenset
         # `live_values` reads `config.SECTION`
         if key in skipped_keys or (key.startswith("config.") and isinstance(raw, Mapping)):
             continue
-        if field_of(key) is None and key != _ENVIRONMENT:
+        if field_of(key) is None and key != _ENVIRONMENT and not _is_empty_table(key, raw):
             raise _unknown_key_error(key, raw, where, path=str(path), line=line or 0)
         yield _RawSetting(key, raw, where, typed=True)
 
@@ -312,10 +318,15 @@ def _leaves(tree: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
 def _table_options(prefix: str, tree: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
     """Yield the options of named tables. `[services.billing.invoices]` equals `[services."billing.invoices"]`."""
     for name, value in tree.items():
-        if isinstance(value, Mapping):
+        if isinstance(value, Mapping) and not _is_empty_table(f"{prefix}.{name}", value):
             yield from _table_options(f"{prefix}.{name}", value)
         else:
             yield f"{prefix}.{name}", value
+
+
+def _is_empty_table(key: str, raw: object) -> bool:
+    """Return whether a key names a link or a stream, and states none of its options."""
+    return raw == {} and key.rpartition(".")[0] in _DECLARING_SECTIONS
 
 
 def field_of(key: str) -> "dataclasses.Field[Any] | None":
@@ -448,11 +459,14 @@ def _entries(key: str, text: str) -> list[Any]:
     ]
 
 
-def _assemble(values: Mapping[str, object], origins: Mapping[str, str]) -> Settings:
+def _assemble(values: Mapping[str, object], origins: Mapping[str, str], empty_tables: Iterable[str]) -> Settings:
     """Build `Settings`, with its sections and named tables, from validated values by full key."""
     arguments: dict[str, Any] = {}
     nested: dict[str, dict[str, object]] = {}
     tables: dict[str, dict[str, dict[str, Any]]] = {section: {} for section in TABLES}
+    for key in empty_tables:
+        section, _, name = key.partition(".")
+        tables[section][name] = {}
     for key, value in values.items():
         section, dot, name = key.partition(".")
         if section in TABLES:

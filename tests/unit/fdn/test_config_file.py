@@ -271,3 +271,12 @@ def test_a_variable_is_what_was_meant(key, written, meant, monkeypatch):
 def test_a_refused_tag_names_its_cause(tag, cause):
     with pytest.raises(ConfigError, match=cause):
         load({"tags": tag}, files=[])
+
+
+def test_an_empty_table_declares_its_link_or_stream(folder: Path) -> None:
+    assert list(loaded(folder, "[federation.east]\n").settings.federation) == ["east"]
+    assert list(loaded(folder, "", env={"FDN_FEDERATION": '{"east": {}}'}).settings.federation) == ["east"]
+    assert not loaded(folder, "[federation]\n[streams]\n[services.math]\n").settings.services
+    assert "streams.orders has no subjects" in refused(folder, "[streams.orders]\n")
+    found = loaded(folder, "[streams.orders]\n", env={"FDN_STREAMS__ORDERS__SUBJECTS": "orders.>"})
+    assert found.settings.streams["orders"].subjects == ("orders.>",)
