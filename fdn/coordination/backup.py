@@ -45,7 +45,7 @@ __all__ = ("PERMISSIONS", "ConsensusBackup", "MetadataBackup", "store_of")
 
 PERMISSIONS: Final = "permissions"
 _KERNEL_KEYS: Final = "fdn/"
-_TIMER_KEYS: Final = "fdn.every/"  # a new cluster's timers write these keys by themselves
+_AUTOMATIC_KEYS: Final = ("fdn.every/", "fdn.federation/")  # a new cluster's timers and links write these themselves
 _OPERATIONS_MAX: Final = 128  # per transaction
 # The operations that a restore executes concurrently.
 _IN_FLIGHT_MAX: Final = 16
@@ -213,7 +213,7 @@ class ConsensusBackup(_StoreWriter):
 
     def is_data(self, record: BackupRecord) -> bool:
         if record.name == KEYS:
-            return not all(key.startswith(_TIMER_KEYS) for key, _ in record.rows)
+            return not all(key.startswith(_AUTOMATIC_KEYS) for key, _ in record.rows)
         return record.name != PERMISSIONS and super().is_data(record)
 
     async def keep_alive(self) -> None:
@@ -278,7 +278,7 @@ class ConsensusBackup(_StoreWriter):
         found = []
         if KEYS in names:
             async for entries in self._existing_entries():
-                if used := [it["key"] for it in entries if not it["key"].startswith(_TIMER_KEYS)]:
+                if used := [it["key"] for it in entries if not it["key"].startswith(_AUTOMATIC_KEYS)]:
                     found.append(f"{KEYS}/{used[0]}")
                     break
         if any(name.startswith("queues/") for name in names):
@@ -342,7 +342,7 @@ class ConsensusBackup(_StoreWriter):
         rows: list[BackupRow] = []
         if math.isinf(after := max(self.run.keeps_after, self.run.backup_revision)):
             return rows
-        await store_of(self.run).read(_TIMER_KEYS)  # any read waits for a leader
+        await store_of(self.run).read(_AUTOMATIC_KEYS[0])  # any read waits for a leader
         while page := await self.send_request(await self._leader(), "items", (name, after)):
             rows += [("", item) for item in page]
             after = _decode_item(page[-1]).number
@@ -391,7 +391,7 @@ class ConsensusBackup(_StoreWriter):
         self.run.notes.append(f"a program has deleted the restored keys {first_names(missing, _NAMES_SHOWN)}")
 
     async def commit(self) -> None:
-        if reverted := sorted(key for key in self._reverted if not key.startswith(_TIMER_KEYS)):
+        if reverted := sorted(key for key in self._reverted if not key.startswith(_AUTOMATIC_KEYS)):
             shown = first_names(reverted, _REVERTED_SHOWN)
             self.run.notes.append(f"the backup has undone programs' changes since the restore began, in keys: {shown}")
         if self._authorized and (why := await self._restore_permissions(Authorized.parse(self._authorized))):

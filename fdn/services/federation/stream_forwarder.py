@@ -28,6 +28,7 @@ from fdn.services.streams.consumers.event import unpack_events
 from fdn.services.streams.consumers.part import ConsumersPart
 from fdn.services.streams.consumers.replay import stream_uid
 from fdn.services.streams.consumers.requests import POLL_S, FindStreams, ReadEvents
+from fdn.services.streams.part import StreamsPart
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
 if TYPE_CHECKING:
@@ -93,6 +94,7 @@ class StreamForwarder:
         self._record = MetadataRecord(store, f"fdn.federation/{link}", dict[str, PatternPosition])
         self._positions: dict[str, PatternPosition] = {}  # by pattern
         self._unsaved: dict[tuple[str, str], StreamPosition] = {}  # by pattern and stream
+        self._save_lock = asyncio.Lock()
         self._readers: dict[tuple[str, tuple[str, ...]], asyncio.Task[None]] = {}  # by stream and patterns
         self._began_at = kernel.loop.time()  # from when a pattern without a position is forwarded
         self._problem = ""
@@ -150,18 +152,20 @@ class StreamForwarder:
 
     async def _save(self, since: float = 0.0) -> None:
         """Merge the unsaved positions into the record. If another gateway writes first, the next check repeats it."""
-        stored, revision = await self._record.read(_TIMEOUT_S)
-        positions = {it: self._positions.get(it) or PatternPosition(since) for it in self._patterns} | (stored or {})
-        is_changed = positions.keys() != (stored or {}).keys()
-        unsaved = dict(self._unsaved)
-        for (pattern, stream), position in unsaved.items():
-            known = positions[pattern].streams.get(stream, _NO_POSITION)
-            if known.uid != position.uid or known.next < position.next:
-                positions[pattern].streams[stream] = position
-                is_changed = True
-        if not is_changed or await self._record.replace(positions, revision, {}, _TIMEOUT_S):
-            self._positions = positions
-            self._unsaved = {key: it for key, it in self._unsaved.items() if it is not unsaved.get(key)}
+        async with self._save_lock:
+            stored, revision = await self._record.read(_TIMEOUT_S)
+            positions = {it: self._positions.get(it) or PatternPosition(since) for it in self._patterns}
+            positions |= stored or {}
+            is_changed = positions.keys() != (stored or {}).keys()
+            unsaved = dict(self._unsaved)
+            for (pattern, stream), position in unsaved.items():
+                known = positions[pattern].streams.get(stream, _NO_POSITION)
+                if known.uid != position.uid or known.next < position.next:
+                    positions[pattern].streams[stream] = position
+                    is_changed = True
+            if not is_changed or await self._record.replace(positions, revision, {}, _TIMEOUT_S):
+                self._positions = positions
+                self._unsaved = {key: it for key, it in self._unsaved.items() if it is not unsaved.get(key)}
 
     async def _read(self, port: "Port", stream: str, patterns: tuple[str, ...]) -> None:
         try:
@@ -172,10 +176,14 @@ class StreamForwarder:
     async def _forward_stream(self, port: "Port", stream: str, patterns: tuple[str, ...]) -> None:
         """Forward a stream's events over one connection, until an error."""
         uid = await stream_uid(port, stream, patterns[0])
+        await self._save()  # a restore may have replaced the record while the stream was closed
+        # A restored stream has a new uid, but keeps its numbers. Only a restore leaves gaps.
+        catalog = (await self._kernel.load(StreamsPart)).catalog
+        is_restored = bool(catalog.metadata(stream).gaps)
         starts = {}  # by pattern; 0 is the oldest event
         for pattern in patterns:
             known = self._position(pattern, stream)
-            starts[pattern] = known.next if known.uid == uid else 0
+            starts[pattern] = known.next if known.uid == uid or (known.uid and is_restored) else 0
         undelivered: collections.deque[_SentPage] = collections.deque()
         connection = self._connection(patterns[0])
         while True:
@@ -189,7 +197,8 @@ class StreamForwarder:
                     raise NotFound(f"stream {stream} was created again")
                 found = unpack_events(page["events"])
                 if 0 < start < min(page["first"], found[0].sequence if found else page["first"]):
-                    self._live.report_lost(pattern, f"retention of stream {stream} came first", page["first"] - start)
+                    if lost := catalog.metadata(stream).count(start - 1, page["first"] - 1):
+                        self._live.report_lost(pattern, f"retention of stream {stream} came first", lost)
                     starts[pattern] = page["first"]
                 events |= {it.sequence: it for it in found}
                 ends.append(max(start, page["next"]))

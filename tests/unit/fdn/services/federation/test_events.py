@@ -12,6 +12,7 @@ from fdn.client.memory_socket import MemoryClientSocket
 from fdn.runtime.membership.identity import NodeIdentity
 from fdn.services.federation.event_forwarder import EventForwarder
 from fdn.testing import until, virtual
+from tests.unit.fdn.services.backup.test_restore import backed_up, restored
 from tests.unit.fdn.services.federation.bridges import World
 
 ORDERS = {"events": ["orders.>"]}
@@ -344,3 +345,26 @@ async def test_at_least_once_casts_are_handled_beyond_a_cut(monkeypatch: pytest.
             await asyncio.sleep(1)
         await asyncio.sleep(30)
         assert handled == set(range(30))
+
+
+@pytest.mark.parametrize("is_declared", [False, True])
+@virtual
+async def test_a_link_goes_on_from_its_position_after_a_restore(is_declared: bool):
+    link = {"gateways": ["w1"], **ORDERS}
+    async with World() as world:
+        west = await world.start("west", "w1", east={})
+        east = await world.start("east", "e1", with_stream(), west=link)
+        heard = await listen(west)
+        await publish_slowly(east, range(5))
+        await asyncio.sleep(1)
+        assert heard == list(range(5))
+        blocks = await backed_up(east)
+    async with World() as world:
+        west = await world.start("west", "w1", east={})
+        heard = await listen(west)
+        east = await world.start("east", "e1", *[with_stream()] * is_declared, west=link)
+        await asyncio.sleep(10)
+        await restored(east, blocks)
+        await publish_slowly(east, range(5, 8))
+        await asyncio.sleep(5)
+        assert heard == [5, 6, 7]
