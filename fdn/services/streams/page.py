@@ -8,7 +8,15 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from fdn.errors import BadRequest, Conflict, NotFound
-from fdn.services.dashboard.details.queries import Parameters, SystemRequester, given, history, matching, request_typed
+from fdn.services.dashboard.details.queries import (
+    Parameters,
+    SystemRequester,
+    given,
+    history,
+    matching,
+    refuse_changed,
+    request_typed,
+)
 from fdn.services.streams.consumers.requests import (
     DropDeadLetters,
     GroupQuery,
@@ -85,30 +93,32 @@ async def group_history(ask: SystemRequester, parameters: Parameters) -> dict[st
 
 
 async def letter_selection(send_request: SystemRequester, parameters: Parameters) -> dict[str, Any]:
-    """The sequence numbers of the oldest dead letters of one group, for the dialog of a bulk action."""
+    """The sequence number and time of the oldest dead letters of one group, for the dialog of a bulk action."""
     dead = await request_typed(
         send_request, ListDeadLetters(parameters["stream"], parameters["group"], limit=_SELECTED_MAX)
     )
-    selected = [row["sequence"] for row in dead["letters"]]
+    selected = [(row["sequence"], row["at"]) for row in dead["letters"]]
     rest = f"These are the oldest of {dead['total']:,}. Repeat the action, or use `fdn stream dead`."
     return {"selected": selected, "count": len(selected), "note": rest if dead["total"] > len(selected) else ""}
 
 
 async def settle_all(kind: type[GroupQuery[int]], send_request: SystemRequester, fields: Mapping[str, Any]) -> None:
-    """Retry or drop the `selected` dead letters of one group."""
+    """Retry or drop the `selected` dead letters of one group, except those that have failed again since."""
 
     async def settle_one(request: GroupQuery[int]) -> int:
         with contextlib.suppress(NotFound):
             return await request_typed(send_request, request)
         return 0
 
-    requests = [kind(*_one_letter({**fields, "sequence": it})) for it in fields["selected"]]
+    selected = {(sequence, at): _one_letter({**fields, "sequence": sequence}) for sequence, at in fields["selected"]}
+    present = (await letter_selection(send_request, fields))["selected"]
+    requests = [kind(*selected[it]) for it in present if it in selected]
     count = 0
     for batch in itertools.batched(requests, _SETTLED_AT_ONCE, strict=False):
         count += sum(await asyncio.gather(*map(settle_one, batch)))
-    if count < len(requests):
+    if count < len(selected):
         raise Conflict(
-            f"the action has changed {count:,} of the {len(requests):,} selected dead letters",
+            f"the action has changed {count:,} of the {len(selected):,} selected dead letters",
             hint="the other letters have been retried or dropped meanwhile",
         )
 
@@ -120,6 +130,8 @@ async def letter(ask: SystemRequester, parameters: Parameters) -> dict[str, Any]
 
 async def settle(kind: type[GroupQuery[int]], ask: SystemRequester, fields: Mapping[str, Any]) -> None:
     """Retry or drop one dead letter."""
+    shown = await request_typed(ask, ShowDeadLetter(*_one_letter(fields)))
+    refuse_changed("the dead letter", shown["at"], fields)
     await request_typed(ask, kind(*_one_letter(fields)))
 
 

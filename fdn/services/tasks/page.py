@@ -185,7 +185,9 @@ async def _stored_schedule(send_request: SystemRequester, fields: Mapping[str, A
 async def change_one(
     kind: type[CancelTasks | RetryTasks], send_request: SystemRequester, fields: Mapping[str, Any]
 ) -> None:
-    """Retry or cancel one task."""
+    """Retry or cancel one task. A cancellation also ends a task that has advanced since the page showed it."""
+    if kind is RetryTasks:
+        await _refuse_changed_task(send_request, fields)
     if not await request_typed(send_request, kind(fields["task"], [fields["id"]])):
         state = (await request_typed(send_request, GetTask(fields["id"], fields["task"]))).state
         raise BadRequest(f"nothing was changed, because the task is {state} by now")
@@ -193,9 +195,20 @@ async def change_one(
 
 async def retry_from(send_request: SystemRequester, fields: Mapping[str, Any]) -> None:
     """Retry a workflow from one of its steps."""
+    await _refuse_changed_task(send_request, fields)
     if not await request_typed(send_request, ResumeWorkflow(fields["task"], fields["id"], fields["step"])):
         state = (await request_typed(send_request, GetTask(fields["id"], fields["task"]))).state
         raise BadRequest(f"nothing was changed, because the workflow is {state} by now")
+
+
+async def _refuse_changed_task(send_request: SystemRequester, fields: Mapping[str, Any]) -> None:
+    info = await request_typed(send_request, GetTask(fields["id"], fields["task"]))
+    refuse_changed(f"the task {info.id!r}", _state_fingerprint(info), fields)
+
+
+def _state_fingerprint(info: TaskInfo) -> int:
+    """Return a checksum of a task's state and of the time at which it entered that state."""
+    return fingerprint((info.state, info.scheduled_at if info.state == "scheduled" else info.finished_at))
 
 
 async def signal(send_request: SystemRequester, fields: Mapping[str, Any]) -> None:
@@ -217,14 +230,17 @@ async def signal(send_request: SystemRequester, fields: Mapping[str, Any]) -> No
 async def select_all(
     kind: type[CancelTasks | RetryTasks], send_request: SystemRequester, parameters: Parameters
 ) -> dict[str, Any]:
-    """The names and ids of the tasks that a bulk action would change, for its dialog. Nothing is changed."""
-    selected: list[tuple[str, str]] = []
+    """The name, id and `seen` of each task that a bulk action would change, for its dialog. Nothing is changed."""
+    selected: list[tuple[str, str, int]] = []
+    seen: dict[tuple[str, str], int] = {}
 
     async def pretend(request: Request[Any]) -> Any:
         if isinstance(request, CancelTasks | RetryTasks):
-            selected.extend((request.name, it) for it in request.ids)
+            selected.extend((request.name, it, seen[request.name, it]) for it in request.ids)
             return request.ids
-        return await request_typed(send_request, request)
+        page = await request_typed(send_request, request)
+        seen.update(((it.name, it.id), _state_fingerprint(it)) for it in page.tasks)
+        return page
 
     query = _bulk_query(parameters)
     count, skipped = await cancel_or_retry_all(pretend, kind, query, time.time(), _CHANGED_PAGES_MAX)
@@ -240,8 +256,11 @@ async def select_all(
 async def change_all(
     kind: type[CancelTasks | RetryTasks], send_request: SystemRequester, fields: Mapping[str, Any]
 ) -> None:
-    """Retry or cancel those of the `selected` tasks that the list's filters still select."""
-    selected = {(name, task_id) for name, task_id in fields["selected"]}
+    """Retry or cancel those of the `selected` tasks that the list's filters still select.
+
+    A retry leaves out a task that has run again since the dialog counted it.
+    """
+    selected = {(name, task_id): seen for name, task_id, seen in fields["selected"]}
     unlisted = set(selected)
 
     async def send(request: Request[Any]) -> Any:
@@ -249,6 +268,8 @@ async def change_all(
         if isinstance(request, ListTasks):
             reply.tasks = [it for it in reply.tasks if (it.name, it.id) in unlisted]
             unlisted.difference_update((it.name, it.id) for it in reply.tasks)
+            if kind is RetryTasks:
+                reply.tasks = [it for it in reply.tasks if selected[it.name, it.id] == _state_fingerprint(it)]
             reply.next = reply.next if unlisted else ""
         return reply
 
@@ -256,7 +277,7 @@ async def change_all(
     if count < len(selected):
         raise Conflict(
             f"the action has changed {count:,} of the {len(selected):,} selected tasks",
-            hint="the other tasks have left the selection, or need an action by id",
+            hint="the other tasks have changed meanwhile, or need an action by id",
         )
 
 
@@ -302,7 +323,7 @@ def _step(info: StepInfo) -> dict[str, Any]:
 
 def _row(info: TaskInfo) -> dict[str, Any]:
     row: dict[str, Any] = plain(msgspec.structs.replace(info, args=[], kwargs={}, result=None))
-    return row | {"task": info.name, "name": f"{info.name} {info.id}"}
+    return row | {"task": info.name, "name": f"{info.name} {info.id}", "seen": _state_fingerprint(info)}
 
 
 def _text(value: Any) -> str:

@@ -58,8 +58,8 @@ const LETTERS = [
   ui.column("Subject", "subject"),
   ui.prose("Error", "error"),
   ui.figure("Attempts", "attempts"),
-  ui.figure("Action", null, (_, { stream, group, sequence }) => {
-    const [letter, about] = [{ stream, group, sequence }, `event ${sequence} for ${group}`];
+  ui.figure("Action", null, (_, { stream, group, sequence, at }) => {
+    const [letter, about] = [{ stream, group, sequence, seen: at }, `event ${sequence} for ${group}`];
     const done = () => change(NO_LETTER); // the traceback goes with its letter
     return h(
       ".tools",

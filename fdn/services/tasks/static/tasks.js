@@ -68,11 +68,13 @@ function progressOf({ progress, state }) {
   );
 }
 
-const buttons = ({ task, id, ...row }) =>
+const buttons = ({ task, id, seen, ...row }) =>
   changesOf(row.state)
     .filter(({ verb }) => verb !== "retry" || !row.waits_for.length)
     .map((change) => (change.verb === "retry" && isParked(row) ? RESUME : change))
-    .map(({ label, verb, effect }) => action(label, `task.${verb}`, { task, id }, { about: `${task} ${id}`, effect }));
+    .map(({ label, verb, effect }) =>
+      action(label, `task.${verb}`, { task, id, seen }, { about: `${task} ${id}`, effect }),
+    );
 
 function signalButton({ task, id, finished_at, steps }) {
   const awaited = steps.find(({ kind, state }) => kind === "signal" && state === "waiting")?.name ?? "";
@@ -175,7 +177,7 @@ const TASKS = [
 ];
 
 /** The steps on a time line. The bar of a wait is pale, and reaches the right edge while the wait lasts. */
-function stepsCard({ task, id, state, steps, end }) {
+function stepsCard({ task, id, seen, state, steps, end }) {
   const start = steps[0].started_at;
   const span = Math.max(...steps.map((it) => Math.max(it.started_at, it.finished_at || end))) - start || 1;
   const bar = (_, { kind, state, started_at, finished_at }) => {
@@ -192,10 +194,11 @@ function stepsCard({ task, id, state, steps, end }) {
     Object.entries({ Error: error, Arguments: given, Result: result || (size > 1 && bytes(size)), Key: key })
       .filter(([, text]) => text)
       .map(([title, text]) => h("div", { style: "overflow-wrap:anywhere" }, ui.quiet(title, " "), ui.code(text)));
+  const about = `${task} ${id}`;
   const retry = (_, { step, kind, name }) =>
     kind !== "undo" &&
     steps.findIndex((it) => it.name === step) === Number(name) &&
-    action("Retry from here", "task.retry_from", { task, id, step }, { about: `${task} ${id}`, effect: FROM_STEP });
+    action("Retry from here", "task.retry_from", { task, id, seen, step }, { about, effect: FROM_STEP });
   const columns = [
     ui.moment("Started", "started_at"),
     ui.column("Step", "step", (name, { child_id: id, kind }) => [
