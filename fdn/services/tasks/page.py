@@ -277,7 +277,7 @@ async def change_all(
     if count < len(selected):
         raise Conflict(
             f"the action has changed {count:,} of the {len(selected):,} selected tasks",
-            hint="the other tasks have changed meanwhile, or need an action by id",
+            hint="the other tasks have left the selection, or need an action by id",
         )
 
 
