@@ -86,7 +86,8 @@ async def _tie_to_worker(worker: RemoteWorker, subscription: DurableSubscription
     worker.on_change = on_change
     if worker.is_leaving:
         await subscription.close()
-    try:
-        await subscription.wait_closed()
-    except Exception as error:
-        worker.refuse(error)
+    # Unlike `wait_closed`, this lets the subscription wait for a stream that was removed.
+    await subscription._ended.wait()
+    subscription._is_noticed = True
+    if subscription.error is not None:
+        worker.refuse(subscription.error)

@@ -308,6 +308,24 @@ async def test_a_consumer_sets_the_pause_before_its_retry():
 
 
 @virtual
+async def test_a_consumer_outlasts_its_stream_but_not_its_group():
+    seen = []
+    async with Cluster(1) as cluster:
+        node = cluster[0]
+        await node.streams.create("orders", "orders.>")
+        await thin(cluster.client(), "fdn.durable.g", lambda it: seen.append(it["payload"]), {"pattern": "orders.>"})
+        await node.streams.delete("orders")
+        await cluster.advance(5)
+        await node.streams.create("orders", "orders.>")
+        await node.publish("orders.paid", 1)
+        await cluster.advance(5)
+        await node.ask(node.id, "fdn.stream.group.delete", {"stream": "orders", "group": "g"})
+        await node.publish("orders.paid", 2)
+        await cluster.advance(5)
+        assert seen == [1]
+
+
+@virtual
 async def test_a_worker_needs_its_permission_and_no_other(tmp_path):
     folder, files = KeyFolder(tmp_path), {}
     folder.init()
