@@ -296,20 +296,21 @@ class StreamDeclarations:
         )
 
     def problems(self) -> Iterator[Problem]:
-        """Yield a notice for each stream that this node declares with a lower option than is stored."""
+        """Yield a notice for each stream that this node declares with another option than is stored."""
         for name in self._part.kernel.settings.streams:
             if name in self.pending or not (row := self._catalog.metadata(name)).uid:
                 continue
-            wanted = functools.reduce(with_declaration, self._declared_by_apps(name), row).policy
-            if kept := lowered_options(row.policy, wanted):
-                stored = ", ".join(f"{key}={value}" for key, value in kept.items())
+            stated = {key: value for app in self._declared_by_apps(name) for key, value in app.options}
+            wanted = msgspec.structs.replace(row.policy, **stated)
+            if kept := lowered_options(row.policy, wanted) | lowered_options(wanted, row.policy):
+                stored = ", ".join(f"{key}={getattr(row.policy, key)}" for key in kept)
                 declared = ", ".join(f"{key}={getattr(wanted, key)}" for key in kept)
                 yield Problem(
                     kind="stream_limit_differs",
                     subject=name,
                     level="notice",
                     sentence=f"Stream {name} has {stored}, and a node declares {declared}",
-                    reason=f"a start lowers no limit; change the declaration, or run `fdn stream update {name}`",
+                    reason=f"a start keeps that; change the declaration, or run `fdn stream update {name}`",
                     look=f"fdn stream info {name}",
                 )
 

@@ -7,8 +7,9 @@ declaration is merged into the stored policy:
 - A subject that the app no longer states is removed, unless another app states it.
 - An option that the app omits keeps its value. But if the settings drop an option that is stored as they have stated
   it, they state its default once.
-- An option that the app states is stored, unless it lowers the stored value. An older release may start at any time,
-  and must not remove events.
+- An option that the app states as before keeps its value, which an operator may have changed.
+- An option that the app states anew is stored, unless it lowers the stored value. An older release may start at any
+  time, and must not remove events.
 
 An older node or a restore drops the stored declarations. The stored subjects then belong to no app, so a lost
 declaration never removes one.
@@ -42,8 +43,10 @@ def with_declaration(row: LogMetadata, new: AppDeclaration) -> LogMetadata:
     withdrawn = set(former.subjects).difference(*(it.subjects for it in others))
     subjects = set(row.policy.subjects) - withdrawn | set(new.subjects)
     in_force = [key for key, value in former.options if getattr(row.policy, key) == value]
-    defaults = {key: getattr(StreamSettings(), key) for key in in_force if new.app == SETTINGS_APP}
-    policy = msgspec.structs.replace(row.policy, subjects=tuple(sorted(subjects)), **defaults | dict(new.options))
+    dropped = set(in_force).difference(dict(new.options)) if new.app == SETTINGS_APP else ()
+    changes = {key: getattr(StreamSettings(), key) for key in dropped}
+    changes |= (option for option in new.options if option not in former.options)
+    policy = msgspec.structs.replace(row.policy, subjects=tuple(sorted(subjects)), **changes)
     apps = row.apps if new == former else (*others, new)[-_APPS_MAX:]
     return msgspec.structs.replace(row, policy=policy, apps=apps)
 

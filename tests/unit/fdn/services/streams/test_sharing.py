@@ -19,7 +19,7 @@ def app_of(name, subjects, keep=None):
 
 
 async def declared(steps, **settings):
-    """Return the stream's subjects, its retention, and whether a lower declaration is listed, after the steps."""
+    """Return the stream's subjects, its retention, and whether a differing declaration is listed, after the steps."""
     async with Cluster(1, **settings) as cluster:
         streams = cluster[0].streams
         for who, subjects, keep in steps:
@@ -42,6 +42,8 @@ async def declared(steps, **settings):
         ([OWNER, ("shop", "c", None)], ("a,b,c", 900), False),
         ([("shop", "c", None), OWNER], ("a,b,c", WEEK), True),
         ([OWNER, ("shop", "c", 60)], ("a,b,c", 900), True),
+        ([OWNER, ("update", "a,b", 60), OWNER], ("a,b", 60), True),
+        ([OWNER, ("update", "a,b", 60), ("billing", "a,b", 1000)], ("a,b", 1000), True),
         ([OWNER, ("shop", "c", 0)], ("a,b,c", 0), True),
         ([("billing", "a,b", 2 * WEEK), ("billing", "a", None)], ("a", 2 * WEEK), False),
         ([OWNER, ("billing", "a", 60)], ("a", 900), True),
@@ -50,14 +52,13 @@ async def declared(steps, **settings):
         ([("file", "a", None), ("update", "a", 60), ("file", "a", None)], ("a", 60), False),
         ([("create", "a", 60), ("file", "a", WEEK)], ("a", WEEK), False),
         ([("file", "a", 900), ("file", "a", None)], ("a", WEEK), True),
-        ([("file", "a", 900), ("update", "a", 60), ("file", "a", None)], ("a", 60), False),
+        ([("file", "a", 900), ("update", "a", 60), ("file", "a", None)], ("a", 60), True),
         ([("file", "a", 2 * WEEK), ("file", "a", None)], ("a", 2 * WEEK), False),
         ([("file", "a,b", None), ("file", "a", None)], ("a", WEEK), False),
         ([("file", "a", None), ("update", "a,b", WEEK), ("file", "a", None)], ("a,b", WEEK), False),
         ([("create", "a", 0), ("file", "a", None)], ("a", 0), False),
         ([("create", "a", 0), ("file", "a", WEEK)], ("a", 0), True),
         ([("create", "a", 900), ("shop", "c", None)], ("a,c", 900), False),
-        ([OWNER, ("update", "a,b", 60), OWNER], ("a,b", 900), False),
         ([OWNER, ("update", "a", 900), OWNER], ("a,b", 900), False),
         ([("shop", "c", None), ("update", "c,d", 60), ("shop", "c", None)], ("c,d", 60), False),
     ],
