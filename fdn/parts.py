@@ -309,7 +309,7 @@ PARTS: Final = [
         page="fdn.services.streams.page",
         readings="fdn.services.streams.readings:consumer_readings",
         owns=("fdn.services.streams",),
-        exports=("fdn.services.streams.consumers",),
+        exports=("fdn.services.streams.consumers", "fdn.services.streams.part"),
         drains_before="calls",
     ),
     PartOf(

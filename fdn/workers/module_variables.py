@@ -84,7 +84,7 @@ def _assignments(source: str) -> list[tuple[str, ...]]:
         nodes = [*ast.walk(ast.parse(source))]
     except SyntaxError, ValueError, RecursionError:
         return []
-    imports = {}
+    imports: dict[str, str] = {}
     for node in nodes:
         if isinstance(node, ast.Import):
             imports |= {it.asname or it.name: it.name for it in node.names}
