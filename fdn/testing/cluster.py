@@ -188,7 +188,7 @@ class Cluster(Hardware):
             *nodes: The client's seeds. The default is all running nodes, and all nodes under `under_faults`.
             name: The name of the client, and of its machine for faults. The default is the next of c1, c2 and so on.
                 The name of a closed client starts a successor on that client's machine.
-            **options: The keyword arguments of `fdn.Client`.
+            **options: The keyword arguments of `fdn.Client`, such as `timeout` and `strict`.
         """
         seeds = [*map(self._find, nodes)] or (self._running() if self._trial is None else self.nodes)
         assert seeds, "no node runs"

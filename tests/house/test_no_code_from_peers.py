@@ -46,8 +46,8 @@ BY_NAME = {
     "fdn/types.py": "a name of ours",
     "fdn/values/deferred_imports.py": "an import under `if TYPE_CHECKING:` in the source of a local handler",
     "fdn/values/pinned_release.py": "a module of ours, from the copy that the process has made",
-    "fdn/warnings/kinds.py": "a module of ours, from its constant AREAS",
     "fdn/workers/fork_safety.py": "the modules of the node's own functions, named over a private socket",
+    "fdn/workers/module_variables.py": "a module that the node's own script imports, named over a private socket",
     "fdn/workers/pinned_code.py": "the source of the node's own modules, sent over a private socket",
 }
 # A node pickles only for its own worker processes, over a socket pair.

@@ -46,11 +46,14 @@ def test_all_call_all_and_hear_all(topology: str):
             heard: list[tuple[str, str]] = []
 
             def hearing(me: str) -> Callable[[str], None]:
-                return lambda by: heard.append((by, me))
+                def hear(by: str) -> None:
+                    heard.append((by, me))
+
+                return hear
 
             for node in nodes:
                 node.serve("who", lambda name=node.name: name)
-                await node.subscribe("news", hearing(node.name), payload=str)
+                await node.subscribe("news", hearing(node.name))
             await until(lambda: all(len(node.offers()) == COUNT and all(node.offers().values()) for node in nodes))
             for node in nodes:
                 for other in nodes:

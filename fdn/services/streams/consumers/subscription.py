@@ -308,7 +308,8 @@ class DurableSubscription(OnLoop[DurableEvent[T]]):
                 since = None if from_end else self._since
                 # The last field is `adapt`: only an app's declaration may change an existing group.
                 join = JoinGroup(stream, self.pattern, self.durable, options.ordered_by, since, self._is_declared)
-                join.declared_at = self._declared_at
+                if self._declared_at:  # a node of 0.6.0 refuses that field from a client
+                    join.declared_at = self._declared_at
                 uid = await stream_uid(self._port, stream, self.pattern, timeout_s)
                 group_id = await self._port.send_request(join, timeout_s)
                 consumer = f"{self._consumer_id}-{next(self._joins)}"  # each feed numbers its pulls from 1

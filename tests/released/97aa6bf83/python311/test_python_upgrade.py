@@ -1,5 +1,6 @@
 """Workflows that 0.6.0 has left waiting end as they would have on the Python that recorded them."""
 
+import gc
 import json
 import tarfile
 from pathlib import Path
@@ -12,6 +13,15 @@ HERE = Path(__file__).parent
 
 # An unloading drops the coroutines of the parts that have not begun.
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine 'Interpreter.run' was never awaited")
+
+
+@pytest.fixture(autouse=True)
+def collected_at_the_end():
+    """Python cannot issue that warning from a collection inside a named tuple's constructor, which has no builtins."""
+    gc.disable()
+    yield
+    gc.collect()
+    gc.enable()
 
 
 @pytest.mark.parametrize("python", ["3.11", "3.14"])
