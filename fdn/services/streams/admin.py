@@ -267,10 +267,10 @@ class StreamDeclarations:
             # A record with a version and no `uid` is the tombstone of a deleted stream.
             if replaces and row.version:
                 _log.warning("[streams.%s] of this node creates the removed stream again", name, extra={"stream": name})
-            # The removed stream's last number is unknown if it had no leader. As in a restore, the time is above it.
-            purged = int(self._part.kernel.wall() * _MICROSECONDS) if row.version else 0
             uid = random_bytes(8).hex()
-            return LogMetadata(name, uid, row.version + 1, policy, epoch=1, copies=replicas, purged=purged, apps=apps)
+            return LogMetadata(
+                name, uid, row.version + 1, policy, epoch=1, copies=replicas, purged=row.purged, apps=apps
+            )
 
         try:
             async with self._lock:
@@ -334,7 +334,9 @@ class StreamDeclarations:
         if not row.uid:
             raise no_such_stream(row.name)
         if options is None:
-            return LogMetadata(row.name, version=row.version + 1)
+            # A successor counts on from `purged`. The time is above the last number, which only a leader knows.
+            purged = int(self._part.kernel.wall() * _MICROSECONDS)
+            return LogMetadata(row.name, version=row.version + 1, purged=purged)
         policy = policy_of(checked_stream(row.name, {**msgspec.structs.asdict(row.policy), **options}))
         self._check_subjects(row.name, policy)
         if policy == row.policy:
