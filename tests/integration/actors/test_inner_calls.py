@@ -109,6 +109,17 @@ async def test_an_inner_call_with_other_arguments_is_another_call():
         assert await order.place() == 31
 
 
+@virtual
+async def test_a_retry_that_gets_an_earlier_reply_and_changes_a_later_call_is_refused():
+    async with Cluster(1, app=shop(OSError("no database"), amounts=[30, 20])) as cluster:
+        order = cluster[0].actor("order", "a", id="order-1")
+        with pytest.raises(fdn.RemoteError):
+            await order.place()
+        with pytest.raises(fdn.Conflict, match="has not repeated"):
+            await order.place()
+        assert await cluster[0].actor("stock", "tea").take(0) == 51
+
+
 class Basket(pydantic.BaseModel):
     numbers: set[int]
 

@@ -71,7 +71,7 @@ def test_the_unit_runs_in_the_folder_of_the_app_and_a_closed_folder_is_named(tmp
     assert f"{tmp_path} is closed to other users" in err
 
 
-@pytest.mark.parametrize("option", ["--program", "--directory"])
-def test_a_path_with_a_variable_is_refused_by_its_option(capsys, option):
-    assert run(["deploy", "systemd", "shop:app", option, "$VENV/bin/fdn"]) == 2
-    assert f"{option}': $VENV cannot be expanded" in capsys.readouterr().err
+@pytest.mark.parametrize("line", ["deploy systemd a:app --program", "deploy systemd a:app --directory", "code breaks"])
+def test_a_path_with_a_variable_is_refused(capsys, line):
+    assert run([*line.split(), "$VENV/bin/fdn"]) == 2
+    assert "$VENV cannot be expanded" in capsys.readouterr().err

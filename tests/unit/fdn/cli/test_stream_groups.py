@@ -7,7 +7,7 @@ def test_dead_letters_are_shown_retried_and_dropped(capsys, tmp_path):
             for _ in range(3):
                 events.mark_failed(KeyError(events.next(60).payload))
         assert [it["id"] for it in typed("stream dead ls billing --json")] == [f"orders/billing/{n}" for n in (1, 2, 3)]
-        assert typed("stream dead show orders/billing/2").endswith("KeyError: 72\n")
+        assert typed("stream dead show orders/billing/2").endswith("\n    KeyError: 72\n")
         assert typed("stream dead show orders 2 --json")["payload"] == 72
         for line, status in [
             ("show orders", 2),

@@ -99,7 +99,8 @@ async def test_declarations_and_their_errors():
         await streams.delete("orders")
         await node.publish("orders.new", 2)
         assert await streams.list() == []
-        assert (await streams.create("orders", "orders.>")).events == 0
+        again = await streams.create("orders", "orders.>")
+        assert (again.events, again.last > 10**15) == (0, True)  # it repeats no number of the removed stream
 
 
 @pytest.mark.long
