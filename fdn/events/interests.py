@@ -1,8 +1,8 @@
 """The publisher's routing table: the nodes that subscribe to each subject.
 
 An *interest* is a subscribed pattern with its queue group. Each member gossips its interests in its offer, so a lookup
-needs no network request. Routes are cached for up to `_ROUTES_MAX` subjects, and any change of the interests clears the
-cache.
+needs no network request. Subjects that match the same interests share one route, so a new subject costs only its match.
+Routes are cached for up to `_ROUTES_MAX` subjects, and any change of the interests clears the cache.
 
 An *absent* member is wedged or silent. It keeps its interests, but routes list it apart.
 
@@ -80,7 +80,7 @@ class _GroupMember(NamedTuple):
 
 
 class SubjectRoute:
-    """The receivers of one subject's events.
+    """The receivers of a subject's events. Subjects share a route, so it must not be changed.
 
     Attributes:
         nodes: The ids of the nodes with plain subscribers, which are in no queue group. Each node gets every event.
@@ -181,7 +181,7 @@ class Interests:
             action and a subject, and returns the error that denies them. The attribute is None without keys.
         is_stored: Whether a durable stream may store a subject. Such routes, stamped and forked ones, and those that
             skip an absent node are cached in `stored_routes`.
-        skips_links: Whether the gateways read a subject's events from its stream, so that its route omits them.
+        skips_links: Whether the gateways read a stored subject's events from its stream, so that its route omits them.
         vacancies: Learns of the queue groups that other nodes leave.
         routes: The cached routes on which an event can leave at once.
         changes: The number of changes of the table.
@@ -210,6 +210,7 @@ class Interests:
         self.on_departed: Callable[[Callable[[], None]], object] = lambda forget: None
         self.routes: dict[str, SubjectRoute] = {}
         self.stored_routes: dict[str, SubjectRoute] = {}
+        self._shared_routes: dict[tuple[int, ...], SubjectRoute] = {}  # see `route` for the key
         self.is_stored: Callable[[str], bool] = lambda subject: False
         self.skips_links: Callable[[str], bool] = lambda subject: False
 
@@ -261,9 +262,17 @@ class Interests:
         """Return the receivers of a valid subject. There may be none."""
         route = self.routes.get(subject) or self.stored_routes.get(subject)
         if route is None:
-            route = self._build_route(subject)
-            route.is_stored = self.is_stored(subject)
-            is_special = route.is_stored or route.is_stamped or route.is_forked or route.skipped
+            found, is_stored = self._matching(subject), self.is_stored(subject)
+            if is_stored and self.skips_links(subject):
+                found = [it for it in found if not it[1].queue.startswith(LINK_GROUP_PREFIX)]
+            # The index holds the matches until the next change, so their ids name them.
+            key = (is_stored, *map(id, found))
+            if (route := self._shared_routes.get(key)) is None:
+                if len(self._shared_routes) >= _ROUTES_MAX:
+                    self._shared_routes.clear()
+                route = self._shared_routes[key] = self._build_route(found)
+                route.is_stored = is_stored
+            is_special = is_stored or route.is_stamped or route.is_forked or route.skipped
             routes = self.stored_routes if is_special else self.routes
             if len(routes) >= _ROUTES_MAX:
                 routes.clear()  # an occasional reset drops the subjects that are not used again
@@ -323,6 +332,7 @@ class Interests:
         """Empty the caches in place, because the publisher holds on to them."""
         self.routes.clear()
         self.stored_routes.clear()
+        self._shared_routes.clear()
 
     def _invalidate(self) -> None:
         self.forget_routes()
@@ -366,7 +376,7 @@ class Interests:
             else [it for it in found if it[1].lost or self._may_subscribe(it[0], subject)]
         )
 
-    def _build_route(self, subject: str) -> SubjectRoute:
+    def _build_route(self, found: Iterable[tuple[str, Interest]]) -> SubjectRoute:
         # These dicts with None values are ordered sets of node ids.
         plain: dict[str, None] = {}
         groups: dict[str, list[_GroupMember]] = {}
@@ -375,10 +385,8 @@ class Interests:
         wants_all: set[str] = set()
         clients: dict[str, list[tuple[str, int]]] = {}
         has_others: set[str] = set()  # the nodes with plain subscribers that no event follows
-        for node, interest in self._matching(subject):
+        for node, interest in found:
             name, members = interest.queue, self._members_at(node, interest)
-            if name.startswith(LINK_GROUP_PREFIX) and self.skips_links(subject):
-                continue
             for member in () if name else members:
                 if member.epoch:
                     clients.setdefault(AWAY if interest.lost else node, []).append((member.id, member.epoch))

@@ -153,6 +153,7 @@ class LocalSubscriptions:
         self._closed_counts = [0, 0, 0]  # the dropped, failed and expired events of closed subscriptions
         # The cache of `of`. The receive path in `fdn.events.pubsub` reads it directly.
         self.by_subject: dict[str, SubjectSubscriptions] = {}
+        self._by_matches: dict[tuple[Subscription[Any], ...], SubjectSubscriptions] = {}  # the values of `by_subject`
 
     def __len__(self) -> int:
         return len(self._all)
@@ -258,22 +259,23 @@ class LocalSubscriptions:
         return self._patterns.matching(subject)
 
     def of(self, subject: str) -> SubjectSubscriptions:
-        """Return the local subscriptions that match a subject."""
-        return self.by_subject.get(subject) or self._match(subject)
-
-    def _match(self, subject: str) -> SubjectSubscriptions:
-        plain: list[Subscription[Any]] = []
-        members: dict[str, list[Subscription[Any]]] = {}
-        for subscription in self._patterns.matching(subject):
-            if subscription.queue:
-                members.setdefault(subscription.queue, []).append(subscription)
-            else:
-                plain.append(subscription)
-        if len(self.by_subject) >= _SUBJECTS_MAX:
-            self.by_subject.clear()
-        local = SubjectSubscriptions(plain, {name: self._group_of(tuple(group)) for name, group in members.items()})
-        self.by_subject[subject] = local
+        """Return the local subscriptions that match a subject. Subjects with the same matches share the result."""
+        local = self.by_subject.get(subject)
+        if local is None:
+            if len(self.by_subject) >= _SUBJECTS_MAX:
+                self.by_subject.clear()
+                self._by_matches.clear()
+            found = tuple(self._patterns.matching(subject))
+            local = self.by_subject[subject] = self._by_matches.get(found) or self._divide(found)
         return local
+
+    def _divide(self, found: tuple[Subscription[Any], ...]) -> SubjectSubscriptions:
+        members: dict[str, list[Subscription[Any]]] = {}
+        for subscription in found:
+            members.setdefault(subscription.queue, []).append(subscription)
+        plain = members.pop("", ())
+        groups = {name: self._group_of(tuple(group)) for name, group in members.items()}
+        return self._by_matches.setdefault(found, SubjectSubscriptions(plain, groups))
 
     def counts(self) -> tuple[int, int, int]:
         """Return the numbers of dropped, failed and expired events, including those of closed subscriptions."""
@@ -328,6 +330,7 @@ class LocalSubscriptions:
     def _invalidate(self) -> None:
         self._changes += 1
         self.by_subject.clear()
+        self._by_matches.clear()
         self._groups.clear()
 
     def _group_of(self, members: tuple[Subscription[Any], ...]) -> LocalQueueGroup:

@@ -119,7 +119,8 @@ class Publisher:
         self._sent_to_none, self._sent_to_one = completed_future(0, loop), completed_future(1, loop)
         self.published = self._sent_at_once = 0
         self._last_route: SubjectRoute | None = None  # the route of the last event of `publish`
-        self._repeats = 0  # the events before that one which had the same route
+        self._last_subject = ""
+        self._repeats = 0  # the events before that one which had the same subject and route
         self._run = CLOSED_RUN  # the run of that event, if it has only one receiving node
         self.allowances = NodeAllowances(loop, of_events=True)
         # The allowances' own dict, not a copy. It is empty while no node limits this publisher.
@@ -155,9 +156,12 @@ class Publisher:
         """
         route = self._routes.get(subject)
         if route is None:
+            try:
+                route = self.route(subject)
+            except BadRequest as invalid:
+                return self._raise(invalid)
             if subject in self._stored_routes:
                 return self.publish_with(subject, payload, None)
-            return self._publish_uncached(subject, payload)
         body = payload
         if type(payload) is not bytes:
             try:
@@ -172,11 +176,11 @@ class Publisher:
             return self.publish_with(subject, body, None)
         scope = get_scope()
         self.published = published = self.published + 1
-        is_repeated = route is self._last_route and scope is None
+        is_repeated = route is self._last_route and subject == self._last_subject and scope is None
         if is_repeated and not self._limited and self._run.add(body):
             sent, done = 1, self._sent_to_one
         else:
-            self._last_route, self._run = route, CLOSED_RUN
+            self._last_route, self._last_subject, self._run = route, subject, CLOSED_RUN
             self._repeats = self._repeats + 1 if is_repeated else 0
             meta: dict[int, Any] | None = None
             deadline_at = 0.0
@@ -370,9 +374,8 @@ class Publisher:
             self.backlogs.on_view()
         self._remote.on_view(view)
 
-    async def _publish_uncached(self, subject: str, payload: Any) -> int:
-        self._interests.route(valid_subject(subject))  # caches the route, so that `publish` finds it
-        return await self.publish(subject, payload)
+    async def _raise(self, error: Error) -> int:
+        raise error
 
     async def _publish_waiting(self, route: SubjectRoute, event: Envelope, deadline_at: float) -> int:
         """Finish a `publish` that could not be sent at once, and record its duration."""

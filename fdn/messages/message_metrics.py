@@ -277,7 +277,8 @@ class MeterTable:
         self._spans = spans
         self._activity = activity
         self._targets_max = targets_max
-        self._shapes = SubjectShapes() if activity.startswith("event") and targets_max else None
+        self._is_of_events = activity.startswith("event")
+        self._shapes = SubjectShapes() if self._is_of_events and targets_max else None
         self._is_full = False
         self.now = now
         self.known: dict[str, Meter] = {}
@@ -289,7 +290,7 @@ class MeterTable:
         if meter is None:
             whole = str(target)
             name = whole[:_TARGET_CHARACTERS_MAX]
-            if not self._activity.startswith("event"):
+            if not self._is_of_events:
                 # All instances of a service (`service@instance`) share one meter.
                 name = name.partition("@")[0]
             if not name.isprintable():

@@ -24,8 +24,8 @@ __all__ = (
 T = TypeVar("T")
 
 _CHARACTERS_MAX: Final = 256
-_TOKEN: Final = r"[^\s.*>\x00-\x1f\x7f-\x9f]+"
-_SUBJECT: Final = re.compile(rf"{_TOKEN}(\.{_TOKEN})*")
+_TOKEN: Final = r"[^\s.*>\x00-\x1f\x7f-\x9f]++"
+_SUBJECT: Final = re.compile(rf"{_TOKEN}(?:\.{_TOKEN})*+")
 # Only a subscriber needs these two, so `re` compiles them at their first use.
 _PATTERN: Final = rf"((\*|{_TOKEN})\.)*(\*|>|{_TOKEN})"
 _QUEUE: Final = r"[A-Za-z0-9._-]{1,100}"
@@ -190,9 +190,10 @@ class PatternTrie(Generic[T]):
         """Return the values of all patterns that match a subject, once for each time that they were added."""
         found: list[T] = []
         reached = [self._root]
+        tokens = subject.split(".")
         # Whether wildcards may match the current token. They cannot match a system subject's first token.
-        wild = not _is_system(subject)
-        for token in subject.split("."):
+        wild = tokens[0] != _SYSTEM
+        for token in tokens:
             below: list[_Branch[T]] = []
             for branch in reached:
                 named = branch.named.get(token)

@@ -6,6 +6,7 @@ needs a few dozen such subjects. A word folds only once the table of meters is f
 """
 
 import collections
+import functools
 import re
 from collections.abc import Collection, Mapping
 from typing import Final
@@ -15,9 +16,11 @@ __all__ = ("SubjectShapes", "has_digit", "without_ids")
 _SIBLINGS_MAX: Final = 24
 _SHAPES_MAX: Final = 256
 _BUSY_FACTOR: Final = 20  # a subject with this many times the median's messages is a name among ids
-# four digits in a row, an e-mail address, a hexadecimal id or UUID, or a long alphanumeric id such as a ULID
-_ID: Final = re.compile(
-    r"\d{4}|@|^(?=[^0-9]*[0-9])(?=[^a-f]*[a-f])[0-9a-f-]{12,}$|^(?=(?:\D*\d){3})[0-9a-z]{20,}$", re.IGNORECASE
+# A whole token with four digits in a row, an e-mail address, a hexadecimal id or UUID, or a long alphanumeric id such
+# as a ULID. `S` stands for the separators.
+_ID: Final = (
+    r"(?<![^S])(?:[^S]*?(?:\d{4}|@)[^S]*+|(?=[^S0-9]*+[0-9])(?=[^Sa-f]*+[a-f])[0-9a-f-]{12,}+"
+    r"|(?=(?:[^S\d]*+\d){3})[0-9a-z]{20,}+)(?![^S])"
 )
 _DIGIT: Final = re.compile(r"\d")
 
@@ -29,9 +32,12 @@ def has_digit(text: str) -> bool:
 
 def without_ids(name: str, separators: str = ".") -> str:
     """Replace by `*` each token with four digits in a row, and each UUID, hash, ULID or e-mail address."""
-    if not has_digit(name) and "@" not in name:
-        return name
-    return re.sub(f"[^{separators}]+", lambda token: "*" if _ID.search(token[0]) else token[0], name)
+    return _ids_between(separators).sub("*", name) if has_digit(name) or "@" in name else name
+
+
+@functools.cache
+def _ids_between(separators: str) -> re.Pattern[str]:
+    return re.compile(_ID.replace("S", separators), re.IGNORECASE)
 
 
 class SubjectShapes:

@@ -34,6 +34,8 @@ TABLES: Final = {
     # Caches by subject
     "LogCatalog._by_subject": TableLimit(4096, _MIB),
     "LocalSubscriptions.by_subject": TableLimit(4096, 2 * _MIB),
+    "LocalSubscriptions._by_matches": TableLimit(4096, 2 * _MIB),
+    "Interests._shared_routes": TableLimit(4096, 4 * _MIB),
     "Interests.routes": TableLimit(4096, 4 * _MIB),
     "Interests.stored_routes": TableLimit(4096, 4 * _MIB),
     "PublishOperations._is_stored": TableLimit(1, 512 * _KIB),

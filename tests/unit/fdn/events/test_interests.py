@@ -138,6 +138,14 @@ def test_routes_are_kept_until_something_changes_that_concerns_them():
     assert table.routes is routes
 
 
+def test_subjects_with_the_same_matches_share_a_route_unless_one_is_stored():
+    table = interests({"n2": ["a.*"], "n3": ["a.3"]})
+    table.is_stored = lambda subject: subject == "a.4"
+    assert table.route("a.1") is table.route("a.2")
+    assert set(table.route("a.3").nodes) == {"n2", "n3"}
+    assert [table.route(it).is_stored for it in ("a.4", "a.5")] == [True, False]
+
+
 def test_subjects_without_end_are_not_kept_without_end():
     table = interests({"n2": ["a.*"]})
     for number in range(10_000):

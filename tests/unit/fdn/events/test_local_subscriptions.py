@@ -50,6 +50,7 @@ async def test_a_subject_selects_its_plain_and_queue_subscriptions():
     assert {name: turns.next() for name, turns in local.groups.items()} == {"q": worker, "r": other}
     assert ours.by_subject["a.b"] is local
     assert ours.of("b").plain == ()
+    assert ours.of("a.1") is ours.of("a.2") is not local
 
 
 @virtual
