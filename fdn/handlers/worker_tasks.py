@@ -179,6 +179,7 @@ class WorkerTasks:
         self._idle: list[asyncio.Future[None]] = []
         self._awake = 0
         self._running: dict[WorkItem, _Cancellable] = {}  # jobs whose handler is suspended
+        self.suspended = self._running.keys()
         self._deadlines: TimingWheel[_SuspendedJob] = TimingWheel(_SuspendedJob.expire, loop)
         self._closing = False
         # These two belong to `request_yield`, and the next two to `_wake_group`.
