@@ -8,7 +8,7 @@ import asyncio
 import functools
 import sys
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from fdn.calls.flow_queues import FlowKeys, WaitingMessage
@@ -87,8 +87,12 @@ class GeneralPath:
         deadline_at: float,
         options: SendOptions | None = None,
         client: ClientSender | None = None,
+        turns: Sequence[str] = (),
     ) -> int:
         """Send to the receivers that have capacity, then to the rest concurrently, so that a slow one delays no other.
+
+        Args:
+            turns: For each queue group, the node whose turn the caller has drawn.
 
         Returns:
             The number of nodes reached. For a `client`, a node counts once the event is queued in its flow.
@@ -103,7 +107,7 @@ class GeneralPath:
             self._remote.supersede(node, event.to)
         later: list[SendTarget] = []
         plainly = not route.groups and options is None
-        for target in map(SendTarget, route.nodes) if plainly else self._send_targets(route, event.to, options):
+        for target in map(SendTarget, route.nodes) if plainly else self._send_targets(route, event.to, options, turns):
             if client is not None and target.groups:
                 self._number(client, target)
             if target.node == self._node:
@@ -140,15 +144,19 @@ class GeneralPath:
                 raise may_have_run(failures[0]) if reached else failures[0]
         return len(reached)
 
-    def pick(self, group: QueueGroup, subject: str) -> str:
+    def pick(self, group: QueueGroup, subject: str, turn: str = "") -> str:
         """Return the node of a queue group's next member, skipping full and unreachable nodes unless all are so."""
+        if turn and self._may_take(turn, group, subject):
+            return turn
         node = first = group.next()
         for _ in range(group.size):
-            is_here = node == self._node
-            if self._local.may_take(group.name, subject) if is_here else self._remote.may_take(node, subject):
+            if self._may_take(node, group, subject):
                 return node
             node = group.next()
         return first
+
+    def _may_take(self, node: str, group: QueueGroup, subject: str) -> bool:
+        return self._local.may_take(group.name, subject) if node == self._node else self._remote.may_take(node, subject)
 
     def _number(self, client: ClientSender, target: SendTarget) -> None:
         self._client_events += 1
@@ -222,13 +230,16 @@ class GeneralPath:
     def _send_held(self, target: SendTarget, deadline_at: float, connection: Connection, event: Envelope) -> None:
         self._remote.send(connection, target, event, deadline_at)
 
-    def _send_targets(self, route: SubjectRoute, subject: str, options: SendOptions | None) -> list[SendTarget]:
+    def _send_targets(
+        self, route: SubjectRoute, subject: str, options: SendOptions | None, turns: Sequence[str]
+    ) -> list[SendTarget]:
         """Pick a node for each queue group, and return one target for each receiving node."""
         picked: dict[str, list[QueueGroup]] = {}
         # Both copies of an event from another cluster must reach one node, which drops the second.
         key = None if options is None else options.key or options.event_id or None
-        for group in route.groups:
-            node = self.pick(group, subject) if key is None else self._pick_by_key(group, key)
+        for place, group in enumerate(route.groups):
+            turn = turns[place] if turns else ""
+            node = self.pick(group, subject, turn) if key is None else self._pick_by_key(group, key)
             picked.setdefault(node, []).append(group)
         return [
             SendTarget(node, node in route.nodes, picked.get(node, ()), options)

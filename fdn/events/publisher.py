@@ -10,7 +10,7 @@ A `Parcel` is a body with attached buffers. A *borrowed* buffer still belongs to
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import BadRequest, Error
@@ -23,6 +23,7 @@ from fdn.events.interests import Interests, SubjectRoute
 from fdn.events.local_receivers import LocalReceivers
 from fdn.events.local_subscriptions import LocalSubscriptions
 from fdn.events.remote_receivers import RemoteReceivers
+from fdn.events.send_targets import PLAIN_GROUP
 from fdn.events.stream_gate import StreamGate
 from fdn.handlers.worker_tasks import yield_to_loop
 from fdn.messages.borrowed_sends import send_borrowed, send_with_options
@@ -36,7 +37,7 @@ from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.data.data_plane import NoTicket
 from fdn.runtime.data.send_options import NO_OPTIONS, SendOptions
 from fdn.runtime.membership.view import View
-from fdn.scopes.context import expiry_of, get_scope, inherited_meta
+from fdn.scopes.context import expiry_of, get_scope, inherited_meta, merged_headers, with_headers
 from fdn.settings import Settings
 from fdn.transports.buffer_ownership import has_borrowed
 from fdn.transports.open_run import CLOSED_RUN
@@ -51,6 +52,8 @@ __all__ = ("Publisher",)
 
 _NO_TICKET: Final = NoTicket()
 _EVENT: Final = int(Kind.EVENT)  # looking up an enum member costs as much as making an envelope
+_GROUPS: Final = int(MetaKey.GROUPS)
+_HEADERS: Final = int(MetaKey.HEADERS)
 _STAMP: Final = int(MetaKey.STAMP)
 # A stamp holds the boot generation above a counter, because a node keeps its id across restarts. It stays below 2^53.
 _STAMP_COUNTER_BITS: Final = 40
@@ -72,7 +75,7 @@ class Publisher:
         allowances: The send limits that full subscriptions on other nodes have set.
         flows: Maps the events of clients to the queues in which they wait.
         local: Delivers to the subscriptions of this node.
-        general: Sends the events that must wait, or that have options or queue groups.
+        general: Sends the events that must wait, that have options, or that this node receives.
         backlogs: The result of `get_backlogs`, or None before its first call.
         earlier_events: Takes a node id. Returns a function that sends it the acknowledged events submitted so far.
     """
@@ -141,7 +144,7 @@ class Publisher:
         """The number of events to other nodes, once for each node. An event without subscribers is not sent."""
         return self._sent_at_once + self._remote.sent
 
-    def publish(self, subject: str, payload: Any = None) -> Awaitable[int]:
+    def publish(self, subject: str, payload: Any = None, headers: Mapping[str, str] | None = None) -> Awaitable[int]:
         """Send an event to every subscribing node, at most once. The events of one task arrive in order.
 
         The event is sent during the call if all links are open and have capacity. Otherwise the `await` waits for a
@@ -151,32 +154,34 @@ class Publisher:
             The number of nodes that the event was sent to, this one included; 0 if no node subscribes.
 
         Raises:
-            BadRequest: The subject is invalid, or the payload cannot be sent.
+            BadRequest: The subject or a header is invalid, or the payload cannot be sent.
             DeadlineExceeded: A receiver granted no credit in time. The other receivers have got the event.
         """
-        route = self._routes.get(subject)
-        if route is None:
-            try:
-                route = self.route(subject)
-            except BadRequest as invalid:
-                return self._raise(invalid)
-            if subject in self._stored_routes:
-                return self.publish_with(subject, payload, None)
+        scope = get_scope()
+        try:
+            baggage = None if headers is None else merged_headers(scope, headers)
+            route = self._routes.get(subject)
+            if route is None:
+                if subject not in self._stored_routes:
+                    route = self._interests.route(valid_subject(subject))
+                if route is None or subject in self._stored_routes:
+                    return _in_scope(headers, self.publish_with, subject, payload, None)
+        except BadRequest as invalid:
+            return _raise(invalid)
         body = payload
         if type(payload) is not bytes:
             try:
                 body = encode_value(payload, self.may_note)
             except BadRequest as unsendable:
-                return self._refuse(subject, unsendable)
+                return _in_scope(headers, self._refuse, subject, unsendable)
             if type(body) is Parcel and body is not payload and has_borrowed(body):
-                return send_borrowed(self.publish, subject, body, self._large_bytes)
+                return _in_scope(headers, send_borrowed, self.publish, subject, body, self._large_bytes)
         if body is not None and len(body) > self._large_bytes:
             if len(body) > self._body_bytes_max:
-                return self._refuse(subject, self._too_large(subject, len(body)))
-            return self.publish_with(subject, body, None)
-        scope = get_scope()
+                return _in_scope(headers, self._refuse, subject, self._too_large(subject, len(body)))
+            return _in_scope(headers, self.publish_with, subject, body, None)
         self.published = published = self.published + 1
-        is_repeated = route is self._last_route and subject == self._last_subject and scope is None
+        is_repeated = subject == self._last_subject and route is self._last_route and scope is None and headers is None
         if is_repeated and not self._limited and self._run.add(body):
             sent, done = 1, self._sent_to_one
         else:
@@ -187,6 +192,8 @@ class Publisher:
             if scope is not None:
                 meta = inherited_meta(scope)
                 deadline_at = expiry_of(scope)
+            if baggage:
+                meta = {_HEADERS: baggage} if meta is None else meta | {_HEADERS: baggage}
             # `only` is the sole receiving node, or empty.
             link = self._links.get(route.only)
             connection = None if link is None else link.connection
@@ -196,13 +203,15 @@ class Publisher:
                 else:
                     self._run = connection.send_plain(_EVENT, subject, body)
                 sent, done = 1, self._sent_to_one
-            elif self._try_send_all(route, subject, meta, body, deadline_at):
-                sent = len(route.nodes)
+            else:
+                turns = [group.next() for group in route.groups]
+                sent = self._try_send_all(route, turns, subject, meta, body, deadline_at)
+                if sent < 0:
+                    event = Envelope(_EVENT, subject, 0, 0, meta, body)
+                    return _in_scope(headers, self._publish_waiting, route, event, deadline_at, turns)
                 if meta and not sent:
                     self._spans.note("event.sent", subject, meta, self._now(), text=self.describe_receivers(subject))
                 done = self._sent_to.get(sent) or self._sent_to.setdefault(sent, completed_future(sent, self._loop))
-            else:
-                return self._publish_waiting(route, Envelope(_EVENT, subject, 0, 0, meta, body), deadline_at)
         self._sent_at_once += sent
         # Count the event without timing it. `known` is a cache of `_meters[...]`.
         (self._meters.known.get(subject) or self._meters[subject]).untimed += 1
@@ -374,14 +383,13 @@ class Publisher:
             self.backlogs.on_view()
         self._remote.on_view(view)
 
-    async def _raise(self, error: Error) -> int:
-        raise error
-
-    async def _publish_waiting(self, route: SubjectRoute, event: Envelope, deadline_at: float) -> int:
+    async def _publish_waiting(
+        self, route: SubjectRoute, event: Envelope, deadline_at: float, turns: Sequence[str]
+    ) -> int:
         """Finish a `publish` that could not be sent at once, and record its duration."""
         began = self._now()
         try:
-            sent = await self.general.send(route, event, deadline_at)
+            sent = await self.general.send(route, event, deadline_at, turns=turns)
         except BaseException as error:
             self._meters[event.to].failed(began, get_scope(), "", error)
             raise
@@ -399,24 +407,54 @@ class Publisher:
         return sent
 
     def _try_send_all(
-        self, route: SubjectRoute, subject: str, meta: dict[int, Any] | None, body: Any, deadline_at: float
-    ) -> bool:
-        """Send to all receivers if all are other nodes that can take the event now. Otherwise return False."""
-        if route.groups or len(route.nodes) > self.general.direct_max:
-            return False
-        connections = self._remote.ready_connections(route.nodes, subject)
-        for connection in connections or ():
-            if self._repeats < RUN_EVENTS_MIN:  # each connection writes the remaining time into its own envelope
-                connection.send(Envelope(_EVENT, subject, 0, 0, meta, body), deadline_at)
+        self,
+        route: SubjectRoute,
+        turns: Sequence[str],
+        subject: str,
+        meta: dict[int, Any] | None,
+        body: Any,
+        deadline_at: float,
+    ) -> int:
+        """Send to all receivers if all are other nodes that can take the event now. Return their number, or else -1.
+
+        Args:
+            turns: For each queue group of the route, the node whose turn it is.
+        """
+        if len(route.nodes) > self.general.direct_max:
+            return -1
+        # By node, the meta that names its groups. Plain subscribers alone need no name.
+        receivers = dict.fromkeys(route.nodes, meta)
+        for place, node in enumerate(turns):
+            names = [PLAIN_GROUP] if node in receivers else []
+            if (earlier := receivers.get(node)) is not None and earlier is not meta:
+                names = earlier[_GROUPS]
+            names.append(route.groups[place].name)
+            receivers[node] = {_GROUPS: names} if meta is None else meta | {_GROUPS: names}
+        connections = self._remote.ready_connections(receivers, subject, turns)
+        if connections is None:
+            return -1
+        for connection, own_meta in zip(connections, receivers.values(), strict=True):
+            if own_meta is not None or self._repeats < RUN_EVENTS_MIN:
+                # Each connection writes the remaining time into its own envelope.
+                connection.send(Envelope(_EVENT, subject, 0, 0, own_meta, body), deadline_at)
             else:
                 connection.send_plain(_EVENT, subject, body)
-        return connections is not None
+        return len(connections)
 
     def _too_large(self, subject: str, size: int) -> BadRequest:
         return BadRequest(
             f"payload of {size} bytes for {subject!r} exceeds data.body_bytes_max={self._body_bytes_max}",
             hint="publish less at once, or raise data.body_bytes_max on every node",
         )
+
+
+async def _raise(error: Error) -> int:
+    raise error
+
+
+def _in_scope(headers: Mapping[str, str] | None, send: Callable[..., Awaitable[int]], *values: Any) -> Awaitable[int]:
+    """Call a slower way to publish. It finds an event's own headers in the scope."""
+    return send(*values) if headers is None else with_headers(headers, send, *values)
 
 
 def _send_run(run: SharedRun, connections: Sequence[Connection]) -> None:

@@ -5,7 +5,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from typing import Final
 
 from fdn.errors import DeadlineExceeded, Unreachable
@@ -67,13 +67,20 @@ class RemoteReceivers:
                 # An empty mapping lifts the node's limits.
                 self._allowances.put(node, {})
 
-    def ready_connections(self, nodes: Sequence[str], subject: str) -> list[Connection] | None:
-        """Return the connections to `nodes`, or None unless all are open and have capacity."""
+    def ready_connections(
+        self, nodes: Iterable[str], subject: str, turns: Sequence[str] = ()
+    ) -> list[Connection] | None:
+        """Return the connections to `nodes`, or None unless all are open and have capacity.
+
+        A node in `turns` also needs credit, because another member of its queue group may have some.
+        """
         connections = []
         for node in nodes:
             link = self.links.get(node)
             connection = None if link is None else link.connection
             if connection is None or connection.full or (self._limited and self._allowances.limits(node, subject)):
+                return None
+            if node in turns and not connection.has_credit:
                 return None
             connections.append(connection)
         return connections

@@ -25,13 +25,13 @@ import math
 import os
 import random
 import struct
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from typing import Any, Final
 
 import msgspec
 
 from fdn.errors import BadRequest
-from fdn.scopes.scope_blocks import ScopeBlock
+from fdn.scopes.scope_blocks import Block, ScopeBlock
 from fdn.transports.wire.envelope import MetaKey
 from fdn.values.durations import NO_LIMIT_S, Duration, to_seconds
 from fdn.values.monotonic_clock import monotonic
@@ -60,6 +60,7 @@ __all__ = (
     "joined",
     "lift_callbacks",
     "loop_time",
+    "merged_headers",
     "nested",
     "new_span",
     "new_trace",
@@ -72,6 +73,7 @@ __all__ = (
     "unpack_headers",
     "unpack_trace",
     "unpack_tracestate",
+    "with_headers",
 )
 
 DEADLINE_S_MAX = NO_LIMIT_S
@@ -86,6 +88,7 @@ _BESIDE_TRACE: Final = frozenset({_TRACESTATE, _HEADERS, _EXPIRES_MS, _CALLER})
 HEADERS_BYTES_MAX: Final = 8192  # of names and values together, as UTF-8: they travel with every message
 _NONE: Final[Mapping[str, str]] = {}
 _force_setattr = msgspec.structs.force_setattr
+_replace = msgspec.structs.replace
 _ids = random.Random(random.SystemRandom().getrandbits(128))  # ids need to be unique, not secret
 _IDS_PER_BLOCK: Final = 32
 
@@ -216,11 +219,13 @@ def end_deadline(scope: Scope | None) -> None:
 
 def nested(outer: Scope | None, **changes: Any) -> NestedScope:
     """Return a copy of `outer` with `changes`. Its inherited deadline is lifted together with that of `outer`."""
+    if outer is None:
+        return NestedScope(**changes)
     if type(outer) is not NestedScope:
         # The fields of `Scope`, followed by `until` (none) and `call` (the outer scope itself).
-        fields: tuple[Any, ...] = () if outer is None else (*msgspec.structs.astuple(outer), 0.0, outer)
+        fields: tuple[Any, ...] = (*msgspec.structs.astuple(outer), 0.0, outer)
         outer = NestedScope(*fields)
-    return msgspec.structs.replace(outer, **changes)
+    return _replace(outer, **changes)
 
 
 class Context(msgspec.Struct, frozen=True):
@@ -306,8 +311,7 @@ def context_of(
     )
 
 
-@contextlib.contextmanager
-def deadline(seconds: Duration) -> Iterator[None]:
+def deadline(seconds: Duration) -> Block[None]:
     """Set a deadline for all calls inside the block, including the calls that their handlers make.
 
     A nested deadline can only shorten the outer deadline. On expiry, the waiting call raises `DeadlineExceeded`, and
@@ -316,17 +320,18 @@ def deadline(seconds: Duration) -> Iterator[None]:
     Raises:
         ValueError: `seconds` is not a duration above 0.
     """
+    return Block(scope_var, _begin_deadline, seconds)
+
+
+def _begin_deadline(seconds: Duration) -> tuple[Scope, Scope, None]:
     seconds = to_seconds("deadline", seconds, error=ValueError, required=True)
     if seconds <= 0:
         raise ValueError(f"deadline of {seconds!r} s; expected seconds above 0")
     outer, at = nested(scope_var.get()), loop_time() + seconds
-    inner = nested(outer, until=min(at, outer.until or at), expires_at=min(at, outer.expires_at or at))
-    with ScopeBlock(scope_var, outer, inner):
-        yield
+    return outer, _replace(outer, until=min(at, outer.until or at), expires_at=min(at, outer.expires_at or at)), None
 
 
-@contextlib.contextmanager
-def headers(added: Mapping[str, str]) -> Iterator[None]:
+def headers(added: Mapping[str, str]) -> Block[None]:
     """Add headers to every message and task that a node or client sends inside the block. They travel on as baggage.
 
     The headers extend and override the inherited headers. A handler reads them from `Context.headers`.
@@ -334,21 +339,38 @@ def headers(added: Mapping[str, str]) -> Iterator[None]:
     Raises:
         BadRequest: A name or value is not a string, or the headers exceed 8 KiB.
     """
+    return Block(scope_var, _begin_headers, added)
+
+
+def _begin_headers(added: Mapping[str, str]) -> tuple[Scope, Scope, None]:
     outer = nested(scope_var.get())
-    merged: dict[Any, Any] = {**(outer.headers or _NONE), **added}
-    for name, value in merged.items():
-        if not isinstance(name, str) or not isinstance(value, str):
-            raise BadRequest(f"header {name!r}: {value!r}", hint="names and values of headers are str")
+    return outer, _replace(outer, headers=merged_headers(outer, added), added={**(outer.added or _NONE), **added}), None
+
+
+def merged_headers(scope: Scope | None, added: Mapping[str, str]) -> dict[str, str]:
+    """Return the headers of a scope, extended and overridden by `added`. It raises the errors of `headers`."""
+    merged: dict[Any, Any] = {**scope.headers, **added} if scope is not None and scope.headers else {**added}
     try:
-        size = sum(len(name.encode()) + len(value.encode()) for name, value in merged.items())
+        size = len("".join([*merged, *merged.values()]).encode())
+    except TypeError:
+        name, value = next(it for it in merged.items() if not all(isinstance(text, str) for text in it))
+        raise BadRequest(f"header {name!r}: {value!r}", hint="names and values of headers are str") from None
     except UnicodeEncodeError as error:
-        raise BadRequest(f"a header holds {error.object!r}", hint="lone surrogates cannot be sent") from error
+        text = next(it for it in (*merged, *merged.values()) if error.object[error.start] in it)
+        raise BadRequest(f"a header holds {text!r}", hint="lone surrogates cannot be sent") from error
     if size > HEADERS_BYTES_MAX:
         raise BadRequest(
             f"headers of {size} bytes; at most {HEADERS_BYTES_MAX}", hint="they travel with every message: send less"
         )
-    with ScopeBlock(scope_var, outer, nested(outer, headers=merged, added={**(outer.added or _NONE), **added})):
-        yield
+    return merged
+
+
+async def with_headers[T](
+    added: Mapping[str, str], send: Callable[..., Awaitable[T]], *arguments: Any, **options: Any
+) -> T:
+    """Call and await `send` inside `fdn.headers(added)`."""
+    with headers(added):
+        return await send(*arguments, **options)
 
 
 @contextlib.contextmanager
@@ -416,7 +438,7 @@ def received_scope(
     if _EXPIRES_MS in meta and type(left_ms := meta[_EXPIRES_MS]) is int and left_ms > 0:
         expiry_at = (arrived_at or loop_time()) + min(left_ms / 1000, DEADLINE_S_MAX)
     baggage = unpack_headers(meta[_HEADERS]) if _HEADERS in meta else None
-    trace_id, parent_id = unpack_trace(meta.get(_TRACE))
+    trace_id, parent_id = unpack_trace(meta[_TRACE]) if _TRACE in meta else (b"", b"")
     if trace_id:
         state = unpack_tracestate(meta[_TRACESTATE]) if _TRACESTATE in meta else ""
         # The trace is (trace id, span id, flags), and W3C flags are one byte. Below, 0.0 is `expires_at`; the message's
@@ -430,7 +452,7 @@ def received_scope(
         return scope
     if starts_trace:
         return Scope(new_trace(), new_span(), deadline_at, baggage, 0.0, b"", 0, "", call_id, arrived_at, expiry_at)
-    return Scope(b"", b"", deadline_at, baggage, inherited_expiry_at=expiry_at)
+    return Scope(b"", b"", deadline_at, baggage, 0.0, b"", 0, "", 0, None, expiry_at)
 
 
 def forwarded_scope(meta: Mapping[int, Any] | None, deadline_at: float, client: Any = None) -> Scope:
@@ -479,11 +501,10 @@ def unpack_headers(packed: object) -> Mapping[str, str] | None:
     """Return the received headers, or None if they are missing, malformed or too large."""
     if not isinstance(packed, dict) or not packed:
         return None
-    size = 0
-    for name, value in packed.items():
-        if not isinstance(name, str) or not isinstance(value, str):
-            return None
-        size += len(name) + len(value)
+    try:
+        size = len("".join([*packed, *packed.values()]))
+    except TypeError:  # a name or a value is not text
+        return None
     return packed.copy() if size <= HEADERS_BYTES_MAX else None  # an event's handlers share its meta
 
 

@@ -23,14 +23,14 @@ import itertools
 import sys
 import types
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 import msgspec
 
 from fdn.errors import ConfigError
 
-__all__ = ("ScopeBlock", "note_stream_decorators")
+__all__ = ("Block", "ScopeBlock", "note_stream_decorators")
 
 _GENERATORS: Final = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 # A handler's generator may run on a pool's thread. A fixture of pytest wants its block to apply to the test.
@@ -42,6 +42,7 @@ _ENTRIES: Final = (  # the functions by which `contextlib` enters a context mana
     contextlib.ExitStack.enter_context.__code__,
     contextlib.AsyncExitStack.enter_async_context.__code__,
 )
+_CONTEXTLIB: Final = vars(contextlib)
 _BLOCK: Final = "a block of fdn.headers, fdn.deadline or fdn.trace"
 _innermost: contextvars.ContextVar["ScopeBlock | None"] = contextvars.ContextVar("fdn_block", default=None)
 _stream_decorators: Final[weakref.WeakSet[types.CodeType]] = weakref.WeakSet()
@@ -61,32 +62,45 @@ def note_stream_decorators(handler: Callable[..., Any]) -> None:
 class ScopeBlock:
     """A context manager that sets `variable` to `inner`. `outer` holds the values that apply outside the block."""
 
+    __slots__ = ("_inner", "_is_open", "_is_revoked", "_outer", "_parent", "_revoked_within", "_tokens", "_variable")
+
     def __init__(self, variable: contextvars.ContextVar[Any], outer: msgspec.Struct, inner: msgspec.Struct) -> None:
         self._variable = variable
         self._outer = outer
         self._inner = inner
+
+    def __enter__(self) -> Any:
+        self._open(sys._getframe(1))
+
+    def _open(self, frame: types.FrameType) -> None:
+        if frame.f_code.co_flags & _GENERATORS or frame.f_globals is _CONTEXTLIB:
+            _refuse_around_yield(frame)
+        parent = _innermost.get()
+        while parent is not None and not parent._is_open:
+            parent = parent._parent
+        self._parent: ScopeBlock | None = parent
         # The scopes of the nested block that was revoked last; they hold the values of `inner`. Earlier ones are not
         # kept, so a loop of revoked blocks needs constant memory.
-        self._revoked_within: list[msgspec.Struct] = []
-        self._is_open = True
-        self._is_revoked = False
-
-    def __enter__(self) -> None:
-        _refuse_around_yield(sys._getframe(1))
-        self._parent = _open_block(_innermost.get())
+        self._revoked_within: Sequence[msgspec.Struct] = ()
+        self._is_open: bool = True
+        self._is_revoked: bool = False
         self._tokens = self._variable.set(self._inner), _innermost.set(self)
 
-    def __exit__(self, *exception: object) -> None:
+    def __exit__(self, kind: object, error: object, traceback: object) -> None:
         block = _innermost.get()
         while block is not None and block is not self:
             block = block._parent
         if block is self and self._is_open:
-            with contextlib.suppress(ValueError):  # raised if this context is a copy of the one that began the block
+            try:
                 self._variable.reset(self._tokens[0])
+            except ValueError:  # this context is a copy of the one that began the block
+                pass
+            else:
                 _innermost.reset(self._tokens[1])
                 self._is_open = False
+                return
         # On a loop, another task may end a context manager whose block has applied to the code that entered it.
-        is_lost = block is None and self._is_open and exception[0] is None and asyncio._get_running_loop() is None
+        is_lost = block is None and self._is_open and kind is None and asyncio._get_running_loop() is None
         self._revoke()
         if is_lost and self._began_elsewhere():
             raise ConfigError(
@@ -123,11 +137,33 @@ class ScopeBlock:
             self._parent._revoked_within = scopes
 
 
-def _open_block(block: ScopeBlock | None) -> ScopeBlock | None:
-    """Return the nearest block that is still open, from `block` outwards."""
-    while block is not None and not block._is_open:
-        block = block._parent
-    return block
+class Block[T](ScopeBlock, contextlib.ContextDecorator):
+    """The result of `fdn.trace`, `fdn.headers` and `fdn.deadline`: a context manager that also works as a decorator.
+
+    Args:
+        begin: Takes `arguments` when the block is entered. Returns the outer scope, the inner scope, and the value for
+            `as`.
+    """
+
+    __slots__ = ("_arguments", "_begin")
+
+    def __init__(
+        self, variable: contextvars.ContextVar[Any], begin: Callable[..., tuple[Any, Any, T]], *arguments: Any
+    ) -> None:
+        self._variable = variable
+        self._begin = begin
+        self._arguments: tuple[Any, ...] | None = arguments  # None once the block is entered
+
+    def __enter__(self) -> T:
+        if self._arguments is None:
+            raise RuntimeError(f"{_BLOCK} can be entered only once")
+        self._outer, self._inner, value = self._begin(*self._arguments)
+        self._open(sys._getframe(1))
+        self._arguments = None
+        return value
+
+    def _recreate_cm(self) -> "Block[T]":
+        return Block(self._variable, self._begin, *self._arguments or ())
 
 
 def _refuse_around_yield(frame: types.FrameType) -> None:
@@ -137,7 +173,7 @@ def _refuse_around_yield(frame: types.FrameType) -> None:
         frame.f_code in _ENTRIES or (frame.f_code.co_flags & _GENERATORS and caller.f_code in _ENTRIES)
     ):
         frame = caller
-    if caller is None or not frame.f_code.co_flags & _GENERATORS or caller.f_globals is vars(contextlib):
+    if caller is None or not frame.f_code.co_flags & _GENERATORS or caller.f_globals is _CONTEXTLIB:
         return
     while caller.f_code in _stream_decorators and caller.f_back is not None and not _is_own_reader(caller):
         caller = caller.f_back

@@ -5,15 +5,16 @@ Trace Context. `fdn.scopes.context` holds the values and their wire format.
 """
 
 import concurrent.futures
-import contextlib
 import functools
 import os
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any, Final, NamedTuple, ParamSpec, TypeVar
 
+import msgspec
+
 from fdn.scopes.context import Scope, nested, new_span, new_trace, scope_var, unpack_tracestate
-from fdn.scopes.scope_blocks import ScopeBlock
+from fdn.scopes.scope_blocks import Block
 from fdn.values.imported_modules import imported
 
 __all__ = (
@@ -68,8 +69,7 @@ def current_span() -> Span | None:
     return _span_of(scope) if scope is not None and scope.trace_id else None
 
 
-@contextlib.contextmanager
-def trace(traceparent: str | None = None, tracestate: str | None = None) -> Iterator[Span]:
+def trace(traceparent: str | None = None, tracestate: str | None = None) -> Block[Span]:
     """Make everything sent inside the block part of one trace. The deadline and headers stay unchanged.
 
     Args:
@@ -77,18 +77,22 @@ def trace(traceparent: str | None = None, tracestate: str | None = None) -> Iter
             If its sampled flag is off, OpenTelemetry exports no span of the block.
         tracestate: The W3C header that came with `traceparent`.
     """
+    return Block(scope_var, _begin_trace, traceparent, tracestate)
+
+
+def _begin_trace(traceparent: str | None, tracestate: str | None) -> tuple[Scope, Scope, Span]:
+    if traceparent and (joined := parse_trace(traceparent, tracestate)):
+        trace_id, span_id, flags, state = joined.trace_id, joined.span_id, joined.flags, joined.tracestate
+        # Bit 0 of the flags means sampled. An unsampled trace is marked with `NOT_SAMPLED`.
+        if not flags & 1 and NOT_SAMPLED not in state:
+            state = unpack_tracestate(f"{NOT_SAMPLED},{state}".rstrip(",")) or NOT_SAMPLED
+    else:
+        trace_id, span_id, flags, state = new_trace(), new_span(), 0, ""
     outer = nested(scope_var.get())
-    joined = parse_trace(traceparent, tracestate)
-    if joined is None:
-        joined = Scope(new_trace(), new_span())
-    # Bit 0 of the flags means sampled. An unsampled trace is marked with `NOT_SAMPLED`.
-    elif not joined.flags & 1 and NOT_SAMPLED not in joined.tracestate:
-        marked = unpack_tracestate(f"{NOT_SAMPLED},{joined.tracestate}".rstrip(","))
-        joined = Scope(joined.trace_id, joined.span_id, flags=joined.flags, tracestate=marked or NOT_SAMPLED)
-    # This relies on each field of `Span` having the same name in `Scope`.
-    inner = nested(outer, caller="", **{name: getattr(joined, name) for name in Span._fields})
-    with ScopeBlock(scope_var, outer, inner):
-        yield _span_of(joined)
+    inner = msgspec.structs.replace(
+        outer, trace_id=trace_id, span_id=span_id, parent_id=b"", flags=flags, tracestate=state, caller=""
+    )
+    return outer, inner, _span_of(inner)
 
 
 def traceparent_of(trace_id: str, span_id: str, flags: int) -> str:
@@ -170,7 +174,7 @@ def _run_in(scope: _CarriedScope, function: Callable[..., T], /, *arguments: Any
 
 def _span_of(scope: Scope) -> Span:
     # the flags already carry the decision to the next service
-    state = scope.tracestate.removeprefix(NOT_SAMPLED).lstrip(",")
+    state = scope.tracestate and scope.tracestate.removeprefix(NOT_SAMPLED).lstrip(",")
     return Span(scope.trace_id.hex(), scope.span_id.hex(), scope.parent_id.hex(), scope.flags, state)
 
 

@@ -34,14 +34,14 @@ from fdn.messages.interceptors import Outgoing, compose_one_way, compose_send
 from fdn.messages.observers import observed, observed_eagerly
 from fdn.messages.payloads import PLAIN, decode, decoder_for
 from fdn.runtime.data.send_options import NO_OPTIONS, Key, SendOptions
-from fdn.scopes.context import Scope, joined, nested, scope_var
+from fdn.scopes.context import Scope, joined, nested, scope_var, with_headers
 from fdn.scopes.scope_blocks import ScopeBlock
 from fdn.settings.policy import Policy, with_balance
 from fdn.values.argument_notes import payload_of
 from fdn.values.arrays import plain_integer
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.replies import Reply, value_type_of
-from fdn.verbs.options import T, WhenFull, check_timeout, send_options, with_headers
+from fdn.verbs.options import T, WhenFull, check_timeout, send_options
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm

@@ -25,11 +25,12 @@ from fdn.messages.published import Published
 from fdn.messages.subject_matching import valid_event_id
 from fdn.runner.ownership import OwnedReceiver, current_owner
 from fdn.runtime.data.send_options import NO_OPTIONS, Key, SendOptions
+from fdn.scopes.context import with_headers
 from fdn.transports.buffer_ownership import in_sockets
 from fdn.values.argument_notes import payload_of
 from fdn.values.durations import Duration, to_seconds
 from fdn.verbs.notebook_handlers import note_on_node
-from fdn.verbs.options import T, WhenFull, check_timeout, send_options, with_headers
+from fdn.verbs.options import T, WhenFull, check_timeout, send_options
 from fdn.verbs.pool_owner import PoolOwner
 
 if TYPE_CHECKING:
@@ -54,7 +55,8 @@ class NodeEventMethods(PoolOwner):
 
     __slots__ = ()
     # `_publish` sends without options, and `_publish_with` with them
-    _publish: Callable[[str, Any], Awaitable[int]]
+    _publish: Callable[..., Awaitable[int]]
+    _publish_takes_headers: bool  # as its third argument; observers and interceptors need them in the scope
     _publish_with: Callable[[str, Any, SendOptions], Awaitable[int]]
 
     @overload
@@ -169,6 +171,8 @@ class NodeEventMethods(PoolOwner):
             payload = payload_of(subject, payload)
         if options:  # not named parameters, whose defaults would cost each message as much as building its envelope
             if headers := options.pop("headers", None):
+                if not options and self._publish_takes_headers:
+                    return self._publish(subject, payload, headers)
                 return with_headers(headers, self._publish_by_options, subject, payload, **options)
             return self._publish_by_options(subject, payload, **options)
         publish = self._publish  # CPython calls a local faster than a function that is an attribute
@@ -420,10 +424,12 @@ class NodeEventMethods(PoolOwner):
         if self._interceptors:
             self._send_event = compose_one_way(self._interceptors, publish, publish_with)
             self._publish = self._publish_with = self._publish_intercepted
+        self._publish_takes_headers = self._publish == self._events.publisher.publish
 
     def _disable_publish(self) -> None:
         """Make `publish` raise, because the node is not running."""
         self._publish = self._publish_with = self._refuse_send
+        self._publish_takes_headers = False
 
     def _publish_by_options(
         self,

@@ -1,17 +1,15 @@
 """The options that `call`, `cast` and `publish` share: timeout, result type, key, priority and `when_full`."""
 
-from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Literal, TypeVar
 
 from fdn.errors import BadRequest
 from fdn.runtime.data.send_options import Key, SendOptions
-from fdn.scopes.context import headers
 from fdn.values.durations import NO_LIMIT_S, Duration, to_seconds
 
 # The type that `returns=` or `payload=` names. It defaults to `Any`, so one signature needs no overloads.
 T = TypeVar("T", default=Any)
 
-__all__ = ("T", "WhenFull", "check_timeout", "send_options", "with_headers")
+__all__ = ("T", "WhenFull", "check_timeout", "send_options")
 
 WhenFull = Literal["wait", "refuse"]
 
@@ -49,11 +47,3 @@ def check_timeout(timeout: Duration | None) -> float | None:
     if seconds is not None and seconds <= 0:
         raise BadRequest(f"timeout={timeout!r}", hint="expected a number of seconds above 0; math.inf sets no limit")
     return seconds
-
-
-async def with_headers(
-    added: Mapping[str, str], send: Callable[..., Awaitable[T]], *arguments: Any, **options: Any
-) -> T:
-    """Call and await `send` inside `fdn.headers(added)`."""
-    with headers(added):
-        return await send(*arguments, **options)
