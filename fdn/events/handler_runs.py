@@ -120,6 +120,8 @@ class HandlerRuns:
         bytes_each = len(packed) // run.count
         if not self._queue.add_run(run.count, bytes_each, ticket):
             return 0
+        if self._queue.on_more is not None:
+            self._queue.on_more()  # queues the jobs of the earlier events
         # The places are filled when the first event begins, because the queue's limit counts encoded bytes.
         places: list[Any] = [None] * run.count
         messages = iter(places)

@@ -6,8 +6,10 @@ handler runs on worker tasks, one event at a time unless `concurrency` is higher
 One that fails at an at-least-once event moves there until they are idle, so that no later event overtakes the retry.
 
 Waiting events stay in the subscription's bounded queue, where the overflow policy applies to them. The workers' own
-queue gets one empty `_EventJob` for each event, and a worker fills it from the subscription's queue when it starts the
-job. A run of events gets one entry there instead: see `fdn.events.handler_runs`.
+queue gets up to one empty `_EventJob` for each worker, which fills it from the subscription's queue when it starts the
+job. A job whose handler returns at once goes on with the next event, whatever its subject, headers or trace.
+
+A run of events gets one entry there instead: see `fdn.events.handler_runs`.
 
 An event that has left the queue is running, is held back behind its key, or waits as a filled job for a worker.
 `_unfinished` counts these events, and `busy` and `drain` rely on it. `_take_into`, `_job_of_run` or `_move_to_workers`
@@ -37,7 +39,7 @@ from fdn.events.subscriptions import Subscription, event_of
 from fdn.handlers.handler_retries import Retrier, raise_again
 from fdn.handlers.inline_runs import run_observed
 from fdn.handlers.jobs import scope_of
-from fdn.handlers.worker_tasks import WorkerTasks
+from fdn.handlers.worker_tasks import WorkerTasks, yield_to_loop
 from fdn.messages.binding import signature_of
 from fdn.messages.delivery_receipt import attempt_of
 from fdn.messages.holdups import Holdup
@@ -51,10 +53,11 @@ from fdn.receiving.source import own_subscription_var
 from fdn.runtime.data.data_plane import Ticket
 from fdn.runtime.data.send_options import Key, key_of
 from fdn.scopes.background import start_task, wait_woken, wake
-from fdn.scopes.context import Context, Scope, context_of, scope_var
+from fdn.scopes.context import Context, Scope, context_of, scope_var, set_scope
 from fdn.scopes.process_exits import ends_task, from_signal
 from fdn.scopes.submissions import UNAWAITED, call_confirmed, set_submissions
-from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.parcel import Parcel
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.values.imported_modules import after_autoreload
 
 if TYPE_CHECKING:
@@ -64,6 +67,8 @@ from fdn.values.type_notes import always_note
 __all__ = ("HandledSubscription", "OrderedBy")
 
 _copy_context = contextvars.copy_context
+_MISSED = int(MetaKey.MISSED)
+_EVENTS_PER_PASS_MAX = 256  # events that jobs take on beyond their first, before a worker yields to the event loop
 _UNLIMITED = 2**62  # no limit for the workers' queue: it has at most one job for each event in the bounded event queue
 
 
@@ -111,19 +116,23 @@ class HandledSubscription(Subscription[Any]):
     # The hot attributes: CPython reaches all attributes more slowly once an instance's dict has 30.
     __slots__ = (
         "_concurrency",
+        "_continued_events",
         "_empty_jobs",
         "_fast_decode",
         "_fresh_context",
         "_function",
         "_idle_waiters",
         "_is_inline",
+        "_may_continue",
         "_meters",
         "_missed",
         "_now",
         "_observer",
         "_order",
+        "_queue",
         "_retries",
         "_returned",
+        "_signature",
         "_stopping_jobs",
         "_unfinished",
         "_workers",
@@ -185,7 +194,9 @@ class HandledSubscription(Subscription[Any]):
         )
         self._observer = observer
         # The number of jobs in the workers' queue that have no event yet.
-        self._empty_jobs = 0
+        self._empty_jobs = self._continued_events = 0
+        # An observer sees one event for each job, and a key belongs to a job.
+        self._may_continue = observer is None and self._order is None
         self._concurrency = concurrency
         self._stopping_jobs: list[_EventJob] = []  # the jobs whose handlers wait for the node's stop
         self._returned: dict[_EventJob, Coroutine[Any, Any, Any]] = {}  # see `_move_to_workers`
@@ -396,7 +407,8 @@ class HandledSubscription(Subscription[Any]):
     def _run_in_scope(self, delivery: QueuedEvent, scope: Scope) -> Any:
         scope_var.set(scope)
         # An inline handler has no queue, so its policy has dropped 0 events.
-        keywords = self._keywords(delivery, scope, 0)
+        name = self._signature.context_name
+        keywords = {} if name is None else {name: self._context(delivery, scope, 0)}
         if self._observer is None:
             return self._function(*self._arguments(delivery, 0), **keywords)
 
@@ -436,10 +448,14 @@ class HandledSubscription(Subscription[Any]):
     # -- handlers on worker tasks
 
     def _on_more(self) -> None:
-        """Queue one empty job for each waiting event that has none yet."""
-        if self._order is not None and self._order.full:
-            return  # the next worker to finish calls this again
-        while self._empty_jobs < len(self._queue.items):  # the job of a dropped event serves a later event
+        """Queue one empty job for each waiting event that has none yet, as far as the workers can use them."""
+        queue = self._queue
+        wanted = len(queue.items)
+        # While a run waits, the queue counts more events than it holds. Each event's job then keeps it in its place.
+        if wanted > self._concurrency and queue.count <= wanted:
+            wanted = self._concurrency
+        # The job of a dropped event serves a later event. A full `_order` waits for the next worker to finish.
+        while self._empty_jobs < wanted and (self._order is None or not self._order.full):
             self._empty_jobs += 1
             self._workers.put(_EventJob())
 
@@ -453,9 +469,11 @@ class HandledSubscription(Subscription[Any]):
             else:
                 self._take_in_order(job, self._order)
             delivery = job.delivery
+            if len(self._queue.items) > self._empty_jobs:
+                self._on_more()  # for the case that the handler suspends
         coroutine: Coroutine[Any, Any, Any] | None = None
         if delivery is not None:
-            now, function, fast_decode = self._now, self._function, self._fast_decode
+            now = self._now
             envelope, job.began = delivery.envelope, now()
             if self._observer is not None:
                 job.envelope, job.peer = envelope, delivery.origin
@@ -467,20 +485,14 @@ class HandledSubscription(Subscription[Any]):
                 elif self._returned and job in self._returned:
                     scope_var.set(job.scope)
                     coroutine = self._returned.pop(job)
-                elif fast_decode is not None and envelope.meta is None and not delivery.deadline_at:
-                    if job.arguments is None:
-                        coroutine = function(fast_decode(envelope.body))
-                    else:
-                        coroutine = function(*job.arguments)
                 else:
-                    job.deadline_at = delivery.deadline_at
-                    scope = job.scope = scope_of(envelope, delivery.deadline_at)
-                    scope_var.set(scope)
-                    coroutine = self._coroutine(job, delivery, scope)
-                if (self._retries or delivery.is_acknowledged) and coroutine is not None:
+                    coroutine = self._start(job, delivery)
+                if coroutine is None:
+                    pass
+                elif self._retries or delivery.is_acknowledged:
                     coroutine = self._retried(coroutine, job, delivery)
-            except DECODE_ERRORS as invalid:
-                self._fail_before_start(delivery, validation_error(invalid))
+                elif len(self._queue.items) > self._empty_jobs and self._may_continue and not delivery.deadline_at:
+                    coroutine = self._continued(coroutine, job, delivery)
             except BaseException as error:
                 if from_signal(error):
                     raise
@@ -493,6 +505,63 @@ class HandledSubscription(Subscription[Any]):
         if coroutine is None:
             self._on_idle()
         return coroutine
+
+    def _start(self, job: _EventJob, delivery: QueuedEvent) -> Any:
+        """Enter the scope of a job's event, and return the handler's coroutine."""
+        envelope, signature = delivery.envelope, self._signature
+        if self._fast_decode is None or envelope.meta is not None or delivery.deadline_at:
+            job.deadline_at = delivery.deadline_at
+            job.scope = scope_of(envelope, delivery.deadline_at)
+            set_scope(job.scope)
+        single, body = signature.single, envelope.body
+        is_direct = self._intercept is None and job.arguments is None and signature.event_class is None
+        if not is_direct or single is None or type(body) is Parcel:
+            return self._coroutine(job, delivery, job.scope)
+        try:
+            payload = single.decode(body)
+        except DECODE_ERRORS as invalid:
+            raise signature.refusal(invalid) from invalid
+        function, name = self._function, signature.context_name
+        if name is None:
+            return function(payload)
+        return function(payload, **{name: self._context(delivery, job.scope, job.missed)})
+
+    async def _continued(self, coroutine: Coroutine[Any, Any, Any], job: _EventJob, delivery: QueuedEvent) -> None:
+        """Await a handler, and go on with the events that have no job. The workers end the job's last event.
+
+        As in the workers' own loop, an event is the last if its handler fails, suspends or changes the context.
+        """
+        queue, meters, now, suspended = self._queue, self._meters, self._now, self._workers.suspended
+        items = queue.items
+        while True:
+            before = _copy_context()
+            await coroutine
+            if job in suspended or len(items) <= self._empty_jobs:
+                return
+            following = items[0]
+            if type(following) is not QueuedEvent or following.is_acknowledged or following.deadline_at:
+                return
+            try:
+                if before != _copy_context():
+                    return
+            except Exception:  # an incomparable value, so a variable has changed
+                return
+            self._continued_events = count = self._continued_events + 1
+            if not count % _EVENTS_PER_PASS_MAX:
+                self._end(job, None, None, False)
+                job.delivery = None
+                await yield_to_loop()
+                return
+            subject = delivery.envelope.to
+            (meters.known.get(subject) or meters[subject]).done(job.began, job.scope, delivery.origin)
+            queue.take()
+            job.delivery = delivery = following
+            job.began, job.missed = now(), 0
+            if job.scope is not None:
+                job.scope = None
+                if delivery.envelope.meta is None:
+                    set_scope(None)
+            coroutine = self._start(job, delivery)
 
     def _job_of_run(self, subject: str, origin: str, began: float) -> _EventJob:
         """Return the job for an event of a run, whose handler has suspended or failed."""
@@ -560,9 +629,10 @@ class HandledSubscription(Subscription[Any]):
         retries = retries_of(self._retries, delivery.is_acknowledged)
         return self._retrier.run(first, again, delivery.envelope, retries, delivery.receipt)
 
-    def _coroutine(self, job: _EventJob, delivery: QueuedEvent, scope: Scope) -> Coroutine[Any, Any, Any]:
+    def _coroutine(self, job: _EventJob, delivery: QueuedEvent, scope: Scope | None) -> Coroutine[Any, Any, Any]:
         arguments = job.arguments if job.arguments is not None else self._arguments(delivery, job.missed)
-        keywords = self._keywords(delivery, scope, job.missed)
+        name = self._signature.context_name
+        keywords = {} if name is None else {name: self._context(delivery, scope, job.missed)}
         if self._intercept is None:
             coroutine: Coroutine[Any, Any, Any] = self._function(*arguments, **keywords)
             return coroutine
@@ -579,7 +649,8 @@ class HandledSubscription(Subscription[Any]):
     def _end(self, job: _EventJob, result: Any, error: BaseException | None, expired: bool) -> None:
         """Record the result of a handler run. The workers call this."""
         delivery = job.delivery
-        assert delivery is not None
+        if delivery is None:
+            return  # `_continued` has ended the event
         if self._stopping_jobs and job in self._stopping_jobs:
             self._stopping_jobs.remove(job)
             error = None if isinstance(error, asyncio.CancelledError) else error
@@ -616,14 +687,11 @@ class HandledSubscription(Subscription[Any]):
             vars(event)["_deliveries"] = UNHELD
         return (event,)
 
-    def _keywords(self, delivery: QueuedEvent, scope: Scope, missed: int) -> dict[str, Context]:
-        name = self._signature.context_name
-        return {} if name is None else {name: self._context(delivery, scope, missed)}
-
-    def _context(self, delivery: QueuedEvent, scope: Scope, missed: int) -> Context:
+    def _context(self, delivery: QueuedEvent, scope: Scope | None, missed: int) -> Context:
         subject, meta = delivery.envelope.to, delivery.envelope.meta
-        missed = sum_missed(missed, missed_of(meta))
-        return context_of(self._receiver, scope, delivery.origin, subject, attempt_of(meta), missed=missed)
+        if meta is not None and _MISSED in meta:
+            missed = sum_missed(missed, missed_of(meta))
+        return context_of(self._receiver, scope, delivery.origin, subject, attempt_of(meta), None, missed)
 
     def _fail_before_start(self, delivery: QueuedEvent, error: BaseException) -> None:
         envelope = delivery.envelope

@@ -79,7 +79,9 @@ class LocalQueueGroup:
         """
         if is_acknowledged and self.reporting is not None:
             return self.reporting.next(meta)
-        if meta and len(self._all) > 1 and (key := key_of(meta)) is not None:
+        if len(self._all) == 1:
+            return self._members[0]
+        if meta and (key := key_of(meta)) is not None:
             return self._member_of(key)
         for _ in self._members:
             member = self._next()

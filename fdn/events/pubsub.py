@@ -390,13 +390,15 @@ class Events:
         local = self._local.by_subject.get(envelope.to) or self._local.of(envelope.to)
         deadline_at = self._loop.time() + envelope.deadline_ms / 1000 if envelope.deadline_ms else 0.0
         delivery = QueuedEvent(envelope, origin.peer, deadline_at)
-        if envelope.meta is None or _GROUPS not in envelope.meta:
-            targets: Sequence[Subscription[Any]] = local.plain
-        else:
-            targets = self._targets_of_groups(local, envelope.meta)
+        meta = envelope.meta
+        targets: Sequence[Subscription[Any]] = local.plain
+        if meta is not None and _GROUPS in meta:
+            targets = self._targets_of_groups(local, meta)
+            if len(meta) == 1:
+                envelope.meta = None  # the handler needs no scope
         if not targets:
-            self._count_unwanted(envelope.to, 1, is_for_group=_GROUPS in (envelope.meta or ()))
-        elif envelope.meta is not None and _EVENT_ID in envelope.meta:
+            self._count_unwanted(envelope.to, 1, is_for_group=_GROUPS in (meta or ()))
+        elif meta is not None and _EVENT_ID in meta:
             targets = self.publisher.local.crossed.unseen(envelope, targets)
         for subscription in targets:
             deliver = subscription.deliver  # CPython calls a local faster than a function that is an attribute
@@ -621,6 +623,8 @@ class Events:
     ) -> list[Subscription[Any]]:
         """Return the subscriptions that an envelope's list of groups selects: one member of each named group."""
         names = meta[_GROUPS]
+        if type(names) is list and len(names) == 1 and type(name := names[0]) is str and name in local.groups:
+            return [local.groups[name].next(meta, is_acknowledged)]  # the usual list
         if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
             self._n_malformed += 1
             return []

@@ -152,6 +152,7 @@ class SpanRing:
         self._quotas: dict[str, tuple[float, float]] = {}
         self._p99s: dict[Any, tuple[float, float]] = {}  # by meter: the value, and when it expires
         self._unswept_bytes = 0
+        self._largest_bytes = 0  # no span in the ring has more bytes of headers
         _rings.add(self)
 
     def note(
@@ -177,11 +178,17 @@ class SpanRing:
 
     def on_headers(self, scope: Scope) -> None:
         """Count the headers of the newest span. The oldest spans leave when the ring's headers near their limit."""
-        self._unswept_bytes += _headers_bytes(scope)
+        size = _headers_bytes(scope)
+        self._unswept_bytes += size
+        if size > self._largest_bytes:
+            self._largest_bytes = size
         if self._unswept_bytes < _SWEEP_BYTES:
             return
         self._unswept_bytes = 0
+        if self._largest_bytes * len(self.entries) <= _HEADERS_BYTES_MAX - _SWEEP_BYTES:
+            return
         sizes = [0 if it[3] is None else _headers_bytes(it[3]) for it in list(self.entries)]
+        self._largest_bytes = max(sizes)
         excess = sum(sizes) - (_HEADERS_BYTES_MAX - _SWEEP_BYTES)
         for size in sizes:
             if excess <= 0:
