@@ -107,7 +107,7 @@ class SendQueue(SendQueueDrain):
             # the argument is `may_be_lone`: only a message with a deadline, such as a call, may leave alone
             self._begin_pass(bool(deadline_at))
 
-    def send_plain(self, kind: int, to: str, body: Any) -> OpenRun:
+    def send_plain(self, kind: int, to: str, body: Any, meta: dict[int, Any] | None = None) -> OpenRun:
         """See `Connection.send_plain`.
 
         Raises:
@@ -115,7 +115,7 @@ class SendQueue(SendQueueDrain):
         """
         run = self._run
         # `add` returns False if the body does not fit into the run; `CLOSED_RUN` stands for "no open run"
-        if to == run.to and run.add(body):
+        if to == run.to and meta is run.meta and run.add(body):
             return run
         batch = self._open
         if (
@@ -129,7 +129,7 @@ class SendQueue(SendQueueDrain):
             # an inlined `_join`
             if size < batch.joined_bytes_max and self._batch_bytes_max <= len(body) <= _JOINED_BYTES_MAX:
                 # an envelope is (kind, to, id, deadline_ms, meta, body)
-                batch.envelopes.append(Envelope(kind, to, 0, 0, None, body))
+                batch.envelopes.append(Envelope(kind, to, 0, 0, meta, body))
                 batch.size = size
                 return CLOSED_RUN
         if run is not CLOSED_RUN:
@@ -138,11 +138,11 @@ class SendQueue(SendQueueDrain):
                 self._seal()
         batch = self._open
         free_bytes = self._slow_path_bytes - batch.size - _ENVELOPE_BYTES
-        run = OpenRun(to, free_bytes, self._batch_messages_max)
+        run = OpenRun(to, free_bytes, self._batch_messages_max, meta)
         if not (self._sends_runs and run.add(body)):
-            self.send(Envelope(kind, to, 0, 0, None, body))
+            self.send(Envelope(kind, to, 0, 0, meta, body))
             return CLOSED_RUN
-        envelope = Envelope(kind, to, 0, 0, None, run.bodies)
+        envelope = Envelope(kind, to, 0, 0, meta, run.bodies)
         batch.envelopes.append(envelope)
         batch.runs.append(envelope)
         batch.size += _ENVELOPE_BYTES

@@ -20,6 +20,7 @@ class OpenRun:
         to: The address.
         bytes_max: The estimated bytes that the run may take.
         messages_max: The number of bodies that the run may hold.
+        meta: The meta of all its messages.
 
     Attributes:
         bodies: The bodies of the messages.
@@ -27,10 +28,11 @@ class OpenRun:
         messages_max: The limit on bodies, which a sender may lower.
     """
 
-    __slots__ = ("_bytes_max", "bodies", "free_bytes", "messages_max", "to")
+    __slots__ = ("_bytes_max", "bodies", "free_bytes", "messages_max", "meta", "to")
 
-    def __init__(self, to: str, bytes_max: int, messages_max: int) -> None:
+    def __init__(self, to: str, bytes_max: int, messages_max: int, meta: object = None) -> None:
         self.to = to
+        self.meta = meta
         self.bodies: list[Any] = []
         self.messages_max = messages_max
         self.free_bytes = self._bytes_max = bytes_max

@@ -276,13 +276,14 @@ class Connection(Protocol):
             on_expired: Called with the envelope if it expires in the queue. The expiry is also counted.
         """
 
-    def send_plain(self, kind: int, to: str, body: Any) -> OpenRun:
-        """Queue a message that has only an address and a body. Consecutive ones to one address leave as one envelope.
+    def send_plain(self, kind: int, to: str, body: Any, meta: dict[int, Any] | None = None) -> OpenRun:
+        """Queue a message without an id or a deadline. Consecutive ones to one address leave as one envelope.
 
         Args:
             kind: CAST or EVENT. A connection belongs to one channel, and so carries only one of the two.
             to: The address.
             body: As in an `Envelope`.
+            meta: The meta, which the messages of a run share as one object.
 
         Returns:
             The open run. While it accepts them, the caller may add further bodies for this address to it directly.
