@@ -277,6 +277,7 @@ class MeterTable:
         self._spans = spans
         self._activity = activity
         self._targets_max = targets_max
+        self._known_max = 8 * targets_max + 64
         self._is_of_events = activity.startswith("event")
         self._shapes = SubjectShapes() if self._is_of_events and targets_max else None
         self._is_full = False
@@ -297,11 +298,11 @@ class MeterTable:
                 # Escape control characters. A lone surrogate stays, so that `_add` counts the name as "(invalid)".
                 name = "".join(it if it.isprintable() or "\ud800" <= it <= "\udfff" else ascii(it)[1:-1] for it in name)
             meter = self.meters.get(name) or self.meters.get(self.fold(name)) or self._add(name)
-            # subjects with ids may fill only half the cache, which leaves space for later names
-            cache_max = (4 if meter.target == name else 2) * self._targets_max + 64
             if meter.target != name and self._activity == "event.in" and name.isprintable():
-                meter = cast(Meter, FoldedSubject(meter, name))
-            if len(self.known) < cache_max and len(whole) <= _TARGET_CHARACTERS_MAX:
+                meter = cast("Meter", FoldedSubject(meter, name))
+            if len(self.known) >= self._known_max:
+                self.known.clear()  # an occasional reset drops the subjects that are not used again
+            if len(whole) <= _TARGET_CHARACTERS_MAX:
                 self.known[target] = meter
         return meter
 
@@ -312,7 +313,9 @@ class MeterTable:
 
     def fold(self, name: str) -> str:
         """Return the target under which a name without a meter of its own counts. Any thread may call it."""
-        return name if self._shapes is None or self._is_named(name) else self._shapes.fold(name)
+        if self._shapes is None or (name in self.declared and self._is_named(name)):
+            return name
+        return self._shapes.fold(name)
 
     def _is_named(self, name: str) -> bool:
         """Return whether a subscription has declared this name, and it has no digit. It is then never folded."""
