@@ -87,6 +87,7 @@ class SubjectRoute:
         groups: The queue groups. One node of each group gets an event.
         acked_groups: The queue groups as at-least-once events see them, which avoid mute members.
         only: The id of the only receiving node, for the fast path. Empty unless there is exactly one node and no group.
+        only_group: The queue group, if it is the only receiver. Otherwise None.
         is_stored: Whether the events must pass the stream gate first.
         is_stamped: Whether a draining node has plain subscribers. A client that moves may then get an event twice.
         is_forked: Whether the events leave over several links, so that they may reach a cluster twice.
@@ -110,6 +111,7 @@ class SubjectRoute:
         "nodes",
         "only",
         "only_clients",
+        "only_group",
         "patterns",
         "skipped",
     )
@@ -119,6 +121,7 @@ class SubjectRoute:
         self.groups = groups
         self.acked_groups = [it.reporting or it for it in groups]
         self.only = nodes[0] if len(nodes) == 1 and not groups else ""
+        self.only_group = groups[0] if len(groups) == 1 and not nodes else None
         self.is_stored = self.is_stamped = self.is_forked = False
         self.latest_nodes: Collection[str] = ()
         self.patterns: dict[str, list[str]] = {}

@@ -33,7 +33,7 @@ class LocalQueueGroup:
         pins: The keys that stay with a member.
     """
 
-    __slots__ = ("_all", "_members", "_names", "_next", "_owners", "_pins", "reporting")
+    __slots__ = ("_all", "_members", "_names", "_next", "_owners", "_pins", "members", "reporting")
 
     def __init__(
         self,
@@ -43,6 +43,7 @@ class LocalQueueGroup:
         pins: "KeyPins",
         first: int = 0,
     ) -> None:
+        self.members = tuple(members)
         self._all = frozenset(members)
         self._owners = owners
         self._names = tuple(owners)
@@ -79,8 +80,8 @@ class LocalQueueGroup:
         """
         if is_acknowledged and self.reporting is not None:
             return self.reporting.next(meta)
-        if len(self._all) == 1:
-            return self._members[0]
+        if len(self.members) == 1:
+            return self.members[0]
         if meta and (key := key_of(meta)) is not None:
             return self._member_of(key)
         for _ in self._members:

@@ -194,17 +194,27 @@ class Publisher:
                 deadline_at = expiry_of(scope)
             if baggage:
                 meta = {_HEADERS: baggage} if meta is None else meta | {_HEADERS: baggage}
-            # `only` is the sole receiving node, or empty.
-            link = self._links.get(route.only)
+            # `node` is the sole receiving node, or empty.
+            group = route.only_group
+            node = route.only if group is None else group.next()
+            link = self._links.get(node)
             connection = None if link is None else link.connection
-            if connection is not None and not connection.full and not self._limited:
-                if self._repeats < RUN_EVENTS_MIN:
+            if (
+                connection is not None
+                and not connection.full
+                and not self._limited
+                and (group is None or connection.has_credit)
+            ):
+                if group is not None:
+                    meta = group.meta if meta is None else meta | group.meta
+                if self._repeats < RUN_EVENTS_MIN or (group and not self._data_links.may_write("group_runs")):
                     connection.send(Envelope(_EVENT, subject, 0, 0, meta, body), deadline_at)
                 else:
-                    self._run = connection.send_plain(_EVENT, subject, body)
+                    run = connection.send_plain(_EVENT, subject, body, meta)
+                    self._run = run if group is None else CLOSED_RUN  # the next event is another member's turn
                 sent, done = 1, self._sent_to_one
             else:
-                turns = [group.next() for group in route.groups]
+                turns = [it.next() for it in route.groups] if group is None else [node]
                 sent = self._try_send_all(route, turns, subject, meta, body, deadline_at)
                 if sent < 0:
                     event = Envelope(_EVENT, subject, 0, 0, meta, body)

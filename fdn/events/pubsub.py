@@ -54,7 +54,7 @@ from fdn.scopes.background import cancel, start_task
 from fdn.scopes.context import DEADLINE_S_MAX, scope_var
 from fdn.settings import Settings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
-from fdn.transports.wire.runs import run_length
+from fdn.transports.wire.runs import run_length, split_run
 
 if TYPE_CHECKING:
     from fdn.events.stats import EventsStats
@@ -405,14 +405,22 @@ class Events:
             deliver(delivery, ticket)
 
     def on_run(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """Handle a RUN of events. That of a member has no meta, and is for the plain subscribers."""
+        """Handle a RUN of events. That of a member is for the plain subscribers, unless it names a queue group."""
         if origin.is_client:
             if self.for_clients is not None:
                 self.for_clients.on_run(origin, envelope, ticket)
             return
+        local = self._local.of(envelope.to)
+        targets = local.plain
+        if envelope.meta is not None and _GROUPS in envelope.meta:
+            names = envelope.meta[_GROUPS]
+            targets = next((group.members for name, group in local.groups.items() if names == [name]), ())
+            if len(targets) != 1:  # each event chooses its member
+                for event in split_run(envelope, _EVENT, {_GROUPS: names}):
+                    self.on_event(origin, event, ticket)
+                return
         run = SharedRun(envelope.to, origin.peer, None, run_length(envelope), envelope.body)
         self._n_received += run.count
-        targets = self._local.of(envelope.to).plain
         if not targets:
             self._count_unwanted(envelope.to, run.count, is_for_group=False)
         for subscription in targets:

@@ -8,11 +8,12 @@ own members (`fdn.events.local_subscriptions`), and so finds the same member for
 import collections
 import itertools
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Final
+from typing import Any, Final
 
 from fdn.messages.offers import Subscriber
 from fdn.messages.route_directory import BalancingPolicy
 from fdn.runtime.data.send_options import Key, node_of_key
+from fdn.transports.wire.envelope import MetaKey
 
 __all__ = ("QueueGroup", "member_name")
 
@@ -33,6 +34,7 @@ class QueueGroup:
 
     Attributes:
         name: The name of the group.
+        meta: The meta of an event that is only for this group. It must not be changed.
         nodes: The ids of the nodes in `turns`.
         size: The number of the members that take turns.
         next: Returns the node of the next member, by round robin or by the given `BalancingPolicy`.
@@ -42,7 +44,19 @@ class QueueGroup:
         is_mute: Whether all members are mute.
     """
 
-    __slots__ = ("_balance", "_by_key", "_owners", "is_mute", "name", "next", "nodes", "reporting", "size", "standby")
+    __slots__ = (
+        "_balance",
+        "_by_key",
+        "_owners",
+        "is_mute",
+        "meta",
+        "name",
+        "next",
+        "nodes",
+        "reporting",
+        "size",
+        "standby",
+    )
 
     def __init__(
         self,
@@ -53,6 +67,7 @@ class QueueGroup:
         balance: BalancingPolicy | None = None,
     ) -> None:
         self.name = name
+        self.meta: dict[int, Any] = {int(MetaKey.GROUPS): [name]}
         self.nodes = tuple(turns)
         self.standby: Sequence[str] = ()
         self.reporting: QueueGroup | None = None

@@ -32,6 +32,7 @@ OLDEST_VERSION: Final = "0.6.0"  # the last release
 Format: TypeAlias = Literal[
     "client_instances",
     "data_on_disks",
+    "group_runs",
     "ids_of_tokens",
     "key_rules",
     "link_positions",
@@ -42,6 +43,7 @@ Format: TypeAlias = Literal[
 _SINCE: Final[dict[Format, str]] = {
     "client_instances": "0.7.0",  # members know the clients that serve, subscribe and send
     "data_on_disks": "0.7.0",  # no member holds stored data in memory
+    "group_runs": "0.7.0",  # a run of events between members may name a queue group
     "ids_of_tokens": "0.7.0",  # a gateway derives a request's id from its token and its key
     "key_rules": "0.7.0",  # the log can keep the lifetime of a key, and a forwarded change of a CRDT expires
     "link_positions": "0.7.0",  # a gateway reads stored events from their stream, so publishers send it none

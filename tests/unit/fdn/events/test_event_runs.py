@@ -8,10 +8,14 @@ import random
 import msgspec
 import pytest
 
+import fdn
 from fdn.events.event_runs import CLIENT_RUN_BYTES_MAX, RUN_EVENTS_MIN, SharedRun
 from fdn.events.pubsub import Events
 from fdn.events.queue import EventQueue, OverflowPolicy
+from fdn.runtime.membership.identity import NodeIdentity
+from fdn.scopes.context import current_scope
 from fdn.testing import Cluster, virtual
+from fdn.transports.wire.envelope import MetaKey
 from fdn.transports.wire.runs import run_length
 from tests.unit.fdn.events.test_handlers import NO_TICKET, Counting, deliver, handled
 from tests.unit.fdn.harness import until
@@ -76,6 +80,90 @@ async def test_every_kind_of_subscriber_gets_a_burst_in_order(from_client, in_me
         assert (stats[0].published, stats[0].sent) == (1 + len(burst), 2 + 2 * len(burst))
         assert [it.received for it in stats] == [0, 1 + len(burst), 1 + len(burst)]
         assert sum(in_member_runs) > len(burst)
+
+
+@pytest.mark.parametrize("is_confirmed", [True, False])
+@virtual
+async def test_a_burst_for_a_group_is_shared_evenly_and_in_order(is_confirmed, in_member_runs, monkeypatch):
+    monkeypatch.setattr(NodeIdentity, "may_write", lambda _, name: is_confirmed or name != "group_runs")
+    async with Cluster(3) as cluster:
+        members = [await cluster[place].subscribe("a", queue="g") for place in (1, 2, 2)]
+        for number in range(300):
+            await cluster[0].publish("a", number)
+        shares = [[(await it.next(5)).payload for _ in range(100)] for it in members]
+        assert sorted(itertools.chain(*shares)) == list(range(300))
+        assert shares == [sorted(it) for it in shares]
+        assert sum(in_member_runs) > 250 if is_confirmed else not in_member_runs
+
+
+@virtual
+async def test_events_with_headers_a_trace_or_groups_leave_during_the_call():
+    async with Cluster(3) as cluster:
+        places = (1, ""), (1, "g"), (1, "h"), (2, "i")
+        readers = [await cluster[place].subscribe("a.*", queue=queue) for place, queue in places]
+        await cluster[0].publish("a.0")  # opens the links
+        with fdn.trace() as span, fdn.headers({"tenant": "a", "request": "0"}):
+            assert cluster[0].publish("a.1", headers={"request": "1"}).result() == 2
+        for reader in readers:
+            await reader.next(5)
+            event = await reader.next(5)
+            assert (event.trace_id, event.headers) == (span.trace_id, {"tenant": "a", "request": "1"})
+            assert not reader.pending
+        refused = cluster[0].publish("a.1", headers={"request": 1})
+        with pytest.raises(fdn.BadRequest, match="header 'request'"):
+            await refused
+
+
+@pytest.mark.parametrize("concurrency", [1, 3])
+@pytest.mark.parametrize("seed", range(3))
+@virtual
+async def test_single_events_and_runs_begin_in_order_each_in_its_own_scope(seed, concurrency):
+    rng, seen, sent = random.Random(seed), [], []
+
+    async def handler(number: int) -> None:
+        scope = current_scope()
+        seen.append((number, scope and scope.headers, tenant.get()))
+        if number % 7 == 0:
+            tenant.set(number)
+        if number % 11 == 0:
+            await asyncio.sleep(0)
+        _ = 1 / (number % 13)
+
+    subscription = handled(handler, events_max=1000, concurrency=concurrency)
+    while len(sent) < 600:
+        number, draw = len(sent), rng.random()
+        if draw < 0.03:
+            subscription._deliver_run(run_of(range(number, number + 5)), NO_TICKET)
+            sent += [(it, None, None) for it in range(number, number + 5)]
+        elif draw < 0.06:
+            await asyncio.sleep(0)
+        else:
+            headers = {"number": str(number)} if draw < 0.5 else None
+            deliver(subscription, number, headers and {MetaKey.HEADERS: headers})
+            sent.append((number, headers, None))
+    await subscription.wait_idle()
+    assert seen == sent
+    assert subscription.failed == len(sent[::13])
+    assert subscription._meters["orders.eu"].read().count == len(sent)
+    await subscription.cancel()
+
+
+@virtual
+async def test_a_backlog_of_single_events_takes_few_jobs_and_lets_the_loop_run():
+    seen = []
+
+    async def handler(number: int) -> None:
+        seen.append(number)
+
+    subscription = handled(handler, events_max=1000)
+    for number in range(1000):
+        deliver(subscription, number)
+    assert subscription._workers.queued == 1
+    await asyncio.sleep(0)
+    assert 0 < len(seen) <= 256
+    await subscription.wait_idle()
+    assert seen == list(range(1000))
+    await subscription.cancel()
 
 
 @pytest.mark.parametrize("kind", ["def", "async def", "suspending"])
