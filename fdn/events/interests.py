@@ -373,11 +373,9 @@ class Interests:
 
     def _matching(self, subject: str) -> list[tuple[str, Interest]]:
         found = self._current().patterns.matching(subject)
-        return (
-            found
-            if self.restrict is None
-            else [it for it in found if it[1].lost or self._may_subscribe(it[0], subject)]
-        )
+        if self.restrict is None:
+            return found
+        return [it for it in found if it[1].lost or self._may_subscribe(it[0], subject)]
 
     def _build_route(self, found: Iterable[tuple[str, Interest]]) -> SubjectRoute:
         # These dicts with None values are ordered sets of node ids.

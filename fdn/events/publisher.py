@@ -150,6 +150,9 @@ class Publisher:
         The event is sent during the call if all links are open and have capacity. Otherwise the `await` waits for a
         link to open, or for a receiver's credit. Errors are raised by the `await`.
 
+        Args:
+            headers: Extend and override the headers of the scope.
+
         Returns:
             The number of nodes that the event was sent to, this one included; 0 if no node subscribes.
 

@@ -26,6 +26,8 @@ import time
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Final, TypeVar, cast, get_args
 
+import msgspec
+
 from fdn.errors import Cancelled, Error
 from fdn.messages.drop_log import DropLog
 from fdn.messages.observers import Activity, Observer, combined
@@ -234,14 +236,11 @@ class Meter(HistogramMetric):
             self._folded.add(self._sample_s, messages)
 
 
-class FoldedSubject:
+class FoldedSubject(msgspec.Struct, eq=False):  # made for each new id: a plain class costs more
     """Counts an event under the shape of its subject, such as `user.*.seen`, while its span keeps the whole subject."""
 
-    __slots__ = ("meter", "target")
-
-    def __init__(self, meter: Meter, target: str) -> None:
-        self.meter = meter
-        self.target = target
+    meter: Meter
+    target: str
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.meter, name)

@@ -25,8 +25,10 @@ T = TypeVar("T")
 
 _CHARACTERS_MAX: Final = 256
 _TOKEN: Final = r"[^\s.*>\x00-\x1f\x7f-\x9f]++"
-_SUBJECT: Final = re.compile(rf"{_TOKEN}(?:\.{_TOKEN})*+")
-# Only a subscriber needs these two, so `re` compiles them at their first use.
+_ASCII_TOKEN: Final = r"[!-)+,\-/-=?-~]++"  # `_TOKEN` within ASCII, which matches much faster
+_USUAL_SUBJECT: Final = re.compile(rf"(?!fdn\b){_ASCII_TOKEN}(?:\.{_ASCII_TOKEN})*+")
+# Few programs need these three, so `re` compiles them at their first use.
+_SUBJECT: Final = rf"{_TOKEN}(\.{_TOKEN})*"
 _PATTERN: Final = rf"((\*|{_TOKEN})\.)*(\*|>|{_TOKEN})"
 _QUEUE: Final = r"[A-Za-z0-9._-]{1,100}"
 _SYSTEM: Final = "fdn"
@@ -38,7 +40,9 @@ def valid_subject(subject: str) -> str:
     Raises:
         BadRequest: It is not a subject, or it is reserved for the system.
     """
-    if len(subject) > _CHARACTERS_MAX or not _SUBJECT.fullmatch(subject) or not _has_utf8(subject):
+    if len(subject) <= _CHARACTERS_MAX and _USUAL_SUBJECT.fullmatch(subject):
+        return subject
+    if len(subject) > _CHARACTERS_MAX or not re.fullmatch(_SUBJECT, subject) or not _has_utf8(subject):
         raise BadRequest(
             f"{subject[: 2 * _CHARACTERS_MAX]!r} is not a subject",
             hint=f"use tokens joined by dots, without spaces, * and >, at most {_CHARACTERS_MAX} characters",

@@ -11,9 +11,7 @@ import re
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, ParamSpec, TypeVar
 
-import msgspec
-
-from fdn.scopes.context import Scope, nested, new_span, new_trace, scope_var, unpack_tracestate
+from fdn.scopes.context import NestedScope, Scope, nested, new_span, new_trace, scope_var, unpack_tracestate
 from fdn.scopes.scope_blocks import Block
 from fdn.values.imported_modules import imported
 
@@ -32,6 +30,7 @@ __all__ = (
 # its own traces with 0.
 NOT_SAMPLED: Final = "fdn=drop"
 
+_NO_SCOPE: Final = NestedScope()
 P = ParamSpec("P")
 T = TypeVar("T")
 # The groups are the version, trace id, span id, flags, and the further fields of a later version. The version `ff` and
@@ -88,10 +87,13 @@ def _begin_trace(traceparent: str | None, tracestate: str | None) -> tuple[Scope
             state = unpack_tracestate(f"{NOT_SAMPLED},{state}".rstrip(",")) or NOT_SAMPLED
     else:
         trace_id, span_id, flags, state = new_trace(), new_span(), 0, ""
-    outer = nested(scope_var.get())
-    inner = msgspec.structs.replace(
-        outer, trace_id=trace_id, span_id=span_id, parent_id=b"", flags=flags, tracestate=state, caller=""
-    )
+    if (scope := scope_var.get()) is None:  # faster: 0.0 and None are the limits and the headers
+        outer, inner = _NO_SCOPE, NestedScope(trace_id, span_id, 0.0, None, 0.0, b"", flags, state)
+    else:
+        outer = nested(scope)
+        inner = nested(
+            outer, trace_id=trace_id, span_id=span_id, parent_id=b"", flags=flags, tracestate=state, caller=""
+        )
     return outer, inner, _span_of(inner)
 
 
