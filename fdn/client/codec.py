@@ -6,9 +6,11 @@ msgpack packs plain values, which have only one encoding. Every other value goes
 imports msgspec.
 """
 
+import functools
 import operator
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from types import NoneType
 from typing import Any, Final, NamedTuple
 
 import msgpack
@@ -54,6 +56,7 @@ _REUSE_BYTES_MAX: Final = 64 * 1024  # a packer keeps the buffer of its largest 
 _SHORT_BYTES_MAX: Final = 256  # the size limit of MessagePack's bin 8
 # The bin 8 header for each size.
 _SHORT_HEADS: Final = [b"\xc4%c" % size for size in range(_SHORT_BYTES_MAX)]
+_PLAIN_CLASSES: Final = (dict, str, bytes, list, tuple, NoneType, int, float, bytearray, memoryview, msgpack.Timestamp)
 _kind_of: Final = operator.itemgetter(0)
 _new_tuple: Final = tuple.__new__  # a third of the cost of a named tuple's own constructor
 _HEAD_BYTES_MAX: Final = 16 * 1024  # enough for the fields before a body, with their headers
@@ -376,23 +379,36 @@ _idle_packer: Final[list[Any]] = []
 
 
 def _packed(value: Any, may_note: Callable[[], bool] | None, kind: Any, is_result: bool) -> bytes:
-    try:
-        packer = _idle_packer.pop()
-    except IndexError:
-        packer = msgpack.Packer(default=_plain, strict_types=True)
-    try:
-        packed: bytes = packer.pack(value)
-    except _NotPlain:
-        if type(value) is Encoded:
-            return bytes(value)
-        from fdn.messages import payloads  # loads msgspec, which a script with plain values never needs
+    if type(value) is Encoded:
+        return bytes(value)
+    if isinstance(value, _PLAIN_CLASSES) or type(value) is _blob_class():
+        try:
+            packer = _idle_packer.pop()
+        except IndexError:
+            packer = msgpack.Packer(default=_plain, strict_types=True)
+        try:
+            packed: bytes = packer.pack(value)
+        except _NotPlain:
+            pass
+        else:
+            if len(packed) < _REUSE_BYTES_MAX and not _idle_packer:
+                _idle_packer.append(packer)
+            return packed
+    if may_note is None:
+        return _payloads().encode_inline(value)  # type: ignore[no-any-return]
+    return _payloads().packed_value(value, may_note, kind, is_result)  # type: ignore[no-any-return]
 
-        if may_note is None:
-            return payloads.encode_inline(value)
-        return payloads.packed_value(value, may_note, kind, is_result)
-    if len(packed) < _REUSE_BYTES_MAX and not _idle_packer:
-        _idle_packer.append(packer)
-    return packed
+
+@functools.cache
+def _payloads() -> Any:
+    from fdn.messages import payloads  # loads msgspec, which a script with plain values never needs
+
+    return payloads
+
+
+def _blob_class() -> Any:
+    """Return the class of the blobs that a handler receives, or None before the first one."""
+    return getattr(sys.modules.get("fdn.messages.blob"), "Blob", None)
 
 
 def _plain(value: Any) -> Any:
@@ -403,7 +419,7 @@ def _plain(value: Any) -> Any:
         return dict(value.items())  # a subclass, such as Django's `QueryDict`, may store other values than it shows
     if type(value) is int:
         raise OverflowError("an integer is outside -2**63 to 2**64 - 1; send it as text")
-    if type(value) is getattr(sys.modules.get("fdn.messages.blob"), "Blob", None):  # which a handler has received
+    if type(value) is _blob_class():
         from fdn.messages.blob_reference import EXT_BLOB, pack_reference
 
         return msgpack.ExtType(EXT_BLOB, pack_reference(value.reference))

@@ -13,7 +13,8 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.messages.pydantic_models import dump_model, is_model, is_pydantic_class, reveal_secrets
+from fdn.messages.pydantic_models import dump_model, is_pydantic_class, reveal_secrets
+from fdn.messages.unset_fields import is_model_instance
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, EXT_ARRAY
 from fdn.values.arrays import copy_array_bytes, describe, is_array, plain_scalar
 from fdn.values.unset_marks import UnsetKey
@@ -41,12 +42,12 @@ def to_encodable(value: Any) -> Any:
     """
     if type(value) is UnsetKey:
         return msgspec.Raw(value.packed)
+    if is_model_instance(value):
+        return msgspec.Raw(encode_fields(dump_model(value)))
     if is_array(value):
         return array_ext(value)
     if type(value) is array.array:
         return value.tobytes()
-    if is_model(type(value)):
-        return msgspec.Raw(encode_fields(dump_model(value)))
     if (scalar := plain_scalar(value)) is not None:
         return scalar
     for base, convert in _BASES.items():
@@ -124,6 +125,8 @@ def are_equal(one: Any, other: Any) -> bool:
 
 
 def _field_to_encodable(value: Any) -> Any:
+    if type(value) is UnsetKey:
+        return msgspec.Raw(value.packed)
     # pydantic writes a subclass of a time, such as a pandas `Timestamp`, as text that keeps its offset.
     if not isinstance(value, datetime.datetime | datetime.timedelta):
         with contextlib.suppress(TypeError):  # pydantic also knows URLs, paths and IP addresses

@@ -15,10 +15,11 @@ from typing import Any, Final
 import msgspec
 import msgspec.inspect as kinds
 
-from fdn.messages.pydantic_models import BUILTINS, is_model, load_marked, load_model
+from fdn.messages.pydantic_models import BUILTINS, is_model, load_marked, load_model, load_trimmed
 from fdn.messages.stand_ins import Rewriter
 from fdn.messages.type_descriptions import alias_paths, describe, types_in
-from fdn.values.unset_marks import copy_marks, may_have_marks
+from fdn.messages.unset_fields import BinaryKeys, trimmer_of
+from fdn.values.unset_marks import copy_marks, may_have_marks, with_binary_keys
 
 __all__ = ("ModelDecoder",)
 
@@ -53,14 +54,20 @@ class ModelDecoder:
         self._aliases = {} if checks else {id(it): paths for it in types if (paths := alias_paths(it))}
         self.has_models = self.type is not decoder.type or any(is_model(getattr(it, "cls", None)) for it in types)
         self.is_needed = self.has_models or bool(self._aliases)
+        self._decode_plain = msgspec.msgpack.Decoder(ext_hook=hooks.get("ext_hook")).decode
+        self._is_model = is_model(self.type)
+        is_trimmed = self.has_models and decoder.dec_hook is load_model and not self._aliases
+        self._trim = trimmer_of(decoder.type) if is_trimmed else None
 
     def decode(self, data: Any) -> Any:
         if self._aliases or may_have_marks(data):
             if self._is_json:
                 plain = msgspec.json.decode(data)
                 data = msgspec.json.encode(plain) if self.prepare(b"", plain) else data
+            elif (value := self.decode_trimmed(data)) is not msgspec.NODEFAULT:
+                return value
             else:
-                plain = msgspec.msgpack.decode(data, ext_hook=self._decoder.ext_hook)
+                plain = self._decode_plain(data)
                 is_renamed = self.prepare(data, plain)
                 try:
                     return self.convert(plain)
@@ -71,6 +78,24 @@ class ModelDecoder:
             return self._decoder.decode(data)
         except msgspec.ValidationError as error:
             raise _with_one_path(error) from error.__cause__
+
+    def decode_trimmed(self, packed: Any, restore: Callable[[Any], Any] | None = None) -> Any:
+        """Decode a valid value whose marks all belong to the models of the type. Otherwise return `NODEFAULT`."""
+        if self._trim is None:
+            return msgspec.NODEFAULT
+        packed, count = with_binary_keys(packed)
+        keys = BinaryKeys()
+        try:
+            plain = self._trim(self._decode_plain(packed), keys.omit)
+            if keys.count == count:
+                load = load_trimmed if keys.has_marks else load_model
+                plain = restore(plain) if restore else plain
+                if self._is_model:
+                    return load(self.type, plain)
+                return msgspec.convert(plain, self.type, builtin_types=BUILTINS, dec_hook=load)
+        except ValueError, TypeError:
+            pass
+        return msgspec.NODEFAULT
 
     def prepare(self, packed: Any, plain: Any) -> bool:
         """Give a plain value its marks, and its fields' own names. Return whether it had an alias."""

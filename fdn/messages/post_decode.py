@@ -19,7 +19,7 @@ from fdn.messages.type_descriptions import RecordType, classes_of, describe, pyd
 from fdn.values import annotations
 from fdn.values.imported_modules import imported
 from fdn.values.type_notes import always_note
-from fdn.values.unset_marks import has_json_mark, is_long_text
+from fdn.values.unset_marks import may_be_from_json
 
 __all__ = ("FILLED", "CompletingDecoder", "completing")
 
@@ -98,7 +98,7 @@ def _has_json_form(kind: kinds.Type) -> bool:
 
 def _converting_first(decoder: Any, decode: _Completion) -> _Completion:
     """Convert a value from JSON before it is decoded, because pydantic would take base64 text as UTF-8."""
-    return lambda data: decode(_converted(data, decoder) if has_json_mark(data) or is_long_text(data) else data)
+    return lambda data: decode(_converted(data, decoder) if may_be_from_json(data) else data)
 
 
 def _converting_if_refused(decoder: Any, decode: _Completion) -> _Completion:
@@ -108,7 +108,7 @@ def _converting_if_refused(decoder: Any, decode: _Completion) -> _Completion:
         try:
             return decode(data)
         except msgspec.ValidationError:
-            if not (has_json_mark(data) or is_long_text(data)):
+            if not may_be_from_json(data):
                 raise
         return decode(_converted(data, decoder))
 

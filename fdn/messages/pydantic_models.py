@@ -20,7 +20,7 @@ import sys
 import types
 import typing
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, NamedTuple
 
 import msgspec
 import msgspec.inspect
@@ -30,10 +30,12 @@ from fdn.messages.unset_fields import (
     borrows_name,
     fields_by_key,
     forget_unset,
+    is_flat,
     is_model_instance,
     with_sent_fields_set,
     without_defaults,
 )
+from fdn.values.imported_modules import clear_after_autoreload
 from fdn.values.redaction import redacted
 from fdn.values.unset_marks import MAPS, SCALARS, UnsetKey
 
@@ -50,8 +52,10 @@ __all__ = (
     "load_marked",
     "load_model",
     "load_stored",
+    "load_trimmed",
     "loaded_by",
     "model_dump",
+    "plan_of",
     "reads_own_aliases",
     "refuse_field_default",
     "refuse_twins",
@@ -64,6 +68,8 @@ __all__ = (
 # `msgspec.convert` must not accept text for these types. It must accept text for a datetime without a time zone.
 BUILTINS: Final = (bytes, bytearray, memoryview)
 _ERRORS_SHOWN: Final = 3
+# The keys of a core schema under which a dump differs from the fields.
+_SERIALIZER_KEYS: Final = ("serialization", "serialization_exclude", "serialization_exclude_if")
 # A strict model raises these errors for the text or list that stands for a UUID, a date, an Enum or a set on the wire.
 _WIRE_FORMS: Final = (
     *("dataclass_exact_type", "is_instance_of", "decimal_type", "tuple_type", "set_type", "frozen_set_type"),
@@ -88,6 +94,24 @@ class _Loaded(metaclass=_AcceptsAll):
     """Stands in for a type whose plain values a function converts; see `fdn.messages.stand_ins`."""
 
     load: ClassVar[Callable[[Any], Any]]
+
+
+class ModelPlan(NamedTuple):
+    """What a sender needs to know about the class of a model.
+
+    Attributes:
+        by_alias: Whether the aliases travel. Otherwise the names of the fields do.
+        is_transparent: Whether its dump is its fields as they are, at each level.
+        flat_names: The names of its fields, if the instance's own `__dict__` can stand for its dump. Otherwise None.
+        flat_keys: The keys whose values hold no model and no secret.
+        classes: The class, and the models that it holds at any level.
+    """
+
+    by_alias: bool
+    is_transparent: bool
+    flat_names: tuple[str, ...] | None
+    flat_keys: frozenset[str]
+    classes: frozenset[Any]
 
 
 def is_model(kind: object) -> bool:
@@ -177,17 +201,18 @@ def dump_model(model: Any, *, for_json: bool = False) -> Any:
     Raises:
         ValueError: A serializer of the model has failed.
     """
-    dump = model_dump(model)
     if not for_json:
-        return reveal_secrets(dump, model, True)
+        if (names := plan_of(model.__class__).flat_names) and tuple(fields := model.__dict__) == names:
+            return _marked(fields, model, names, are_names=True)
+        return reveal_secrets(model_dump(model), model, True)
     return sys.modules["pydantic_core"].to_jsonable_python(
-        reveal_secrets(dump), bytes_mode=model.model_config.get("ser_json_bytes", "utf8")
+        reveal_secrets(model_dump(model)), bytes_mode=model.model_config.get("ser_json_bytes", "utf8")
     )
 
 
 def model_dump(model: Any) -> Any:
     """Return pydantic's dump of a model, with the keys that travel. A serializer's failure raises `ValueError`."""
-    options = {"by_alias": _reads_own_aliases(model.__class__), "round_trip": True}
+    options = {"by_alias": plan_of(model.__class__).by_alias, "round_trip": True}
     try:
         try:
             return model.model_dump(**options)
@@ -229,8 +254,8 @@ def load_model(kind: Any, value: Any) -> Any:
     Raises:
         ValueError: The model refuses the value.
     """
-    if is_model(kind):
-        return _model_validator(kind)(value)
+    if isinstance(kind, type) and (validate := _model_validator(kind)):
+        return validate(value)
     if type(kind) is _AcceptsAll:
         return kind.load(value)  # type: ignore[attr-defined]
     if type(value) is list and typing.get_origin(kind) is Iterable:  # msgspec would leave the items untyped
@@ -245,9 +270,18 @@ def load_marked(kind: Any, value: Any) -> Any:
     if not is_model(kind):
         return load_model(kind, value)
     try:
-        model = _model_validator(kind, reads_marks=True)(without_defaults(_annotation_of(kind), value))
+        return load_trimmed(kind, without_defaults(kind, value))
     except ValueError:  # a union's own function, or another version of the class, may need an unset field
         model = load_model(kind, value)
+    forget_unset(model, value)
+    return model
+
+
+def load_trimmed(kind: Any, value: Any) -> Any:
+    """Do `load_marked` for a value without the unset fields that have their defaults."""
+    if not (isinstance(kind, type) and (validate := _model_validator(kind, True))):
+        return load_model(kind, value)
+    model = validate(value)
     forget_unset(model, value)
     return model
 
@@ -260,7 +294,7 @@ def load_stored(kind: Any, value: Any) -> Any:
         if not is_model(kind):
             raise
         # The predicate treats every key as marked unset.
-        return load_model(kind, without_defaults(_annotation_of(kind), value, lambda key: True))
+        return load_model(kind, without_defaults(kind, value, lambda key: True))
 
 
 def is_path(kind: object) -> bool:
@@ -302,6 +336,8 @@ def _validator_of(annotation: Any, *, reads_marks: bool = False) -> Callable[[An
         # An older pydantic lacks the keyword, and a pattern may need Python's `re`. The marks then apply afterwards.
         with contextlib.suppress(TypeError, core.SchemaError):
             adapter = core.SchemaValidator(with_sent_fields_set(dict(adapter.core_schema)), _use_prebuilt=False)
+    if getattr(adapter, "pydantic_complete", False):
+        adapter = adapter.validator
     knows_by_name = tuple(map(int, pydantic.VERSION.split(".")[:2])) >= (2, 11)
     run = functools.partial(adapter.validate_python, by_name=True) if knows_by_name else adapter.validate_python
     if knows_by_name and (signs := [sign for it in schemas for sign in _name_signs(it.get("cls"))]):
@@ -364,8 +400,11 @@ def _by_names_if_sent_so(run: Any, signs: list[tuple[str, set[str]]], value: Any
 
 
 @functools.lru_cache(maxsize=1024)
-def _model_validator(kind: Any, *, reads_marks: bool = False) -> Callable[[Any], Any]:
-    validate = _validator_of(_annotation_of(kind), reads_marks=reads_marks)
+def _model_validator(kind: Any, reads_marks: bool = False) -> Callable[[Any], Any] | None:
+    """Return the validator of a model or of a stand-in, and None for any other class."""
+    if not is_model(kind):
+        return None
+    validate = _validator_of(kind.original if issubclass(kind, _StandIn) else kind, reads_marks=reads_marks)
     if not getattr(kind, "model_config", {}).get("table"):
         return validate
 
@@ -378,13 +417,31 @@ def _model_validator(kind: Any, *, reads_marks: bool = False) -> Callable[[Any],
     return validate_row
 
 
-def _annotation_of(kind: Any) -> Any:
-    return kind.original if issubclass(kind, _StandIn) else kind
-
-
 @functools.lru_cache(maxsize=1024)
-def _reads_own_aliases(kind: Any) -> bool:
-    return reads_own_aliases(kind.__pydantic_core_schema__)
+def plan_of(cls: Any) -> ModelPlan:
+    """Return the plan of a model's class."""
+    clear_after_autoreload(plan_of)
+    schemas = [*schemas_in(cls.__pydantic_core_schema__)]
+    by_alias = reads_own_aliases(cls.__pydantic_core_schema__)
+    has_serializers = any(it.get("type") == "json" or any(map(it.get, _SERIALIZER_KEYS)) for it in schemas)
+    classes = frozenset((cls, *filter(is_model, (it.get("cls") for it in schemas))))
+    is_transparent = by_alias and not has_serializers and all(_is_transparent(it, classes) for it in classes)
+    flat = {key for key, (_, info) in fields_by_key(cls).items() if not has_serializers and is_flat(info.annotation)}
+    is_own_dump = is_transparent and flat == fields_by_key(cls).keys()
+    return ModelPlan(
+        by_alias, is_transparent, tuple(cls.model_fields) if is_own_dump else None, frozenset(flat), classes
+    )
+
+
+def _is_transparent(cls: Any, models: frozenset[Any]) -> bool:
+    """Return whether a model dumps just its fields, which hold only flat values and `models`."""
+    return (
+        cls.model_dump is sys.modules["pydantic"].BaseModel.model_dump
+        and not (cls.__pydantic_root_model__ or cls.model_config.get("extra") == "allow")
+        and all(
+            is_flat(it.annotation, lambda kind: is_model(kind) and kind in models) for it in cls.model_fields.values()
+        )
+    )
 
 
 def reads_own_aliases(core_schema: Any) -> bool:
@@ -426,7 +483,7 @@ def reveal_secrets(value: Any, source: Any = None, marks: bool = False) -> Any:
         if source.__pydantic_root_model__:
             return reveal_secrets(value, source.root, marks)
         if isinstance(value, dict):
-            return _marked(value, source)
+            return _marked(value, source, tuple(value))
     if isinstance(value, MAPS):
         inner = source if isinstance(source, Mapping) else getattr(source, "__dict__", {})
         return {reveal_secrets(key): reveal_secrets(item, inner.get(key), marks) for key, item in value.items()}
@@ -444,15 +501,31 @@ def reveal_secrets(value: Any, source: Any = None, marks: bool = False) -> Any:
     return with_secret_marks(dump_model(secret) if is_model_instance(secret) else reveal_secrets(secret))
 
 
-def _marked(dump: dict[Any, Any], model: Any) -> dict[Any, Any]:
-    fields = fields_by_key(model.__class__)
+def _marked(dump: dict[Any, Any], model: Any, keys: tuple[Any, ...], are_names: bool = False) -> dict[Any, Any]:
     given = getattr(model, "__pydantic_fields_set__", None)  # a row from a database may lack it
-    found = {}
-    for key, item in dump.items():
-        name = fields[key][0] if key in fields else None
-        is_unset = name is not None and given is not None and name not in given
-        found[UnsetKey(key) if is_unset else key] = reveal_secrets(item, model.__dict__.get(name), True)
+    written, nested = _shape_of(model.__class__, keys, given if given is None else frozenset(given), are_names)
+    found = dict(zip(written, dump.values())) if written else dump.copy()  # noqa: B905  # strict= costs time
+    for key, name in nested:
+        found[key] = reveal_secrets(found[key], model.__dict__.get(name), True)
     return found
+
+
+@functools.lru_cache(maxsize=4096)
+def _shape_of(
+    cls: Any, keys: tuple[Any, ...], given: frozenset[str] | None, are_names: bool
+) -> tuple[list[Any] | None, list[tuple[Any, str | None]]]:
+    """Return the keys to write, or None if they stay; and the key and the name of each field that needs a visit."""
+    clear_after_autoreload(_shape_of)
+    fields, flat_keys = fields_by_key(cls), plan_of(cls).flat_keys
+    written, nested = [], []
+    for key in keys:
+        name = key if are_names else fields[key][0] if key in fields else None
+        key = cls.model_fields[name].serialization_alias or name if are_names else key
+        is_unset = name is not None and given is not None and name not in given
+        written.append(UnsetKey(key) if is_unset else key)
+        if key not in flat_keys:
+            nested.append((written[-1], name))
+    return None if tuple(written) == keys else written, nested
 
 
 def _names_pydantic(kind: Any) -> bool:

@@ -172,7 +172,13 @@ class TypedDecoder:
             return [*map(self._decode, bodies)]
         if set_zones is not None and type(self._inner) is msgspec.msgpack.Decoder:  # no validator must see the zones
             return set_zones([*map(self._decode, bodies)])  # type: ignore[no-any-return]
-        return [self.convert(PLAIN.decode(it), it, restore) for it in bodies]
+        return [self._decode_restored(it, restore) for it in bodies]
+
+    def _decode_restored(self, body: Any, restore: "Restorer") -> Any:
+        if self._has_models and not self._has_raw_parts:
+            if (value := self._inner.models.decode_trimmed(body, restore)) is not msgspec.NODEFAULT:
+                return self._inner.complete(value)
+        return self.convert(PLAIN.decode(body), body, restore)
 
     def _decode_nested(self, data: Any) -> Any:
         if typing.get_origin(self._annotation) is list:  # such as a run of messages

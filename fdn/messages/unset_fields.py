@@ -1,10 +1,10 @@
 """Restores the sender's `model_fields_set` in a received pydantic model.
 
 The sender marks the keys of its unset fields (`fdn.values.unset_marks`). No value changes.
-`fdn.messages.pydantic_models.load_marked` uses this module in three steps:
+A receiver takes three steps:
 
-1. `without_defaults` omits an unset field before validation, but only if the receiver's default equals the sent value.
-   So the result of a default factory, and the default of another version, still arrive.
+1. The `Trimmer` of its annotation omits an unset field before validation, but only if the receiver's default equals the
+   sent value. So the result of a default factory, and the default of another version, still arrive.
 2. Pydantic counts each remaining key as set. `with_sent_fields_set` corrects that during validation, for a model whose
    own validators could read the set.
 3. `forget_unset` corrects it afterwards for all models, by walking the sent value and the result together.
@@ -12,23 +12,33 @@ The sender marks the keys of its unset fields (`fdn.values.unset_marks`). No val
 
 import collections
 import contextlib
+import datetime
+import decimal
+import enum
 import functools
+import itertools
 import types
 import typing
+import uuid
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
 from fdn.values.annotations import resolved
-from fdn.values.unset_marks import SCALARS, is_unset
+from fdn.values.imported_modules import clear_after_autoreload
+from fdn.values.unset_marks import SCALARS, is_unset, marked_key
 
 __all__ = (
     "SEQUENCES",
+    "BinaryKeys",
+    "Trimmer",
     "borrows_name",
     "fields_by_key",
     "forget_unset",
+    "is_flat",
     "is_model_instance",
+    "trimmer_of",
     "with_sent_fields_set",
     "without_defaults",
 )
@@ -37,6 +47,50 @@ SEQUENCES: Final = (list, tuple, collections.deque)
 _CONTAINERS: Final = frozenset((dict, list))
 _DATA: Final = ("default", "metadata", "expected", "members")  # the keys of a core schema that hold no schema
 _EMPTY: Final = (list, dict, set)  # the factories that always give an equal default
+_LEAVES: Final = (
+    *(*SCALARS, None, ..., decimal.Decimal, uuid.UUID),
+    *(datetime.datetime, datetime.date, datetime.time, datetime.timedelta),
+)
+_NO_DEFAULT: Final = object()
+
+
+class _Defaults(NamedTuple):
+    """The fields of a model that a sender may leave unset.
+
+    Attributes:
+        values: The defaults that may be omitted, by key, in the form that they have after decoding.
+        binary: For each key: its bytes, its text, and its entry of `values` or else `_NO_DEFAULT`.
+    """
+
+    values: dict[str, Any]
+    binary: list[tuple[bytes, str, Any]]
+
+
+# Removes the unset fields that have their defaults from a model's map, in place.
+_Omit: TypeAlias = Callable[[dict[Any, Any], _Defaults], None]
+# Returns a copy of a plain value, in which `_Omit` has seen each model. It visits only the parts that may hold a model.
+Trimmer: TypeAlias = Callable[[Any, _Omit], Any]
+
+
+class BinaryKeys:
+    """Reads the marks of one value from `fdn.values.unset_marks.with_binary_keys`.
+
+    Attributes:
+        count: The number of the binary keys that `omit` has found.
+        has_marks: Whether an unset field has remained. Its key is then text with a mark.
+    """
+
+    count = 0
+    has_marks = False
+
+    def omit(self, fields: dict[Any, Any], defaults: _Defaults) -> None:
+        for binary, key, default in defaults.binary:
+            if binary in fields:
+                self.count += 1
+                item = fields.pop(binary)
+                if type(item) is not type(default) or item != default:
+                    fields[marked_key(key)] = item
+                    self.has_marks = True
 
 
 def is_model_instance(value: Any) -> bool:
@@ -51,28 +105,96 @@ def fields_by_key(model: Any) -> dict[str, tuple[str, Any]]:
     return named | {info.serialization_alias: (name, info) for name, info in named.values() if info.serialization_alias}
 
 
+def is_flat(annotation: Any, also: Callable[[Any], bool] = lambda cls: False) -> bool:
+    """Return whether an annotation has only single values that msgspec encodes, or classes that `also` accepts."""
+    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+    if origin is typing.Annotated:
+        return is_flat(arguments[0], also)
+    if origin in (typing.Union, types.UnionType, list, tuple, dict):
+        return bool(arguments) and all(is_flat(it, also) for it in arguments)
+    if isinstance(annotation, enum.EnumType):
+        return all(type(it.value) in SCALARS for it in annotation.__members__.values())
+    return origin is typing.Literal or annotation in _LEAVES or also(annotation)
+
+
 def without_defaults(annotation: Any, value: Any, may_omit: Callable[[Any], bool] = is_unset) -> Any:
     """Return a plain value without the models' fields that have their defaults, which pydantic would not validate."""
-    if type(value) not in _CONTAINERS or (type(value) is list and _CONTAINERS.isdisjoint(map(type, value))):
+
+    def omit(fields: dict[Any, Any], defaults: _Defaults) -> None:
+        for key in [*filter(may_omit, fields)]:
+            default = defaults.values.get(key, _NO_DEFAULT)
+            if type(fields[key]) is type(default) and fields[key] == default:
+                del fields[key]
+
+    return trimmer_of(annotation)(value, omit)
+
+
+def trimmer_of(annotation: Any) -> Trimmer:
+    """Return the trimmer of an annotation."""
+    try:
+        return _cached_trimmer(annotation)
+    except TypeError:  # its metadata is not hashable
+        return _cached_trimmer.__wrapped__(annotation)
+
+
+@functools.lru_cache(maxsize=1024)
+def _cached_trimmer(annotation: Any) -> Trimmer:
+    clear_after_autoreload(_cached_trimmer)
+    members = [(it, _member_trimmer(it)) for it in _members(annotation)]
+    if len(members) == 1:
+        return members[0][1]
+
+    def trim(value: Any, omit: _Omit) -> Any:
+        takers = [trim for kind, trim in members if _may_take(kind, value)]
+        # Otherwise pydantic chooses the member of a union by the fields that are present.
+        return takers[0](value, omit) if len(takers) == 1 else value
+
+    return trim
+
+
+def _member_trimmer(kind: Any) -> Trimmer:
+    """Return the trimmer of a type that is no union. It finds those of its parts late, because a type may recur."""
+    if hasattr(kind, "model_fields") or isinstance(kind, msgspec.StructMeta):
+        return _record_trimmer(kind)
+    arguments = [it for it in typing.get_args(kind) if it is not ...]
+    parts = functools.cache(lambda: [*map(trimmer_of, arguments)])
+
+    def trim(value: Any, omit: _Omit) -> Any:
+        if type(value) is list and arguments:  # a list has one item type, and a tuple one for each position
+            return [trim(it, omit) for it, trim in zip(value, itertools.cycle(parts()))]
+        if type(value) is dict and len(arguments) == 2:
+            return {key: parts()[1](it, omit) for key, it in value.items()}
         return value
-    members = [it for it in _members(annotation) if _may_take(it, value)]
-    if len(members) != 1:
-        return value  # pydantic chooses the member of a union by the fields that are present
-    [kind] = members
-    arguments = [it for it in typing.get_args(kind) if it is not ...] or [Any]
-    if type(value) is list:
-        # A list has one item type, and a tuple one for each position; the modulo serves both.
-        return [without_defaults(arguments[at % len(arguments)], it, may_omit) for at, it in enumerate(value)]
-    if not hasattr(kind, "model_fields"):
-        is_mapping = len(arguments) == 2
-        return {key: without_defaults(arguments[1], it, may_omit) for key, it in value.items()} if is_mapping else value
-    fields = fields_by_key(kind)
-    defaults = _plain_defaults(kind)
-    return {
-        key: without_defaults(fields[key][1].annotation, it, may_omit) if key in fields else it
-        for key, it in value.items()
-        if not (key in defaults and may_omit(key) and type(it) is type(defaults[key]) and it == defaults[key])
-    }
+
+    return trim
+
+
+def _record_trimmer(cls: Any) -> Trimmer:
+    is_struct = isinstance(cls, msgspec.StructMeta)
+    defaults = None if is_struct else _defaults_of(cls)
+    nested: list[tuple[Any, Trimmer]] | None = None
+
+    def trim(value: Any, omit: _Omit) -> Any:
+        nonlocal nested
+        if type(value) is not dict:
+            return value
+        if nested is None:
+            nested = [(key, trimmer_of(it)) for key, it in _annotations_by_key(cls) if not is_flat(it)]
+        value = value.copy()
+        if defaults:
+            omit(value, defaults)
+        for key, trim_part in nested:
+            if key in value:
+                value[key] = trim_part(value[key], omit)
+        return value
+
+    return trim
+
+
+def _annotations_by_key(cls: Any) -> list[tuple[str, Any]]:
+    if isinstance(cls, msgspec.StructMeta):  # such as the arguments of a handler
+        return [(it.encode_name, it.type) for it in msgspec.structs.fields(cls)]
+    return [(key, info.annotation) for key, (_, info) in fields_by_key(cls).items()]
 
 
 def forget_unset(loaded: Any, sent: Any) -> None:
@@ -84,10 +206,12 @@ def forget_unset(loaded: Any, sent: Any) -> None:
     elif type(sent) is dict and is_model_instance(loaded):
         fields = fields_by_key(loaded.__class__)
         for key, item in sent.items():
+            if not (is_marked := is_unset(key)) and type(item) not in _CONTAINERS:
+                continue
             name = fields[key][0] if key in fields else key
             held = loaded.__dict__.get(name)
             # A validator may have assigned the field, or reordered the models of a list.
-            if is_unset(key) and not (type(held) in SCALARS and type(item) in SCALARS and held != item):
+            if is_marked and not (type(held) in SCALARS and type(item) in SCALARS and held != item):
                 loaded.__pydantic_fields_set__.discard(name)
             forget_unset(held, item)
     elif type(sent) is dict and isinstance(loaded, Mapping):
@@ -132,9 +256,8 @@ def borrows_name(model: Any, name: str) -> bool:
     return key != name and key in model.model_fields
 
 
-@functools.lru_cache(maxsize=1024)
-def _plain_defaults(model: Any) -> dict[str, Any]:
-    """Return a model's defaults by key, in the form that they have after decoding.
+def _defaults_of(model: Any) -> _Defaults:
+    """Return a model's defaults.
 
     A `Literal` is left out, because a union may need it as a tag. So is a field that would read another field's value
     in place of its default.
@@ -145,7 +268,8 @@ def _plain_defaults(model: Any) -> dict[str, Any]:
         if typing.get_origin(info.annotation) is not typing.Literal and not borrows_name(model, name):
             with contextlib.suppress(TypeError, ValueError, OverflowError):  # such as the mark of a missing default
                 found[key] = msgspec.msgpack.decode(msgspec.msgpack.encode(default))
-    return found
+    optional = [key for key, (_, info) in fields_by_key(model).items() if not info.is_required()]
+    return _Defaults(found, [(key.encode(), key, found.get(key, _NO_DEFAULT)) for key in optional])
 
 
 def _members(annotation: Any) -> Iterator[Any]:
@@ -159,6 +283,8 @@ def _members(annotation: Any) -> Iterator[Any]:
         yield from _members(resolved(annotation, {}))
     elif getattr(annotation, "__pydantic_root_model__", False):
         yield from _members(annotation.model_fields["root"].annotation)
+    elif isinstance(annotation, type) and hasattr(annotation, "original") and not hasattr(annotation, "model_fields"):
+        yield from _members(annotation.original)  # a stand-in
     elif annotation not in (type(None), str, int, float, bool):
         yield annotation
 
@@ -174,10 +300,11 @@ def _may_take(kind: Any, value: Any) -> bool:
 
 
 @functools.lru_cache(maxsize=1024)
-def _key_requirements(model: Any) -> list[tuple[str, bool, list[Any]]]:
-    """Return each key of a model, whether a sender must write that key, and the values of its `Literal`."""
-    found = []
+def _key_requirements(model: Any) -> list[tuple[str | bytes, bool, list[Any]]]:
+    """Return the keys that tell a model, also as bytes: whether a sender must write each, and its `Literal` values."""
+    found: list[Any] = []
     for key, (_, info) in fields_by_key(model).items():
-        tags = typing.get_args(info.annotation) if typing.get_origin(info.annotation) is typing.Literal else ()
-        found.append((key, info.is_required() and not info.validation_alias, [getattr(it, "value", it) for it in tags]))
-    return found
+        literals = typing.get_args(info.annotation) if typing.get_origin(info.annotation) is typing.Literal else ()
+        tags = [getattr(it, "value", it) for it in literals]
+        found += (key, info.is_required() and not info.validation_alias, tags), (key.encode(), False, tags)
+    return [it for it in found if it[1] or it[2]]

@@ -25,7 +25,7 @@ from fdn.messages.expectations import (
     has_post_init,
     is_record,
 )
-from fdn.messages.pydantic_models import is_model, is_pydantic_dataclass, model_dump
+from fdn.messages.pydantic_models import is_model, is_pydantic_dataclass, model_dump, plan_of
 from fdn.values.arrays import plain_scalar
 from fdn.values.imported_modules import clear_after_autoreload
 from fdn.values.type_notes import Note, NoteKind, TextKind
@@ -69,13 +69,13 @@ def note_of(value: Any, kind: Any = Any, is_result: bool = False) -> Note:
 
 def _note_of(value: Any, expected: Expectation) -> Note:
     cls: Any = type(value)
-    describe = describer_of(cls, expected is ANYTHING)
+    describe = describer_of(cls, expected is ANYTHING or cls in expected.classes)
     return describe and describe(value, expected)
 
 
 @functools.lru_cache(maxsize=2048)
 def describer_of(cls: Any, is_open: bool) -> _Describer | None:
-    """Return the describer of a class, or None if its values need none. `is_open` means that no class is expected."""
+    """Return the describer of a class, or None if its values need none. `is_open` means that no base is expected."""
     clear_after_autoreload(describer_of)
     if cls in SCALARS:
         return None
@@ -125,10 +125,12 @@ def _refuse_sparse(value: Any, expected: Expectation) -> Note:
 
 
 def _describe_array(items: Collection[Any], expected: Expectation) -> Note:
-    if SCALARS.issuperset(map(type, items)):
+    if not (classes := {*map(type, items)} - SCALARS):
         return None
     notes: list[Note] = []
     each = None if expected.has_positions else expected.at(None)
+    if each and not any(describer_of(it, each is ANYTHING or it in each.classes) for it in classes):
+        return None
     try:
         for item in items:
             notes.append(_note_of(item, each or expected.at(len(notes))))  # its length is the index
@@ -175,6 +177,12 @@ def _describe_map(value: Any, expected: Expectation) -> Note:
 
 def _record_describer(cls: Any, is_open: bool) -> _Describer | None:
     fields = {it.name: (it.place, expectation_of(it.annotation)) for it in fields_of(cls)}
+    if is_model(cls):
+        fields = {
+            name: (it.serialization_alias or name, fields[name][1])
+            for name, it in cls.model_fields.items()
+            if name in fields
+        }
     inspected = [(name, place, inner) for name, (place, inner) in fields.items() if not inner.is_plain]
     own_class, lineage = class_of(cls), _lineage(cls)
     is_finished = has_post_init(cls)
@@ -196,7 +204,9 @@ def _record_describer(cls: Any, is_open: bool) -> _Describer | None:
         except Unfit as unfit:
             unfit.add_step(name)
             raise
-        note = describe_model(record, expected) if describe_model else _PLACES + notes if notes else None
+        note = _PLACES + notes if notes else None
+        if describe_model:
+            note = describe_model(record, note)
         if lineage:
             note = NoteKind.SUBCLASS, note, *lineage
         note = (NoteKind.FINISHED, note) if is_finished else note
@@ -227,23 +237,26 @@ def _lineage(cls: Any) -> tuple[Any, ...]:
     return (added, own_class.__name__, *names) if names else (added,) if added else ()
 
 
-def _model_describer(cls: Any, has_typed_fields: bool) -> _Describer | None:
-    """Describe a model by its dump, which has the keys and the values that travel."""
+def _model_describer(cls: Any, has_typed_fields: bool) -> Callable[[Any, Note], Note] | None:
+    """Return the function that takes a model and the note of its fields, and returns the note of what travels."""
     from fdn.messages.model_round_trip import has_hooks, require_round_trip
 
     is_checked = has_hooks(cls)
     if not (has_typed_fields or is_checked or cls.__pydantic_root_model__ or cls.model_config.get("extra") == "allow"):
         return None
+    # Within a dump, a model has lost its class, so its note names no bases.
+    needs_dump = not (plan := plan_of(cls)).is_transparent or any(map(_lineage, plan.classes - {cls}))
 
-    def describe(model: Any, expected: Expectation) -> Note:
+    def describe(model: Any, note: Note) -> Note:
         if cls.__pydantic_root_model__:
             note_of(model.root, cls.model_fields["root"].annotation)  # only for its refusals
-        note = _note_of(model_dump(model), ANYTHING)
+        if needs_dump:
+            note = _note_of(model_dump(model), ANYTHING)
         if is_checked:
             require_round_trip(model, note)
         return note
 
-    return describe
+    return describe if needs_dump or is_checked else None
 
 
 _LEAVES: Final[dict[type, _Describer]] = {datetime.datetime: _describe_datetime, datetime.time: _describe_time}

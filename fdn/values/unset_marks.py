@@ -32,10 +32,12 @@ __all__ = (
     "UnsetKey",
     "copy_marks",
     "has_json_mark",
-    "is_long_text",
     "is_unset",
+    "marked_key",
+    "may_be_from_json",
     "may_have_json_marks",
     "may_have_marks",
+    "with_binary_keys",
     "with_json_mark",
     "with_unset_keys",
     "without_marks",
@@ -44,6 +46,7 @@ __all__ = (
 MAPS: Final[tuple[type[dict[Any, Any]], ...]] = (dict, getattr(builtins, "frozendict", dict))  # Python 3.15 has both
 SCALARS: Final = frozenset((type(None), bool, int, float, str, bytes))  # the plain types that contain no other values
 _MARK: Final = b"\xdb\x00\x00\x00"  # the type byte of str 32, and the three high bytes of a length below 256
+_BINARY_MARK: Final = b"\xc6\x00\x00\x00"  # bin 32
 _MARK_BYTES: Final = 5  # with the low byte of the length
 # The shorter formats of str 32, array 32 and map 32: the first byte of the format that holds its length in that byte,
 # the mask of that length, and the size of the length in the other formats, by their first byte.
@@ -60,7 +63,7 @@ _JSON_MARK: Final = re.compile(rb"[\xdb\xdd\xdf]\x00\x00")  # str 32, array 32 o
 has_json_mark: Final = _JSON_MARK.match
 TEXT_MARK: Final = re.compile(rb"[\xdb\xc6]\x00\x00")  # str 32 or bin 32: an unset field's key, or a secret
 may_have_json_marks: Final = _JSON_MARK.search  # for several values in one buffer
-is_long_text: Final = re.compile(rb"\xdb").match  # from 64 KiB on, every text has the format of the mark
+may_be_from_json: Final = re.compile(rb"\xdb|[\xdd\xdf]\x00\x00").match  # each text of 64 KiB has the mark's format
 
 
 class UnsetKey:
@@ -103,7 +106,7 @@ def copy_marks(packed: Any, value: Any) -> None:
                 raise ValueError("a map repeats a key")
             entries = {}
             for key, inner in item.items():
-                entries[_marked_key(key) if data.startswith(_MARK, reader.tell() - start) else key] = inner
+                entries[marked_key(key) if data.startswith(_MARK, reader.tell() - start) else key] = inner
                 reader.skip()
                 mark_keys(inner)
             item.clear()
@@ -122,6 +125,16 @@ def copy_marks(packed: Any, value: Any) -> None:
     # reuse the reader only if it has consumed all its input, and that input was small
     if reader.tell() - start == len(data) <= _BUFFER_BYTES:
         _idle_readers.append(reader)
+
+
+def with_binary_keys(packed: Any) -> tuple[bytes, int]:
+    """Return MessagePack whose marked keys decode as `bytes`, and the number of the replaced marks.
+
+    A secret, a number or a buffer may have the bytes of a mark, and is then damaged. So the result is valid only if its
+    reader finds that number of binary keys.
+    """
+    parts = bytes(packed).split(_MARK)
+    return _BINARY_MARK.join(parts), len(parts) - 1
 
 
 def with_unset_keys(value: Any) -> Any:
@@ -200,7 +213,7 @@ def _reader_of(packed: bytes) -> Any:
     return reader
 
 
-def _marked_key(name: str) -> str:
+def marked_key(name: str) -> str:
     """Return the `str` object that marks `name`.
 
     No decoder can return that object: `join` creates a new one, and a different, equal object is interned.
