@@ -3,6 +3,9 @@
 `fdn.messages.stand_ins` gives pydantic its parts of the type. A typed decoder sees neither the marks of unset fields
 (`fdn.values.unset_marks`) nor the aliases of a stored pydantic dataclass. Such input is decoded to plain values first,
 and then converted. All other input, and every other type, keeps msgspec's one pass.
+
+`decode_trimmed` lets msgspec find the marks, and visits only the models. A value with a secret, or with a model that
+its annotation does not name, needs the search of `copy_marks` instead.
 """
 
 import contextlib
@@ -18,7 +21,7 @@ import msgspec.inspect as kinds
 from fdn.messages.pydantic_models import BUILTINS, is_model, load_marked, load_model, load_trimmed
 from fdn.messages.stand_ins import Rewriter
 from fdn.messages.type_descriptions import alias_paths, describe, types_in
-from fdn.messages.unset_fields import BinaryKeys, trimmer_of
+from fdn.messages.unset_fields import BinaryKeys, Trimmer, trimmer_of
 from fdn.values.unset_marks import copy_marks, may_have_marks, with_binary_keys
 
 __all__ = ("ModelDecoder",)
@@ -56,8 +59,8 @@ class ModelDecoder:
         self.is_needed = self.has_models or bool(self._aliases)
         self._decode_plain = msgspec.msgpack.Decoder(ext_hook=hooks.get("ext_hook")).decode
         self._is_model = is_model(self.type)
-        is_trimmed = self.has_models and decoder.dec_hook is load_model and not self._aliases
-        self._trim = trimmer_of(decoder.type) if is_trimmed else None
+        self._annotation = decoder.type
+        self._is_trimmed = self.has_models and decoder.dec_hook is load_model and not self._aliases
 
     def decode(self, data: Any) -> Any:
         if self._aliases or may_have_marks(data):
@@ -81,7 +84,7 @@ class ModelDecoder:
 
     def decode_trimmed(self, packed: Any, restore: Callable[[Any], Any] | None = None) -> Any:
         """Decode a valid value whose marks all belong to the models of the type. Otherwise return `NODEFAULT`."""
-        if self._trim is None:
+        if not self._is_trimmed:
             return msgspec.NODEFAULT
         packed, count = with_binary_keys(packed)
         keys = BinaryKeys()
@@ -94,8 +97,12 @@ class ModelDecoder:
                     return load(self.type, plain)
                 return msgspec.convert(plain, self.type, builtin_types=BUILTINS, dec_hook=load)
         except ValueError, TypeError:
-            pass
+            pass  # the search of `copy_marks` has the exact value, and the error
         return msgspec.NODEFAULT
+
+    @functools.cached_property
+    def _trim(self) -> Trimmer:
+        return trimmer_of(self._annotation)  # late, because a class may be unfinished
 
     def prepare(self, packed: Any, plain: Any) -> bool:
         """Give a plain value its marks, and its fields' own names. Return whether it had an alias."""

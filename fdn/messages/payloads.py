@@ -104,7 +104,7 @@ def encode_value(value: Any, may_note: Callable[[], bool], kind: Any = Any, is_r
         if type(body) is Parcel:
             return Parcel(msgspec.Raw(value.noted(body.body, may_note)), body.attachments)
         return msgspec.Raw(value.noted(body, may_note))
-    if (describe := describer_of(cls, kind is Any)) is None:
+    if (describe := describer_of(cls, kind is Any or kind is cls)) is None:
         return encode(value)
     try:
         note = describe(value, ANYTHING if kind is Any else expectation_of(kind))
@@ -126,7 +126,8 @@ def packed_value(value: object, may_note: Callable[[], bool], kind: Any = Any, i
     Raises:
         TypeError, ValueError, OverflowError, RecursionError: The value cannot be encoded, or cannot arrive equal.
     """
-    note = note_of(value, kind, is_result)
+    cls: Any = type(value)
+    note = describer_of(cls, kind is Any or kind is cls) and note_of(value, kind, is_result)
     packed = encode_inline(value)
     return packed if note is None or not may_note() else with_note(packed, note)
 

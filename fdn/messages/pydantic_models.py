@@ -26,6 +26,7 @@ import msgspec
 import msgspec.inspect
 
 from fdn.messages.unset_fields import (
+    LEAVES,
     SEQUENCES,
     borrows_name,
     fields_by_key,
@@ -96,20 +97,22 @@ class _Loaded(metaclass=_AcceptsAll):
     load: ClassVar[Callable[[Any], Any]]
 
 
+class _Undeclared(Exception):
+    """A model holds a value that its class does not declare, so pydantic must dump it."""
+
+
 class ModelPlan(NamedTuple):
     """What a sender needs to know about the class of a model.
 
     Attributes:
         by_alias: Whether the aliases travel. Otherwise the names of the fields do.
-        is_transparent: Whether its dump is its fields as they are, at each level.
-        flat_names: The names of its fields, if the instance's own `__dict__` can stand for its dump. Otherwise None.
+        is_transparent: Whether its dump is its fields as they are, at each level, so that a sender needs no dump.
         flat_keys: The keys whose values hold no model and no secret.
         classes: The class, and the models that it holds at any level.
     """
 
     by_alias: bool
     is_transparent: bool
-    flat_names: tuple[str, ...] | None
     flat_keys: frozenset[str]
     classes: frozenset[Any]
 
@@ -202,8 +205,11 @@ def dump_model(model: Any, *, for_json: bool = False) -> Any:
         ValueError: A serializer of the model has failed.
     """
     if not for_json:
-        if (names := plan_of(model.__class__).flat_names) and tuple(fields := model.__dict__) == names:
-            return _marked(fields, model, names, are_names=True)
+        if (plan := plan_of(type(model))).is_transparent:
+            try:
+                return _own_fields(model, plan.classes)
+            except _Undeclared:
+                pass
         return reveal_secrets(model_dump(model), model, True)
     return sys.modules["pydantic_core"].to_jsonable_python(
         reveal_secrets(model_dump(model)), bytes_mode=model.model_config.get("ser_json_bytes", "utf8")
@@ -427,20 +433,16 @@ def plan_of(cls: Any) -> ModelPlan:
     classes = frozenset((cls, *filter(is_model, (it.get("cls") for it in schemas))))
     is_transparent = by_alias and not has_serializers and all(_is_transparent(it, classes) for it in classes)
     flat = {key for key, (_, info) in fields_by_key(cls).items() if not has_serializers and is_flat(info.annotation)}
-    is_own_dump = is_transparent and flat == fields_by_key(cls).keys()
-    return ModelPlan(
-        by_alias, is_transparent, tuple(cls.model_fields) if is_own_dump else None, frozenset(flat), classes
-    )
+    return ModelPlan(by_alias, is_transparent, frozenset(flat), classes)
 
 
 def _is_transparent(cls: Any, models: frozenset[Any]) -> bool:
     """Return whether a model dumps just its fields, which hold only flat values and `models`."""
     return (
         cls.model_dump is sys.modules["pydantic"].BaseModel.model_dump
+        and models.isdisjoint(cls.__mro__[1:])  # pydantic writes only the fields of the annotated class
         and not (cls.__pydantic_root_model__ or cls.model_config.get("extra") == "allow")
-        and all(
-            is_flat(it.annotation, lambda kind: is_model(kind) and kind in models) for it in cls.model_fields.values()
-        )
+        and all(is_flat(it.annotation, models) for it in cls.model_fields.values())
     )
 
 
@@ -483,7 +485,7 @@ def reveal_secrets(value: Any, source: Any = None, marks: bool = False) -> Any:
         if source.__pydantic_root_model__:
             return reveal_secrets(value, source.root, marks)
         if isinstance(value, dict):
-            return _marked(value, source, tuple(value))
+            return _marked(value, source)
     if isinstance(value, MAPS):
         inner = source if isinstance(source, Mapping) else getattr(source, "__dict__", {})
         return {reveal_secrets(key): reveal_secrets(item, inner.get(key), marks) for key, item in value.items()}
@@ -501,31 +503,58 @@ def reveal_secrets(value: Any, source: Any = None, marks: bool = False) -> Any:
     return with_secret_marks(dump_model(secret) if is_model_instance(secret) else reveal_secrets(secret))
 
 
-def _marked(dump: dict[Any, Any], model: Any, keys: tuple[Any, ...], are_names: bool = False) -> dict[Any, Any]:
+def _marked(dump: dict[Any, Any], model: Any) -> dict[Any, Any]:
     given = getattr(model, "__pydantic_fields_set__", None)  # a row from a database may lack it
-    written, nested = _shape_of(model.__class__, keys, given if given is None else frozenset(given), are_names)
-    found = dict(zip(written, dump.values())) if written else dump.copy()  # noqa: B905  # strict= costs time
+    # Extra fields and serializers add keys of any number and type, which no cache may keep.
+    shape_of = _shape_of if dump.keys() <= fields_by_key(model.__class__).keys() else _shape_of.__wrapped__
+    keys, nested = shape_of(model.__class__, tuple(dump), frozenset(model.__dict__ if given is None else given))
+    found = dict(zip(keys, dump.values(), strict=True))
     for key, name in nested:
         found[key] = reveal_secrets(found[key], model.__dict__.get(name), True)
     return found
 
 
-@functools.lru_cache(maxsize=4096)
-def _shape_of(
-    cls: Any, keys: tuple[Any, ...], given: frozenset[str] | None, are_names: bool
-) -> tuple[list[Any] | None, list[tuple[Any, str | None]]]:
-    """Return the keys to write, or None if they stay; and the key and the name of each field that needs a visit."""
+def _own_fields(value: Any, classes: frozenset[Any]) -> Any:
+    """Return a part of a transparent model as `dump_model` does, or raise `_Undeclared`."""
+    if (cls := type(value)) in classes:
+        fields = value.__dict__
+        keys, nested = _own_shape_of(cls, tuple(fields), frozenset(getattr(value, "__pydantic_fields_set__", fields)))
+        found = dict(zip(keys, fields.values()))  # noqa: B905  # the lengths are equal, and the keyword is slow
+        for key in nested:
+            found[key] = _own_fields(found[key], classes)
+        return found
+    if cls is list or cls is tuple:
+        return [_own_fields(it, classes) for it in value]
+    if cls is dict:
+        return {key: _own_fields(it, classes) for key, it in value.items()}
+    if cls in LEAVES or isinstance(value, enum.Enum):
+        return value
+    raise _Undeclared
+
+
+@functools.lru_cache(maxsize=1024)
+def _shape_of(cls: Any, keys: tuple[Any, ...], given: frozenset[str]) -> tuple[list[Any], list[tuple[Any, Any]]]:
+    """Return the keys of a dump with their marks; and that key and the name of each field that needs a visit."""
     clear_after_autoreload(_shape_of)
     fields, flat_keys = fields_by_key(cls), plan_of(cls).flat_keys
     written, nested = [], []
     for key in keys:
-        name = key if are_names else fields[key][0] if key in fields else None
-        key = cls.model_fields[name].serialization_alias or name if are_names else key
-        is_unset = name is not None and given is not None and name not in given
-        written.append(UnsetKey(key) if is_unset else key)
+        name = fields[key][0] if key in fields else None
+        written.append(key if name is None or name in given else UnsetKey(key))
         if key not in flat_keys:
             nested.append((written[-1], name))
-    return None if tuple(written) == keys else written, nested
+    return written, nested
+
+
+@functools.lru_cache(maxsize=1024)
+def _own_shape_of(cls: Any, names: tuple[str, ...], given: frozenset[str]) -> tuple[list[Any], list[Any]]:
+    """Do `_shape_of` for the keys of a model's `__dict__`, and omit the names."""
+    clear_after_autoreload(_own_shape_of)
+    fields = cls.model_fields
+    if not fields.keys() >= {*names}:  # such as the value of a `cached_property`
+        raise _Undeclared
+    keys, nested = _shape_of.__wrapped__(cls, tuple(fields[it].serialization_alias or it for it in names), given)
+    return keys, [key for key, _ in nested]
 
 
 def _names_pydantic(kind: Any) -> bool:

@@ -175,9 +175,9 @@ class TypedDecoder:
         return [self._decode_restored(it, restore) for it in bodies]
 
     def _decode_restored(self, body: Any, restore: "Restorer") -> Any:
-        if self._has_models and not self._has_raw_parts:
-            if (value := self._inner.models.decode_trimmed(body, restore)) is not msgspec.NODEFAULT:
-                return self._inner.complete(value)
+        is_trimmed = self._has_models and not self._has_raw_parts
+        if is_trimmed and (value := self._inner.models.decode_trimmed(body, restore)) is not msgspec.NODEFAULT:
+            return self._inner.complete(value)
         return self.convert(PLAIN.decode(body), body, restore)
 
     def _decode_nested(self, data: Any) -> Any:

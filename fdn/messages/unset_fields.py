@@ -12,7 +12,6 @@ A receiver takes three steps:
 
 import collections
 import contextlib
-import datetime
 import decimal
 import enum
 import functools
@@ -20,16 +19,28 @@ import itertools
 import types
 import typing
 import uuid
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import (
+    Callable,
+    Collection,
+    Iterable,
+    Iterator,
+    Mapping,
+    MutableMapping,
+    MutableSequence,
+    Sequence,
+    Set,
+)
+from datetime import date, datetime, time, timedelta
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
 from fdn.values.annotations import resolved
 from fdn.values.imported_modules import clear_after_autoreload
-from fdn.values.unset_marks import SCALARS, is_unset, marked_key
+from fdn.values.unset_marks import MAPS, SCALARS, is_unset, marked_key
 
 __all__ = (
+    "LEAVES",
     "SEQUENCES",
     "BinaryKeys",
     "Trimmer",
@@ -45,12 +56,14 @@ __all__ = (
 
 SEQUENCES: Final = (list, tuple, collections.deque)
 _CONTAINERS: Final = frozenset((dict, list))
+_COLLECTIONS: Final[tuple[Any, ...]] = (
+    *(*SEQUENCES, set, frozenset, Iterable, Sequence, MutableSequence, Set),
+    *(*MAPS, collections.OrderedDict, collections.defaultdict, Mapping, MutableMapping),
+)
 _DATA: Final = ("default", "metadata", "expected", "members")  # the keys of a core schema that hold no schema
 _EMPTY: Final = (list, dict, set)  # the factories that always give an equal default
-_LEAVES: Final = (
-    *(*SCALARS, None, ..., decimal.Decimal, uuid.UUID),
-    *(datetime.datetime, datetime.date, datetime.time, datetime.timedelta),
-)
+# The classes of the single values that msgspec encodes.
+LEAVES: Final = SCALARS | {decimal.Decimal, uuid.UUID, datetime, date, time, timedelta}
 _NO_DEFAULT: Final = object()
 
 
@@ -105,16 +118,18 @@ def fields_by_key(model: Any) -> dict[str, tuple[str, Any]]:
     return named | {info.serialization_alias: (name, info) for name, info in named.values() if info.serialization_alias}
 
 
-def is_flat(annotation: Any, also: Callable[[Any], bool] = lambda cls: False) -> bool:
-    """Return whether an annotation has only single values that msgspec encodes, or classes that `also` accepts."""
+def is_flat(annotation: Any, models: Collection[type] = ()) -> bool:
+    """Return whether an annotation has only single values that msgspec encodes, and `models`."""
     origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
     if origin is typing.Annotated:
-        return is_flat(arguments[0], also)
+        return is_flat(arguments[0], models)
     if origin in (typing.Union, types.UnionType, list, tuple, dict):
-        return bool(arguments) and all(is_flat(it, also) for it in arguments)
+        return bool(arguments) and all(is_flat(it, models) for it in arguments)
     if isinstance(annotation, enum.EnumType):
         return all(type(it.value) in SCALARS for it in annotation.__members__.values())
-    return origin is typing.Literal or annotation in _LEAVES or also(annotation)
+    if isinstance(annotation, type):
+        return annotation in LEAVES or annotation in models
+    return origin is typing.Literal or annotation is None or annotation is ...
 
 
 def without_defaults(annotation: Any, value: Any, may_omit: Callable[[Any], bool] = is_unset) -> Any:
@@ -154,15 +169,20 @@ def _cached_trimmer(annotation: Any) -> Trimmer:
 
 def _member_trimmer(kind: Any) -> Trimmer:
     """Return the trimmer of a type that is no union. It finds those of its parts late, because a type may recur."""
-    if hasattr(kind, "model_fields") or isinstance(kind, msgspec.StructMeta):
+    origin = typing.get_origin(kind)
+    arguments = [it for it in typing.get_args(kind) if it is not ...] if origin in _COLLECTIONS else []
+    if isinstance(kind, msgspec.StructMeta) and (config := kind.__struct_config__).array_like:
+        arguments = [Any] * (config.tag is not None) + [it for _, it in _annotations_by_key(kind)]
+    elif isinstance(kind, msgspec.StructMeta) or hasattr(kind, "model_fields"):
         return _record_trimmer(kind)
-    arguments = [it for it in typing.get_args(kind) if it is not ...]
+    is_mapping = origin in _COLLECTIONS and issubclass(origin, Mapping) and len(arguments) == 2
     parts = functools.cache(lambda: [*map(trimmer_of, arguments)])
 
     def trim(value: Any, omit: _Omit) -> Any:
-        if type(value) is list and arguments:  # a list has one item type, and a tuple one for each position
+        if type(value) is list and arguments and not is_mapping:
+            # A list has one item type, and a tuple one for each position.
             return [trim(it, omit) for it, trim in zip(value, itertools.cycle(parts()))]
-        if type(value) is dict and len(arguments) == 2:
+        if type(value) is dict and is_mapping:
             return {key: parts()[1](it, omit) for key, it in value.items()}
         return value
 
@@ -170,8 +190,7 @@ def _member_trimmer(kind: Any) -> Trimmer:
 
 
 def _record_trimmer(cls: Any) -> Trimmer:
-    is_struct = isinstance(cls, msgspec.StructMeta)
-    defaults = None if is_struct else _defaults_of(cls)
+    defaults = None if isinstance(cls, msgspec.StructMeta) else _defaults_of(cls)
     nested: list[tuple[Any, Trimmer]] | None = None
 
     def trim(value: Any, omit: _Omit) -> Any:
