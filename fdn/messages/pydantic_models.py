@@ -205,7 +205,7 @@ def dump_model(model: Any, *, for_json: bool = False) -> Any:
         ValueError: A serializer of the model has failed.
     """
     if not for_json:
-        if (plan := plan_of(type(model))).is_transparent:
+        if (plan := plan_of(model.__class__)).is_transparent:
             try:
                 return _own_fields(model, plan.classes)
             except _Undeclared:
@@ -516,7 +516,8 @@ def _marked(dump: dict[Any, Any], model: Any) -> dict[Any, Any]:
 
 def _own_fields(value: Any, classes: frozenset[Any]) -> Any:
     """Return a part of a transparent model as `dump_model` does, or raise `_Undeclared`."""
-    if (cls := type(value)) in classes:
+    cls: Any = type(value)
+    if cls in classes:
         fields = value.__dict__
         keys, nested = _own_shape_of(cls, tuple(fields), frozenset(getattr(value, "__pydantic_fields_set__", fields)))
         found = dict(zip(keys, fields.values()))  # noqa: B905  # the lengths are equal, and the keyword is slow

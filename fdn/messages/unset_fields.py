@@ -126,7 +126,8 @@ def is_flat(annotation: Any, models: Collection[type] = ()) -> bool:
     if origin in (typing.Union, types.UnionType, list, tuple, dict):
         return bool(arguments) and all(is_flat(it, models) for it in arguments)
     if isinstance(annotation, enum.EnumType):
-        return all(type(it.value) in SCALARS for it in annotation.__members__.values())
+        members: Iterable[enum.Enum] = annotation
+        return all(type(it.value) in SCALARS for it in members)
     if isinstance(annotation, type):
         return annotation in LEAVES or annotation in models
     return origin is typing.Literal or annotation is None or annotation is ...
@@ -211,7 +212,7 @@ def _record_trimmer(cls: Any) -> Trimmer:
 
 
 def _annotations_by_key(cls: Any) -> list[tuple[str, Any]]:
-    if isinstance(cls, msgspec.StructMeta):  # such as the arguments of a handler
+    if issubclass(cls, msgspec.Struct):  # such as the arguments of a handler
         return [(it.encode_name, it.type) for it in msgspec.structs.fields(cls)]
     return [(key, info.annotation) for key, (_, info) in fields_by_key(cls).items()]
 
