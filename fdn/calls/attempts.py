@@ -2,19 +2,35 @@
 
 An attempt is abandoned when its node becomes suspect and another node can take the call, or when its connection is
 replaced. Like `asyncio.timeout`, this cancels the calling task, which ends any wait for a link, for credit or for the
-reply.
+reply. A client's call that this node has switched has no task, and is not registered: `OpenAttempts.switched` finds it.
 """
 
 import asyncio
-from collections.abc import Callable
-from typing import Self
+from collections.abc import Callable, Iterable
+from typing import Protocol, Self
 
 from fdn.errors import Error, Unreachable
 from fdn.messages.route_directory import Route
 from fdn.runtime.data.send_options import SendOptions
 from fdn.runtime.membership.view import View
 
-__all__ = ("OpenAttempt", "OpenAttempts")
+__all__ = ("Attempt", "OpenAttempt", "OpenAttempts", "abandoned_call")
+
+
+class Attempt(Protocol):
+    """An attempt that `OpenAttempts` may abandon."""
+
+    @property
+    def node(self) -> str: ...
+
+    @property
+    def target(self) -> str: ...
+
+    @property
+    def options(self) -> SendOptions | None: ...
+
+    def abandon(self, why: str) -> None:
+        """End the attempt, so that its caller retries."""
 
 
 class OpenAttempt:
@@ -57,12 +73,7 @@ class OpenAttempt:
 
     def __exit__(self, kind: object, *rest: object) -> None:
         if (why := self.end()) and kind is asyncio.CancelledError:
-            raise Unreachable(
-                f"the call of {self.target} on node {self.node} was abandoned: {why}",
-                hint="the call may have been carried out; a retry goes to another node if there is one",
-                maybe_carried_out=True,
-                abandoned=True,
-            ) from None
+            raise abandoned_call(self, why) from None
 
 
 class OpenAttempts:
@@ -70,11 +81,15 @@ class OpenAttempts:
 
     Args:
         route: Returns the nodes that can take a call.
+
+    Attributes:
+        switched: Returns the switched calls whose clients have a retry left.
     """
 
     def __init__(self, route: Callable[[str, SendOptions | None], Route]) -> None:
         self._route = route
         self._open: dict[OpenAttempt, None] = {}
+        self.switched: Callable[[], Iterable[Attempt]] = tuple
 
     def begin(self, node: str, target: str, options: SendOptions | None) -> OpenAttempt:
         """Watch an attempt of the current task."""
@@ -82,20 +97,31 @@ class OpenAttempts:
 
     def on_view(self, view: View) -> None:
         """Abandon the attempts on suspect nodes. The directory must have seen this view already."""
-        if not self._open:
-            return
         suspects = {node for node, member in view.members.items() if member.status == "suspect"}
-        for attempt in list(self._open) if suspects else ():
+        for attempt in self._all() if suspects else ():
             if attempt.node in suspects and self._has_alternative(attempt, suspects):
                 attempt.abandon("the node is suspect")
 
     def on_rerouted(self, node: str) -> None:
         """Abandon the attempts that may have been lost with a stalled connection to this node."""
-        for attempt in [attempt for attempt in self._open if attempt.node == node]:
+        for attempt in [attempt for attempt in self._all() if attempt.node == node]:
             attempt.abandon("its connection was replaced")
 
-    def _has_alternative(self, attempt: OpenAttempt, suspects: set[str]) -> bool:
+    def _all(self) -> list[Attempt]:
+        return [*self._open, *self.switched()]
+
+    def _has_alternative(self, attempt: Attempt, suspects: set[str]) -> bool:
         try:
             return not suspects.issuperset(self._route(attempt.target, attempt.options).nodes)
         except Error:
             return False
+
+
+def abandoned_call(attempt: Attempt, why: str) -> Unreachable:
+    """Return the error of an abandoned attempt."""
+    return Unreachable(
+        f"the call of {attempt.target} on node {attempt.node} was abandoned: {why}",
+        hint="the call may have been carried out; a retry goes to another node if there is one",
+        maybe_carried_out=True,
+        abandoned=True,
+    )

@@ -95,6 +95,7 @@ class Caller(PendingCalls):
         returned: The casts that an instance has refused.
         rng: The source of jitter for backoff.
         streams: The streaming calls. `StreamCaller` sets it before any message arrives.
+        waiting_senders: The messages whose tasks wait for a link, an allowance or capacity.
     """
 
     __slots__ = (
@@ -132,6 +133,8 @@ class Caller(PendingCalls):
         self._data_links = links
         links.service_of = directory.service_of
         self.links = self._links
+        self.waiting_senders = links.senders
+        self._has_lanes = settings.data.parallelism > 1
         self.allowances = self._connector.allowances
         self.limited = self.allowances.by_node
         self.service_of = directory.service_of
@@ -406,9 +409,13 @@ class Caller(PendingCalls):
                     connection = None if link is None else link.connection
                     if self.limited and self.allowances.limits(node, route.to):
                         connection = None  # `reach` waits for an allowance
+                    if options is not None:
+                        meta = options.add_to(meta)
+                        meters = meters if options.is_counted else None
+                        if connection is not None and self._needs_lane(connection, body, options):
+                            connection = None
                     if (
                         is_small
-                        and options is None
                         and connection is not None
                         and not connection.full
                         and len(pending) < self._in_flight_max
@@ -420,24 +427,21 @@ class Caller(PendingCalls):
                         bucket.add(call_id)
                         connection.send(Envelope(_CALL, route.to, call_id, 0, meta, body), deadline_at)
                     else:
-                        if connection is None or options is not None:
+                        sender: Connection | LaneSender | None = connection
+                        if connection is None:
                             reach = self._connector.reach_free
-                            chosen, node, connection = await reach(route, chosen, tried or full, deadline_at, options)
+                            chosen, node, sender = await reach(route, chosen, tried or full, deadline_at, options)
                             is_exact = options is not None and options.on_reply is not None
                             if route.marks_calls or is_exact:
                                 meta = route.mark(meta, chosen, is_exact=is_exact)
                             if attempt is not None:
                                 attempt.node = node
+                            if options is not None and sender is not None:
+                                _, sender = await self._connector.lane(node, options, body, deadline_at, route.to)
                         elif connection.full or (
                             body is not None and len(body) > self._chunk_bytes and connection.bulk_full
                         ):
                             await self._connector.wait_capacity(connection, node, deadline_at, body)
-                        sender: Connection | LaneSender | None = connection
-                        if options is not None:
-                            meta = options.add_to(meta)
-                            meters = meters if options.is_counted else None
-                            if connection is not None:
-                                _, sender = await self._connector.lane(node, options, body, deadline_at, route.to)
                         call_id, future = self._send_call(route.to, node, sender, meta, body, deadline_at)
                     if route.watch is not None:
                         route.watch(chosen, future)
@@ -510,6 +514,12 @@ class Caller(PendingCalls):
             except Exception:
                 report_fault(observer)
         return result
+
+    def _needs_lane(self, connection: Connection, body: Any, options: SendOptions) -> bool:
+        """Return whether a call's options decide its lane, its place in the queue, its wait or its exact instance."""
+        if self._has_lanes or options.priority or options.latest or options.on_reply is not None:
+            return True
+        return not connection.has_capacity(0 if body is None else len(body))
 
     def after_refusal(
         self, error: Error, target: str, instance: str, options: SendOptions | None

@@ -8,11 +8,17 @@ from fdn.errors import Error, may_have_run
 from fdn.values.arrays import plain_integer
 from fdn.values.backoff import Backoff
 
-__all__ = ("RETRY_BACKOFF_S", "CallRetries")
+__all__ = ("RETRY_BACKOFF_S", "CallRetries", "retries_in")
 
 RETRY_BACKOFF_S: Final = 0.02  # the backoff before the second retry, as in `fdn.Retry`; the first retry is immediate
 _RETRY_BACKOFF_S_MAX: Final = 1.0
 _MOVE_BACKOFF_S: Final = 0.2  # the wait after a refusal by a stopping node
+
+
+def retries_in(retry: Any) -> int:
+    """Return the retries that a `retry=` allows: a number, an `fdn.Retry` or None."""
+    retries: int = retry if type(retry) is int else plain_integer(getattr(retry, "retries", retry) or 0)
+    return max(retries, 0)
 
 
 class CallRetries:
@@ -20,7 +26,7 @@ class CallRetries:
 
     def __init__(self, retry: Any, rand: Callable[[], float]) -> None:
         # The whole budget of retries. It never decreases: `_made` counts the retries that are used.
-        self._left = plain_integer(getattr(retry, "retries", retry) or 0)
+        self._left = retries_in(retry)
         self._retry = retry
         self._rand = rand
         self._made = 0

@@ -27,6 +27,7 @@ from collections.abc import (
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from fdn.client.call_retries import retries_in
 from fdn.client.client_operations import Steps
 from fdn.client.client_serving import ClientServingMethods
 from fdn.client.client_sockets import ClientSockets
@@ -367,11 +368,9 @@ class Client(ClientServingMethods):
         if items is None:
             if self._checked_on != get_ident():
                 self._bind()
-            begun = (
-                self._operations.begin_call(target, payload, timeout, headers, channel, send_options)
-                if retry is None
-                else None
-            )
+            if retry is not None:
+                send_options[Meta.RETRIES] = retries_in(retry)
+            begun = self._operations.begin_call(target, payload, timeout, headers, channel, send_options)
             # The fast path. After a failure, the general operation takes over the attempt `begun`, and raises or
             # retries.
             if begun is not None and await self._wait_for_success(begun):

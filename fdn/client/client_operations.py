@@ -143,7 +143,7 @@ class ClientOperations:
         channel: str,
         send_options: Mapping[int, Any],
     ) -> Pending | None:
-        """Queue a call without retries, if that needs no wait. Otherwise return None.
+        """Queue a call's first attempt, if that needs no wait. Otherwise return None.
 
         This fast path avoids the generators. Unless the call succeeds, pass the result to `call_encoded` as `begun`.
         """

@@ -3,10 +3,10 @@
 The node sends a client's CALL or CAST as its own, with the same load balancing, and with the client's deadline, trace
 and headers. Payloads and stream items are not decoded. Each stream stays within the windows of both sides.
 
-A simple message is *switched*: it is sent at once, without a task. See `fdn.calls.switch`. Streams, retries, send
-options, observers and full links need the *general path*, which uses tasks. `promote` moves a switched call to the
-general path, and only there can it be cancelled or awaited. If a handler of this node serves a switched call, the call
-goes straight into its mailbox, and its result straight to `forward_reply`.
+A simple message is *switched*: it is sent at once, without a task. See `fdn.calls.switch`. A call may have a key and
+retries. Streams, other send options, observers and full links need the *general path*, which uses tasks. `promote`
+moves a switched call to the general path, and only there can it be cancelled or awaited. If a handler of this node
+serves a switched call, the call goes straight into its mailbox, and its result straight to `forward_reply`.
 
 A *flow* is one client's traffic to one receiver. A cast that cannot be sent at once waits in its flow's queue, without
 a timeout: see `fdn.calls.flow_queues`. The node logs a cast that it must drop. It sends an ERROR, which makes the
@@ -58,7 +58,7 @@ from fdn.messages.route_directory import CHOSEN, Route
 from fdn.parts import DATA_REQUESTS, MEMBERS_ONLY
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.outlets import send_to_client
-from fdn.runtime.data.send_options import NO_OPTIONS, SendOptions, options_from_wire
+from fdn.runtime.data.send_options import NO_OPTIONS, SendOptions, key_of, options_from_wire
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import start_task
 from fdn.scopes.context import Scope, forwarded_scope, inherited_meta, one_way_scope, scope_var
@@ -82,11 +82,13 @@ _CASTS_PING_BODY: Final = msgspec.Raw(b"\xa5casts")  # of a ping whose reply fol
 _ACKED_PING_BODY: Final = msgspec.Raw(b"\xacacknowledged")  # of a ping whose reply follows the receivers' ACKs
 _WAITING_PING_BODY: Final = msgspec.Raw(b"\xa7waiting")  # of a ping whose reply lists the client's queued messages
 _SYSTEM: Final = (*MEMBERS_ONLY, *DATA_REQUESTS)
-# A message with any other meta key needs the general path.
-_PLAIN_META: Final = frozenset({MetaKey.TRACE, MetaKey.TRACESTATE, MetaKey.HEADERS, MetaKey.EXPIRES_MS, CLOCK})
+# A cast or call with any other meta key needs the general path.
+_SCOPE_META: Final = frozenset({MetaKey.TRACE, MetaKey.TRACESTATE, MetaKey.HEADERS, MetaKey.EXPIRES_MS, CLOCK})
+_CALL_META: Final = _SCOPE_META | {MetaKey.PARTITION_KEY, MetaKey.RETRIES}
 # Plain numbers: looking up an enum member costs as much as making an envelope.
 _CALL: Final = int(Kind.CALL)
 _REPLY: Final = int(Kind.REPLY)
+_KEY: Final = int(MetaKey.PARTITION_KEY)
 _WINDOW: Final = int(MetaKey.WINDOW)
 
 
@@ -167,6 +169,7 @@ class Gateway:
         self._drops = caller.recorder.drops
         self._cast_senders = CastSenders(self._now)
         caller.returned.notify_clients = self._report_failed_cast
+        caller.attempts.switched = lambda: [it for it in self._calls() if it.task is None and it.has_retry]
         self._n_calls = 0
         self.dropped = 0
         self.overruns = 0
@@ -204,7 +207,7 @@ class Gateway:
         self._by_client[origin] = calls
         self._by_owner[owner] = owned + 1
         self._in_flight += 1
-        if envelope.meta:
+        if envelope.meta and not _SCOPE_META.isdisjoint(envelope.meta):
             forwarded.scope = forwarded_scope(envelope.meta, forwarded.began + timeout_s, origin.client)
         route = self._fast_route(origin, envelope, forwarded.began)
         if route is None or not self._streams.has_capacity() or not self._switch_call(forwarded, route):
@@ -289,6 +292,13 @@ class Gateway:
             recorded = self._meters, target, forwarded.began, forwarded.scope
             call.on_end = functools.partial(self._caller.recorder.end, recorded, node, call_id=call.call_id)
         return task
+
+    def abandon(self, forwarded: ForwardedCall, error: Error) -> None:
+        """Fail a switched call, so that its client retries. The load balancing counts no failure."""
+        if (call := self._streams.call_to(forwarded.node, forwarded.call_id)) is not None:
+            if forwarded.first is not None:
+                forwarded.first.cancel()
+            self._streams.fail(call, error)
 
     def calls_of(self, session: Session) -> list[ForwardedCall]:
         """Return the calls of a client that it still waits for. The switched ones are promoted first."""
@@ -381,7 +391,7 @@ class Gateway:
             return None
         if (self._backlogs or now >= self._fence.open_until) and self._must_queue(origin, envelope, now):
             return None
-        if envelope.meta and not _PLAIN_META.issuperset(envelope.meta):
+        if envelope.meta and not (_CALL_META if envelope.kind == _CALL else _SCOPE_META).issuperset(envelope.meta):
             return None
         if self.policies.are_configured and self.policies.apply_to(envelope):
             return None
@@ -390,7 +400,10 @@ class Gateway:
     def _switch_call(self, forwarded: ForwardedCall, route: Route) -> bool:
         """Switch a call. Return False if the chosen node cannot take it at once."""
         envelope = forwarded.envelope
-        chosen = forwarded.instance = route.pick() if route.hosts else route.only or route.next()
+        key = key_of(envelope.meta) if envelope.meta else None
+        if key is not None and self._caller.waiting_senders:
+            return False  # an earlier call with this key may be among them
+        chosen = forwarded.instance = route.only if route.only and not route.hosts else route.pick((), key)
         node = forwarded.node = route.hosts.get(chosen, chosen)
         if self._caller.limited and self._caller.allowances.limits(node, route.to):
             return False
@@ -414,6 +427,9 @@ class Gateway:
         self._switch.calls[call_id] = forwarded  # first, because a local handler may reply at once
         # True is `is_call`.
         meta = None if forwarded.scope is None else inherited_meta(forwarded.scope, True)
+        if key is not None:
+            meta = meta or {}
+            meta[_KEY] = key
         if route.marks_calls:
             route.allow_return(meta := route.mark(meta, chosen), ())
         call = Envelope(_CALL, route.to, call_id, envelope.deadline_ms or self._default_timeout_ms, meta, envelope.body)
@@ -578,7 +594,7 @@ class Gateway:
         if len(envelope.body) <= _SMALL_CALL_BYTES:
             forwarded.release()
         scope_var.set(forwarded.scope)
-        options = options_from_wire(envelope.meta) or self._no_options
+        options = forwarded.options or self._no_options
         if wants_instance := MetaKey.INSTANCE in (envelope.meta or ()):
             options = (options or NO_OPTIONS).reporting(len)  # `relay` tells it; the option only binds the node
         try:
@@ -661,9 +677,7 @@ class Gateway:
 
     def _may_forward_as_call(self, forwarded: ForwardedCall) -> bool:
         """Return whether `Caller.call` can forward a call: it has no streams, and its client will not retry it."""
-        meta = forwarded.envelope.meta or {}
-        is_special = forwarded.incoming is not None or MetaKey.WINDOW in meta or meta.get(MetaKey.RETRIES)
-        return not is_special and self._caller.may_forward_as_call(forwarded.envelope.to)
+        return not (forwarded.has_stream or forwarded.has_retry) and self._caller.may_forward_as_call(forwarded.target)
 
     async def _send_reply(self, origin: Origin, reply: Envelope) -> None:
         """Send a reply to a client. Wait while other traffic keeps the client's queue full."""
@@ -690,17 +704,13 @@ class Gateway:
     ) -> object:
         """Forward a call under its policy, and relay its reply."""
         envelope = forwarded.envelope
-        if forwarded.incoming is not None or MetaKey.WINDOW in (envelope.meta or ()):
+        if forwarded.has_stream:
             return await self._call(forwarded, sender, options, None)
 
         async def attempt(target: str, limit_s: float, options: SendOptions | None) -> object:
             call = await self._streams.open(target, envelope.body, None, limit_s, (), options)
             forwarded.release()
-            has_retry = (envelope.meta or {}).get(MetaKey.RETRIES)
-            with (
-                self._caller.attempts.begin(call.node, envelope.to, options) if has_retry else contextlib.nullcontext()
-            ):
-                return await self._relay(call, sender, limit_s)
+            return await self._relay(forwarded, call, sender, options, limit_s)
 
         return await self.policies.run(envelope, attempt, timeout_s, options)
 
@@ -738,10 +748,7 @@ class Gateway:
                 if incoming is not None:
                     call.is_withdrawn = lambda: forwarded.is_withdrawn
                     incoming.open()
-                has_retry = incoming is None and (envelope.meta or {}).get(MetaKey.RETRIES)
-                begin = self._caller.attempts.begin
-                with begin(call.node, envelope.to, options) if has_retry else contextlib.nullcontext():
-                    return await self._relay(call, sender, timeout_s)
+                return await self._relay(forwarded, call, sender, options, timeout_s)
             except Error as error:
                 elsewhere = call and self._caller.after_refusal(error, envelope.to, call.instance, options)
                 if elsewhere and incoming is None:
@@ -764,9 +771,17 @@ class Gateway:
                     raise
                 await self._caller.sleep(backoff_s)
 
-    def _relay(self, call: OpenCall, sender: StreamSender, timeout_s: float) -> Awaitable[object]:
-        address_of = self._caller.address_of
-        return relay(call, sender, timeout_s, lambda error: encode(to_wire(error, node=self._node)), address_of)
+    async def _relay(
+        self,
+        forwarded: ForwardedCall,
+        call: OpenCall,
+        sender: StreamSender,
+        options: SendOptions | None,
+        limit_s: float,
+    ) -> object:
+        begin, address_of = self._caller.attempts.begin, self._caller.address_of
+        with begin(call.node, forwarded.target, options) if forwarded.has_retry else contextlib.nullcontext():
+            return await relay(call, sender, limit_s, lambda error: encode(to_wire(error, node=self._node)), address_of)
 
     def _fail(self, origin: Origin, call_id: int, error: Error) -> None:
         origin.reply(Envelope(Kind.ERROR, "", call_id, 0, None, encode(to_wire(error, node=self._node))))

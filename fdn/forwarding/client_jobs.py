@@ -621,7 +621,7 @@ class ClientJobs(WorkerTasks):
             meta[_HEADERS] = {name: value for name, value in scope.headers.items() if name != NAMED_CLIENT}
         outgoing = Envelope(_CALL, received.to, 0, 0, meta, received.body)
         deadline_at = forwarded.deadline_at
-        if job is not None:  # a call without a job has no send options
+        if job is not None:
             deadline_at = job.deadline_at
             if job.receipt is not None:
                 meta[_DELIVERY] = [0]
@@ -631,9 +631,12 @@ class ClientJobs(WorkerTasks):
                     meta[LATEST] = job.series[-1]
                 if deadline_at:
                     meta[CLOCK] = clock_ms(now)
-            if given := received.meta:
-                keys = _AWAITED_META if outgoing.kind == _CALL else _PINNED_CAST_META if PINNED in given else _CAST_META
-                meta |= {key: given[key] for key in keys if key in given}
+        if given := received.meta:
+            for key in (
+                _AWAITED_META if outgoing.kind == _CALL else _PINNED_CAST_META if PINNED in given else _CAST_META
+            ):
+                if key in given:
+                    meta[key] = given[key]
         if deadline_at:
             outgoing.deadline_ms = max(1, int((deadline_at - now) * 1000))
         return outgoing

@@ -33,7 +33,8 @@ __all__ = ("TargetSwitch", "choose_again")
 _OWN: Final = ""  # the id of the node's own handler
 _HEADERS: Final = int(MetaKey.HEADERS)
 _REQUEST_STREAM: Final = int(MetaKey.REQUEST_STREAM)
-_SELECTING: Final = frozenset((int(MetaKey.PARTITION_KEY), int(MetaKey.MATCH), REFUSED_BY))
+_EXCLUDING: Final = frozenset((int(MetaKey.MATCH), REFUSED_BY))
+_KEY: Final = int(MetaKey.PARTITION_KEY)
 
 
 class TargetSwitch:
@@ -91,7 +92,7 @@ class TargetSwitch:
         if meta:
             if (pinned := _pinned(meta)) is not None:
                 return [pinned] if self._has(pinned) else []
-            if not _SELECTING.isdisjoint(meta):
+            if not _EXCLUDING.isdisjoint(meta) or (_KEY in meta and self.is_shared):
                 selected = self._select(meta)
                 return self._unbound if key_of(meta) is None and selected == self.candidates(None) else selected
         if self._unbound_at != (state := (self._table.index.revision, self._own_method(self._target) is not None)):

@@ -4,14 +4,16 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from fdn.calls.attempts import abandoned_call
 from fdn.calls.switch import SwitchedCall
 from fdn.handlers.stream_flow_control import StreamReceiver, StreamSender
 from fdn.runtime.data.data_plane import Ticket
+from fdn.runtime.data.send_options import SendOptions, options_from_wire
 from fdn.runtime.links.link import Link
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.context import Scope
 from fdn.transports.parcel import Body
-from fdn.transports.wire.envelope import Envelope
+from fdn.transports.wire.envelope import Envelope, MetaKey
 
 if TYPE_CHECKING:
     from fdn.forwarding.call_gateway import Gateway
@@ -59,6 +61,30 @@ class ForwardedCall(SwitchedCall, eq=False):
     watched: bool = False
     need_job: Callable[[], object] | None = None
     is_withdrawn: bool = False
+
+    @property
+    def target(self) -> str:
+        """The called name."""
+        return self.envelope.to
+
+    @property
+    def options(self) -> SendOptions | None:
+        """The send options that the client has given."""
+        return options_from_wire(self.envelope.meta)
+
+    @property
+    def has_stream(self) -> bool:
+        """Whether the client sends a stream, or reads one."""
+        return self.incoming is not None or MetaKey.WINDOW in (self.envelope.meta or ())
+
+    @property
+    def has_retry(self) -> bool:
+        """Whether the client repeats the call if this attempt fails."""
+        return self.incoming is None and bool((self.envelope.meta or {}).get(MetaKey.RETRIES))
+
+    def abandon(self, why: str) -> None:
+        """See `Attempt.abandon`. The call must be switched."""
+        self.gateway.abandon(self, abandoned_call(self, why))
 
     def forward_reply(self, body: Body) -> bool:
         return self.gateway.forward_reply(self, body)

@@ -4,7 +4,9 @@ import pytest
 
 import fdn
 from fdn.calls.attempts import OpenAttempts
+from fdn.testing import Cluster
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+from tests.unit.fdn.calls.streaming import no_streams_left
 from tests.unit.fdn.calls.test_gateway import FrameClient
 from tests.unit.fdn.harness import World, body, until, virtual
 
@@ -99,3 +101,45 @@ async def test_a_client_with_a_retry_left_hears_of_a_suspect_node(meta, failed_w
             client.line.connection.send(Envelope(Kind.CALL, "who.name", number, 9000, meta, body(None)))
         assert [(await client.answer(number)).kind for number in (1, 2, 3)].count(Kind.ERROR) == 1
         assert status(n1, n3) == failed_when
+
+
+@pytest.mark.parametrize("sender", ["client", "member"])
+@pytest.mark.parametrize("has_keys", [False, True])
+@virtual
+async def test_a_call_without_a_task_leaves_a_suspect_node(sender, has_keys):
+    async with Cluster(3, app=app) as cluster, cluster.client(cluster[0]) as client:
+        caller = client if sender == "client" else cluster[0]
+        names = {await caller.call("who.name") for _ in range(3)}
+        cluster.partition([cluster[0], cluster[1]], [cluster[2]])
+        calls = [caller.call("who.name", retry=1, key=str(it) if has_keys else None, timeout=30) for it in range(30)]
+        replies = asyncio.gather(*calls)
+        await asyncio.sleep(0.1)
+        assert bool(cluster[0]._streams.switch.calls) == (sender == "client")
+        assert set(await replies) == names - {cluster[2].name}
+        assert status(cluster[0], cluster[2]) == "suspect"
+        assert no_streams_left(cluster[0])
+
+
+@virtual
+async def test_a_switched_call_that_cannot_go_elsewhere_outlasts_a_suspicion():
+    async with World() as world:
+        n1, n3 = await vanish(world)
+        client = await FrameClient(world).connect(n1)
+        client.line.connection.send(Envelope(Kind.CALL, "who.name@n3", 1, 9000, {int(MetaKey.RETRIES): 1}, body(None)))
+        await until(lambda: status(n1, n3) == "suspect")
+        assert n1._streams.switch.calls
+        world.heal()
+        assert (await client.answer(1)).kind == Kind.REPLY
+
+
+@pytest.mark.parametrize("sender", ["client", "member"])
+@virtual
+async def test_a_call_without_a_task_is_retried_when_its_connection_is_replaced(sender):
+    async with Cluster(3, app=app) as cluster, cluster.client(cluster[0]) as client:
+        caller, name = client if sender == "client" else cluster[0], cluster[2].name
+        await caller.call(f"who.name@{name}")
+        cluster.partition([cluster[0]], [cluster[2]])
+        reply = asyncio.ensure_future(caller.call(f"who.name@{name}", retry=1, key="k", timeout=10))
+        await asyncio.sleep(0.1)
+        assert bool(cluster[0]._streams.switch.calls) == (sender == "client")
+        assert await reply == name

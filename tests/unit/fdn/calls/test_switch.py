@@ -74,6 +74,20 @@ async def test_plain_messages_cost_no_task_and_are_counted(place):
             assert (counts[f"call.{way}"], counts[f"cast.{way}"]) == (502, 500)
 
 
+@everywhere
+@pytest.mark.parametrize("options", [{"key": "k"}, {"retry": 3}, {"key": b"k", "retry": 0, "headers": {"a": "b"}}])
+@virtual
+async def test_a_key_and_retries_cost_no_task(place, options):
+    async def job(value: Any = None, *, context: fdn.Context) -> Any:
+        return [value, context.key]
+
+    async with scene(place, job) as (client, _, _):
+        with started_tasks() as started:
+            replies = await asyncio.gather(*(client.call("job", it, **options) for it in range(500)))
+        assert replies == [[it, options.get("key")] for it in range(500)]
+        assert len(started) < 100
+
+
 @pytest.mark.parametrize("place", PLACES[2:])
 @virtual
 async def test_a_serving_client_gets_new_calls_when_half_of_its_slots_are_free(place, monkeypatch):
@@ -101,7 +115,7 @@ async def test_no_plain_message_overtakes_one_with_a_task(place):
     async with scene(place, job) as (client, _, _):
         ways: list[Callable[[int], Any]] = [
             lambda it: client.cast("job", it),
-            lambda it: client.call("job", it, retry=1),
+            lambda it: client.call("job", it, match="!gpu"),
             lambda it: client.call("job", it),
             lambda it: client.cast("job", it, headers={"a": "b"}),
         ]
