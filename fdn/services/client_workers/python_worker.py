@@ -62,7 +62,7 @@ class TaskWorker(ServedName):
     """
 
     replies_if_cancelled = True
-    is_async = True
+    is_async = needs_task = True
     is_generator = False
     wraps_generator = False
     dispatch = None  # as on a node, only `on_run` wraps a task
