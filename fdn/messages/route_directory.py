@@ -7,6 +7,7 @@ correct.
 """
 
 import asyncio
+import functools
 import itertools
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final, Protocol
@@ -23,6 +24,8 @@ _PINNED: Final = int(MetaKey.PINNED)
 _RETURNABLE: Final = int(MetaKey.RETURNABLE)
 RETURNS_MAX: Final = 2  # after these, a call waits where it is
 _NO_HOSTS: Final[Mapping[str, str]] = {}
+# Finding a key's owner takes one hash for each instance, and most keys recur.
+_owner_of_key: Final = functools.lru_cache(maxsize=4096)(node_of_key)
 
 
 class BalancingPolicy(Protocol):
@@ -155,7 +158,8 @@ class Route:
 
     def owner_of(self, key: Key) -> str:
         """Return the instance that owns a key."""
-        return node_of_key(key, tuple(self.hosts) or self.instances)
+        owners = tuple(self.hosts) or self.instances
+        return owners[0] if len(owners) == 1 else _owner_of_key(key, owners)
 
     def node_of(self, instance: str) -> str:
         """Return the node of an instance."""

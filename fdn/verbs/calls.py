@@ -52,6 +52,7 @@ __all__ = ("NodeCallMethods",)
 _Call = Callable[
     [str, Any, float | None, "msgspec.msgpack.Decoder[Any]", Retry | None, SendOptions | None], Coroutine[Any, Any, Any]
 ]  # target, payload, timeout, result decoder, retry, options
+_retry_of = functools.lru_cache(maxsize=16)(Retry)  # a plain number is the number of retries
 
 
 class NodeCallMethods(Assembly):
@@ -193,10 +194,9 @@ class NodeCallMethods(Assembly):
             payload = payload_of(target, payload)
         if timeout is not None:
             timeout = check_timeout(timeout)
-        if retry is not None:
+        if retry is not None and type(retry) is not int:
             retry = plain_integer(retry)
-        # a plain number is the number of retries
-        tries = Retry(retry) if isinstance(retry, int) else retry
+        tries = _retry_of(retry) if isinstance(retry, int) else retry
         options = self._no_options
         if key is not None or priority is not None or when_full is not None or match is not None:
             options = send_options(key, priority, None, when_full, self.settings.data.when_full, match)
