@@ -108,8 +108,7 @@ class ClientServingMethods(ClientMethods):
             self._core.abandon(job, EXITS, self._clock())
             return
         handler: Handler = job.handler
-        needs_task = handler.dispatch is not None or job.retries
-        if needs_task or handler.is_async or handler.is_generator or handler.wraps_async or handler.wraps_generator:
+        if handler.needs_task or job.retries:
             if self._jobs is None:
                 from fdn.client.job_tasks import JobTasks
 

@@ -341,11 +341,13 @@ class Core(CoreJobs, ConnectionListener):
             deadline_at: The deadline that the callee gets. None uses the deadline of `pending`.
             send_options: Further meta, such as the key, priority and trace.
         """
-        meta = self.meta_of(headers, send_options) if headers or send_options else {}
-        if Meta.POLICY in meta and "policies" not in self.connection.links["data"].features:
-            raise VersionMismatch("policy= needs a node of fdn 0.7.0 or later", hint="upgrade the nodes first")
-        if Meta.INSTANCE in meta and "instances" not in self.connection.links["data"].features:
-            raise VersionMismatch("fdn.Reply needs a node of fdn 0.7.0 or later", hint="upgrade the nodes first")
+        meta = {}
+        if headers or send_options:
+            meta = self.meta_of(headers, send_options)
+            if Meta.POLICY in meta and "policies" not in self.connection.links["data"].features:
+                raise VersionMismatch("policy= needs a node of fdn 0.7.0 or later", hint="upgrade the nodes first")
+            if Meta.INSTANCE in meta and "instances" not in self.connection.links["data"].features:
+                raise VersionMismatch("fdn.Reply needs a node of fdn 0.7.0 or later", hint="upgrade the nodes first")
         if isinstance(pending, ReplyStream):
             meta[Meta.WINDOW] = pending.reply.window
         if streams:

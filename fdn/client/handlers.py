@@ -84,6 +84,7 @@ class Handler:
         is_generator: Whether the function's reply is a stream.
         wraps_generator: Whether the function is a decorator's wrapper around a generator, and so may return one.
         may_suspend: Whether the function's result may be a coroutine or an async generator.
+        needs_task: Whether the asyncio client cannot run the function inline.
 
     Raises:
         ConfigError: The function takes `*args`, `**kwargs` or two streams.
@@ -113,6 +114,8 @@ class Handler:
         self.wraps_async = inspect.iscoroutinefunction(inner)
         self.wraps_generator = inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner)
         self.may_suspend = self.is_async or self.wraps_async or inspect.isasyncgenfunction(inner)
+        is_stream = self.is_generator or self.wraps_generator
+        self.needs_task = dispatch is not None or self.is_async or self.wraps_async or is_stream
         after_autoreload(
             self, lambda it, _: vars(it).update(vars(Handler(name, function, receiver, may_note, wrap, dispatch)))
         )

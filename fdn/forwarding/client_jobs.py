@@ -265,12 +265,8 @@ class ClientJobs(WorkerTasks):
     @property
     def can_send(self) -> bool:
         """Whether a job can leave for the client now."""
-        has_slot = len(self._running) + self._occupied < self._concurrency
-        return has_slot and not (self._ahead or self.window.is_closed or self.is_drained or self._is_paused)
-
-    @property
-    def _is_paused(self) -> bool:
-        return self._round_casts >= _ROUND_CASTS
+        has_slot = len(self._running) + self._occupied < self._concurrency and self._round_casts < _ROUND_CASTS
+        return has_slot and not (self._ahead or self.window.is_closed or self.is_drained)
 
     @property
     def is_silent(self) -> bool:
@@ -612,7 +608,8 @@ class ClientJobs(WorkerTasks):
 
     def _envelope_of(self, forwarded: ForwardedJob, scope: Scope, now: float) -> Envelope:
         """Return the CALL or CAST that takes a job to the client. A CALL still lacks its id and its window."""
-        job, received = forwarded.job, forwarded.message
+        job = forwarded.job
+        received = forwarded.envelope if job is None else job.envelope
         # True is `is_call`: it passes the scope's expiry on, here for casts too.
         meta = inherited_meta(scope, True) or {}
         meta[_ORIGIN] = forwarded.origin.peer

@@ -35,6 +35,7 @@ _HEADERS: Final = int(MetaKey.HEADERS)
 _REQUEST_STREAM: Final = int(MetaKey.REQUEST_STREAM)
 _EXCLUDING: Final = frozenset((int(MetaKey.MATCH), REFUSED_BY))
 _KEY: Final = int(MetaKey.PARTITION_KEY)
+_BINDING: Final = _EXCLUDING | {_KEY, PINNED, _HEADERS}  # a header may name a client
 
 
 class TargetSwitch:
@@ -82,14 +83,16 @@ class TargetSwitch:
         """See `ClientTarget`."""
         if not (ids := self.candidates(meta)):
             return None
-        chosen = ids[0] if len(ids) == 1 else _named(meta)
-        if len(ids) > 1 and not (chosen in ids and (chosen == _OWN or self._clients[chosen].is_free)):
+        chosen: str | None
+        if len(ids) == 1:
+            chosen = ids[0]
+        elif not ((chosen := _named(meta)) in ids and (chosen == _OWN or self._clients[chosen].is_free)):
             chosen = self._in_turn(list(filter(self._is_free, ids)) or ([chosen] if chosen in ids else ids))
         return self._clients[chosen].service.methods[self._target] if chosen else self._own_method(self._target)
 
     def candidates(self, meta: Mapping[int, Any] | None) -> list[str]:
         """Return the ids of the instances that may take a message. All unbound messages get the same list object."""
-        if meta:
+        if meta and not _BINDING.isdisjoint(meta):
             if (pinned := _pinned(meta)) is not None:
                 return [pinned] if self._has(pinned) else []
             if not _EXCLUDING.isdisjoint(meta) or (_KEY in meta and self.is_shared):
