@@ -160,6 +160,7 @@ class Gateway:
         self._switch = streams.switch
         self._loopback = caller.loopback
         self._begin_plain_call = caller.loopback.dispatcher.begin_plain_call
+        self._client_targets = caller.loopback.dispatcher.client_targets
         self._now = caller.recorder.now
         self._meters = caller.recorder.tables["call.out"] if caller.recorder.is_on else None
         # a local handler's reply may start a task, which must not inherit that handler's context
@@ -433,11 +434,9 @@ class Gateway:
         if route.marks_calls:
             route.allow_return(meta := route.mark(meta, chosen), ())
         call = Envelope(_CALL, route.to, call_id, envelope.deadline_ms or self._default_timeout_ms, meta, envelope.body)
-        if (
-            connection is None
-            and len(call.body) <= UNCOUNTED_BYTES_MAX
-            and self._begin_plain_call(self._loopback, call)
-        ):
+        switch = None if connection is not None else self._client_targets.get(route.to)
+        is_own = connection is None and switch is None
+        if is_own and len(call.body) <= UNCOUNTED_BYTES_MAX and self._begin_plain_call(self._loopback, call):
             return True
         if not route.is_actor:  # the reply may be a stream
             call.meta = meta = meta or {}
@@ -446,7 +445,7 @@ class Gateway:
             connection.send(call, deadline_at)
             return True
         # A client of this node serves the target. If `begin_local` takes the call, it bypasses the dispatcher.
-        if type(switch := self._loopback.dispatcher.client_targets.get(route.to)) is TargetSwitch:
+        if type(switch) is TargetSwitch:
             forwarded.need_job = switch.begin_local(forwarded, self._loopback, call, forwarded.began, deadline_at)
         if forwarded.need_job is None:
             self._loopback.send(call, deadline_at)

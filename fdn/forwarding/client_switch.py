@@ -33,9 +33,9 @@ __all__ = ("TargetSwitch", "choose_again")
 _OWN: Final = ""  # the id of the node's own handler
 _HEADERS: Final = int(MetaKey.HEADERS)
 _REQUEST_STREAM: Final = int(MetaKey.REQUEST_STREAM)
-_EXCLUDING: Final = frozenset((int(MetaKey.MATCH), REFUSED_BY))
 _KEY: Final = int(MetaKey.PARTITION_KEY)
-_BINDING: Final = _EXCLUDING | {_KEY, PINNED, _HEADERS}  # a header may name a client
+_FILTERING: Final = frozenset((int(MetaKey.MATCH), REFUSED_BY))
+_EXCLUDING: Final = _FILTERING | {PINNED, _HEADERS}  # may rule out a target's only instance; a header may name a client
 
 
 class TargetSwitch:
@@ -92,10 +92,10 @@ class TargetSwitch:
 
     def candidates(self, meta: Mapping[int, Any] | None) -> list[str]:
         """Return the ids of the instances that may take a message. All unbound messages get the same list object."""
-        if meta and not _BINDING.isdisjoint(meta):
+        if meta and (_KEY in meta or not _EXCLUDING.isdisjoint(meta)):
             if (pinned := _pinned(meta)) is not None:
                 return [pinned] if self._has(pinned) else []
-            if not _EXCLUDING.isdisjoint(meta) or (_KEY in meta and self.is_shared):
+            if not _FILTERING.isdisjoint(meta) or (_KEY in meta and self.is_shared):
                 selected = self._select(meta)
                 return self._unbound if key_of(meta) is None and selected == self.candidates(None) else selected
         if self._unbound_at != (state := (self._table.index.revision, self._own_method(self._target) is not None)):
@@ -108,7 +108,10 @@ class TargetSwitch:
         self, call: SwitchedCall, here: Origin, envelope: Envelope, began: float, deadline_at: float
     ) -> Callable[[], object] | None:
         """Choose an instance for a call of this node's gateway. See `ClientJobs.begin_local`."""
-        if (method := self.choose(meta := envelope.meta)) is None:
+        meta, sole = envelope.meta, self.sole
+        if sole is not None and self._own_method(self._target) is None and _EXCLUDING.isdisjoint(meta or ()):
+            return sole.begin_local(call, here, envelope, began, deadline_at)
+        if (method := self.choose(meta)) is None:
             return None
         client = method.workers if isinstance(method.workers, ClientJobs) else None
         need_job = None if client is None else client.begin_local(call, here, envelope, began, deadline_at)

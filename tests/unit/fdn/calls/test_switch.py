@@ -15,6 +15,7 @@ from fdn.scopes.context import current_scope
 from fdn.testing import Cluster, virtual
 from tests.doubles.plain_clients import send_no_runs
 from tests.unit.fdn.calls.streaming import no_streams_left
+from tests.unit.fdn.harness import until
 
 PLACES = ("its node", "another node", "a client of its node", "a client of another node")
 everywhere = pytest.mark.parametrize("place", PLACES)
@@ -246,3 +247,29 @@ async def test_handlers_that_share_a_task_share_no_variable_and_no_cancellation(
             calls = (client.call("job", it) for it in [*range(5), act, *range(5)])
             assert set(await asyncio.gather(*calls)) == {"unset"}
         assert ended[-1] == "times out"
+
+
+@virtual
+async def test_a_keyed_call_does_not_overtake_one_that_waits_for_its_link():
+    seen = []
+
+    async def job(number: Any = None) -> None:
+        seen.append(number)
+
+    async with scene("another node", job) as (client, _, cluster):
+        connection, gateway = (
+            cluster[0]._caller.links[cluster[1].id].connection,
+            cluster[0]._dispatcher.client_forwarder,
+        )
+        forward = gateway.forward
+
+        def forward_as_the_link_empties(*arguments: Any) -> None:
+            connection._clear_full()
+            forward(*arguments)
+
+        connection.full = True
+        first = asyncio.create_task(client.call("job", 1, key="k"))
+        await until(lambda: cluster[0]._caller.waiting_senders)
+        gateway.forward = forward_as_the_link_empties
+        await asyncio.gather(first, client.call("job", 2, key="k"))
+        assert seen == [None, 1, 2]
