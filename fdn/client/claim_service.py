@@ -30,7 +30,7 @@ _LIMIT_S_MIN: Final = 0.1
 
 
 class ClientClaimService(ClaimService):
-    """The claims of one client. Each claim gets a session of its own."""
+    """The claims of one client. No two claims share a session at one time."""
 
     WAIT_S = 5.0
     outlives_close = False  # whether lease renewals go on after `close`, and so reopen the client
@@ -48,8 +48,11 @@ class ClientClaimService(ClaimService):
 
     async def _new_ticket(self, spec: ClaimSpec, ttl: float | None, delay: float, ends_at: float) -> ClientTicket:
         limit_s = max(ends_at - self.port.steady(), _LIMIT_S_MIN)
+        ttl_s = TTL_S if ttl is None else ttl
+        # A barrier's withdrawal names its claim as the newest of its session, which must not be an earlier round's.
+        reuses = spec.kind != "barrier"
         try:
-            lease = await ClientLease.open(self.port, TTL_S if ttl is None else ttl, delay, limit_s, self.changed)
+            lease = await ClientLease.open(self.port, ttl_s, delay, limit_s, self.changed, reuses=reuses)
         except Denied as refusal:
             steps = denial_of(self.port, "fdn.line.look", {"kind": spec.kind, "name": spec.name}, limit_s)
             raise await self.port.client._await_steps(steps) or refusal from None

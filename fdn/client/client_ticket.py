@@ -4,16 +4,16 @@
 
 Invariants:
 
-- Each claim has a session of its own. So closing that session ends the claim, even if the outcome of a request is
-  unknown.
-- The requests that enter and leave the wait queue have fixed sequence numbers in that session. Consensus deduplicates
-  them, so the port may retry them at another node.
+- A session has one claim at a time. So closing that session ends the claim, even if the outcome of a request is
+  unknown. The session serves another claim only after a reply has proved that this claim is gone.
+- The requests that enter and leave the wait queue have fixed sequence numbers, after those of the session's earlier
+  claims. Consensus deduplicates them, so the port may retry them at another node.
 
 The client ends a claim in one of three ways:
 
-- `release` leaves the wait queue, and closes the session. If that fails or is cancelled, a `ClaimCleanup` repeats it in
-  the background with the first `done`. `release_in_background` starts that cleanup directly.
-- `withdraw` ends a wait. It uses a `ClaimCleanup` if the claim may exist, and otherwise only closes the session.
+- `release` leaves the wait queue, and passes the session on. If that fails or is cancelled, a `ClaimCleanup` repeats it
+  in the background with the first `done`, and closes the session. `release_in_background` starts that cleanup directly.
+- `withdraw` ends a wait. It uses a `ClaimCleanup` if the claim may exist, and otherwise only passes the session on.
 - Closing the client runs `_abandon` for a claim that still waits for a queue item. `hand_over` then refuses the hold.
 
 `close` waits for a release or a withdrawal that has begun: see `EndingClaims`.
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 __all__ = ("ClientTicket",)
 
-_ENTER: Final = 1  # the sequence numbers of a session's requests
+_ENTER: Final = 1  # the sequence numbers of a claim's requests, counted from `ClientLease.acknowledged`
 _LEAVE: Final = 2
 _WITHDRAW: Final = 3
 
@@ -124,7 +124,7 @@ class ClientTicket(ClaimTicket):
             if self._may_exist:
                 await self._new_cleanup().clean_up(timeout_s)
             else:
-                await self._close_session(timeout_s)
+                await self._end_lease(timeout_s, is_reusable=not self.lease.lease.is_over)
 
     async def wait_withdrawn(self, ends_at: float) -> None:
         port = self._service.port
@@ -149,12 +149,13 @@ class ClientTicket(ClaimTicket):
             except BaseException:
                 self._clean_up_later()
                 raise
+            is_reusable = bool(was_held)  # a waiter's release may have overtaken its entry
             if was_held is None:
                 # A session that expires during a slow release takes the first reply with it. The hold has then lasted
                 # until its release. Only a queue's item may have missed its `done`.
                 was_held = was_valid and self.lease.has_run_out and self.spec.kind != "queue"
             self._was_held = was_held or self._left_as_holder
-            await self._close_session(timeout or self._client.timeout)
+            await self._end_lease(timeout or self._client.timeout, is_reusable=is_reusable)
         return self._was_held
 
     def release_in_background(self, *, done: bool = False, is_unseen: bool = False) -> None:
@@ -198,6 +199,10 @@ class ClientTicket(ClaimTicket):
             self.token = claim["token"]
         return claim is not None
 
+    def _numbers(self, sequence: int) -> dict[str, int]:
+        """Return the fields that number a request. They also let consensus forget the replies of earlier claims."""
+        return {"sequence": self.lease.acknowledged + sequence, "acknowledged": self.lease.acknowledged}
+
     async def _send_deduplicated(self, verb: str, sequence: int, timeout: float | None, **fields: Any) -> Any:
         """Send a deduplicated request in the claim's session.
 
@@ -205,7 +210,7 @@ class ClientTicket(ClaimTicket):
         """
         try:
             return await self._send_request(
-                verb, "deduplicated", timeout, session=self.lease.session, sequence=sequence, **fields
+                verb, "deduplicated", timeout, session=self.lease.session, **self._numbers(sequence), **fields
             )
         except Conflict as conflict:
             # the wait queue has refused the request; any other conflict means that the session has ended
@@ -223,10 +228,14 @@ class ClientTicket(ClaimTicket):
             return None
         return bool(was_held)
 
-    async def _close_session(self, timeout_s: float) -> None:
-        """Close a session that has no claim. After a failure, it expires by itself."""
+    async def _end_lease(self, timeout_s: float, *, is_reusable: bool) -> None:
+        """Pass the session on, or close it. After a failure, it expires by itself."""
         with contextlib.suppress(Error):
-            await self._client._await_steps(self.lease.send_end_request("fdn.session.close", timeout_s))
+            await self._client._await_steps(
+                self.lease.pass_on(_WITHDRAW, timeout_s)
+                if is_reusable
+                else self.lease.send_end_request("fdn.session.close", timeout_s)
+            )
 
     def _new_cleanup(self) -> ClaimCleanup:
         return ClaimCleanup(self._service.port, self.spec, self._end_claim)
@@ -245,11 +254,11 @@ class ClientTicket(ClaimTicket):
         """
         send = functools.partial(self._send_end_request, timeout_s)
         if self._done is not None:
-            self._left_as_holder |= bool((yield from send("leave", sequence=_LEAVE, done=self._done)))
+            self._left_as_holder |= bool((yield from send("leave", **self._numbers(_LEAVE), done=self._done)))
         elif self.spec.kind == "queue":
-            yield from send("withdraw", sequence=_WITHDRAW)  # this does not count as a delivery attempt of the item
+            yield from send("withdraw", **self._numbers(_WITHDRAW))  # this costs the item no delivery attempt
         elif self.spec.kind == "barrier" and not self.number:
-            self.number = (yield from send("withdraw", sequence=_WITHDRAW)) or 0
+            self.number = (yield from send("withdraw", **self._numbers(_WITHDRAW))) or 0
         yield from self.lease.send_end_request("fdn.session.close", timeout_s)
         yield from self._end_lock_delay(timeout_s)
         self._may_exist = False

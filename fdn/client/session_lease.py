@@ -1,5 +1,9 @@
 """The lease of a client's claim: a consensus session that a task or thread renews through any node.
 
+A session serves one claim at a time. If its claim has certainly ended, the session stays open for the next claim, which
+saves two of four commits. Each claim gets a new `ClientLease`, so an ended lease stays ended. An idle session is not
+renewed: it expires by itself, unless a claim takes it or the client is closed.
+
 The blocking client uses a lease from several threads. So each wait and each change is written as `Steps`, which run
 under that client's lock.
 """
@@ -9,10 +13,10 @@ import contextvars
 import os
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 from fdn.client.client_operations import Steps
-from fdn.client.connection import SILENCE_S
+from fdn.client.connection import SILENCE_S, Phase
 from fdn.client.port import ClientPort
 from fdn.client.request_limiter import ConsensusRequestLimiter
 from fdn.client.signals import Signal
@@ -36,6 +40,9 @@ _SHORT_TTL_S: Final = 2.5 * SILENCE_S
 _OVERDUE_FRACTION: Final = 0.1  # of a short TTL: the delay after which the reply to a long poll is overdue
 _CLOSE_RETRIES: Final = 4
 _OPENINGS_MAX: Final = 256  # concurrent requests to open a session; about as many claims and releases follow them
+_IDLE_MAX: Final = 16  # the idle sessions of one client
+_IDLE_TTL_S_MAX: Final = 600.0  # an idle session with a longer TTL would count against its node's limit for too long
+_IDLE_CLOSE_S: Final = 1.0  # the timeout for closing an idle session; after a failure, the sessions expire
 
 
 async def send_consensus_request(
@@ -47,20 +54,19 @@ async def send_consensus_request(
 
 
 @contextlib.asynccontextmanager
-async def _opening_slot(port: ClientPort, timeout: float | None) -> AsyncIterator[float | None]:
+async def _opening_slot(port: ClientPort, timeout_s: float) -> AsyncIterator[float]:
     """Wait for a slot in which to open a session, and yield the remaining timeout.
 
     A blocking client needs no slot, because its number of threads bounds its requests.
     """
     if port.blocks:
-        yield timeout
+        yield timeout_s
         return
     limiter = port.cached_handle(
         ConsensusRequestLimiter,
         lambda port: ConsensusRequestLimiter(port.client._operations, port.steady, _OPENINGS_MAX),
     )
-    limit_s = port.timeout_s if timeout is None else max(timeout, _BACKOFF_S)
-    left_s = await port.client._await_steps(limiter.acquire("fdn.session.open", limit_s))
+    left_s = await port.client._await_steps(limiter.acquire("fdn.session.open", max(timeout_s, _BACKOFF_S)))
     try:
         yield left_s
     finally:
@@ -68,25 +74,39 @@ async def _opening_slot(port: ClientPort, timeout: float | None) -> AsyncIterato
 
 
 class ClientLease(HeldLease, RetryClock):
-    """One session of a client, with its lease. It is also the `RetryClock` of its own renewal loop."""
+    """One claim's lease on a session. It is also the `RetryClock` of its own renewal loop.
 
+    Attributes:
+        acknowledged: The last sequence number of the session's earlier claims.
+    """
+
+    acknowledged = 0
     _port: ClientPort
     _changed: Signal
+    _may_keep = False  # whether the session may serve another claim; never after a request to end it
+    _is_passed_on = False  # whether the session is idle, or serves a later claim
     _has_backup = False  # whether `_renew_elsewhere` runs
 
     @classmethod
     async def open(
-        cls, port: ClientPort, ttl_s: float, delay_s: float, timeout: float | None, changed: Signal | None = None
+        cls, port: ClientPort, ttl_s: float, delay_s: float, timeout_s: float, changed: Signal | None, *, reuses: bool
     ) -> Self:
-        """Open a session. If the reply is lost, the session that it names stays empty, and expires."""
+        """Take an idle session if `reuses` allows it, or open one. After a lost reply, that session expires empty."""
         clock = port.steady if port.client._in_memory else _since_boot
-        fields = {"owner": f"{os.uname().nodename} pid {os.getpid()}", "ttl_s": ttl_s, "delay_s": delay_s}
-        async with _opening_slot(port, timeout) as left_s:
-            # The lease counts from before the request, so that it never outlasts the session in the cluster.
-            lease = Lease(ttl_s, clock())
-            opened = cls(
-                await send_consensus_request(port, "fdn.session.open", "idempotent", left_s, **fields), lease, clock
-            )
+        ends_at = port.steady() + timeout_s
+        # The expiry of an idle session with a lock delay would start that delay, and prolong those that start with it.
+        reuses = reuses and not delay_s and ttl_s <= _IDLE_TTL_S_MAX
+        if reuses and (idle := await _idle_sessions_of(port).take(ttl_s, clock, timeout_s)) is not None:
+            opened = cls(idle.session, Lease(ttl_s, idle.sent_at), clock)
+            opened.acknowledged = idle.acknowledged
+        else:
+            fields = {"owner": f"{os.uname().nodename} pid {os.getpid()}", "ttl_s": ttl_s, "delay_s": delay_s}
+            async with _opening_slot(port, ends_at - port.steady()) as left_s:
+                # The lease counts from before the request, so that it never outlasts the session in the cluster.
+                lease = Lease(ttl_s, clock())
+                session = await send_consensus_request(port, "fdn.session.open", "idempotent", left_s, **fields)
+            opened = cls(session, lease, clock)
+        opened._may_keep = reuses
         opened._port = port
         opened._changed = Signal() if changed is None else changed
         return opened
@@ -107,7 +127,7 @@ class ClientLease(HeldLease, RetryClock):
 
         async def renew() -> bool:
             sent_at = self._clock()
-            if is_wanted() and sent_at - self.lease.sent_at >= _FRESH_FRACTION * interval_s:
+            if is_wanted() and not _is_fresh(sent_at - self.lease.sent_at, self.lease.ttl_s):
                 if not await send_consensus_request(
                     self._port, "fdn.session.renew", "idempotent", interval_s, session=self.session
                 ):
@@ -150,12 +170,34 @@ class ClientLease(HeldLease, RetryClock):
         """Return the time of the lease's clock. This `RetryClock` never closes: only `is_wanted` ends the renewals."""
         return self._clock()
 
+    def pass_on(self, sequences: int, timeout_s: float) -> Steps[None]:
+        """End the lease of a claim that has certainly ended. Keep its session for the next claim, or else close it.
+
+        Args:
+            sequences: The count of sequence numbers that belong to the claim.
+            timeout_s: The time limit for closing the session.
+        """
+        if self._may_keep and not self._is_passed_on:
+            idle = _IdleSession(
+                session=self.session,
+                ttl_s=self.lease.ttl_s,
+                sent_at=self.lease.sent_at,
+                acknowledged=self.acknowledged + sequences,
+                connection=self._port.client._core.connection.connected,
+            )
+            self._is_passed_on = _idle_sessions_of(self._port).keep(idle, self._clock())
+        yield from self.send_end_request("fdn.session.close", timeout_s)
+
     def send_end_request(self, request: str, timeout_s: float, **fields: Any) -> Steps[Any]:
         """End the lease locally, and send a request that ends the session or its claim.
 
-        Return the reply, or None after a refusal. Raise the error of an outage or of a closed client.
+        Return the reply, or None after a refusal. Raise the error of an outage or of a closed client. Send nothing
+        in a session that `pass_on` has kept.
         """
         yield from self._change_steps(Lease.ended)
+        if self._is_passed_on:
+            return None
+        self._may_keep = False
         try:
             return (
                 yield from call_with_retries(
@@ -200,6 +242,74 @@ class ClientLease(HeldLease, RetryClock):
         self._changed.fire()
         # This makes the method a generator, which never waits.
         yield from ()
+
+
+class _IdleSession(NamedTuple):
+    """An open session without a claim."""
+
+    session: int
+    ttl_s: float
+    sent_at: float  # of the last confirmed renewal
+    acknowledged: int  # the last sequence number of its claims
+    connection: int  # the number of the connection whose cluster is known to have the session
+
+
+class _IdleSessions:
+    """The idle sessions of one client, the most recently used last."""
+
+    def __init__(self, port: ClientPort) -> None:
+        self._port = port
+        self._sessions: list[_IdleSession] = []
+
+    def keep(self, idle: _IdleSession, now: float) -> bool:
+        """Add a session, or return False if there are too many. Call it inside `Steps`."""
+        self._sessions = [it for it in self._sessions if now < it.sent_at + it.ttl_s]
+        if len(self._sessions) >= _IDLE_MAX:
+            return False
+        self._sessions.append(idle)
+        self._port.client._operations.close_hooks[self] = self._close
+        return True
+
+    async def take(self, ttl_s: float, clock: Callable[[], float], timeout_s: float) -> _IdleSession | None:
+        """Remove and return a session with nearly all of `ttl_s` left, or None.
+
+        Renew an older session first, and one from another connection, whose cluster may have been replaced.
+        """
+        port = self._port
+        if (idle := await port.client._await_steps(self._pop(ttl_s))) is None:
+            return None
+        now, connection = clock(), port.client._core.connection
+        is_confirmed = connection.phase is Phase.READY and connection.connected == idle.connection
+        if is_confirmed and _is_fresh(now - idle.sent_at, ttl_s):
+            return idle
+        if now < idle.sent_at + ttl_s and await send_consensus_request(
+            port, "fdn.session.renew", "idempotent", timeout_s, session=idle.session
+        ):
+            return idle._replace(sent_at=now)
+        return None
+
+    def _pop(self, ttl_s: float) -> Steps[_IdleSession | None]:
+        yield from ()  # this makes the method a generator, which never waits
+        for idle in reversed(self._sessions):
+            if idle.ttl_s == ttl_s:
+                self._sessions.remove(idle)
+                return idle
+        return None
+
+    def _close(self) -> Steps[None]:
+        sessions, self._sessions = self._sessions, []
+        for idle in sessions:
+            fields = {"session": idle.session}
+            yield from call_with_retries(self._port, "fdn.session.close", fields, _IDLE_CLOSE_S, retry=0)
+
+
+def _idle_sessions_of(port: ClientPort) -> _IdleSessions:
+    return port.cached_handle(_IdleSessions, _IdleSessions)
+
+
+def _is_fresh(age_s: float, ttl_s: float) -> bool:
+    """Return whether a lease is too young for a renewal."""
+    return age_s < _FRESH_FRACTION * ttl_s / _RENEWALS
 
 
 def _since_boot() -> float:

@@ -180,8 +180,9 @@ class ClaimRequests:
         # The client confirms its item later. Until then, the value `UNSEEN` keeps the delivery from counting as a try.
         if request.kind is ClaimKind.QUEUE and request.party == CONFIRMS_ITEMS:
             operation = msgspec.structs.replace(operation, party="", value=operation.value or UNSEEN)
+        self._newest_claims.pop(request.session, None)
         if len(self._newest_claims) >= _NEWEST_CLAIMS_MAX:
-            # Forget the session that was added first.
+            # Forget the oldest entry.
             del self._newest_claims[next(iter(self._newest_claims))]
         number: asyncio.Future[int | None] = self._loop.create_future()
         self._newest_claims[request.session] = (request.sequence, number)

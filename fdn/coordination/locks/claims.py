@@ -267,7 +267,7 @@ class ClaimService(abc.ABC):
             # A claim that must not wait gives up here. After an expired lease, the loop tries again with a new ticket.
             if is_valid and not spec.waits:
                 break
-            if self.port.steady() >= ends_at:
+            if self.port.steady() >= enters_by:
                 raise await self._timeout_error(spec)
         return None
 
