@@ -16,7 +16,6 @@ import {
   type Channel,
   decodeBatch,
   encodeBatch,
-  encodeEnvelope,
   type Incoming,
   isPost,
   Kind,
@@ -29,6 +28,7 @@ const HANDSHAKE_MS = 5000;
 const LINGER_MS = 1000;
 const LAST_WORDS_MS = 20; // for the messages that came before the end of a connection
 const HELD_MS = 1000; // the node repeats its allowances at this interval
+const YEAR_MS = 365 * 86_400_000;
 const BATCH_MAX = 512;
 const BATCH_BYTES = 64 * 1024; // a larger body travels as an attachment
 const BACKLOG_MAX = 4096; // envelopes that wait for credit, from which senders wait
@@ -203,7 +203,7 @@ export class Link {
     const hello = { versions: [1, 1], cluster, identity, channel, epoch: this.epoch, role: "client" };
     const body = encode({ ...hello, features: FEATURES, ...(former && { former }), ...(store && { store }) });
     this.#socket
-      .send([encodeBatch(1, encodeEnvelope({ kind: Kind.HELLO, body }, 0))])
+      .send([encodeBatch([[{ kind: Kind.HELLO, body }, 0]])])
       .catch((error) => this.#lose(`takes no message: ${error.message}`));
   }
 
@@ -491,34 +491,33 @@ export class Link {
 
   /** Takes one batch from the queue. Returns its frames, unless all its envelopes were dropped or have expired. */
   #nextMessage(queue: Queued[]): Uint8Array[] | undefined {
-    const parts: Uint8Array[] = [];
+    const batch: [Outgoing, number][] = [];
     const attachments: Uint8Array[] = [];
-    let count = 0;
+    const now = performance.now();
     let bytes = 0;
     let taken = 0;
-    for (; taken < queue.length && count < BATCH_MAX && bytes < BATCH_BYTES; taken++) {
+    for (; taken < queue.length && batch.length < BATCH_MAX && bytes < BATCH_BYTES; taken++) {
       const envelope = queue[taken] as Queued;
       const { body, deadline } = envelope;
       if (queue === this.#waiting) this.#waitingBytes -= body?.length ?? 0;
-      const leftMs = deadline === undefined ? undefined : Math.ceil(deadline() - performance.now());
+      const leftMs = deadline === undefined ? undefined : Math.min(Math.ceil(deadline() - now), YEAR_MS);
       if (envelope.isDropped || (leftMs !== undefined && leftMs <= 0)) continue;
       let written: Outgoing = envelope;
       if (body && this.#attaches(envelope.kind, body)) {
         written = { ...envelope, meta: new Map(envelope.meta).set(Meta.ATTACHMENTS, [0]), body: ATTACHED_BODY };
         attachments.push(body);
       }
-      parts.push(...encodeEnvelope(written, leftMs ?? 0));
+      batch.push([written, leftMs ?? 0]);
       envelope.isSent = true;
       this.#receipts.onSent(envelope);
-      count += 1;
       bytes += body?.length ?? 0;
     }
     queue.splice(0, taken);
-    if (!count) return undefined;
-    const frames = [encodeBatch(count, parts), ...attachments];
+    if (!batch.length) return undefined;
+    const frames = [encodeBatch(batch), ...attachments];
     if (queue === this.#waiting) {
-      if (this.hasPosts) this.#sendTimes.note(performance.now());
-      this.#sent.messages += count;
+      if (this.hasPosts) this.#sendTimes.note(now);
+      this.#sent.messages += batch.length;
       this.#sent.bytes += frames.reduce((sum, frame) => sum + frame.length, 0);
     }
     return frames;

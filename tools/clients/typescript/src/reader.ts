@@ -7,7 +7,8 @@ const narrow = (value: bigint): number | bigint => (Number.isSafeInteger(Number(
 export class Reader {
   readonly #bytes: Buffer;
   readonly #onExtension: (type: number, data: Buffer) => unknown;
-  #at = 0;
+  /** The position of the next value. */
+  at = 0;
 
   constructor(bytes: Uint8Array, onExtension: (type: number, data: Buffer) => unknown) {
     this.#bytes = Buffer.isBuffer(bytes) ? bytes : Buffer.from(bytes.buffer, bytes.byteOffset, bytes.byteLength);
@@ -16,12 +17,20 @@ export class Reader {
 
   /** Returns the one value that the bytes hold. A map with a key that is no text becomes a `Map`. */
   whole(): unknown {
-    const value = this.#value(0);
-    if (this.#at < this.#bytes.length) throw new Error("further bytes follow the value");
+    const value = this.value();
+    if (this.at < this.#bytes.length) throw new Error("further bytes follow the value");
     return value;
   }
 
-  #value(depth: number): unknown {
+  /** Reads the header of an array, and returns the number of its elements. */
+  arrayHeader(): number {
+    const head = this.#unsigned(1);
+    if (head === 0xdc || head === 0xdd) return this.#unsigned(2 << (head - 0xdc));
+    if (head >> 4 !== 9) throw new Error("expected an array");
+    return head & 15;
+  }
+
+  value(depth = 0): unknown {
     if (depth > DEPTH_MAX) throw new Error("it is nested too deeply");
     const bytes = this.#bytes;
     const head = bytes[this.#skip(1)] as number;
@@ -50,9 +59,9 @@ export class Reader {
 
   /** Moves on, and returns the former position. */
   #skip(length: number): number {
-    const start = this.#at;
-    this.#at += length;
-    if (this.#at > this.#bytes.length) throw new Error("the value is cut off");
+    const start = this.at;
+    this.at += length;
+    if (this.at > this.#bytes.length) throw new Error("the value is cut off");
     return start;
   }
 
@@ -61,11 +70,11 @@ export class Reader {
   }
 
   #slice(length: number): Buffer {
-    return this.#bytes.subarray(this.#skip(length), this.#at);
+    return this.#bytes.subarray(this.#skip(length), this.at);
   }
 
   #text(length: number): string {
-    return this.#bytes.toString("utf8", this.#skip(length), this.#at);
+    return this.#bytes.toString("utf8", this.#skip(length), this.at);
   }
 
   #extension(length: number): unknown {
@@ -75,13 +84,13 @@ export class Reader {
 
   #array(count: number, depth: number): unknown[] {
     const items: unknown[] = [];
-    while (items.length < count) items.push(this.#value(depth + 1));
+    while (items.length < count) items.push(this.value(depth + 1));
     return items;
   }
 
   #map(count: number, depth: number): unknown {
     const entries: [unknown, unknown][] = [];
-    while (entries.length < count) entries.push([this.#value(depth + 1), this.#value(depth + 1)]);
+    while (entries.length < count) entries.push([this.value(depth + 1), this.value(depth + 1)]);
     // `fromEntries` makes `__proto__` an ordinary property.
     return entries.every(([key]) => typeof key === "string") ? Object.fromEntries(entries) : new Map(entries);
   }

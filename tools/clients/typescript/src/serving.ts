@@ -11,7 +11,7 @@ import type { CallRoute, Session } from "./session.js";
 import { encodeBody, Inflow, Outflow, WHOLE_BYTES_MAX } from "./streams.js";
 import { endsWithin } from "./time.js";
 import { encode } from "./values.js";
-import { type Incoming, Kind, Meta } from "./wire.js";
+import { type Incoming, Kind, Meta, type MetaMap } from "./wire.js";
 
 const PROGRESS_MS = 100;
 const CLOSING_DRAIN_SHARE = 0.2; // of the timeout, for which a closing client takes the calls that are under way
@@ -37,6 +37,31 @@ export interface Handle extends AsyncDisposable {
   readonly closed: Promise<void>;
 }
 
+/** Creates its signal at the first use, because that costs Node.js more than a small call. */
+class JobContext implements Context {
+  // An own property, so that `{ ...context }` has it.
+  static readonly #SIGNAL = {
+    enumerable: true,
+    get(this: JobContext) {
+      return this.#aborter.signal;
+    },
+  };
+  declare readonly signal: AbortSignal;
+  readonly headers: Record<string, string>;
+  readonly trace: string;
+  readonly attempt: number;
+  readonly #aborter: AbortController;
+
+  constructor(meta: MetaMap, aborter: AbortController) {
+    const [traceId, spanId, flags = 0] = (meta.get(Meta.TRACE) ?? []) as [Uint8Array?, Uint8Array?, number?];
+    this.headers = (meta.get(Meta.HEADERS) ?? {}) as Record<string, string>;
+    this.trace = traceId && spanId ? `00-${traceId.toHex()}-${spanId.toHex()}-${Uint8Array.of(flags).toHex()}` : "";
+    this.attempt = Number(meta.get(Meta.ATTEMPT) ?? 0) + 1;
+    this.#aborter = aborter;
+    Object.defineProperty(this, "signal", JobContext.#SIGNAL);
+  }
+}
+
 /** One CALL or CAST to this client. */
 export class Job {
   readonly route: CallRoute;
@@ -45,6 +70,8 @@ export class Job {
   readonly reply: Outflow;
   readonly #warn: (error: FdnError) => void;
   readonly #aborter = new AbortController();
+  #context: Context | undefined;
+  #cancellation: FdnError | undefined;
   #progress: Uint8Array | undefined;
   #progressTimer: NodeJS.Timeout | undefined;
   #isAnswered = false;
@@ -72,16 +99,14 @@ export class Job {
     return this.#isAnswered;
   }
 
+  /** The reason of the context's signal, if that has aborted. */
+  get cancellation(): FdnError | undefined {
+    return this.#cancellation;
+  }
+
   get context(): Context {
-    const { meta } = this.envelope;
-    const [traceId, spanId, flags] = (meta.get(Meta.TRACE) ?? []) as [Uint8Array?, Uint8Array?, number?];
-    const parts = traceId && spanId ? [Uint8Array.of(0), traceId, spanId, Uint8Array.of(flags ?? 0)] : [];
-    return {
-      signal: this.#aborter.signal,
-      headers: (meta.get(Meta.HEADERS) ?? {}) as Record<string, string>,
-      trace: parts.map((it) => Buffer.from(it).toString("hex")).join("-"),
-      attempt: Number(meta.get(Meta.ATTEMPT) ?? 0) + 1,
-    };
+    this.#context ??= new JobContext(this.envelope.meta, this.#aborter);
+    return this.#context;
   }
 
   /** Resolves to the body, which may come in pieces. */
@@ -98,6 +123,7 @@ export class Job {
   cancel(error: FdnError): void {
     this.request?.abort(error);
     this.reply.stop();
+    this.#cancellation ??= error;
     this.#aborter.abort(error);
   }
 
@@ -115,7 +141,7 @@ export class Job {
   /** Answers with a value's MessagePack. Only a worker may answer in pieces. */
   async succeed(packed: Uint8Array, mayCut: boolean): Promise<void> {
     if (!mayCut || packed.length <= WHOLE_BYTES_MAX) return this.#answer(Kind.REPLY, packed);
-    if (!(await this.reply.sendPieces(packed))) throw this.#aborter.signal.reason;
+    if (!(await this.reply.sendPieces(packed))) throw this.#cancellation;
     this.#answer(Kind.END);
   }
 
@@ -277,13 +303,12 @@ export class Served extends Offer implements Handle {
     const job = "job" in next ? next.job : new Job(next.session, next.cast, this.connection.events.onWarning);
     this.#running.add(job);
     try {
-      const { context } = job;
-      context.signal.throwIfAborted();
-      await runWith(context, () => this.#run(job));
+      if (job.cancellation) throw job.cancellation;
+      await runWith(job.context, () => this.#run(job));
     } catch (error) {
-      const { signal } = job.context;
-      if (job.isCast && signal.aborted) this.connection.posts.drops.report("cast", this.to, signal.reason.message);
-      else job.fail(error, job.isOneWay && signal.aborted ? { details: { unhandled: true } } : {});
+      const { cancellation } = job;
+      if (job.isCast && cancellation) this.connection.posts.drops.report("cast", this.to, cancellation.message);
+      else job.fail(error, job.isOneWay && cancellation ? { details: { unhandled: true } } : {});
     } finally {
       this.#running.delete(job);
       if ("job" in next) next.onEnd();

@@ -11,7 +11,6 @@ import { timeUntilYield } from "./timers.js";
 import { encode } from "./values.js";
 import { type Channel, type Id, type Incoming, Kind, Meta, type MetaMap, newId } from "./wire.js";
 
-const YEAR_MS = 365 * 86_400_000;
 const FRESH_MS = 500; // well below the silence after which a node takes a run back
 const RETIREMENT_MS = 30_000; // for which a former node may stall before it has confirmed the last messages
 
@@ -154,7 +153,7 @@ export class Session {
     if (readsStream) meta.set(Meta.WINDOW, WINDOW);
     if (request.isInPieces) meta.set(Meta.REQUEST_STREAM, true);
     const blockedMs = timeUntilYield(); // the request cannot leave in this time, so its timeout does not run
-    const deadline = () => Math.min(request.deadline + blockedMs(), performance.now() + YEAR_MS);
+    const deadline = () => request.deadline + blockedMs();
     const envelope: Queued = { kind, to, id, meta, deadline, body: request.isInPieces ? undefined : body };
     const pieces = request.isInPieces ? new Outflow(route, id, "request", [0, 0]) : undefined;
     const answer = new Inflow(route, id, "reply");
@@ -446,8 +445,10 @@ export class Session {
   }
 
   #serve(link: Link, envelope: Incoming): void {
-    const named = [...this.#registrations.values()].filter(({ offer }) => offer.channel === "data");
-    const registration = named.findLast(({ offer }) => offer.to === envelope.to);
+    let registration: Registration | undefined; // the newest for the target
+    for (const it of this.#registrations.values()) {
+      if (it.offer.to === envelope.to && it.offer.channel === "data") registration = it;
+    }
     if (envelope.kind === Kind.CAST) {
       this.#deliver(link, registration, envelope);
       return;

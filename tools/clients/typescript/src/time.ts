@@ -16,8 +16,9 @@ const UNITS_MS: Record<string, number> = { ms: 1, s: 1000, m: 60_000, h: 3_600_0
 const TIMER_MS_MAX = 2 ** 31 - 1;
 
 export function milliseconds(duration: Duration): number {
+  if (typeof duration === "number" && duration >= 0) return duration;
   const [, count, unit = ""] = /^([\d.]+)([a-z]+)$/.exec(String(duration)) ?? [];
-  const value = typeof duration === "number" ? duration : Number(count) * (UNITS_MS[unit] ?? Number.NaN);
+  const value = Number(count) * (UNITS_MS[unit] ?? Number.NaN);
   if (value >= 0) return value;
   throw new FdnError("bad_request", `${duration} is not a duration`, {
     hint: 'pass milliseconds, or text such as "30s"',
@@ -94,6 +95,6 @@ export class Changes {
   }
 
   notify(): void {
-    for (const wake of this.#waiters.splice(0)) wake();
+    if (this.#waiters.length) for (const wake of this.#waiters.splice(0)) wake();
   }
 }

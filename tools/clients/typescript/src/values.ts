@@ -1,9 +1,10 @@
 // Values and their MessagePack: section 4.25 of the specification. A value arrives as itself, or is refused.
 
 import { types } from "node:util";
-import { decodeTimestampToTimeSpec, Encoder, ExtData } from "@msgpack/msgpack";
+import { decodeTimestampToTimeSpec, ExtData, encodeDateToTimeSpec, encodeTimeSpecToTimestamp } from "@msgpack/msgpack";
 import { FdnError } from "./errors.js";
 import { Reader } from "./reader.js";
+import { Writer } from "./writer.js";
 
 const TIMESTAMP = -1;
 const BUFFER = 1;
@@ -40,15 +41,14 @@ export class NdArray {
   ) {}
 }
 
-const encoder = new Encoder({ useBigInt64: true, maxDepth: DEPTH_MAX + 2 });
 // A Date holds milliseconds. One that is passed on unchanged keeps the microseconds that it came with.
-const finer = new WeakMap<Date, { time: number; extension: ExtData }>();
+const finer = new WeakMap<Date, { time: number; data: Uint8Array }>();
 
 /** Returns the MessagePack of a value. Throws `bad_request` for a value that would not arrive as itself. */
 export function encode(value: unknown): Uint8Array {
-  const found = { hasMap: false };
-  const plain = prepare(value, 0, found);
-  return found.hasMap ? Buffer.concat([...compose(plain)]) : encoder.encode(plain);
+  const writer = new Writer();
+  write(writer, value);
+  return writer.written;
 }
 
 /** Joins two encoded maps, which have at most 15 entries together. */
@@ -61,13 +61,12 @@ export function joinMaps(one: Uint8Array, other: Uint8Array): Uint8Array {
 export function decode(bytes: Uint8Array, attachments: readonly Uint8Array[] = []): unknown {
   try {
     const left: (Uint8Array | undefined)[] = [...attachments];
-    const onExtension = (type: number, data: Buffer) => revive(type, data, left);
-    let value = new Reader(bytes, onExtension).whole();
+    let value = readerOf(bytes, left).whole();
     if (value instanceof ExtData && value.type === BODY) {
       const index = Buffer.from(value.data as Uint8Array).readUInt16BE();
       const body = take(left, index);
       left.splice(index, 1);
-      value = new Reader(body, onExtension).whole();
+      value = readerOf(body, left).whole();
     }
     return value;
   } catch (cause) {
@@ -75,87 +74,83 @@ export function decode(bytes: Uint8Array, attachments: readonly Uint8Array[] = [
   }
 }
 
+/** Returns a reader that revives dates and arrays. It removes each attachment that it uses from `left`. */
+export function readerOf(bytes: Uint8Array, left: (Uint8Array | undefined)[] = []): Reader {
+  return new Reader(bytes, (type, data) => revive(type, data, left));
+}
+
 function refuse(what: string): never {
   const hint = "send null, booleans, numbers, strings, arrays, plain objects, Map, Date, bigint or typed arrays";
   throw new FdnError("bad_request", `${what} cannot be sent`, { hint });
 }
 
-function prepare(value: unknown, depth: number, found: { hasMap: boolean }): unknown {
-  switch (typeof value) {
-    case "undefined":
-    case "boolean":
-      return value;
-    case "string":
-      return value.isWellFormed() ? value : refuse("a string with a lone surrogate");
-    case "number": // the encoder would write a whole number beyond 32 bits as a float
-      return Number.isSafeInteger(value) && (value >= 2 ** 32 || value < -(2 ** 31)) ? BigInt(value) : value;
-    case "bigint":
-      return value >= -(2n ** 63n) && value < 2n ** 64n ? value : refuse("an integer beyond 64 bits");
-    case "object":
-      if (depth > DEPTH_MAX) refuse(`a value that is circular, or nested more than ${DEPTH_MAX} levels deep,`);
-      return value === null ? null : prepareObject(value, (item) => prepare(item, depth + 1, found), found);
-    default:
-      return refuse(`a ${typeof value}`);
-  }
+/** Appends the MessagePack of a value, as `encode` returns it. */
+export function write(writer: Writer, value: unknown, depth = 0): void {
+  if (value === undefined || value === null) writer.octet(0xc0);
+  else if (typeof value === "boolean") writer.octet(value ? 0xc3 : 0xc2);
+  else if (typeof value === "number") writer.number(value);
+  else if (typeof value === "string")
+    writer.text(value.isWellFormed() ? value : refuse("a string with a lone surrogate"));
+  else if (typeof value === "bigint")
+    writer.bigint(value >= -(2n ** 63n) && value < 2n ** 64n ? value : refuse("an integer beyond 64 bits"));
+  else if (typeof value !== "object") refuse(`a ${typeof value}`);
+  else if (depth > DEPTH_MAX) refuse(`a value that is circular, or nested more than ${DEPTH_MAX} levels deep,`);
+  else writeObject(writer, value, depth + 1);
 }
 
 /** No test compares prototypes, because Jest and `node:vm` make objects in a realm with other ones. */
-function prepareObject(value: object, inner: (item: unknown) => unknown, found: { hasMap: boolean }): unknown {
-  if (Array.isArray(value)) return value.map(inner);
+function writeObject(writer: Writer, value: object, depth: number): void {
   const prototype = Object.getPrototypeOf(value);
-  if (prototype === null || (Object.getPrototypeOf(prototype) === null && Object.hasOwn(prototype, "isPrototypeOf"))) {
+  if (Array.isArray(value)) {
+    const { length } = value;
+    writer.arrayHeader(length);
+    for (let at = 0; at < length; at++) write(writer, value[at], depth);
+  } else if (types.isUint8Array(value)) {
+    writer.binary(value);
+  } else if (!prototype || (!Object.getPrototypeOf(prototype) && Object.hasOwn(prototype, "isPrototypeOf"))) {
     const entries = Object.entries(value).filter(([, item]) => item !== undefined);
-    return Object.fromEntries(entries.map(([key, item]) => [inner(key), inner(item)]));
+    writeEntries(writer, entries, depth);
+  } else if (types.isMap(value)) {
+    writeEntries(writer, [...value], depth);
+  } else if (value instanceof ExtData) {
+    writer.extension(value.type, value.data as Uint8Array);
+  } else if (types.isDate(value)) {
+    writer.extension(TIMESTAMP, timestampOf(value));
+  } else {
+    const { dtype, shape, order, data } = value instanceof NdArray ? value : arrayOf(value);
+    writer.extension(ARRAY, encode([/^(\{|.[SUV])/.test(dtype) ? EXTENDED + dtype : dtype, shape, order, data]));
   }
-  if (types.isUint8Array(value) || value instanceof ExtData) return value;
-  if (types.isDate(value)) {
-    const time = value.getTime();
-    const received = finer.get(value);
-    return received?.time === time
-      ? received.extension
-      : Number.isNaN(time)
-        ? refuse("an invalid Date")
-        : new Date(time);
+}
+
+function writeEntries(writer: Writer, entries: [unknown, unknown][], depth: number): void {
+  writer.mapHeader(entries.length);
+  for (const [key, item] of entries) {
+    write(writer, isKey(key) ? key : refuse("a Map with an object as key"), depth);
+    write(writer, item, depth);
   }
-  if (value instanceof NdArray) {
-    const dtype = /^(\{|.[SUV])/.test(value.dtype) ? EXTENDED + value.dtype : value.dtype;
-    return new ExtData(ARRAY, encode([dtype, value.shape, value.order, value.data]));
-  }
-  if (types.isMap(value)) {
-    found.hasMap = true;
-    const keyOf = (key: unknown) => (isKey(key) ? inner(key) : refuse("a Map with an object as key"));
-    return new Map([...value].map(([key, item]) => [keyOf(key), inner(item)]));
-  }
+}
+
+function timestampOf(date: Date): Uint8Array {
+  const time = date.getTime();
+  const received = finer.get(date);
+  if (received?.time === time) return received.data;
+  return Number.isNaN(time) ? refuse("an invalid Date") : encodeTimeSpecToTimestamp(encodeDateToTimeSpec(date));
+}
+
+/** Describes a typed array, and refuses any other object. */
+function arrayOf(value: object): NdArray {
   if (types.isTypedArray(value)) {
     const dtype = Object.entries(TYPED).find(([, kind]) => kind.name === value[Symbol.toStringTag])?.[0];
     const data = new Uint8Array(value.buffer, value.byteOffset, value.byteLength);
-    if (dtype) return inner(new NdArray(dtype, [value.length], data));
+    if (dtype) return new NdArray(dtype, [value.length], data);
   }
-  return refuse(`an instance of ${prototype.constructor?.name ?? "an unknown class"}`);
+  return refuse(`an instance of ${Object.getPrototypeOf(value).constructor?.name ?? "an unknown class"}`);
 }
 
 /** Whether Python can take a value as a key. */
 function isKey(key: unknown, depth = 0): boolean {
   if (Array.isArray(key)) return depth < DEPTH_MAX && key.every((item) => isKey(item, depth + 1));
   return typeof key !== "object" || key === null || types.isUint8Array(key) || types.isDate(key);
-}
-
-/** Writes the containers here, because the encoder knows only maps whose keys are text. */
-function* compose(value: unknown): Generator<Uint8Array> {
-  const isRecord = typeof value === "object" && value !== null && Object.getPrototypeOf(value) === Object.prototype;
-  const entries = value instanceof Map ? [...value] : isRecord ? Object.entries(value) : undefined;
-  const items = entries?.flat() ?? value;
-  if (!Array.isArray(items)) return yield encoder.encode(value);
-  yield entries ? header(0x80, 0xdf, entries.length) : header(0x90, 0xdd, items.length);
-  for (const item of items) yield* compose(item);
-}
-
-/** Returns the header of a map or an array, in its shortest or its longest form. */
-function header(short: number, long: number, count: number): Uint8Array {
-  if (count < 16) return Uint8Array.of(short | count);
-  // The 32-bit form of a shorter container would mark it as coming from JSON.
-  if (count < 2 ** 16) return Uint8Array.of(long - 1, count >> 8, count);
-  return Uint8Array.of(long, count >> 24, count >> 16, count >> 8, count);
 }
 
 function revive(type: number, data: Buffer, left: (Uint8Array | undefined)[]): unknown {
@@ -173,7 +168,7 @@ function revive(type: number, data: Buffer, left: (Uint8Array | undefined)[]): u
 function dateOf(data: Buffer): Date {
   const { sec, nsec } = decodeTimestampToTimeSpec(data);
   const date = new Date(sec * 1000 + Math.floor(nsec / 1e6));
-  if (nsec % 1e6) finer.set(date, { time: date.getTime(), extension: new ExtData(TIMESTAMP, new Uint8Array(data)) });
+  if (nsec % 1e6) finer.set(date, { time: date.getTime(), data: new Uint8Array(data) });
   return date;
 }
 

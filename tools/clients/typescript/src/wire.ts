@@ -1,6 +1,8 @@
 // Batches and envelopes: sections 4 and 8 of the specification. A body is read only by its receiver.
 
-import { decode, encode } from "./values.js";
+import type { Reader } from "./reader.js";
+import { decode, readerOf, write } from "./values.js";
+import { Writer } from "./writer.js";
 
 export const Kind = {
   HELLO: 1,
@@ -69,6 +71,7 @@ export interface Incoming {
 
 export const NIL = Uint8Array.of(0xc0);
 export const BODY_BYTES_ASSUMED = 16 * 2 ** 20; // of a node that states no limit
+const HEAD_BYTES = 64; // a guess at an envelope without its body
 const NO_META: MetaMap = new Map();
 const WITH_CREDIT: ReadonlySet<number> = new Set([Kind.CALL, Kind.ITEM, Kind.END, Kind.CAST, Kind.EVENT]);
 
@@ -81,31 +84,36 @@ export const isPost = ({ kind }: Outgoing): boolean => kind === Kind.CAST || kin
 
 export const needsCredit = (kind: number): boolean => WITH_CREDIT.has(kind);
 
-/** Returns the parts of one envelope. */
-export function encodeEnvelope(
-  { kind, to = "", id = 0, meta, body = NIL }: Outgoing,
-  deadlineMs: number,
-): Uint8Array[] {
-  const head = encode([kind, to, id, deadlineMs]);
-  head[0] = 0x96; // meta and body follow
-  return [head, meta?.size ? encode(meta) : NIL, body];
-}
-
-export function encodeBatch(count: number, parts: readonly Uint8Array[]): Buffer {
-  const head = count < 16 ? Uint8Array.of(1, 0x90 | count) : Uint8Array.of(1, 0xdc, count >> 8, count);
-  return Buffer.concat([head, ...parts]);
+/** Returns the frame of envelopes, each with the milliseconds until its deadline, or 0. */
+export function encodeBatch(envelopes: readonly [envelope: Outgoing, deadlineMs: number][]): Buffer {
+  const writer = new Writer(envelopes.reduce((sum, [{ body = NIL }]) => sum + HEAD_BYTES + body.length, 0));
+  writer.octet(1);
+  writer.arrayHeader(envelopes.length);
+  for (const [{ kind, to = "", id = 0, meta, body = NIL }, deadlineMs] of envelopes) {
+    writer.arrayHeader(6);
+    writer.number(kind);
+    write(writer, to);
+    write(writer, id);
+    writer.number(deadlineMs);
+    write(writer, meta?.size ? meta : null);
+    writer.raw(body);
+  }
+  return writer.written;
 }
 
 /** Returns the readable envelopes of a message. It never throws. */
 export function decodeBatch(frame: Buffer, attachments: readonly Uint8Array[]): Incoming[] {
   const envelopes: Incoming[] = [];
+  const reader = readerOf(frame);
   try {
-    for (const bytes of frame[0] === 1 ? elements(frame.subarray(1)) : []) {
+    for (let left = frame[reader.at++] === 1 ? reader.arrayHeader() : 0; left > 0; left--) {
+      const end = skip(frame, reader.at);
       try {
-        envelopes.push(decodeEnvelope(bytes, attachments));
+        envelopes.push(readEnvelope(reader, frame, attachments));
       } catch {
         // The rest of the batch is still good.
       }
+      reader.at = end;
     }
   } catch {
     return [];
@@ -113,31 +121,20 @@ export function decodeBatch(frame: Buffer, attachments: readonly Uint8Array[]): 
   return envelopes;
 }
 
-function decodeEnvelope(bytes: Buffer, frames: readonly Uint8Array[]): Incoming {
-  const fields = elements(bytes);
-  const [kind, to = "", id = 0, deadlineMs = 0, map] = fields.slice(0, 5).map((field) => decode(field));
+function readEnvelope(reader: Reader, frame: Buffer, frames: readonly Uint8Array[]): Incoming {
+  const fields = reader.arrayHeader();
+  const kind = fields > 0 ? reader.value() : undefined;
+  const to = fields > 1 ? reader.value() : "";
+  const id = fields > 2 ? reader.value() : 0;
+  const deadlineMs = fields > 3 ? Number(reader.value()) : 0;
+  const map = fields > 4 ? reader.value() : undefined;
   const isId = typeof id === "bigint" || Number.isInteger(id);
   if (typeof kind !== "number" || typeof to !== "string" || !isId) throw new Error("a field has the wrong type");
   const meta: MetaMap = map instanceof Map ? map : NO_META;
-  const body = fields[5] ?? NIL;
+  const body = fields > 5 ? frame.subarray(reader.at, skip(frame, reader.at)) : NIL;
   const attachments = ((meta.get(Meta.ATTACHMENTS) ?? []) as number[]).map((index) => frames[index] as Uint8Array);
   const size = attachments.reduce((sum, it) => sum + it.length, body.length);
-  return { kind, to, id: id as Id, deadlineMs: Number(deadlineMs), meta, size, value: () => decode(body, attachments) };
-}
-
-/** Splits a MessagePack array into its encoded elements. */
-function elements(bytes: Buffer): Buffer[] {
-  const head = bytes.readUInt8(0);
-  const width = head === 0xdc ? 2 : head === 0xdd ? 4 : 0;
-  if (!width && head >> 4 !== 9) throw new Error("expected an array");
-  const found: Buffer[] = [];
-  let at = 1 + width;
-  for (let left = width ? bytes.readUIntBE(1, width) : head & 15; left > 0; left--) {
-    const end = skip(bytes, at);
-    found.push(bytes.subarray(at, end));
-    at = end;
-  }
-  return found;
+  return { kind, to, id: id as Id, deadlineMs, meta, size, value: () => decode(body, attachments) };
 }
 
 // For the first octets 0xc0 to 0xdf: the width of a length field, and the octets that follow regardless of it.

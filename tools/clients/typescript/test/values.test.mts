@@ -1,9 +1,10 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { runInNewContext } from "node:vm";
+import { ExtData, encode as reference } from "@msgpack/msgpack";
 import { FdnError, toWire } from "../src/errors.js";
 import { decode, encode, NdArray } from "../src/values.js";
-import { decodeBatch, encodeBatch, encodeEnvelope, Kind } from "../src/wire.js";
+import { decodeBatch, encodeBatch, Kind } from "../src/wire.js";
 
 const hex = (value: unknown) => Buffer.from(encode(value)).toString("hex");
 
@@ -48,6 +49,36 @@ test("a whole number is never written as a float", () => {
   assert.equal(hex(-(2 ** 40)), "d3ffffff0000000000");
 });
 
+test("a value has the bytes that @msgpack/msgpack gives it, at the limit of each form", () => {
+  const limits = [0, 1, 2, 4, 8, 16, 32, 2 ** 7, 2 ** 8, 2 ** 15].flatMap((it) => [
+    it,
+    it + 1,
+    Math.abs(it - 1),
+  ]);
+  const numbers = [...limits, 2 ** 16 - 1, 2 ** 16, 2 ** 31, 2 ** 32 - 1, 2 ** 53, 0.1, Number.NaN, Number.POSITIVE_INFINITY];
+  const sized = [...limits.filter((it) => it < 1000), 2 ** 16].flatMap((length) => [
+    "a".repeat(length),
+    "é".repeat(length),
+    new Uint8Array(length).fill(7),
+    new ExtData(9, new Uint8Array(length).fill(7)),
+    new Array(length),
+    Object.fromEntries(Array.from({ length }, (_, at) => [`k${at}`, at])),
+  ]);
+  const negative = numbers.filter((it) => it !== 2 ** 32 - 1).map((it) => -it);
+  for (const value of [...numbers, ...negative, ...sized, true, false, new Date(1), new Date(-1), new Date(1000)]) {
+    assert.equal(hex([value, 1]), Buffer.from(reference([value, 1])).toString("hex"));
+  }
+});
+
+test("a getter may encode another value", () => {
+  const value = {
+    get inner() {
+      return hex("a");
+    },
+  };
+  assert.deepEqual(decode(encode(["first", value])), ["first", { inner: "a161" }]);
+});
+
 test("any other value is refused", () => {
   const circle: unknown[] = [];
   circle.push(circle);
@@ -59,15 +90,15 @@ test("any other value is refused", () => {
 
 test("an unreadable body fails only its own envelope", () => {
   const bodies = [Buffer.from("d40301", "hex"), encode("good")];
-  const parts = bodies.flatMap((body) => encodeEnvelope({ kind: Kind.REPLY, id: 2n ** 64n - 1n, body }, 0));
-  const [bad, good] = decodeBatch(encodeBatch(2, parts), []);
+  const frame = encodeBatch(bodies.map((body) => [{ kind: Kind.REPLY, id: 2n ** 64n - 1n, body }, 0]));
+  const [bad, good] = decodeBatch(frame, []);
   assert.throws(() => bad?.value(), { code: "bad_request" });
   assert.deepEqual([good?.id, good?.value()], [2n ** 64n - 1n, "good"]);
 });
 
 test("a damaged batch throws nothing but bad_request", () => {
   const body = encode({ list: [1.5, "text", new Date(0), Float64Array.of(1)], bytes: new Uint8Array(300) });
-  const frame = encodeBatch(1, encodeEnvelope({ kind: Kind.CALL, to: "a.b", meta: new Map([[6, [0]]]), body }, 5));
+  const frame = encodeBatch([[{ kind: Kind.CALL, to: "a.b", meta: new Map([[6, [0]]]), body }, 5]]);
   for (let at = 0; at < 90; at++) {
     assert.deepEqual(decodeBatch(frame.subarray(0, at), []), []);
     for (const octet of [0x00, 0x8f, 0xc1, 0xc6, 0xc9, 0xd5, 0xdd, 0xdf]) {
