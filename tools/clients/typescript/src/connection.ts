@@ -217,7 +217,7 @@ export class Connection {
 
   /** Resolves to the answer of a request, which runs at most once. A call waits for the restart of the only node. */
   async request(request: Request): Promise<unknown> {
-    const { answer, close } = await this.open(request);
+    const { answer, close } = this.readySession?.open(request) ?? (await this.open(request));
     try {
       if (request.readsStream) return await answer.whole();
       const reply = await answer.next();

@@ -149,9 +149,9 @@ export class Session {
     const link = this.link(request.channel);
     const route: CallRoute = { session: this, link };
     const id = newId();
-    const meta = new Map(request.meta);
-    if (readsStream) meta.set(Meta.WINDOW, WINDOW);
-    if (request.isInPieces) meta.set(Meta.REQUEST_STREAM, true);
+    let { meta } = request;
+    if (readsStream) meta = new Map(meta).set(Meta.WINDOW, WINDOW);
+    if (request.isInPieces) meta = new Map(meta).set(Meta.REQUEST_STREAM, true);
     const blockedMs = timeUntilYield(); // the request cannot leave in this time, so its timeout does not run
     const deadline = () => request.deadline + blockedMs();
     const envelope: Queued = { kind, to, id, meta, deadline, body: request.isInPieces ? undefined : body };

@@ -78,7 +78,7 @@ export class Inflow {
 
   /** Resolves to the next item, or to undefined at the end. */
   async next(): Promise<Incoming | undefined> {
-    await this.#changes.until(() => this.#items.length || this.isEnded);
+    while (!this.#items.length && !this.isEnded) await this.#changes.next();
     const item = this.#items.shift();
     if (!item) {
       if (this.#error) throw this.#error;

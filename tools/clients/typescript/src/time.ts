@@ -91,7 +91,12 @@ export class Changes {
   #waiters: (() => void)[] = [];
 
   async until(condition: () => unknown): Promise<void> {
-    while (!condition()) await new Promise<void>((resolve) => this.#waiters.push(resolve));
+    while (!condition()) await this.next();
+  }
+
+  /** Resolves at the next change. */
+  next(): Promise<void> {
+    return new Promise((resolve) => this.#waiters.push(resolve));
   }
 
   notify(): void {

@@ -77,6 +77,14 @@ describe("with a cluster", { skip: !process.env.FDN_JOIN && "FDN_JOIN names no n
     assert.deepEqual([...found, await client.call("ts.tenant", 4)], ["none", "none", "none", "none"]);
   });
 
+  test("a copy of a handler's context has its signal", async () => {
+    await using _service = await client.serve("ts.copy", (_: unknown, context) => {
+      const copy = { ...context };
+      return copy.signal instanceof AbortSignal && copy.signal === context.signal;
+    });
+    assert.equal(await client.call("ts.copy", null), true);
+  });
+
   test("a reply keeps its bytes although the next call refills the buffer", async () => {
     const buffer = new Uint8Array(1);
     await using _plain = await client.serve("ts.fill", (number: number) => buffer.fill(number));

@@ -50,12 +50,18 @@ test("a whole number is never written as a float", () => {
 });
 
 test("a value has the bytes that @msgpack/msgpack gives it, at the limit of each form", () => {
-  const limits = [0, 1, 2, 4, 8, 16, 32, 2 ** 7, 2 ** 8, 2 ** 15].flatMap((it) => [
-    it,
-    it + 1,
-    Math.abs(it - 1),
-  ]);
-  const numbers = [...limits, 2 ** 16 - 1, 2 ** 16, 2 ** 31, 2 ** 32 - 1, 2 ** 53, 0.1, Number.NaN, Number.POSITIVE_INFINITY];
+  const limits = [0, 1, 2, 4, 8, 16, 32, 2 ** 7, 2 ** 8, 2 ** 15].flatMap((it) => [it, it + 1, Math.abs(it - 1)]);
+  const numbers = [
+    ...limits,
+    2 ** 16 - 1,
+    2 ** 16,
+    2 ** 31,
+    2 ** 32 - 1,
+    2 ** 53,
+    0.1,
+    Number.NaN,
+    Number.POSITIVE_INFINITY,
+  ];
   const sized = [...limits.filter((it) => it < 1000), 2 ** 16].flatMap((length) => [
     "a".repeat(length),
     "é".repeat(length),
