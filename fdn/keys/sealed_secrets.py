@@ -84,7 +84,7 @@ def check_transaction(payload: Any) -> None:
         Denied: The payload of `fdn.kv.txn` does either.
     """
     for branch in payload.values() if isinstance(payload, dict) else ():
-        for step in branch if isinstance(branch, list | tuple) else ():
+        for step in branch if isinstance(branch, (list, tuple)) else ():
             is_ours = isinstance(step, dict) and str(step.get("key")).startswith(CONFIG_PREFIX)
             # A step with `op` is an operation; any other step is a condition.
             if is_ours and (step["op"] in ("put", "replace", "add") if "op" in step else step.get("value") is not None):

@@ -6,7 +6,7 @@ transactions. It may then send a transaction again through any other node, and t
 
 import asyncio
 import functools
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Annotated, Any, Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
@@ -156,7 +156,7 @@ class KvRequests:
         self._opened: dict[int, _OpenedSession] = {}  # by handle
         self._sweep_at = 0.0
 
-    async def handle_request(self, name: str, payload: Any) -> Any:
+    def handle_request(self, name: str, payload: Any) -> Awaitable[Any]:
         """Serve one request, and return the payload of its reply.
 
         Raises:
@@ -165,12 +165,12 @@ class KvRequests:
         """
         match name:
             case "fdn.kv.get":
-                return await self._get(read(payload, _Get))
+                return self._get(read(payload, _Get))
             case "fdn.kv.txn":
-                return await self._txn(read(payload, _Txn))
+                return self._txn(read(payload, _Txn))
             case "fdn.kv.watch":
-                return await self._watch(read(payload, _Watch))
-        return await self._session(name, read(payload, _Session))
+                return self._watch(read(payload, _Watch))
+        return self._session(name, read(payload, _Session))
 
     async def _get(self, fields: _Get) -> dict[str, Any]:
         request = Get(fields.key, fields.prefix, fields.start, fields.limit)
@@ -186,7 +186,7 @@ class KvRequests:
         }
 
     async def _txn(self, fields: _Txn) -> dict[str, Any]:
-        requested = _transaction(fields, tuple(Guard(guard.kind, guard.name, guard.token) for guard in fields.guards))
+        requested = _transaction(fields, tuple(map(_guard, fields.guards)))
         # Commits in this node's session, so that only the last transaction uses the client's sequence number.
         unnumbered = functools.partial(self._commit, _Txn(fields.timeout_s))
         operation = await keeping_lifetimes(requested, fields.ttl_s, self._may_keep(), unnumbered)
@@ -273,10 +273,10 @@ class KvRequests:
             f"{whose} have opened {count} sessions at this node, {bound}", hint="close some, or ask another node"
         )
 
-    async def _request(
+    def _request(
         self, kind: ConsensusRequestKind, request: Any, timeout_s: float, max_age_s: float = 0.0
-    ) -> ConsensusReply:
-        return await send_request(self._requester, kind, request, bounded(timeout_s), max_age_s)
+    ) -> Awaitable[ConsensusReply]:
+        return send_request(self._requester, kind, request, bounded(timeout_s), max_age_s)
 
 
 def read_kind(consistency: str) -> ConsensusRequestKind:
@@ -294,6 +294,10 @@ def transaction_of(steps: Mapping[str, Any], guards: tuple[Guard, ...]) -> Txn:
 def _transaction(fields: _Txn, guards: tuple[Guard, ...]) -> Txn:
     when = tuple(map(_condition, fields.when))
     return Txn(when, tuple(map(_operation, fields.then)), tuple(map(_operation, fields.otherwise)), guards)
+
+
+def _guard(fields: _Guard) -> Guard:
+    return Guard(fields.kind, fields.name, fields.token)
 
 
 def _condition(fields: _Condition) -> Compare:

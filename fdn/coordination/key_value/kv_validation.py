@@ -97,12 +97,14 @@ def encode_compared(value: Any) -> bytes:
 
 def ttl_seconds(ttl: Duration | None) -> float | None:
     """Return a key's `ttl` in seconds, or None for a permanent key."""
+    if ttl is None:
+        return None
     refuse_months("ttl", ttl)
     seconds = to_seconds("ttl", ttl, longest=None)
-    if seconds is not None and (seconds <= 0 or isinstance(ttl, bool)):
+    if seconds <= 0 or isinstance(ttl, bool):
         raise BadRequest(f"ttl={ttl!r}", hint="expected a duration above 0, or math.inf for a permanent key")
     # A huge TTL, such as `math.inf`, means a permanent key.
-    return None if seconds is None or seconds > 100 * NO_LIMIT_S else seconds
+    return None if seconds > 100 * NO_LIMIT_S else seconds
 
 
 def is_permanent(ttl: Duration | None) -> bool:
@@ -151,8 +153,8 @@ def operation_maps(given: Iterable[Any]) -> list[dict[str, Any]]:
 
 def refuse_unused_fields(transaction: Any) -> None:
     """Raise `BadRequest` if a map in `when`, `then` or `otherwise` has a field without effect, or lacks its value."""
-    branches = transaction.values() if isinstance(transaction, Mapping) else ()
-    for step in [it for branch in branches if isinstance(branch, list | tuple) for it in branch]:
+    branches = transaction.values() if isinstance(transaction, dict) else ()
+    for step in [it for branch in branches if isinstance(branch, (list, tuple)) for it in branch]:
         if not isinstance(step, dict):
             continue
         name = str(step.get("op", "condition"))

@@ -258,16 +258,16 @@ class ConsensusMember:
 
     # -- requests and properties
 
-    async def handle_request(self, name: str, payload: Any) -> Any:
+    def handle_request(self, name: str, payload: Any) -> Awaitable[Any]:
         """Serve a system request for Raft, a wait queue, a session or the key-value store.
 
         Raises:
             Error: The request has failed.
         """
         if name.startswith("fdn.raft."):
-            return await self._raft_requests.handle_request(name, payload)
+            return self._raft_requests.handle_request(name, payload)
         requests = self._claim_requests if name.startswith("fdn.line.") else self._kv_requests
-        return await requests.handle_request(name, payload)
+        return requests.handle_request(name, payload)
 
     def expiring(self, txn: Txn, ttl_s: float) -> Txn:
         """Return `txn` with an expiry for each key that it writes."""

@@ -28,7 +28,6 @@ import functools
 import logging
 import math
 import random
-import threading
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, Protocol
 
@@ -582,7 +581,7 @@ class Requester:
                 elif self._backlog:
                     self._open_session()  # `_check` fails the operations whose deadline has passed
                 return
-            self.session = SessionRequests(reply.result, threading.Lock())
+            self.session = SessionRequests(reply.result)
             self._renew_later()
             self._drain_backlog()
 

@@ -4,8 +4,8 @@ The state machine keeps each result until the session acknowledges it. It keeps 
 may be further ahead of the oldest unanswered request.
 """
 
-from contextlib import AbstractContextManager, nullcontext
-from typing import Any, Final
+import threading
+from typing import Final
 
 __all__ = ("WINDOW", "SessionRequests")
 
@@ -13,21 +13,17 @@ WINDOW: Final = 256  # the number of results that a session's state keeps; see `
 
 
 class SessionRequests:
-    """The sliding window of one session's sequence numbers.
-
-    Args:
-        handle: The id of the session.
-        lock: A lock, if two threads use the session.
+    """The sliding window of one session's sequence numbers. Any thread may use it.
 
     Attributes:
         handle: The id of the session.
     """
 
-    def __init__(self, handle: int, lock: AbstractContextManager[Any] | None = None) -> None:
+    def __init__(self, handle: int) -> None:
         self.handle = handle
         self._next = 1
         self._open: dict[int, None] = {}  # the unanswered requests, the oldest first
-        self._lock = nullcontext() if lock is None else lock
+        self._lock = threading.RLock()  # reentrant, because the finalizer of a client's abandoned write calls `end`
 
     @property
     def full(self) -> bool:
