@@ -42,6 +42,7 @@ __all__ = ("ClientTicket",)
 _ENTER: Final = 1  # the sequence numbers of a claim's requests, counted from `ClientLease.acknowledged`
 _LEAVE: Final = 2
 _WITHDRAW: Final = 3
+_WATCH_AFTER_S: Final = 0.05  # a shorter hold sends no long poll for its revocation
 
 
 class ClientTicket(ClaimTicket):
@@ -59,6 +60,7 @@ class ClientTicket(ClaimTicket):
     _done: bool | None = None  # the `done` argument of the first release; None withdraws the claim
     # Whether the background cleanup has removed the claim while it was still held.
     _left_as_holder = False
+    _is_watched = False  # whether the holder long-polls for its revocation
     _is_abandoned = False  # whether the client was closed while the claim waited
 
     def __init__(
@@ -178,7 +180,7 @@ class ClientTicket(ClaimTicket):
         self._client._from_finalizer(start, None)
 
     def watched(self) -> contextlib.AbstractContextManager[InterruptibleSleep]:
-        # `_wait_between_renewals` already watches for the claim's end all the time
+        # `_wait_between_renewals` already watches for the claim's end
         return contextlib.nullcontext(self.lease.sleep)
 
     def keep_back(self) -> None:
@@ -290,10 +292,13 @@ class ClientTicket(ClaimTicket):
     async def _wait_between_renewals(self, seconds: float) -> bool:
         """Wait between two renewals, and return whether the claim still exists.
 
-        A holder uses that time to long-poll for its revocation.
+        A holder uses that time to long-poll for its revocation, once it has held for `_WATCH_AFTER_S`.
         """
-        if self.token:
+        if self._is_watched:
             return await self.poll("gone", seconds, self.lease.reply_margin_s())
-        # Skip the sleep if the claim has been granted meanwhile.
-        await self.lease.sleep(seconds, lambda: self.token)
+        if self.token:
+            self._is_watched = True
+            await self.lease.sleep(min(seconds, _WATCH_AFTER_S))
+        else:  # skip the sleep if the claim has been granted meanwhile
+            await self.lease.sleep(seconds, lambda: self.token)
         return True

@@ -49,6 +49,16 @@ async def test_a_claim_takes_two_commits(kind):
 
 
 @virtual
+async def test_a_short_hold_takes_two_requests():
+    async with Cluster(1) as cluster, cluster.client() as client:
+        await use(client.lock("it"))
+        before = client._core.new_number()
+        async with client.lock("it"):
+            await asyncio.sleep(0.01)
+        assert client._core.new_number() - before - 1 == 2
+
+
+@virtual
 async def test_a_refused_attempt_takes_one_commit():
     async with Cluster(1) as cluster, cluster.client() as client, cluster[0].lock("it"):
         assert await client.lock("it").try_acquire() is None
