@@ -45,6 +45,10 @@ class ChunkWindow:
         """Return whether a whole message fits into the window."""
         return self._in_flight + size <= self._bytes
 
+    def admits(self, size: int) -> bool:
+        """Return whether a message that cannot be cut may leave: it fits, or half of the window is free."""
+        return self.has_space(min(size, self._bytes // 2))
+
     def needs_sample(self, now: float) -> bool:
         """Return whether the figures are old, or the window is at least half full. A sample costs system calls."""
         return now - self._sampled_at >= _FRESH_S or 2 * self._in_flight >= self._bytes

@@ -14,6 +14,8 @@ Terms:
   its sender may change it once the send has returned. A *handle* replaces an attachment that lies in shared memory.
 - A *transfer* is a large message that leaves in chunks; `_bulk` is set while one is open. A *follower* is a small
   message that waits behind a transfer with the same order key (`fdn.transports.send_order`).
+- A *held* reply is larger than a batch, and waits whole for space in its link's window. Small messages pass it. It
+  is not a transfer, because chunks need credit, which the caller's blocked handlers may hold.
 - A *rank* is a pair of a priority and a `latest` name. A message with such a name replaces an older queued one.
 - A *joined* payload is larger than a usual batch, but is still copied into a shared batch frame.
 - A *plain* connection sends only whole envelopes: no runs, attachments, transfers or clock stamps.
@@ -76,8 +78,8 @@ class SendQueue(SendQueueDrain):
     Invariants:
 
     - `_messages_queued` and `_bytes_queued` cover the sealed and exempt batches, the priority queue and the followers.
-      They omit the open batch and the transfers. `_count` raises them, and the base class lowers them when a batch
-      leaves. Code that removes a follower lowers them itself.
+      They omit the open batch, the transfers and the bytes of held replies. `_count` raises them, and the base class
+      lowers them when a batch leaves. Code that removes a follower or a held reply lowers them itself.
     - The open run is the last envelope of the open batch. Call `_end_run` before appending to that batch, or later
       messages would overtake the new envelope.
     """
@@ -164,14 +166,15 @@ class SendQueue(SendQueueDrain):
         # a cancelled call that is still queued here need not be sent
         if self._bulk is not None and envelope.kind == Kind.CANCEL:
             self.withdraw((Kind.CALL, Kind.ITEM), envelope.id)
+        elif self._held_replies and envelope.kind == Kind.BYE:
+            self._release_replies(bytes_max=0)
         body = envelope.body
         size = _ENVELOPE_BYTES if body is None else len(body) + _ENVELOPE_BYTES
-        attachments: Sequence[Buffer] = ()
         if size > self._batch_bytes_max:
-            if self._put_bulk(envelope, is_reply=True):
-                return
-            envelope, attachments, size = self._wire_form(envelope, size)
-        elif (
+            if not self._put_bulk(envelope, is_reply=True):
+                self._send_exempt_alone(envelope, size)
+            return
+        if (
             not self._is_pass_end_due
             and self._writable
             and not self._exempt
@@ -199,8 +202,6 @@ class SendQueue(SendQueueDrain):
             self._exempt.append(batch)
         batch.envelopes.append(envelope)
         batch.size += size
-        if attachments:  # its size has given the envelope a batch of its own
-            batch.attachments = attachments
         self._messages_queued += 1  # `_count`, inlined for every reply
         self._bytes_queued += size
         if self._messages_queued >= limits.outbox_messages_max or self._bytes_queued >= limits.outbox_bytes_max:
@@ -208,6 +209,52 @@ class SendQueue(SendQueueDrain):
         if self._writable and (not self._is_pass_end_due or len(batch.envelopes) >= self._early_flush_at):
             # True is `may_be_lone`
             self._begin_pass(True)
+
+    def _send_exempt_alone(self, envelope: Envelope, size: int) -> None:
+        """Give a credit-exempt envelope a batch of its own. A reply is held while its link's window is full."""
+        batch = QueuedBatch()
+        envelope, batch.attachments, batch.size = self._wire_form(envelope, size)
+        batch.envelopes.append(envelope)
+        if self._bytes_queued >= self._limits.exempt_bytes_max:
+            self._drop_exempt(envelope)
+        elif envelope.kind != Kind.REPLY or self._is_plain or self._compressor or self._lender:
+            self._queue_exempt(batch)
+        else:
+            self._held_replies.append(batch)
+            self._held_reply_bytes += batch.size
+            self._messages_queued += 1
+            self._release_replies()
+
+    def _release_replies(self, bytes_max: int | None = None) -> None:
+        """Queue the oldest held replies, while the window has space or they exceed `bytes_max`."""
+        if bytes_max is None:
+            bytes_max = self._limits.exempt_bytes_max // 4  # their release must not make the exempt queue tight
+        if self._release_timer is not None:
+            self._release_timer.cancel()
+            self._release_timer = None
+        while self._held_replies:
+            if (window := self._sample_path(self._now())) is not None:
+                size = self._held_replies[0].size
+                if not window.admits(size) and self._held_reply_bytes <= bytes_max:
+                    self._release_timer = self._loop.call_later(window.poll_s, self._release_replies)
+                    return
+                window.on_sent(size)
+            batch = self._held_replies.pop(0)
+            self._held_reply_bytes -= batch.size
+            self._messages_queued -= 1
+            self._queue_exempt(batch)
+
+    def _queue_exempt(self, batch: QueuedBatch) -> None:
+        self._exempt.append(batch)
+        self._count(1, batch.size)
+        if self._writable and not self._is_pass_end_due:
+            self._begin_pass(may_be_lone=True)
+
+    def close(self, linger_s: float = 0.0) -> None:
+        """See `Connection.close`."""
+        if linger_s > 0:
+            self._release_replies(bytes_max=0)
+        super().close(linger_s)
 
     def _is_staging(self) -> bool:
         """Whether large messages go through shared memory."""
@@ -263,7 +310,7 @@ class SendQueue(SendQueueDrain):
         self._sealed_departed = self._batches_sealed
         if self._ranked is not None:
             self._ranked.clear()
-        self._messages_queued = sum(batch.messages for batch in self._exempt)
+        self._messages_queued = sum(batch.messages for batch in self._exempt) + len(self._held_replies)
         self._bytes_queued = sum(batch.size for batch in self._exempt)
         self._after_transfer()
         self._settle_departures()
@@ -445,7 +492,7 @@ class SendQueue(SendQueueDrain):
     def _yields_to_small(self, envelope: Envelope) -> bool:
         """Return whether a medium call becomes a transfer, because it would overfill the link's window.
 
-        Other kinds stay whole: a reply must not wait for credit, and a cast needs the back-pressure of the batches.
+        Other kinds stay whole: a reply is held instead, and a cast needs the back-pressure of the batches.
         System requests keep their order. Chunks cannot be compressed or lent.
         """
         if envelope.kind != Kind.CALL or envelope.to.startswith("fdn.") or self._compressor or self._lender:

@@ -160,6 +160,7 @@ class SendQueueDrain(abc.ABC):
         "_ended",
         "_exempt",
         "_flush_follows",
+        "_held_replies",
         "_is_pass_end_due",
         "_is_plain",
         "_lender",
@@ -201,6 +202,8 @@ class SendQueueDrain(abc.ABC):
 
         # The queues, in the order in which they drain.
         self._exempt: deque[QueuedBatch] = deque()  # they need no credit; the last one is still taking envelopes
+        self._held_replies: list[QueuedBatch] = []  # they enter `_exempt` when the link's window has space
+        self._held_reply_bytes = 0
         self._transfers = TransferScheduler(limits)
         self._bulk: TransferScheduler | None = None  # `_transfers` while a transfer is open, else None
         self._ranked: RankedQueue | None = None  # made when first used
@@ -215,6 +218,7 @@ class SendQueueDrain(abc.ABC):
         self._departures: dict[asyncio.Future[None], Callable[[], bool]] = {}  # see `_track_departure`
         self._on_idle: Callable[[], None] | None = None  # see `when_idle`
         self._pace_timer: asyncio.TimerHandle | None = None  # fires when the next chunk may leave
+        self._release_timer: asyncio.TimerHandle | None = None  # fires when a held reply may leave
         self._resume_timer: asyncio.TimerHandle | None = None  # ends the block by a full window; see `_flush`
 
         # The recent traffic, which decides whether a message leaves alone, early, or at the end of its pass.
@@ -464,6 +468,7 @@ class SendQueueDrain(abc.ABC):
         self._open = QueuedBatch()
         self._sealed.clear()
         self._exempt.clear()
+        self._held_replies.clear()
         if self._ranked is not None:
             self._ranked.clear()
         self._messages_queued = self._bytes_queued = 0
@@ -692,7 +697,7 @@ class SendQueueDrain(abc.ABC):
         if not self._window.open_for_bulk:
             return False
         window = self._sample_path(now) if now >= bulk.resumes_at else None
-        if window is not None and not window.chunk_bytes:
+        if window is not None and (self._held_replies or not window.chunk_bytes):  # replies go first
             bulk.pause_until(now + window.poll_s)
         was_full = bulk.full
         bytes_max = self._limits.chunk_bytes if window is None else window.chunk_bytes

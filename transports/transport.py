@@ -187,7 +187,8 @@ class Connection(Protocol):
     """A dialled DEALER socket, or its in-memory equivalent. It never reconnects: its owner dials again.
 
     Envelopes sent with `send` arrive in order, and so do those sent with `send_exempt`. There is no order between the
-    two. A chunked message keeps its order only as `fdn.transports.send_order` describes.
+    two. A chunked message keeps its order only as `fdn.transports.send_order` describes. On a congested link, any
+    message but a BYE may overtake a reply that is larger than a batch.
 
     Attributes:
         on_dropped: Called with each queued envelope that will never leave, and the reason. Must not raise or send.

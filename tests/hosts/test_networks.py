@@ -111,7 +111,12 @@ def test_two_far_regions_take_writes_after_the_loss_of_the_third(sites, report, 
 
 @pytest.mark.parametrize(
     ("step", "size"),
-    [("upload", 6_000_000), ("upload_burst", 6_000_000), pytest.param("upload", 20_000_000, marks=pytest.mark.long)],
+    [
+        ("upload", 6_000_000),
+        ("upload_burst", 6_000_000),
+        pytest.param("download_burst", 6_000_000, marks=pytest.mark.long),
+        pytest.param("upload", 20_000_000, marks=pytest.mark.long),
+    ],
 )
 def test_small_calls_pass_a_large_one_on_a_thin_link(sites, report, step, size):
     sites.network.wire("n1", "n2", 40, jitter_ms=2, bytes_per_s=1_250_000)

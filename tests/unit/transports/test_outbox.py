@@ -278,9 +278,9 @@ def chunked(room: int = 1000, **limits: Any) -> Wire:
     return wire
 
 
-def congested(granted: int = 0) -> Wire:
+def congested(granted: int = 0, **limits: Any) -> Wire:
     """Return an open wire on a link that has acknowledged nothing."""
-    wire, window = Wire(), ChunkWindow()
+    wire, window = Wire(Limits(**limits)), ChunkWindow()
     wire.use_payload_forms()
     wire.grant_bulk(granted)
     wire._sample_path = lambda now: window
@@ -323,6 +323,69 @@ async def test_a_medium_call_stays_whole_if_its_transfer_would_wait_for_more_tha
     wire.send(Envelope(Kind.CALL, to, 1, 0, None, bytes(200_000)))
     await turn(3)
     assert wire.delivered == [1]
+
+
+async def with_held_replies(**limits: Any) -> Wire:
+    """Return a congested wire without credit. Reply 1 has overfilled its window, and the replies 2 to 30 wait."""
+    wire = congested(**limits)
+    wire.grant(1, 1)
+    wire.send(cast(0))
+    for number in range(1, 31):
+        wire.send_exempt(Envelope(Kind.REPLY, "", number, 0, None, bytes(200_000)))
+        await turn()
+    return wire
+
+
+@on_loop
+async def test_a_small_reply_passes_medium_replies_that_need_no_credit_and_block_no_sender():
+    wire = await with_held_replies()
+    wire.send_exempt(Envelope(Kind.REPLY, "", 99, 0, None, NIL))
+    await turn(3)
+    assert wire.delivered == [0, 1, 99]
+    assert wire.counters().queued_messages == 29
+    assert wire.has_capacity(100)
+    wire._sample_path = lambda now: None
+    wire.send_exempt(Envelope(Kind.REPLY, "", 31, 0, None, bytes(200_000)))
+    await until(lambda: len(wire.delivered) == 33)
+    assert wire.delivered == [0, 1, 99, *range(2, 32)]
+    assert wire.counters().queued_messages == 0
+
+
+@on_loop
+async def test_chunks_leave_the_window_to_a_held_reply():
+    wire = congested()
+    wire._sample_path(0).on_sent(100_000)
+    wire.send_exempt(Envelope(Kind.REPLY, "", 1, 0, None, bytes(200_000)))
+    wire.send(Envelope(Kind.CALL, "big", 2, 0, None, bytes(3_000_000)))
+    await turn(3)
+    assert wire.frames == []
+    wire._sample_path = lambda now: None
+    await until(lambda: sorted(wire.delivered) == [1, 2])
+
+
+@on_loop
+async def test_held_replies_leave_before_a_bye_and_before_a_lingering_close():
+    greeted, closed = await with_held_replies(), await with_held_replies()
+    greeted.send_exempt(Envelope(Kind.BYE, "", 31))
+    closed.close(60)
+    await until(lambda: closed.shut)
+    assert greeted.delivered == list(range(32))
+    assert closed.delivered == list(range(31))
+
+
+@on_loop
+async def test_held_replies_count_as_dropped_when_their_connection_ends():
+    wire = await with_held_replies()
+    wire.drop_queued("a test")
+    wire.close()
+    assert (wire.counters().dropped, wire.counters().queued_messages) == (29, 0)
+
+
+@on_loop
+async def test_the_oldest_held_replies_leave_beyond_the_limit():
+    wire = await with_held_replies(exempt_bytes_max=4_000_000)
+    await turn(3)
+    assert wire.delivered == list(range(27))
 
 
 @on_loop
