@@ -707,16 +707,18 @@ class Assembly:
         if in_use is not None:
             self._host.post(self._control.routes.on_in_use, in_use)
 
-    async def _work_stats(self) -> dict[str, Any]:
-        """Return the counters of everything above the planes, for `node.stats()` and `fdn.node.work`."""
+    async def _work_stats(self, *, builds: bool = True) -> dict[str, Any]:
+        """Return the counters of everything above the planes. Without `builds`, an unused `Lazy` component has None."""
+        acked = self._acked.get() if builds else self._acked.built
+        resilient = self._resilient.get() if builds else self._resilient.built
         return {
             "calls": self._caller.stats(),
             "dispatch": self._dispatcher.stats(),
             "events": self._events.stats(),
-            "delivery": self._acked_delivery.stats(),
+            "delivery": None if acked is None else acked.stats(),
             "blobs": self._blobs.stats(),
             "shared": self._shared_memory.stats(),
-            "services": self._resilient.get().stats(),
+            "services": None if resilient is None else resilient.stats(),
             "parts": await self._parts.stats(),
         }
 

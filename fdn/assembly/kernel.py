@@ -98,6 +98,12 @@ class KernelNode(Protocol):
         self, pattern: str, *, payload: Any, policy: str, queue_max: int
     ) -> "Subscription[Event[Any] | Gap]": ...
 
+    def _check_running(self) -> None:
+        """Raise unless the node is running."""
+
+    async def _work_stats(self, *, builds: bool = True) -> dict[str, Any]:
+        """Return the counters above the planes. Without `builds`, a component that was never used has None."""
+
     def _subscription_options(self, subscription: "DeclaredSubscription") -> dict[str, Any]:
         """Return the options of a declared subscription, with the handler that runs on the loop."""
 

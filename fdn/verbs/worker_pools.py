@@ -185,9 +185,9 @@ class NodeWorkerPoolMethods(PoolOwner):
         self._dispatcher.add(Service("fdn.map", answer, concurrency=_CHUNKS_MAX, mailbox_max=_CHUNKS_MAX, system=True))
         self._dispatcher.check_access = check_permission
 
-    async def _work_stats(self) -> dict[str, Any]:
+    async def _work_stats(self, *, builds: bool = True) -> dict[str, Any]:
         # `_pools` is a lazy attribute of `PoolOwner`, which the check with `vars` below does not create
-        stats = await super()._work_stats()
+        stats = await super()._work_stats(builds=builds)
         if "_pools" in vars(self):
             stats["parts"] = {**stats["parts"], "workers": self._pools.stats()}
         return stats

@@ -59,6 +59,18 @@ async def main():
 asyncio.run(main())
 """
 
+CALL_PROGRAM = """
+import asyncio, json, sys
+import fdn
+
+async def main():
+    async with fdn.Node(bind="tcp://127.0.0.1:0", join=[sys.argv[1]], stateless=True) as node:
+        await node.call("echo", 1, timeout=60)
+    print(json.dumps(sorted(sys.modules)))
+
+asyncio.run(main())
+"""
+
 PROGRAM = """
 import asyncio, dataclasses, gc, importlib, json, sys
 import fdn
@@ -156,6 +168,18 @@ def test_the_first_lock_of_a_member_without_a_log_imports_only_the_requester(tmp
     assert "fdn.coordination.requests.requester" in imported
     assert not set(imported) & set(ONLY_ON_LOG_REPLICAS)
     assert len(imported) <= LOCK_MODULES_MAX
+
+
+def test_handing_the_metrics_over_builds_no_unused_component():
+    async def stop_beside_a_member():
+        async with fdn.Node(bind="tcp://127.0.0.1:0", stateless=True) as member:
+            member.serve("echo", lambda value: value)
+            command = [sys.executable, "-c", CALL_PROGRAM, member.endpoint]
+            return json.loads(await asyncio.to_thread(subprocess.check_output, command, timeout=120))
+
+    imported = asyncio.run(stop_beside_a_member())
+    assert "fdn.services.metrics.part" in imported
+    assert not {"fdn.events.delivery.acked_delivery", "fdn.registry.resilience"} & set(imported)
 
 
 def test_a_forked_node_inherits_all_modules_of_its_start():

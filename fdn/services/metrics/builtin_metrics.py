@@ -2,8 +2,8 @@
 
 import collections
 import heapq
-import operator
 import re
+import types
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -166,13 +166,14 @@ def control_readings(kernel: "Kernel", stats: Any) -> Readings:
     return readings
 
 
-def data_readings(stats: Any, services: Mapping[str, Any]) -> Readings:
-    """Return the data plane's metrics, from `node.stats()` and `node.registry.services()`."""
+def data_readings(work: Mapping[str, Any], services: Mapping[str, Any]) -> Readings:
+    """Return the data plane's metrics, from its components' counters and `node.registry.services()`."""
+    stats = types.SimpleNamespace(**work, timers=work["parts"].get("timers"))
     counts = collections.Counter(each.health.value for instances in services.values() for each in instances)
     instances: dict[Labels, Value] = {(("health", each),): counts[each] for each in ("passing", *counts)}
     return (
         _from_table(_WORK, stats)
-        | _safeguard_readings(stats.services.services)
+        | _safeguard_readings({} if stats.services is None else stats.services.services)
         | _part_readings(stats.parts)
         | _metric("registry_services", "Services in this node's registry.", {(): len(services)})
         | _metric("registry_instances", "Instances in this node's registry.", instances)
@@ -325,7 +326,10 @@ def _part_readings(stats: Mapping[str, Any]) -> Readings:
 def _from_table(table: _Table, stats: Any) -> Readings:
     readings: Readings = {}
     for name, (attribute, text) in table.items():
-        readings |= _metric(name, text, {(): operator.attrgetter(attribute)(stats)})
+        value = stats
+        for step in attribute.split("."):
+            value = None if value is None else getattr(value, step)  # a component that was never used is None
+        readings |= _metric(name, text, {(): 0 if value is None else value})
     return readings
 
 

@@ -273,20 +273,23 @@ class MetricsPart(Part):
 
     async def _read_data_plane(self) -> None:
         """Refresh the data plane's metrics. Runs on the user's loop."""
-        stats = await self.kernel.node.stats()
-        parts = [await self.kernel.load(it.name) for it in PARTS if it.readings and it.name in stats.parts]
+        node = self.kernel.node
+        node._check_running()
+        work = await node._work_stats(builds=False)
+        parts = [await self.kernel.load(it.name) for it in PARTS if it.readings and it.name in work["parts"]]
         # A part may have the optional method `measure`, which refreshes its statistics.
         if measuring := [part.measure() for part in parts if hasattr(part, "measure")]:
             await asyncio.wait([asyncio.gather(*measuring, return_exceptions=True)], timeout=_MEASURE_S)
-            stats = await self.kernel.node.stats()
+            work = await node._work_stats(builds=False)
+        data_plane = self.kernel.data.stats()
         # `_store` sets this flag, so that the data plane's parts sample their backlogs once per interval.
         if self._samples_problems:
             self._samples_problems = False
             await self.kernel.problems("data")
         if (gateways := self.kernel.client_gateways.built) is not None:
             self._backlogs = await gateways.census.backlogs(_REPORTS_S)
-        services = self.kernel.node.registry.services()
-        self._data, self._data_plane = data_readings(stats, services), stats.data
+        services = node.registry.services()
+        self._data, self._data_plane = data_readings(work, services), data_plane
         self._services = {*services, *(self._services if len(self._services) < _SERVICES_REMEMBERED_MAX else ())}
 
     async def _collect(self, query: MetricsQuery, *, ends_interval: bool = False) -> tuple[Readings, Readings]:
@@ -331,10 +334,10 @@ class MetricsPart(Part):
         """End the current interval, and append it to the history."""
         history = self._history
         assert history is not None
-        self._samples_problems = True
+        self._samples_problems = not is_last
         await self._reading.refresh(min(_LOOP_TIMEOUT_S, timeout_s))
-        # parts sample their backlogs here, so that the first request for problems finds a trend
-        await self.kernel.problems("control")
+        if not is_last:  # parts sample their backlogs here, so that the first request for problems finds a trend
+            await self.kernel.problems("control")
         async with self._storing:  # a lock of its own, so that queries do not wait for the disk
             async with self._collecting:
                 totals, removed = await self._collect(MetricsQuery(), ends_interval=True)

@@ -25,7 +25,7 @@ async def test_a_late_reading_goes_on_and_delays_only_its_first_reader():
 async def test_a_query_names_the_member_whose_readings_are_old(monkeypatch):
     async with Cluster(1) as cluster:
         assert not (await cluster[0].metrics.query("fdn_registry_services")).stale
-        monkeypatch.setattr(type(cluster[0]), "stats", lambda node: asyncio.Event().wait())
+        monkeypatch.setattr(type(cluster[0]), "_work_stats", lambda node, builds: asyncio.Event().wait())
         await cluster.advance(20)
         assert "stale: n1 (2" in (await cluster[0].metrics.query("fdn_registry_services")).coverage
         assert not (await cluster[0].metrics.query("fdn_process_rss_bytes")).stale
