@@ -15,15 +15,17 @@ Later messages may overtake a large REPLY to a dialler on another host (`fdn.tra
 import asyncio
 import enum
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from fdn.transports.chunk_window import ChunkWindow
 from fdn.transports.chunked_transfers import encode_transfer
 from fdn.transports.limits import Limits
-from fdn.transports.paced_replies import PacedReplies
 from fdn.transports.parcel import Buffer, Parcel, encode_alone
 from fdn.transports.wire.batch import encode_envelope, join_batch
 from fdn.transports.wire.envelope import Envelope, Kind
+
+if TYPE_CHECKING:
+    from fdn.transports.paced_replies import PacedReplies
 
 __all__ = ("HELD_S_MAX", "ListenerSender", "SendOutcome")
 
@@ -140,6 +142,8 @@ class ListenerSender:
                 self.refused += paced.close()
                 self._paced.pop(source, None)
             return outcome is not SendOutcome.FULL
+
+        from fdn.transports.paced_replies import PacedReplies
 
         paced = self._paced[source] = PacedReplies(self._loop, self._limits, try_write, sample)
 

@@ -7,14 +7,13 @@ message's send options choose it.
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import DeadlineExceeded, Overloaded, Unreachable
 from fdn.messages.node_allowances import NodeAllowances
 from fdn.messages.route_directory import Route
 from fdn.messages.send_deadline import timeout_at
 from fdn.runtime.data.data_links import DataLinks
-from fdn.runtime.data.lanes import Lanes
 from fdn.runtime.data.outlets import Outlet
 from fdn.runtime.data.send_options import SendOptions
 from fdn.runtime.data.unsent import ANY_TARGET
@@ -22,6 +21,9 @@ from fdn.runtime.links.link import Link
 from fdn.transports.channel import Channel
 from fdn.transports.transport import Connection
 from fdn.transports.wire.envelope import Envelope
+
+if TYPE_CHECKING:
+    from fdn.runtime.data.lanes import Lanes
 
 __all__ = ("CallPath", "Connector", "LaneSender")
 

@@ -28,10 +28,12 @@ LOADED_AT_FIRST_USE = (
     "fdn.registry.balancing.pool",
     "fdn.registry.resilience",
     "fdn.registry.match_expressions",
+    "fdn.runtime.data.lanes",
     "fdn.runtime.stats",
     "fdn.topologies.client_server.client_server",
     "fdn.topologies.hyparview.hyparview",
     "fdn.topologies.stats",
+    "fdn.transports.paced_replies",
     "fdn.values.discovery_sources",
 )
 LOCK_MODULES_MAX = 70

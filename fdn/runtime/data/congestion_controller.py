@@ -23,7 +23,6 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from fdn.runtime.data.lanes import Lanes
 from fdn.runtime.diagnostics.facts import Fact, LinkCongested, LinkRelieved
 from fdn.runtime.flow.congestion_window import CongestionSample, CongestionWindow
 from fdn.runtime.flow.tuner import BATCH_BYTES_MAX, LinkTuner, TunerSample
@@ -36,6 +35,7 @@ from fdn.transports.transport import Connection, ConnectionStats
 from fdn.transports.wire.envelope import Envelope, Kind
 
 if TYPE_CHECKING:
+    from fdn.runtime.data.lanes import Lanes
     from fdn.runtime.stats import FlowStats
 
 __all__ = ("PROBE", "CongestionController")

@@ -14,10 +14,10 @@ import asyncio
 import contextlib
 import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING
 
 from fdn.errors import Error, Unreachable
 from fdn.runtime.data.data_routes import DataRoutes, Relays
-from fdn.runtime.data.lanes import Lanes
 from fdn.runtime.data.relaying import Relaying
 from fdn.runtime.data.unsent import WaitingSenders
 from fdn.runtime.diagnostics.facts import Fact, HandshakeRefused, LinkDown, LinkUp
@@ -44,6 +44,9 @@ from fdn.transports.transport import (
 )
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Refused, Welcome
+
+if TYPE_CHECKING:
+    from fdn.runtime.data.lanes import Lanes
 
 __all__ = ("DATA_CHANNELS", "DataLinks")
 
@@ -399,6 +402,7 @@ class DataLinks:
 
     def _make_lanes(self, first: Link) -> Lanes:
         """Create the `Lanes` whose lane 0 is `first`."""
+        from fdn.runtime.data.lanes import Lanes
 
         def make(lane: int) -> Link:
             link = self.make(first.peer, first.channel, first.endpoint, lane)
