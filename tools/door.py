@@ -170,7 +170,7 @@ VERBS: Final = {
     ),
     "check": Verb("format, lint, types, import contracts, layout", _DEV, checks.check, ""),
     "bench": Verb(
-        "casts and calls beside bare pyzmq; `bench events`: events beside nats-py; --help", _RUN, bench.bench
+        "casts and calls beside bare pyzmq; `bench nats`: events and calls beside NATS; --help", _DEV, bench.bench
     ),
     "sim": Verb("a scenario in virtual time with many seeds; a failure comes with its replay; --help", _DEV, sim),
     "soak": Verb(
