@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tools.benches.peers.messaging_worker import LOADS
 from tools.docs import performance
 
 ROOT = Path(__file__).parents[2]
@@ -48,16 +49,18 @@ def test_a_figure_with_lost_messages_is_marked() -> None:
     assert lossy == "| b | 5 (1 to 9), LOST 1 |"
 
 
-def test_a_ratio_is_shown_with_its_range() -> None:
-    row = {"load": "events", "route": "local", "fdn": 13_149.5, "nats": 12_949.0, "ratios": [1.1, 0.9, 0.98]}
-    result = {"versions": {"fdn": "1"}, "rows": [{**row, "to_casts": [0.7, 0.8, 0.9]}]}
-    assert performance.FIGURES["nats"]({"nats": result})[2:4] == [
-        "| events/s | 12,900 | 13,100: 0.98 (0.90 to 1.10) |",
-        "| events, to the route's casts |  | 0.80 (0.70 to 0.90) |",
+def test_a_load_that_fdn_loses_is_shown_with_its_ratio_to_the_faster_nats_client() -> None:
+    rates = {"nats-py": [10, 10, 10], "nats-core": [200, 400, 100], "clients": [100] * 3, "members": [400] * 3}
+    result = {"versions": {"fdn": "1"}, "loads": {"events_ids": {"title": "ids", "per_s": rates}}}
+    assert performance.FIGURES["nats-rates"]({"nats": result})[2:] == [
+        "| ids | 10 | 200 | 100: 0.50 (0.25 to 1.00) | 400: 2.00 (1.00 to 4.00) |",
+        "",
+        "These figures are of fdn 1.",
     ]
 
 
 def test_results_are_of_whole_runs() -> None:
+    assert [*performance.load(ROOT)["nats"]["loads"]] == [*LOADS]
     messages = json.loads((ROOT / performance.RESULTS / "messages.json").read_text(encoding="utf-8"))
     assert {"budgets", "rows", "shared", "blob", "mixed", "overload", "load", "kv", "lock", "machine", "versions"} <= {
         *messages

@@ -120,7 +120,7 @@ def test_each_peer_is_installed_once(tmp_path: Path, installer: Installer) -> No
     for _ in range(2):
         assert environment.ensure(tmp_path, "nats") == tmp_path / ".venv" / "peers" / "bin" / "python"
     assert len(installer.commands) == 2
-    assert installer.commands[1][-2:] == [*environment.REQUIREMENTS["nats"]]
+    assert installer.commands[1][5:] == sorted(environment.REQUIREMENTS["nats"])
     environment.ensure(tmp_path, "nats", "zenoh")
     assert [command[-1] for command in installer.commands[2:]] == [*environment.REQUIREMENTS["zenoh"]]
     stamp = tmp_path / ".venv" / "peers" / "requirements"

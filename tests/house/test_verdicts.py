@@ -225,7 +225,10 @@ RUNS = {
     "benches.idle_voters": ({"keys": {"cpu_ratio": 0.5}}, {"keys.cpu_ratio": 0.51}),
     "benches.isolation": (ones("alone_per_s waiting_ticks ratio"), {"waiting_ticks": 0, "ratio": 0.79}),
     "benches.large_task": ({"seconds": {"bytes": ones("client_s node_s")}}, {"seconds.bytes.node_s": 0, "seconds": {}}),
-    "benches.peers.messaging": ({"rows": [{"fdn": 9, "nats": 8}]}, {"rows.0.fdn": 0, "rows.0.nats": 0, "rows": []}),
+    "benches.peers.messaging": (
+        {"loads": {"calls": {"per_s": {"local": [9]}, "processor_us": {"local": [8]}}}},
+        {"loads.calls.per_s.local.0": 0, "loads.calls.processor_us.local": [], "loads": {}},
+    ),
     "benches.start": (
         {step: {"ratio": 0.9} for step in ("run", "start", "call", "cast", "publish", "lock")},
         {"start.ratio": 0, "lock": {}},

@@ -7,10 +7,12 @@ JSON files in `RESULTS`. A test checks that the pages match these files.
 import difflib
 import json
 import re
+import statistics
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from tools.benches.peers.messaging import NATS_CLIENTS, to_nats
 from tools.runs import with_range
 
 __all__ = (
@@ -31,27 +33,6 @@ RESULTS: Final = Path("docs", "explanation", "results")
 _BLOCK: Final = re.compile(r"<!-- figures: ([a-z-]+) -->\n.*?<!-- end -->", re.DOTALL)
 _KIB: Final = 1024
 _MIB: Final = 1024 * _KIB
-_LOADS: Final = {
-    "calls": "calls/s",
-    "casts": "casts/s",
-    "events": "events/s",
-    "fanout": "events/s to 8 subscribers",
-    "lone": "ms for a lone call",
-}
-_ROUTES: Final = {
-    "clients": "client to client",
-    "mixed": "client to member",
-    "local": "client to its node",
-    "members": "member to member",
-}
-_HEADLINE: Final = (
-    ("calls", "clients"),
-    ("calls", "mixed"),
-    ("events", "clients"),
-    ("fanout", "clients"),
-    ("casts", "clients"),
-    ("lone", "mixed"),
-)
 _STORED_WORK: Final = {  # by the name of a comparison of `bench work`: its title, and its peer
     "task_to_taskiq": ("tasks/s", "taskiq"),
     "actors_to_restate": ("calls/s over 256 actors", "Restate"),
@@ -112,8 +93,7 @@ def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:
     return ["| " + " | ".join(cells) + " |" for cells in (head, ["---"] * len(head), *rows)]
 
 
-def _machine(results: Results) -> list[str]:
-    result = results["messages"]
+def _machine(result: Mapping[str, Any]) -> list[str]:
     machine = result["machine"]
     versions = ", ".join(f"{name} {version}" for name, version in result.get("versions", {}).items())
     return [
@@ -123,43 +103,36 @@ def _machine(results: Results) -> list[str]:
     ]
 
 
-def _headline(results: Results) -> list[str]:
-    nats, work = results["nats"], results["work"]
-    found = {(row["load"], row["route"]): row for row in nats["rows"]}
-    rows = [
-        [
-            f"{_LOADS[load]}, {_ROUTES[route]}",
-            _rounded(row["fdn"]),
-            f"NATS {_rounded(row['nats'])}",
-            with_range(row["ratios"]),
-        ]
-        for load, route in _HEADLINE
-        if (row := found.get((load, route)))
-    ]
-    for name, (title, peer) in _STORED_WORK.items():
-        row = work["compared"][name]
-        rows.append([title, _rounded(row["fdn"]), f"{peer} {_rounded(row['theirs'])}", with_range(row["ratios"])])
-    messages, stored = (it["versions"]["fdn"] for it in (nats, work))
-    versions = messages if messages == stored else f"{messages} for messages, and {stored} for stored work"
-    return [*_table(("Work", "fdn", "Peer", "fdn to peer"), rows), "", f"The figures are of fdn {versions}."]
+def _stored_work(results: Results) -> list[str]:
+    work = results["work"]
+    rows = (
+        [title, _rounded(row["fdn"]), f"{peer} {_rounded(row['theirs'])}", with_range(row["ratios"])]
+        for name, (title, peer) in _STORED_WORK.items()
+        for row in (work["compared"][name],)
+    )
+    head = ("Stored work", "fdn", "Peer", "fdn to peer")
+    return [*_table(head, rows), "", f"These figures are of fdn {work['versions']['fdn']}."]
 
 
-def _nats(results: Results) -> list[str]:
+def _beside_nats(measure: str, title: str, *columns: str) -> Callable[[Results], list[str]]:
+    """Show every load of `bench nats`, so that no table can leave out those that fdn loses."""
+
+    def cell(load: Mapping[str, Any], who: str) -> str:
+        figure = _rounded(statistics.median(load[measure][who]))
+        return figure if who in NATS_CLIENTS else f"{figure}: {with_range(to_nats(load, measure, who))}"
+
+    def make(results: Results) -> list[str]:
+        result = results["nats"]
+        head = (title, *(who if who in NATS_CLIENTS else f"fdn `{who}`" for who in columns))
+        rows = ([load["title"], *(cell(load, who) for who in columns)] for load in result["loads"].values())
+        return [*_table(head, rows), "", f"These figures are of fdn {result['versions']['fdn']}."]
+
+    return make
+
+
+def _nats_run(results: Results) -> list[str]:
     result = results["nats"]
-    found = {(row["load"], row["route"]): row for row in result["rows"]}
-    loads, routes = (list(dict.fromkeys(key[at] for key in found)) for at in (0, 1))
-    rows = [
-        [
-            _LOADS[load],
-            _rounded(found[load, routes[0]]["nats"]),
-            *(f"{_rounded(found[load, it]['fdn'])}: {with_range(found[load, it]['ratios'])}" for it in routes),
-        ]
-        for load in loads
-    ]
-    if all(to_casts := [found["events", it].get("to_casts") for it in routes]):
-        rows.append(["events, to the route's casts", "", *map(with_range, to_casts)])
-    versions = ", ".join(f"{name} {version}" for name, version in result["versions"].items())
-    return [*_table(("", "NATS", *(f"`{it}`" for it in routes)), rows), "", f"The versions are {versions}."]
+    return [*_machine(result), f"Each figure is the median of {result['turns']} turns of {result['seconds']:g} s."]
 
 
 def _consensus(results: Results) -> list[str]:
@@ -287,7 +260,7 @@ def _load(results: Results) -> list[str]:
 
 
 def _rounded(value: float) -> str:
-    """Format a rate with three significant digits, or a time in milliseconds with two."""
+    """Format a figure with three significant digits, or with two if it is below 10."""
     return f"{float(f'{value:.3g}'):,.0f}" if value >= 10 else f"{value:#.2g}"
 
 
@@ -299,9 +272,14 @@ def _size(size: int) -> str:
 
 
 FIGURES: Final[Mapping[str, Callable[[Results], list[str]]]] = {
-    "headline": _headline,
-    "nats": _nats,
-    "machine": _machine,
+    "nats-rates": _beside_nats("per_s", "Messages a second", *NATS_CLIENTS, "clients", "members"),
+    "nats-routes": _beside_nats("per_s", "Messages a second", "mixed", "local"),
+    "nats-processor": _beside_nats(
+        "processor_us", "µs for each message", *NATS_CLIENTS, "clients", "mixed", "local", "members"
+    ),
+    "nats-run": _nats_run,
+    "stored-work": _stored_work,
+    "machine": lambda results: _machine(results["messages"]),
     "consensus": _consensus,
     "cast": _side_by_side("cast", "messages a second"),
     "latency": _side_by_side("latency", "p50, us", 0),

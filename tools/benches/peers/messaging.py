@@ -1,13 +1,13 @@
-"""`bench nats`: calls, casts and events of fdn beside nats-py with nats-server, in alternating turns.
+"""`bench nats`: typical events and calls of fdn beside NATS, in alternating turns.
 
 The routes are `clients` (client, node, client), `mixed` (client, node, member), `local` (a client, and its node with
-the handlers) and `members` (member, member). NATS always has client, server, client. It has no casts, so fdn's casts
-are compared with its events. In `fanout`, each event goes to eight subscribers in two processes.
-Each figure is printed as it is measured, with the processor time of each process for one message.
+the handlers) and `members` (member, member). NATS always has client, server, client, once with nats-py and once with
+nats-core. Each figure is printed as it is measured: the rate, and the processor time of each process for one message.
 """
 
 import contextlib
 import statistics
+import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -20,29 +20,24 @@ from fdn.bench.plan import rotated
 from fdn.bench.worker import BenchProcess
 from tools.benches import against
 from tools.benches.peers import environment, machine, servers
+from tools.benches.peers.messaging_worker import COUNTS_BYTES, LOADS, RECEIVERS
 from tools.runs import SOME, RunParser, Targets, report, say, with_range
 
-__all__ = ("lay_out", "run", "summary", "verdict")
+__all__ = ("NATS_CLIENTS", "lay_out", "run", "to_nats", "verdict")
 
+NATS_CLIENTS: Final = ("nats-py", "nats-core")
 _ROOT: Final = Path(__file__).parents[3]
-_WORKER: Final = ("-m", "tools.benches.peers.messaging_worker")
-_NATS: Final = "nats"
+_WORKER: Final = Path(__file__).with_name("messaging_worker.py")
 _ROUTES: Final = ("clients", "mixed", "local", "members")
 _EARLIER: Final = "{} before"  # the name of a route that runs the commit of `--against`
-_UNITS: Final = {
-    "calls": "calls/s",
-    "casts": "casts/s",
-    "events": "events/s",
-    "fanout": "fan-outs/s",
-    "lone": "ms, lone call",
-}
-_WARM_UP_S: Final = 0.3
+_MEASURES: Final = {"per_s": "messages a second", "processor_us": "processor us for each message"}
+_WARM_UP_S: Final = 0.2
 _TIMEOUT_S: Final = 60.0  # beyond the duration of a figure
 _ANY_PORT: Final = "127.0.0.1:0"
 
-_Turns = Mapping[str, Mapping[str, Sequence[Mapping[str, Any]]]]  # each turn's figures, by load and contestant
+_Turns = Mapping[str, Sequence[float]]  # one measure of one load: the figure of each turn, by contestant
 
-verdict: Final = Targets({"rows.*.fdn": SOME, "rows.*.nats": SOME})
+verdict: Final = Targets({f"loads.*.{measure}.*.*": SOME for measure in _MEASURES})
 
 
 class _RouteProcesses(NamedTuple):
@@ -57,98 +52,108 @@ class _RouteProcesses(NamedTuple):
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Measure, print each figure and then the table, and return the exit status."""
+    """Measure, print each figure and then the tables, and return the exit status."""
     parser = RunParser("bench nats", __doc__, json_file=True)
     parser.names("--routes", _ROUTES, "fdn's routes", _ROUTES)
-    parser.names("--loads", _UNITS, "the figures", tuple(_UNITS))
-    parser.option("--turns", 5, "turns of each figure", least=1)
-    parser.option("--seconds", 1.0, "seconds of each turn", least=0.1)
+    parser.names("--loads", LOADS, "the figures", tuple(LOADS))
+    parser.option("--turns", 3, "turns of each figure", least=1)
+    parser.option("--seconds", 0.6, "seconds of each turn", least=0.1)
     parser.add_argument("--against", metavar="COMMIT", help="also run each route with the fdn of that commit")
     options = parser.parse_args(arguments)
-    python = environment.ensure(_ROOT, _NATS)
+    pythons = {
+        "nats-py": environment.ensure(_ROOT, "nats"),
+        "nats-core": environment.ensure(_ROOT, "nats-core", venv="nats-core"),  # both own the package `nats`
+    }
+    nats_server = pythons["nats-py"].with_name("nats-server")
     with machine.watched() as conditions, contextlib.ExitStack() as stack:
         stack.enter_context(contextlib.chdir(_ROOT))  # the workers import `tools`
-        has_listener = "fanout" in options.loads
-        contestants = {route: stack.enter_context(_fdn(route, _ROOT, has_listener)) for route in options.routes}
+        contestants = {route: stack.enter_context(_fdn(route, _ROOT)) for route in options.routes}
         if options.against is not None:
             earlier = stack.enter_context(against.unpacked(_ROOT, options.against))
             for route in options.routes:
-                contestants[_EARLIER.format(route)] = stack.enter_context(_fdn(route, earlier, has_listener))
-        contestants[_NATS] = stack.enter_context(_nats(python))
-        turns = _take_turns(contestants, options.loads, options.turns, options.seconds)
-    peers = {name: version for name, version in environment.versions(python).items() if _NATS in name}
+                contestants[_EARLIER.format(route)] = stack.enter_context(_fdn(route, earlier))
+        for library, python in pythons.items():
+            contestants[library] = stack.enter_context(_nats(library, python, nats_server))
+        loads = _take_turns(contestants, options.loads, options.turns, options.seconds)
+    installed = {name: version for it in pythons.values() for name, version in environment.versions(it).items()}
     result = {
         "measured_at": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
         "machine": conditions,
-        "versions": {"fdn": fdn.__version__, **peers},
+        "versions": {"fdn": fdn.__version__, **{name: it for name, it in installed.items() if "nats" in name}},
         "against": options.against,
-        "rows": summary(turns),
+        "turns": options.turns,
+        "seconds": options.seconds,
+        "loads": loads,
     }
     return report(options.json, result, verdict(result), lay_out)
 
 
-def summary(turns: _Turns) -> list[dict[str, Any]]:
-    """Return one row for each load and route, with its median figures and each turn's ratios.
-
-    `ratios` compares fdn with NATS, `to_earlier` with an earlier commit, and `to_casts` events with the route's casts.
-    """
-
-    def ratios(own: Sequence[Mapping[str, Any]], other: Sequence[Mapping[str, Any]]) -> list[float]:
-        return [round(ours["figure"] / theirs["figure"], 3) for ours, theirs in zip(own, other, strict=True)]
-
-    rows = []
-    for load, by_name in turns.items():
-        for route in (name for name in by_name if name in _ROUTES):
-            own = by_name[route]
-            row = {
-                "load": load,
-                "route": route,
-                "fdn": statistics.median(turn["figure"] for turn in own),
-                "nats": statistics.median(turn["figure"] for turn in by_name[_NATS]),
-                "ratios": ratios(own, by_name[_NATS]),
-            }
-            if earlier := by_name.get(_EARLIER.format(route)):
-                row["to_earlier"] = ratios(own, earlier)
-            if load == "events" and "casts" in turns:
-                row["to_casts"] = ratios(own, turns["casts"][route])
-            rows.append(row)
-    return rows
+def to_nats(load: Mapping[str, Any], measure: str, route: str) -> list[float]:
+    """Return each turn's ratio of a route to the NATS client that has the better median in this load and measure."""
+    turns = load[measure]
+    better = max if measure == "per_s" else min
+    return _ratios(turns, route, better(NATS_CLIENTS, key=lambda name: statistics.median(turns[name])))
 
 
 def lay_out(result: Mapping[str, Any]) -> list[str]:
-    """Format the rows as a table, with the median and the range of each ratio."""
-    titles = {"ratios": "to NATS", "to_earlier": f"to {result['against']}", "to_casts": "to casts"}
-    shown = [key for key in titles if any(key in row for row in result["rows"])]
-    lines = [f"{'':<15}{'route':<9}{'fdn':>10}{'NATS':>10}" + "".join(f"  {titles[key]:<21}" for key in shown)]
-    for row in result["rows"]:
-        figures = f"{_figure(row['fdn']):>10}{_figure(row['nats']):>10}"
-        compared = "".join(f"  {with_range(row[key]) if key in row else '':<21}" for key in shown)
-        lines.append(f"{_UNITS[row['load']]:<15}{row['route']:<9}{figures}{compared}")
+    """Format one table for each measure, with each median, and its ratios to both NATS clients and to `--against`."""
+    lines = []
+    for measure, title in _MEASURES.items():
+        compared = [*NATS_CLIENTS, *filter(None, [result["against"]])]
+        lines.append(f"{title:<38}" + "".join(f"  {f'to {name}':<23}" for name in compared))
+        for name, load in result["loads"].items():
+            turns = load[measure]
+            for who, figures in turns.items():
+                others = [it for it in (*NATS_CLIENTS, _EARLIER.format(who)) if who in _ROUTES and it in turns]
+                ratios = "".join(f"  {with_range(_ratios(turns, who, other)):<23}" for other in others)
+                lines.append(f"{name:<15}{who:<14}{_figure(statistics.median(figures)):>9}{ratios}")
+        lines.append("")
     return [*map(str.rstrip, lines), ", ".join(f"{name} {version}" for name, version in result["versions"].items())]
 
 
-def _take_turns(contestants: Mapping[str, _RouteProcesses], loads: Sequence[str], count: int, seconds: float) -> _Turns:
+def _ratios(turns: _Turns, who: str, other: str) -> list[float]:
+    return [ours / theirs for ours, theirs in zip(turns[who], turns[other], strict=True)]
+
+
+def _take_turns(
+    contestants: Mapping[str, _RouteProcesses], names: Sequence[str], count: int, seconds: float
+) -> dict[str, Any]:
     """Run every load of every contestant in each turn, so that a ratio's two figures are close in time."""
-    turns: dict[str, dict[str, list[dict[str, Any]]]] = {load: {name: [] for name in contestants} for load in loads}
+    loads: dict[str, Any] = {
+        name: {"title": LOADS[name].title, **{measure: {who: [] for who in contestants} for measure in _MEASURES}}
+        for name in names
+    }
     for turn in range(count):
-        for load in loads:
-            for name in rotated(contestants, turn):
-                measured = _measure(contestants[name], name, load, seconds, is_first=not turn)
-                turns[load][name].append(measured)
-                used = ", ".join(f"{role} {us:.1f}" for role, us in measured["processor_us"].items())
-                say(f"{name:<15}{_figure(measured['figure']):>10} {_UNITS[load]}; processor us each: {used}")
-    return turns
+        for name, load in loads.items():
+            for who in rotated(contestants, turn):
+                if not turn:
+                    _measure(contestants[who], name, min(seconds, _WARM_UP_S))
+                per_s, used_us = _measure(contestants[who], name, seconds)
+                load["per_s"][who].append(round(per_s))
+                load["processor_us"][who].append(round(sum(used_us.values()), 2))
+                used = ", ".join(f"{role} {us:.1f}" for role, us in used_us.items())
+                say(f"{name:<15}{who:<14}{per_s:>9,.0f}/s; processor us each: {used}")
+    return loads
+
+
+def _measure(contestant: _RouteProcesses, name: str, seconds: float) -> tuple[float, dict[str, float]]:
+    """Run one turn. Return its rate, and each process's microseconds of processor time for one message."""
+    before_s = {role: _processor_s(pid) for role, pid in contestant.pids.items()}
+    reply = contestant.sender.request("turn", seconds + _TIMEOUT_S, name=name, seconds=seconds)
+    used_s = {role: _processor_s(pid) - before_s[role] for role, pid in contestant.pids.items()}
+    return reply["per_s"], {role: 1e6 * used / reply["messages"] for role, used in used_s.items()}
 
 
 @contextlib.contextmanager
-def _fdn(route: str, tree: Path, has_listener: bool) -> Iterator[_RouteProcesses]:
+def _fdn(route: str, tree: Path) -> Iterator[_RouteProcesses]:
     """Run the processes of one route, with the fdn in `tree`. A worker without an address to bind is a client."""
-    program = (*against.interpreter(tree), str(Path(__file__).with_name("messaging_worker.py")))
-    with contextlib.ExitStack() as stack:
+    program = (*against.interpreter(tree), str(_WORKER))
+    with _counts_file() as counts, contextlib.ExitStack() as stack:
         processes: dict[str, BenchProcess] = {}
 
         def start(role: str, join: str, is_member: bool, is_tuned: bool = False) -> BenchProcess:
-            process = BenchProcess(role, program, join=join, bind=_ANY_PORT if is_member else "", is_tuned=is_tuned)
+            bind = _ANY_PORT if is_member else ""
+            process = BenchProcess(role, program, counts=counts, join=join, bind=bind, is_tuned=is_tuned)
             processes[role] = stack.enter_context(process)
             return process
 
@@ -157,36 +162,30 @@ def _fdn(route: str, tree: Path, has_listener: bool) -> Iterator[_RouteProcesses
         endpoint = first.ready["endpoint"]
         if has_hub:
             start("receiver", endpoint, is_member=route == "mixed")
-        if has_listener:
-            start("listener", endpoint, is_member=route != "clients")
+        start("listener", endpoint, is_member=route != "clients")
         sender = start("sender", endpoint, is_member=route == "members")
         yield _RouteProcesses(sender, {role: process.pid for role, process in processes.items()})
 
 
 @contextlib.contextmanager
-def _nats(python: Path) -> Iterator[_RouteProcesses]:
-    """Run nats-server on loopback, and its three clients."""
-    program = (str(python), *_WORKER)
-    with (
-        servers.nats(python.with_name("nats-server")) as server,
-        BenchProcess("receiver", program, server=server) as receiver,
-        BenchProcess("listener", program, server=server) as listener,
-        BenchProcess("sender", program, server=server) as sender,
-    ):
-        (hub,) = (child.pid for child in psutil.Process().children() if child.name() == "nats-server")
-        pids = {"hub": hub, "receiver": receiver.pid, "listener": listener.pid, "sender": sender.pid}
-        yield _RouteProcesses(sender, pids)
+def _nats(library: str, python: Path, nats_server: Path) -> Iterator[_RouteProcesses]:
+    """Run a nats-server on loopback, and its three clients."""
+    program = (str(python), "-m", "tools.benches.peers.messaging_worker")
+    older = psutil.Process().children()
+    with _counts_file() as counts, servers.nats(nats_server) as server, contextlib.ExitStack() as stack:
+        (hub,) = (child.pid for child in psutil.Process().children() if child not in older)
+        processes = {
+            role: stack.enter_context(BenchProcess(role, program, counts=counts, server=server, library=library))
+            for role in (*RECEIVERS, "sender")
+        }
+        yield _RouteProcesses(processes["sender"], {"hub": hub, **{role: it.pid for role, it in processes.items()}})
 
 
-def _measure(contestant: _RouteProcesses, name: str, load: str, seconds: float, is_first: bool) -> dict[str, Any]:
-    """Run one turn. Return its figure, and each process's processor time for one message."""
-    command = "events" if (name, load) == (_NATS, "casts") else load
-    if is_first:
-        contestant.sender.request(command, _TIMEOUT_S, seconds=_WARM_UP_S)
-    before_s = {role: _processor_s(pid) for role, pid in contestant.pids.items()}
-    reply = contestant.sender.request(command, seconds + _TIMEOUT_S, seconds=seconds)
-    used_s = {role: _processor_s(pid) - before_s[role] for role, pid in contestant.pids.items()}
-    return {**reply, "processor_us": {role: 1e6 * used / reply["messages"] for role, used in used_s.items()}}
+@contextlib.contextmanager
+def _counts_file() -> Iterator[str]:
+    with tempfile.NamedTemporaryFile(prefix="fdn-counts-") as file:
+        file.truncate(COUNTS_BYTES)
+        yield file.name
 
 
 def _processor_s(pid: int) -> float:
@@ -195,4 +194,4 @@ def _processor_s(pid: int) -> float:
 
 
 def _figure(value: float) -> str:
-    return f"{value:.3f}" if value < 100 else f"{value:,.0f}"
+    return f"{value:.1f}" if value < 100 else f"{value:,.0f}"

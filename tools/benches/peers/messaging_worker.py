@@ -1,180 +1,326 @@
-"""The processes of `bench nats`. fdn and NATS run the same loops and handlers, each with its library's defaults.
+"""The loads and processes of `bench nats`. Every library runs the same loops and handlers, with its defaults.
 
-The roles are `hub`, `receiver`, `listener` and `sender`. The receiver has all handlers, and half of the fan-out's
-subscribers. The listener has the other half. A NATS worker runs in the peers' environment, which has no fdn. So each
-library is imported where it is used.
+The roles are `hub`, `receiver`, `listener` and `sender`. The receiver has the handlers, and the listener has further
+subscriptions. A NATS worker runs in an environment without fdn, so each library is imported where it is used. With
+`--against`, `tools` is that of an earlier commit, so this file holds all that the loads need.
 """
 
 import asyncio
-import contextlib
 import functools
 import importlib
-import statistics
+import itertools
+import mmap
+import random
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from pathlib import Path
 from typing import Any, Final, NamedTuple
+
+import msgspec
+import pydantic
 
 from tools.benches.peers.lines import Answer, arguments, serve_on_loop
 
-__all__ = ("BURST", "IN_FLIGHT", "PAYLOAD", "main")
+__all__ = ("COUNTS_BYTES", "LOADS", "RECEIVERS", "MessageLoad", "main")
 
-PAYLOAD: Final = bytes(100)
-IN_FLIGHT: Final = 256
-BURST: Final = 500  # casts or events; at most two bursts are unhandled at a time
+RECEIVERS: Final = ("receiver", "listener")
+COUNTS_BYTES: Final = 8 * len(RECEIVERS)  # the size of the file in which the receivers count
 _TIMEOUT_S: Final = 30.0
-_FANOUT_ROLES: Final = ("receiver", "listener")
-_FANOUT_SUBSCRIBERS: Final = 4  # in each process
+_POLL_S: Final = 0.001
+_NAMES: Final = 1000  # rotating subjects, and keys
 
 
-class _SendMethods(NamedTuple):
-    """One library's ways to send. Each takes a target and a payload."""
-
-    call: Callable[[str, bytes], Awaitable[Any]]
-    cast: Callable[[str, bytes], Awaitable[Any]]
-    publish: Callable[[str, bytes], Awaitable[Any]]
-
-
-class _HandledCount:
-    """Counts the handled casts and events, so that the sender can wait for them without polling."""
-
-    def __init__(self, subscribers: int = 1) -> None:
-        self._subscribers = subscribers
-        self._handled = 0
-        self._waiters: dict[int, asyncio.Future[None]] = {}  # by the total that each waits for
-
-    async def count(self, message: Any) -> None:
-        self._handled += 1
-        if self._handled in self._waiters:
-            self._waiters.pop(self._handled).set_result(None)
-
-    async def wait(self, total: bytes) -> bytes:
-        """Return when `total` messages, a decimal number, have been handled by each subscriber."""
-        runs = int(total) * self._subscribers
-        if self._handled < runs:
-            await self._waiters.setdefault(runs, asyncio.Future())
-        return b""
+class _Shipment(msgspec.Struct):
+    number: int = 48_213_977
+    customer: int = 310_442
+    name: str = "Maria Lindqvist"
+    email: str = "maria@example.org"
+    street: str = "Storgatan 14"
+    city: str = "Uppsala"
+    country: str = "SE"
+    carrier: str = "postal service"
+    status: str = "packed"
+    currency: str = "EUR"
+    parcels: int = 2
+    grams: int = 3150
+    ordered_at: int = 1_790_000_000
+    packed_at: int = 1_790_003_600
+    price: float = 129.95
+    tax: float = 25.99
+    postage: float = 4.5
+    articles: list[str] = msgspec.field(default_factory=lambda: ["lamp", "cable", "bulb"])
+    is_express: bool = False
+    is_insured: bool = True
 
 
-class _SenderLoads:
-    """The commands of a sender. Each returns its number of messages, and its figure."""
-
-    def __init__(self, sender: _SendMethods, tallies: Sequence[str]) -> None:
-        self._sender = sender
-        self._tallies = tallies  # the services that answer when their process has handled a total
-        self._sent = 0
-
-    async def lone(self, seconds: float) -> Answer:
-        """Make one call at a time. The figure is the median round trip in milliseconds."""
-        durations_s = []
-        ends_at = time.perf_counter() + seconds
-        while (began := time.perf_counter()) < ends_at:
-            await self._sender.call("echo", PAYLOAD)
-            durations_s.append(time.perf_counter() - began)
-        return {"messages": len(durations_s), "figure": 1000 * statistics.median(durations_s)}
-
-    async def calls(self, seconds: float) -> Answer:
-        """Keep `IN_FLIGHT` calls in flight. The figure is calls a second."""
-        call, began = self._sender.call, time.perf_counter()
-
-        async def keep_calling() -> int:
-            calls = 0
-            while time.perf_counter() < began + seconds:
-                await call("echo", PAYLOAD)
-                calls += 1
-            return calls
-
-        calls = sum(await asyncio.gather(*(keep_calling() for _ in range(IN_FLIGHT))))
-        return {"messages": calls, "figure": calls / (time.perf_counter() - began)}
-
-    async def one_way(self, send: Callable[[str, bytes], Awaitable[Any]], target: str, seconds: float) -> Answer:
-        """Send each burst while the receiver handles the previous one. The figure is handled messages a second."""
-        before, began = self._sent, time.perf_counter()
-        confirmations: list[asyncio.Future[Any]] = []
-        while time.perf_counter() < began + seconds:
-            for _ in range(BURST):
-                await send(target, PAYLOAD)
-            self._sent += BURST
-            confirmations.append(asyncio.gather(*(self._sender.call(it, b"%d" % self._sent) for it in self._tallies)))
-            await asyncio.sleep(0)  # lets those calls leave before the next burst
-            if len(confirmations) > 1:
-                await confirmations.pop(0)
-        await asyncio.gather(*confirmations)
-        return {"messages": self._sent - before, "figure": (self._sent - before) / (time.perf_counter() - began)}
+def _as_model(struct: msgspec.Struct) -> pydantic.BaseModel:
+    """Return a model with the same fields. As in most models, some keep their defaults: here the flags."""
+    values = msgspec.structs.asdict(struct)
+    given = {name: value for name, value in values.items() if not isinstance(value, bool)}
+    fields: dict[str, Any] = {
+        it.name: (it.type, ... if it.name in given else it.default) for it in msgspec.structs.fields(struct)
+    }
+    model: type[pydantic.BaseModel] = pydantic.create_model("ShipmentModel", **fields)
+    return model(**given)
 
 
-async def _send(sender: _SendMethods) -> None:
-    loads = _SenderLoads(sender, ["handled"])
-    fanned = _SenderLoads(sender, [f"fanned.{role}" for role in _FANOUT_ROLES])
-    casts = functools.partial(loads.one_way, sender.cast, "count")
-    events = functools.partial(loads.one_way, sender.publish, "ticks")
-    fanout = functools.partial(fanned.one_way, sender.publish, "news")
-    await serve_on_loop(
-        {}, {"calls": loads.calls, "casts": casts, "events": events, "fanout": fanout, "lone": loads.lone}
-    )
+_STRUCT: Final = _Shipment()
+_MODEL: Final = _as_model(_STRUCT)
 
 
-@contextlib.asynccontextmanager
-async def _fdn_side(role: str, join: str, bind: str) -> AsyncIterator[Any]:
-    """Yield a member that listens at `bind`, or a client if `bind` is empty."""
+class _Sender(NamedTuple):
+    """One library's ways to send, with the parameters of fdn's."""
+
+    call: Callable[..., Awaitable[Any]]
+    cast: Callable[..., Awaitable[Any]]
+    publish: Callable[..., Awaitable[Any]]
+    publish_traced: Callable[..., Awaitable[Any]]
+
+
+class MessageLoad(NamedTuple):
+    """One kind of traffic. The load's name is that of its service, or the first token of its subjects.
+
+    Attributes:
+        send: Sends one message, given the sender, the payload and a number that never repeats.
+        is_call: Whether a service returns the payload. Otherwise a handler counts the message.
+        batch: The calls in flight, or the other messages of one burst.
+        subscriptions: The number of subscriptions of each of `RECEIVERS`. A load with none goes to a service.
+        queue: The queue group of the subscriptions.
+    """
+
+    title: str
+    send: Callable[[_Sender, Any, int], Awaitable[Any]]
+    payload: Any = bytes(100)
+    is_call: bool = False
+    batch: int = 500
+    subscriptions: tuple[int, int] = (1, 0)
+    queue: str = ""
+
+
+_calls: Final = functools.partial(MessageLoad, is_call=True, batch=256, subscriptions=(0, 0))
+
+LOADS: Final[Mapping[str, MessageLoad]] = {
+    "events_typical": MessageLoad(
+        "events: 1,000 subjects, a Struct and a header",
+        lambda by, value, n: by.publish(f"events_typical.shop{n % _NAMES}", value, headers={"request": f"r{n}"}),
+        _STRUCT,
+    ),
+    "events_model": MessageLoad(
+        "events: a pydantic model", lambda by, value, n: by.publish("events_model.packed", value), _MODEL
+    ),
+    "events_ids": MessageLoad(
+        "events: a new id in each subject", lambda by, value, n: by.publish(f"events_ids.{n}.packed", value)
+    ),
+    "events_trace": MessageLoad(
+        "events: each in a new trace", lambda by, value, n: by.publish_traced("events_trace.packed", value)
+    ),
+    "events_group": MessageLoad(
+        "events: a queue group of 2",
+        lambda by, value, n: by.publish("events_group.packed", value),
+        subscriptions=(1, 1),
+        queue="packers",
+    ),
+    "events_fanout": MessageLoad(
+        "events: 8 subscribers", lambda by, value, n: by.publish("events_fanout.packed", value), subscriptions=(4, 4)
+    ),
+    "events_10kb": MessageLoad(
+        "events: 10 KB",
+        lambda by, value, n: by.publish("events_10kb.packed", value),
+        random.randbytes(10_000),
+        batch=100,
+    ),
+    "events": MessageLoad("events: plain", lambda by, value, n: by.publish("events.packed", value)),
+    "casts": MessageLoad("casts: plain", lambda by, value, n: by.cast("casts", value), subscriptions=(0, 0)),
+    "calls_struct": _calls(
+        "calls: a Struct", lambda by, value, n: by.call("calls_struct", value, returns=type(value)), _STRUCT
+    ),
+    "calls_model": _calls(
+        "calls: a pydantic model", lambda by, value, n: by.call("calls_model", value, returns=type(value)), _MODEL
+    ),
+    "calls_key": _calls("calls: 1,000 keys", lambda by, value, n: by.call("calls_key", value, key=f"k{n % _NAMES}")),
+    "calls_retry": _calls("calls: retries allowed", lambda by, value, n: by.call("calls_retry", value, retry=3)),
+    "calls": _calls("calls: plain", lambda by, value, n: by.call("calls", value)),
+    "calls_lone": _calls("calls: one at a time", lambda by, value, n: by.call("calls_lone", value), batch=1),
+}
+
+
+# -- the sender
+
+
+async def _keep_calling(load: MessageLoad, sender: _Sender, numbers: Iterator[int], ends_at: float) -> int:
+    """Keep the load's calls in flight, and return how many were made."""
+
+    async def call_in_turn() -> int:
+        send, payload, calls = load.send, load.payload, 0
+        while time.perf_counter() < ends_at:
+            await send(sender, payload, next(numbers))
+            calls += 1
+        return calls
+
+    return sum(await asyncio.gather(*(call_in_turn() for _ in range(load.batch))))
+
+
+async def _send_bursts(
+    load: MessageLoad, sender: _Sender, numbers: Iterator[int], ends_at: float, counts: memoryview
+) -> int:
+    """Send each burst while the receivers handle the previous one. Return the number of messages, once handled."""
+    send, payload, sent = load.send, load.payload, 0
+    runs = 1 if load.queue else sum(load.subscriptions) or 1  # of handlers, for each message
+    before = sum(counts)
+
+    async def wait_until_handled(messages: int) -> None:
+        async with asyncio.timeout(_TIMEOUT_S):  # a lost message fails the run
+            await asyncio.sleep(0)  # lets the burst leave
+            while sum(counts) < before + runs * messages:  # noqa: ASYNC110 - other processes count
+                await asyncio.sleep(_POLL_S)
+
+    while time.perf_counter() < ends_at:
+        for number in itertools.islice(numbers, load.batch):
+            await send(sender, payload, number)
+        await wait_until_handled(sent)
+        sent += load.batch
+    await wait_until_handled(sent)
+    return sent
+
+
+async def _serve_turns(sender: _Sender, counts: memoryview) -> None:
+    numbers = itertools.count()
+
+    async def turn(name: str, seconds: float) -> Answer:
+        load, began = LOADS[name], time.perf_counter()
+        if load.is_call:
+            messages = await _keep_calling(load, sender, numbers, began + seconds)
+        else:
+            messages = await _send_bursts(load, sender, numbers, began + seconds, counts)
+        return {"messages": messages, "per_s": messages / (time.perf_counter() - began)}
+
+    await serve_on_loop({}, {"turn": turn})
+
+
+# -- fdn
+
+
+def _fdn_handler(load: MessageLoad, counts: memoryview, slot: int) -> Callable[[Any], Awaitable[Any]]:
+    async def echo(value: Any) -> Any:
+        return value
+
+    async def count(value: Any) -> None:
+        counts[slot] += 1
+
+    handler = echo if load.is_call else count
+    handler.__annotations__["value"] = type(load.payload)  # fdn decodes by the annotation
+    return handler
+
+
+async def _fdn(role: str, counts: memoryview, join: str, bind: str) -> None:
+    """Run a member that listens at `bind`, or a client if `bind` is empty."""
     import fdn
 
-    side = fdn.Node(name=role, bind=bind, join=[join] if join else []) if bind else fdn.Client(join)
+    side: Any = fdn.Node(name=role, bind=bind, join=[join] if join else []) if bind else fdn.Client(join)
+
+    async def serve(name: str, handler: Callable[[Any], Awaitable[Any]]) -> None:
+        serving = side.serve(name, handler)
+        if not bind:
+            await serving
+
+    async def publish_traced(subject: str, value: Any) -> None:
+        with fdn.trace():
+            await side.publish(subject, value)
+
     async with side:
-        yield side
-
-
-async def _fdn(role: str, join: str = "", bind: str = "") -> None:
-    async def echo(body: bytes) -> bytes:
-        return body
-
-    async with _fdn_side(role, join, bind) as side:
-
-        async def serve(name: str, handler: Callable[[bytes], Awaitable[Any]]) -> None:
-            serving = side.serve(name, handler)
-            if not bind:
-                await serving
-
         if role == "sender":
-            await _send(_SendMethods(side.call, side.cast, side.publish))
+            for receiver in RECEIVERS:  # an event is lost until its subscription is known here
+                await side.call(f"ready.{receiver}", b"", timeout=_TIMEOUT_S)
+            await _serve_turns(_Sender(side.call, side.cast, side.publish, publish_traced), counts)
             return
-        if role == "receiver":
-            tally = _HandledCount()
-            await serve("echo", echo)
-            await serve("count", tally.count)
-            await serve("handled", tally.wait)
-            await side.subscribe("ticks", tally.count)
-        if role in _FANOUT_ROLES:
-            fanned = _HandledCount(_FANOUT_SUBSCRIBERS)
-            await serve(f"fanned.{role}", fanned.wait)
-            for _ in range(_FANOUT_SUBSCRIBERS):
-                await side.subscribe("news", fanned.count)
+        if role in RECEIVERS:
+            slot = RECEIVERS.index(role)
+            for name, load in LOADS.items():
+                handler = _fdn_handler(load, counts, slot)
+                for _ in range(load.subscriptions[slot]):
+                    await side.subscribe(f"{name}.>", handler, queue=load.queue)
+                if role == "receiver" and not any(load.subscriptions):
+                    await serve(name, handler)
+            await serve(f"ready.{role}", _fdn_handler(LOADS["calls"], counts, slot))
         await serve_on_loop({"endpoint": side.endpoint}, {})
 
 
-async def _nats(role: str, server: str) -> None:
-    client = await importlib.import_module("nats").connect(server)
+# -- NATS
+
+_ENCODERS: Final[Mapping[type, Callable[[Any], bytes]]] = {
+    bytes: bytes,
+    _Shipment: msgspec.msgpack.Encoder().encode,
+    type(_MODEL): type(_MODEL).__pydantic_serializer__.to_json,
+}
+_DECODERS: Final[Mapping[type, Callable[[bytes], Any]]] = {
+    bytes: bytes,
+    _Shipment: msgspec.msgpack.Decoder(_Shipment).decode,
+    type(_MODEL): type(_MODEL).model_validate_json,
+}
+
+
+def _nats_sender(client: Any) -> _Sender:
+    """Give a NATS client the options of fdn, as its users would write them."""
+
+    def publish(subject: str, value: Any, headers: dict[str, str] | None = None) -> Any:
+        return client.publish(subject, _ENCODERS[type(value)](value), headers=headers)
+
+    def publish_traced(subject: str, value: Any) -> Any:
+        parent = f"00-{random.getrandbits(128):032x}-{random.getrandbits(64):016x}-01"
+        return publish(subject, value, {"traceparent": parent})
+
+    async def call(name: str, value: Any, returns: type = bytes, key: str = "", retry: int = 0) -> Any:
+        subject, data = f"{name}.{key}" if key else name, _ENCODERS[type(value)](value)
+        while True:
+            try:
+                return _DECODERS[returns]((await client.request(subject, data, timeout=_TIMEOUT_S)).data)
+            except TimeoutError:
+                if (retry := retry - 1) < 0:
+                    raise
+
+    return _Sender(call, publish, publish, publish_traced)
+
+
+def _nats_handler(load: MessageLoad, client: Any, counts: memoryview, slot: int) -> Callable[[Any], Awaitable[None]]:
+    encode, decode = _ENCODERS[type(load.payload)], _DECODERS[type(load.payload)]
 
     async def echo(message: Any) -> None:
-        await message.respond(message.data)
+        await client.publish(message.reply, encode(decode(message.data)))
 
-    async def serve_tally(subject: str, tally: _HandledCount) -> None:
-        async def handled(message: Any) -> None:
-            await message.respond(await tally.wait(message.data))
+    async def count(message: Any) -> None:
+        decode(message.data)
+        counts[slot] += 1
 
-        await client.subscribe(subject, cb=handled)
+    return echo if load.is_call else count
+
+
+async def _nats(role: str, counts: memoryview, server: str, library: str) -> None:
+    """Run a client of nats-py or nats-core."""
+    is_core = library == "nats-core"
+    client = await importlib.import_module("nats.client" if is_core else "nats").connect(server)
+    readers = []
+
+    async def read(subscription: Any, handler: Callable[[Any], Awaitable[None]]) -> None:
+        async for message in subscription:
+            await handler(message)
+
+    async def subscribe(subject: str, handler: Callable[[Any], Awaitable[None]], queue: str = "") -> None:
+        if is_core:  # it has no `async def` callbacks
+            readers.append(asyncio.create_task(read(await client.subscribe(subject, queue=queue), handler)))
+        else:
+            await client.subscribe(subject, queue=queue, cb=handler)
 
     if role == "sender":
-        await _send(_SendMethods(functools.partial(client.request, timeout=_TIMEOUT_S), client.publish, client.publish))
+        await _serve_turns(_nats_sender(client), counts)
     else:
-        if role == "receiver":
-            tally = _HandledCount()
-            await client.subscribe("echo", cb=echo)
-            await serve_tally("handled", tally)
-            await client.subscribe("ticks", cb=tally.count)
-        fanned = _HandledCount(_FANOUT_SUBSCRIBERS)
-        await serve_tally(f"fanned.{role}", fanned)
-        for _ in range(_FANOUT_SUBSCRIBERS):
-            await client.subscribe("news", cb=fanned.count)
+        slot = RECEIVERS.index(role)
+        for name, load in LOADS.items():
+            handler = _nats_handler(load, client, counts, slot)
+            for _ in range(load.subscriptions[slot]):
+                await subscribe(f"{name}.>", handler, load.queue)
+            if role == "receiver" and not any(load.subscriptions):
+                await subscribe(name, handler)
+                await subscribe(f"{name}.*", handler)  # with a key
         await client.flush()  # waits until the server has the subscriptions
         await serve_on_loop({}, {})
     await client.close()
@@ -187,7 +333,10 @@ def main() -> None:
         from fdn.hosting.process_tuning import settle_process
 
         settle_process()  # the client's node stands for `fdn node run`, which does so too
-    asyncio.run((_nats if "server" in given else _fdn)(role, **given))
+    # The receivers count in shared memory, so that counting costs every library the same.
+    with Path(given.pop("counts")).open("r+b") as file:
+        counts = memoryview(mmap.mmap(file.fileno(), COUNTS_BYTES)).cast("q")
+    asyncio.run(_nats(role, counts, **given) if "server" in given else _fdn(role, counts, **given))
 
 
 if __name__ == "__main__":
