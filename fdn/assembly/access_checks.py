@@ -2,7 +2,7 @@
 
 import contextlib
 import functools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 
 from fdn.assembly.access_control import AccessControl
 from fdn.assembly.client_gateways import ClientGateways
@@ -10,6 +10,8 @@ from fdn.assembly.kernel import Kernel
 from fdn.calls.frame_router import by_channel
 from fdn.errors import BadRequest, Denied
 from fdn.events.delivery.acked_delivery import AckedDelivery
+from fdn.handlers.access_guard import AccessGuard
+from fdn.runtime.data.data_plane import Origin
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.warnings.problems import Problem
 
@@ -32,6 +34,7 @@ def install_access_checks(
         guard.wrap("serve", clients.services.on_subscribe),
         guard.wrap("subscribe", clients.events.on_subscribe),
     )
+    clients.events.may_publish = functools.partial(_may_publish, access, kernel.identity.node, guard)
     guard.check_forwarding = functools.partial(_check_forwarding, access, kernel)
     clients.moves.check_access = access.permissions.denial
     clients.moves.explicit_denial = access.permissions.explicit_denial
@@ -56,6 +59,18 @@ def install_access_checks(
         kernel.events.restrict(access.permissions.checker_for_member)
 
     return recheck_permissions
+
+
+def _may_publish(access: AccessControl, node: str, guard: AccessGuard, client: Origin, names: Collection[str]) -> bool:
+    """Return whether a client and this node may both publish to all subjects. The guard reports any denial later."""
+    permissions, cached = access.permissions, guard.allowed_names("publish", client.peer)
+    keys = (client.peer,) if permissions.checker_for_member(node) is None else (client.peer, node)
+    for name in names:
+        if name not in cached:
+            if not all(permissions.allows(key, "publish", name) for key in keys):
+                return False
+            guard.remember("publish", client.peer, name)
+    return True
 
 
 def _check_forwarding(

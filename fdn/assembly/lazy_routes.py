@@ -47,6 +47,7 @@ class LazyRoutes:
         data.delay_welcomes(before_welcome)
         data.on_client_session_opened = lambda session: clients().session_opened(session)
         data.on_client_session_closed = lambda session: clients().session_closed(session)
+        data.forward_runs = lambda *batch: clients().events.forward_runs(*batch)
         data.handlers[Kind.RUN] = by_channel(dispatcher.on_run, events.on_run)
         data.handlers[Kind.SUBSCRIBE] = lambda *frame: clients().late_subscribers.on_subscribe(*frame)
         data.handlers[Kind.UNSUBSCRIBE] = lambda *frame: clients().late_subscribers.on_unsubscribe(*frame)

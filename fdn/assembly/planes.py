@@ -23,7 +23,7 @@ from fdn.transports.keys import Keys
 from fdn.transports.limits import Limits
 from fdn.transports.transport import ATTACHMENTS, CHUNKS, Transport
 from fdn.transports.wire.handshake import DELIVERY_REPORTS, HANDOVER, Identity
-from fdn.transports.wire.runs import CAST_RUNS, EVENT_RUNS, HEADER_RUNS
+from fdn.transports.wire.runs import CAST_RUNS, EVENT_RUNS, MIXED_RUNS
 
 if TYPE_CHECKING:
     from fdn.assembly.access_control import AccessControl
@@ -36,9 +36,9 @@ TransportFactory = Callable[[asyncio.AbstractEventLoop, Limits, Keys | None], Tr
 # The data plane announces these features in HELLO and WELCOME, because clients and members of 0.6.0 test for them.
 # This node tests only its clients, for the features that have a constant.
 _DATA_FEATURES: Final = (
-    *(ATTACHMENTS, CHUNKS, FLOWS, PROGRESS, HANDLED, HANDOVER, CAST_RUNS, EVENT_RUNS, HEADER_RUNS, DELIVERY_REPORTS),
+    *(ATTACHMENTS, CHUNKS, FLOWS, PROGRESS, HANDLED, HANDOVER, CAST_RUNS, EVENT_RUNS, MIXED_RUNS, DELIVERY_REPORTS),
     *("zlib", "sent", "runs", "member_event_runs", "drains", "detours", "wide_stripes", "batch_trace"),
-    *("match", "subscription_end", "latest", "call_all", "policies", "instances"),
+    *("match", "subscription_end", "latest", "call_all", "policies", "instances", "header_runs"),
 )
 
 

@@ -2,8 +2,8 @@
 
 The queue outlives connections: a call, cast or event that was not sent on one connection is sent on the next.
 
-Consecutive casts or events to one target without meta share one entry. They are sent as one RUN envelope
-(section 4.16). So are consecutive messages whose meta holds only the same headers.
+Consecutive events share one entry, whatever their subjects, headers and traces. So do consecutive casts with one target
+and the same headers. Such an entry is sent as one RUN envelope (section 4.16).
 
 A body above the node's frame limit is sent in chunks. It stays first in the queue until its last chunk is sent.
 
@@ -31,6 +31,7 @@ import msgpack
 
 from fdn.client.chunks import CHUNK_BYTES, ChunkWriter, Frames, PathWindow, SizeLimits
 from fdn.client.codec import TO_CALLEE, Kind, Meta, array, batch, envelope
+from fdn.client.handshake import features_of
 from fdn.client.signals import Signal
 from fdn.errors import Error, Overloaded
 from fdn.messages.conflation import LATEST, Series, series_of
@@ -46,6 +47,7 @@ _ONE_WAY_KINDS: Final = frozenset({Kind.CAST, Kind.EVENT})
 _ENVELOPES_MAX: Final = 512  # the most messages in one batch
 _BATCH_BYTES_MAX: Final = 64 * 1024
 _RUN_BYTES_MAX: Final = 16 * 1024  # a node forwards a RUN of this size to a client without splitting it
+_HEAD_BYTES: Final = 5  # the most that MessagePack adds to the subject and the meta of an event in a run
 _WAITING_MAX: Final = 1024  # the queue is full at this many messages, or at `_WAITING_BYTES_MAX`
 _WAITING_BYTES_MAX: Final = 8 * 1024 * 1024
 _PACED_BYTES_MAX: Final = 64 * 1024 * 1024  # from this total on, a further paced message stays in the first queue
@@ -92,7 +94,7 @@ class ConnectionCredit:
 
 
 class QueuedEnvelope:
-    """One entry of the send queue: an envelope, or several messages that differ only in their bodies.
+    """One entry of the send queue: an envelope, or a run of casts or events.
 
     Args:
         deadline_at: The time after which the envelope is dropped unsent; 0.0 for never.
@@ -102,9 +104,10 @@ class QueuedEnvelope:
     Attributes:
         dropped: Set it to cancel the envelope before it is sent.
         run: The bodies of all messages that the entry stands for, beginning with `body`.
+        heads: By place in `run`, the target and the meta of each message. None unless further messages may join.
     """
 
-    __slots__ = ("body", "deadline_at", "dropped", "kind", "meta", "number", "on_sent", "run", "to")
+    __slots__ = ("body", "deadline_at", "dropped", "heads", "kind", "meta", "number", "on_sent", "run", "to")
 
     def __init__(
         self,
@@ -126,6 +129,16 @@ class QueuedEnvelope:
         self.on_sent = on_sent
         self.dropped = False
         self.run = [body]
+        self.heads: dict[int, tuple[str, Mapping[int, Any] | None]] | None = None
+
+    def packed_run(self, may_mix: bool, pack: Callable[[Any], bytes]) -> list[bytes]:
+        """Return the envelopes of several messages. `may_mix` says whether the node takes a run of unlike events."""
+        heads = list((self.heads or {}).values())[: len(self.run)]
+        if heads.count(heads[0]) == len(heads) and not (self.meta and self.kind == Kind.EVENT):
+            return [envelope(Kind.RUN, self.to, 0, 0, self.meta, array(self.run), pack)]
+        if may_mix:
+            return [envelope(Kind.RUN, self.to, 0, 0, {Meta.HEADS: heads}, array(self.run), pack)]
+        return [envelope(self.kind, to, 0, 0, meta, self.run[at], pack) for at, (to, meta) in enumerate(heads)]
 
     def left_ms(self, now: float) -> int:
         """Return the milliseconds until the deadline, or 0 without one."""
@@ -153,7 +166,8 @@ class QueuedEnvelope:
         if self.kind in (Kind.ITEM, Kind.END):
             return [(self.to, self.number)]
         meta = self.meta or {}
-        keys: list[Hashable] = [self.to.partition("@")[0].partition(".")[0]]
+        targets = {to for to, _ in self.heads.values()} if self.heads else {self.to}
+        keys: list[Hashable] = [to.partition("@")[0].partition(".")[0] for to in targets]
         if self.kind == Kind.CAST:
             keys.append(Kind.CAST)
         if Meta.PARTITION_KEY in meta:
@@ -211,7 +225,7 @@ class ClientSendQueue:
     or expired entry stays queued, and counted, until it reaches the head. A signal handler may raise after any call. So
     a sender changes the counts directly before the call that changes the queue, with no other call between.
 
-    `put_plain` and `put_with_headers` append to the entry `_open`. So code that queues another data message or builds
+    `put_one_way` appends to the entry `_open`. So code that queues another data message or builds
     a batch must clear `_open`. Otherwise a message would overtake another, or be lost.
 
     Attributes:
@@ -236,7 +250,8 @@ class ClientSendQueue:
         self._data_count = self._data_bytes = 0  # the messages in `_data`, and their bytes
         self._open: QueuedEnvelope | None = None  # the last entry, while further messages may join it
         self._open_free_bytes = 0  # the bytes that may still join `_open`
-        self._open_headers_bytes = 0  # the size of its headers, which each message repeats if the RUN is split
+        self._may_mix = False  # whether the node has the feature `mixed_runs`
+        self._pack = msgpack.Packer().pack
         self.space_freed = Signal()
         self.waiters: collections.OrderedDict[Signal, None] = collections.OrderedDict()
         self.last_served: object = None
@@ -342,6 +357,7 @@ class ClientSendQueue:
     def on_welcome(self, welcome: Mapping[str, Any]) -> list[tuple[QueuedEnvelope, Error]]:
         """Adopt the size limits of a new connection. Drop the queued messages that exceed them, and return those."""
         self.limits = limits = SizeLimits(welcome)
+        self._may_mix = "mixed_runs" in features_of(welcome)
         self._chunks = ChunkWriter(welcome)
         self._transfers.clear()
         self._latest.clear()  # under the new limits, a value may need chunks, and can then not be replaced
@@ -378,48 +394,32 @@ class ClientSendQueue:
         hint = "send fewer at once, or try again later"
         return [(refused, Overloaded(f"the node took no more large messages: {grant_or_reason}", hint=hint))]
 
-    def put_plain(self, kind: int, to: str, body: bytes) -> None:
-        """Queue a cast or event without meta. A channel carries only one of the two kinds."""
-        if not self._keeps_notes:
-            body = without_notes(body)
-        last, size = self._open, len(body)
-        if (
-            last
-            and last.to == to
-            and size <= self._open_free_bytes
-            and len(last.run) < _ENVELOPES_MAX
-            and not last.meta
-        ):
-            self._open_free_bytes -= size
-            self._data_count += 1
-            self._data_bytes += size
-            last.run.append(body)
-        else:
-            self.put(last := QueuedEnvelope(kind, to, 0, body))
-            self._open, self._open_free_bytes = last, _RUN_BYTES_MAX - size
+    def put_one_way(self, kind: int, to: str, body: bytes, meta: Mapping[int, Any] | None = None) -> None:
+        """Queue a cast with at most headers, or an event with at most headers and a trace. `meta` must not change.
 
-    def put_with_headers(self, kind: int, to: str, body: bytes, headers: Mapping[str, str]) -> None:
-        """Queue a cast or event whose meta holds only headers."""
+        A channel carries only one of the two kinds.
+        """
         if not self._keeps_notes:
             body = without_notes(body)
         last = self._open
-        size = len(body) + self._open_headers_bytes
+        size = len(body) + len(to) + (len(self._pack(meta)) if meta else 0) + _HEAD_BYTES
         if (
-            last
-            and last.to == to
+            last is not None
+            and last.heads is not None
             and size <= self._open_free_bytes
-            and last.meta
-            and last.meta[Meta.HEADERS] == headers
+            and (place := len(last.run)) < _ENVELOPES_MAX
+            and (kind == Kind.EVENT or (to == last.to and meta == last.meta))
         ):
-            self._open_free_bytes = self._open_free_bytes - size if len(last.run) + 1 < _ENVELOPES_MAX else 0
+            last.heads[place] = to, meta  # by place, so that an interrupted sender leaves no head without a body
+            self._open_free_bytes -= size
             self._data_bytes += len(body)
             self._data_count += 1
             last.run.append(body)
         else:
-            self.put(last := QueuedEnvelope(kind, to, 0, body, meta={Meta.HEADERS: {**headers}}))
-            self._open = last
-            self._open_free_bytes = _RUN_BYTES_MAX - len(body)
-            self._open_headers_bytes = sum(map(len, (*headers, *headers.values())))
+            last = QueuedEnvelope(kind, to, 0, body, 0.0, meta)
+            last.heads = {0: (to, meta)}
+            self.put(last)
+            self._open, self._open_free_bytes = last, _RUN_BYTES_MAX - size
 
     def adopt(self, former: "ClientSendQueue") -> bool:
         """Put the unsent messages of a lost former connection at the head. Return whether there were any."""
@@ -657,11 +657,11 @@ class ClientSendQueue:
             left_ms = each.left_ms(now) if each.deadline_at else 0
             count += messages
             if messages == 1:
-                packed = envelope(each.kind, each.to, each.number, left_ms, each.meta, each.body, pack)
+                envelopes.append(envelope(each.kind, each.to, each.number, left_ms, each.meta, each.body, pack))
+                size += len(envelopes[-1])
             else:
-                packed = envelope(Kind.RUN, each.to, each.number, left_ms, each.meta, array(each.run), pack)
-            envelopes.append(packed)
-            size += len(packed)
+                envelopes += (packed := each.packed_run(self._may_mix, pack))
+                size += sum(map(len, packed))
             if each.on_sent is not None:
                 each.on_sent()
             elif not each.number and credit is not None:  # only casts and unacknowledged events have the number 0

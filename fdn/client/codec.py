@@ -121,6 +121,7 @@ class Meta:
     TERM: Final = 42
     NEXT: Final = 44
     POLICY: Final = 48
+    HEADS: Final = 52
 
 
 class ReceivedEnvelope(NamedTuple):

@@ -54,6 +54,7 @@ if TYPE_CHECKING:
 
 __all__ = ("CancelJob", "Core", "Effect", "StartJob")
 
+_CARRIED_BY_RUNS: Final = frozenset((Meta.HEADERS, Meta.TRACE, Meta.TRACESTATE))
 _DRAINING: Final = "fdn.draining"
 _CUT_OFF: Final = "fdn.cut_off"
 _WEDGED: Final = "fdn.wedged"
@@ -421,9 +422,9 @@ class Core(CoreJobs, ConnectionListener):
         if send_options:
             self._put("data", QueuedEnvelope(Kind.CAST, target, 0, body, meta=self.meta_of(headers, send_options)))
         elif headers:
-            self._send_queues["data"].put_with_headers(Kind.CAST, target, body, headers)
+            self._send_queues["data"].put_one_way(Kind.CAST, target, body, {Meta.HEADERS: {**headers}})
         else:
-            self._send_queues["data"].put_plain(Kind.CAST, target, body)
+            self._send_queues["data"].put_one_way(Kind.CAST, target, body)
 
     def publish(
         self,
@@ -433,14 +434,11 @@ class Core(CoreJobs, ConnectionListener):
         send_options: Mapping[int, Any] | None = None,
     ) -> None:
         """Queue an EVENT that gets no acknowledgement."""
-        if not headers and not send_options:
-            self._send_queues["events"].put_plain(Kind.EVENT, subject, body)
-            return
-        if headers and not send_options:
-            self._send_queues["events"].put_with_headers(Kind.EVENT, subject, body, headers)
-            return
-        meta = self.meta_of(headers, send_options)
-        self._put("events", QueuedEnvelope(Kind.EVENT, subject, 0, body, meta=meta))
+        meta = self.meta_of(headers, send_options) if headers or send_options else None
+        if not meta or _CARRIED_BY_RUNS.issuperset(meta):
+            self._send_queues["events"].put_one_way(Kind.EVENT, subject, body, meta or None)
+        else:
+            self._put("events", QueuedEnvelope(Kind.EVENT, subject, 0, body, meta=meta))
 
     def send_acknowledged(self, pending: Pending, outgoing: QueuedEnvelope) -> None:
         """Queue a CAST or EVENT, and register `pending` to receive the node's acknowledgement."""

@@ -35,7 +35,7 @@ DELIVERY_REPORTS: Final = "delivery_reports"
 def client_features(*, reconnects: bool, has_keys: bool, reads_notes: bool = True) -> list[str]:
     """Return the features that a client lists in its HELLO."""
     features = [FEATURE, CHUNKS, "paced_replies", DTYPES, "handled", "begun", "marks", "flows", "progress"]
-    features += "event_runs", "header_runs", "cast_runs", DELIVERY_REPORTS, "reports"
+    features += "event_runs", "mixed_runs", "cast_runs", DELIVERY_REPORTS, "reports"
     if reads_notes:
         features.append(NOTES)
     if reconnects:

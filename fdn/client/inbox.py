@@ -12,6 +12,7 @@ effectively-once events that its reader has taken.
 import array
 import bisect
 import collections
+import contextlib
 import math
 import types
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -159,14 +160,20 @@ def events_of(received: ReceivedEnvelope, decodes: bool = False) -> list[ClientE
     made, payloads = _payload_of(received.body.packed, decodes)
     if made is EncodedEvent:
         payloads = received.body.bodies()
-    shared = event_of(received)
+    origin = named if isinstance(named := received.meta.get(Meta.ORIGIN), str) else ""
     # For speed, `tuple.__new__` bypasses the named tuple's constructor.
-    subject, origin, headers, new = received.to, shared.origin, shared.headers, tuple.__new__
-    # In the order of `_EventFields`: `missed` is 0, and `redelivered` is False.
-    events = [new(made, (subject, payload, origin, 0, {**headers}, False)) for payload in payloads]
-    if headers:
-        for event in events:
-            event._trace_meta = received.meta
+    new = tuple.__new__
+    if Meta.HEADS not in received.meta:
+        # In the order of `_EventFields`: `missed` is 0, and `redelivered` is False.
+        return [new(made, (received.to, payload, origin, 0, {}, False)) for payload in payloads]
+    events = []
+    with contextlib.suppress(TypeError, ValueError, AttributeError):  # a malformed head ends the run
+        for (subject, meta), payload in zip(received.meta[Meta.HEADS], payloads, strict=True):
+            headers = {**meta[Meta.HEADERS]} if meta and Meta.HEADERS in meta else {}
+            event = new(made, (subject, payload, origin, 0, headers, False))
+            if meta:
+                event._trace_meta = meta
+            events.append(event)
     return events
 
 

@@ -58,8 +58,6 @@ class PublishOperations:
         self._core = operations.core
         self._connection = operations.core.connection
         self._clock = clock
-        # the validated headers of the last event; a burst usually repeats them
-        self._checked_headers: Mapping[str, str] = {}
         self._is_stored = _matcher(())  # validates a subject, and returns whether a durable stream stores it
         self._stored_patterns: set[str] = set()
         self._stored_as_of = 0  # the value of `core.stream_changes` for which `_is_stored` is current
@@ -74,10 +72,7 @@ class PublishOperations:
             return False
         if self._stored_as_of != core.stream_changes or self._is_stored(subject):
             return False
-        body = encode(payload, core.may_note)
-        if headers and headers != self._checked_headers:
-            self._checked_headers = {**headers_of(headers)}
-        core.publish(subject, body, headers and self._checked_headers, send_options)
+        core.publish(subject, encode(payload, core.may_note), headers and headers_of(headers), send_options)
         return True
 
     def publish(

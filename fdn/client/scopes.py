@@ -7,6 +7,7 @@ module has no scope. So a client that only sends does not import it.
 import functools
 import sys
 from collections.abc import Callable, Mapping
+from contextvars import Token
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -122,11 +123,16 @@ def within_deadline(target: str, timeout: Duration | None, default_s: float) -> 
     return min(left_s, default_s if timeout is None else to_seconds("timeout", timeout))
 
 
-def enter(meta: Mapping[int, Any], deadline_at: float = 0.0, source: object = None) -> None:
-    """Set the scope to the trace, headers and deadline of a message. `source` is that of `Scope`."""
-    if _scope() is not None or ((meta or deadline_at) and needs_scope(meta, deadline_at)):
-        context = _context()
-        context.set_scope(context.client_scope(meta, deadline_at, source))
+def enter(meta: Mapping[int, Any], deadline_at: float = 0.0, source: object = None) -> Token[Any] | None:
+    """Set the scope to the trace, headers and deadline of a message. `source` is that of `Scope`.
+
+    Return the token of the change, or None if the message needs no scope.
+    """
+    if _scope() is None and not ((meta or deadline_at) and needs_scope(meta, deadline_at)):
+        return None
+    context = _context()
+    token: Token[Any] = context.set_scope(context.client_scope(meta, deadline_at, source))
+    return token
 
 
 def needs_scope(meta: Mapping[int, Any], deadline_at: float) -> bool:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic
 
 from fdn.client.bodies import Body, Decode, plain
 from fdn.client.client_operations import END, Steps
+from fdn.client.codec import Meta
 from fdn.client.decoded import Decoded
 from fdn.client.inbox import ClientEvent, EncodedEvent, Inbox
 from fdn.client.pending import Pending, ReplyStream
@@ -368,9 +369,8 @@ class BaseSubscription(EventSource[ClientEvent[Decoded]]):
             self._client._run_now(
                 self._client._core.notices.warn, f"dropped an event of {token.subject}: {error.message}"
             )
-            self._client._run_now(
-                self._client._core.receivers.report_refused, token.subject, token._trace_meta, error.message
-            )
+            meta = token._trace_meta and {Meta.ORIGIN: token.origin, **token._trace_meta}
+            self._client._run_now(self._client._core.receivers.report_refused, token.subject, meta, error.message)
             self._client._run_now(self._inbox.skip_taken, token)
             return None
         if repeats:
@@ -420,11 +420,10 @@ class BaseSubscription(EventSource[ClientEvent[Decoded]]):
     def _client_name(self) -> str:
         return self._client.name
 
-    def _enter_scope(self, event: ClientEvent | None) -> bool:
+    def _enter_scope(self, event: ClientEvent | None) -> contextvars.Token[Any] | None:
         if event is None or event._trace_meta:
-            enter({} if event is None else event._trace_meta, 0.0, self._client._cluster)
-            return True
-        return False
+            return enter({} if event is None else event._trace_meta, 0.0, self._client._cluster)
+        return None
 
     def _weight(self, token: EncodedEvent | None) -> tuple[int, Series | None]:
         return (0, None) if token is None else (len(token.payload), token._series)

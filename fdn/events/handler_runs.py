@@ -29,8 +29,8 @@ _unpack = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
 def _is_plain(run: SharedRun) -> bool:
-    """Return whether a handler takes a run as a whole. An event with headers needs a scope of its own."""
-    return run.meta is None and run.count >= RUN_EVENTS_MIN
+    """Return whether a handler takes a run as a whole. It does if the events differ only in their payloads."""
+    return run.heads is None and run.count >= RUN_EVENTS_MIN
 
 
 class _SubjectTimer(RunTimer):

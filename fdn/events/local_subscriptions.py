@@ -65,12 +65,14 @@ class LocalQueueGroup:
 
     def distribute(self, run: SharedRun) -> list[tuple[Subscription[Any], SharedRun]]:
         """Split events among the members by round robin, and return each member with its share."""
-        count, bodies = len(self._members), run.bodies
+        count = len(self._members)
+        if count == 1:
+            return [(self._members[0], run)]
         # Read one whole cycle, then advance the rotation as if each event had been assigned singly.
         order = [self._next() for _ in range(count)]
-        for _ in range(len(bodies) % count):
+        for _ in range(run.count % count):
             self._next()
-        return [(member, run.with_bodies(bodies[place::count])) for place, member in enumerate(order[: len(bodies)])]
+        return [(member, run[place::count]) for place, member in enumerate(order[: run.count])]
 
     def next(self, meta: Mapping[int, Any] | None = None, is_acknowledged: bool = False) -> Subscription[Any]:
         """Return the member for an event with this meta.

@@ -1,7 +1,7 @@
 """The sending side of at-most-once events: from `node.publish` to every subscribing node, this one included.
 
 `Publisher` finds an event's route, and sends it at once if all receivers have capacity. Consecutive events of one
-subject then share a *run*, as casts do. `publish` does that for this node's events, and `try_forward` for a client's.
+subject then share a *run*, as casts do. `publish` does that for this node's events, and `forward` for a client's.
 Both check every receiver before they send to any, so that `fdn.events.general_path` can take over without a duplicate.
 
 An event for a durable stream passes `StreamGate` first. Acknowledged delivery is in `fdn.events.delivery`.
@@ -10,6 +10,7 @@ A `Parcel` is a body with attached buffers. A *borrowed* buffer still belongs to
 """
 
 import asyncio
+import functools
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
@@ -21,16 +22,17 @@ from fdn.events.flows import ClientSender, EventFlows
 from fdn.events.general_path import GeneralPath
 from fdn.events.interests import Interests, SubjectRoute
 from fdn.events.local_receivers import LocalReceivers
-from fdn.events.local_subscriptions import LocalSubscriptions
+from fdn.events.local_subscriptions import LocalQueueGroup, LocalSubscriptions, SubjectSubscriptions
 from fdn.events.remote_receivers import RemoteReceivers
 from fdn.events.send_targets import PLAIN_GROUP
 from fdn.events.stream_gate import StreamGate
+from fdn.events.subscriptions import Subscription
 from fdn.handlers.worker_tasks import yield_to_loop
 from fdn.messages.borrowed_sends import send_borrowed, send_with_options
 from fdn.messages.completed_future import CompletedFuture, completed_future
 from fdn.messages.message_metrics import Recorder
 from fdn.messages.node_allowances import NodeAllowances
-from fdn.messages.payloads import encode, encode_value
+from fdn.messages.payloads import encode_value
 from fdn.messages.published import Published
 from fdn.messages.subject_matching import valid_subject
 from fdn.runtime.data.data_links import DataLinks
@@ -58,6 +60,8 @@ _STAMP: Final = int(MetaKey.STAMP)
 # A stamp holds the boot generation above a counter, because a node keeps its id across restarts. It stays below 2^53.
 _STAMP_COUNTER_BITS: Final = 40
 _STAMP_GENERATIONS: Final = 4096
+
+type _Receiver = Connection | Subscription[Any] | LocalQueueGroup
 
 
 class Publisher:
@@ -309,44 +313,73 @@ class Publisher:
                     hint="nothing was published; omit delivery=, or upgrade its clients to the feature `handled`",
                 )
 
-    def try_forward(self, run: SharedRun) -> bool:
-        """Send a client's events at once, to all receivers or to none.
+    def shares_of(self, run: SharedRun) -> "list[tuple[_Receiver, SharedRun]] | None":
+        """Divide a client's events among their receivers, for `forward`.
 
         Returns:
-            False if nothing was sent: a stream, a tree or another node's group is involved, or a receiver is full.
+            None if they need the general path: a stream, a tree or another node's group is involved, a receiver is
+            full, or a subject is invalid.
         """
-        subject, count, size = run.subject, run.count, run.size
-        if run.meta:  # each event to another node repeats the headers
-            size += count * len(encode(run.meta))
-        route = self._routes.get(subject)
-        if route is None or len(route.nodes) > self.general.direct_max or size > self._large_bytes:
-            return False
-        here = self._here.of(subject).plain if self._node in route.nodes else ()
-        for subscription in here:
-            if not subscription._takes(count, size):
-                return False
-        groups = []
+        if run.size > self._large_bytes:
+            return None
+        receivers_of: dict[str, list[_Receiver]] = {}
+        known: dict[tuple[SubjectRoute, SubjectSubscriptions], list[_Receiver]] = {}  # subjects share their matches
+        for subject in run.subjects:
+            try:
+                route = self._routes.get(subject) or self.route(subject)
+            except BadRequest:
+                return None
+            if subject in self._stored_routes:
+                return None
+            key = route, self._here.by_subject.get(subject) or self._here.of(subject)
+            if (receivers := None if self._limited else known.get(key)) is None:
+                if (receivers := self._ready_receivers(*key, subject, run)) is None:
+                    return None
+                known[key] = receivers
+            receivers_of[subject] = receivers
+        if len(known) == 1:
+            return [(it, run) for it in receivers_of[run.subject]]
+        places: dict[_Receiver, list[int]] = {}
+        for place, (subject, _) in enumerate(run.all_heads):
+            for receiver in receivers_of[subject]:
+                places.setdefault(receiver, []).append(place)
+        return [(receiver, run[own]) for receiver, own in places.items()]
+
+    def _ready_receivers(
+        self, route: SubjectRoute, here: SubjectSubscriptions, subject: str, run: SharedRun
+    ) -> "list[_Receiver] | None":
+        """Return the receivers of a subject if each could take the whole run now, or else None."""
+        others = [node for node in route.nodes if node != self._node]
+        connections = self._remote.ready_connections(others, subject)
+        if connections is None or len(route.nodes) > self.general.direct_max:
+            return None
+        receivers: list[_Receiver] = [*connections]
+        for subscription in here.plain if self._node in route.nodes else ():
+            if not subscription._takes(run.count, run.size):
+                return None
+            receivers.append(subscription)
         for group in route.groups:
-            local_group = self._here.of(subject).groups.get(group.name)
-            if group.nodes != (self._node,) or local_group is None or not local_group.takes(count, size):
-                return False
-            if group.name in self.general.waiting_groups:
-                return False
-            groups.append(local_group)
-        connections = self._remote.ready_connections([node for node in route.nodes if node != self._node], subject)
-        if connections is None:
-            return False
-        if connections:
-            _send_run(run, connections)
-        for subscription in here:
-            subscription._deliver_run(run, _NO_TICKET)
-        for local_group in groups:
-            for subscription, share in local_group.distribute(run):
-                subscription._deliver_run(share, _NO_TICKET)
-        self.published += count
-        self._sent_at_once += count * len(connections)
-        self._meters[subject].untimed += count
-        return True
+            members = here.groups.get(group.name)
+            if group.nodes != (self._node,) or group.name in self.general.waiting_groups:
+                return None
+            if members is None or not members.takes(run.count, run.size):
+                return None
+            receivers.append(members)
+        return receivers
+
+    def forward(self, run: SharedRun, shares: "list[tuple[_Receiver, SharedRun]]") -> None:
+        """Send a client's events, directly after `shares_of` has divided them."""
+        for receiver, share in shares:
+            if isinstance(receiver, LocalQueueGroup):
+                for member, own in receiver.distribute(share):
+                    member._deliver_run(own, _NO_TICKET)
+            elif isinstance(receiver, Subscription):
+                receiver._deliver_run(share, _NO_TICKET)
+            else:
+                _send_run(share, receiver)
+                self._sent_at_once += share.count
+        self.published += run.count
+        self._meters.count_untimed(run.subjects)
 
     def route(self, subject: str) -> SubjectRoute:
         """Return the receivers of a subject's events.
@@ -367,8 +400,7 @@ class Publisher:
             if route.is_stored and self._gate.stores(subject):
                 return "to a stream"
             return "its subscribers are absent" if route.absent else "no subscriber"
-        counts = (len(route.nodes), "node(s)"), (len(route.groups), "queue group(s)")
-        return "to " + " and ".join(f"{count} {what}" for count, what in counts if count)
+        return _describe(len(route.nodes), len(route.groups))
 
     def get_backlogs(self) -> "HandshakeBacklogs":
         """Return the component that holds and counts the events for blocked members. Most nodes never build it."""
@@ -470,16 +502,18 @@ def _in_scope(headers: Mapping[str, str] | None, send: Callable[..., Awaitable[i
     return send(*values) if headers is None else with_headers(headers, send, *values)
 
 
-def _send_run(run: SharedRun, connections: Sequence[Connection]) -> None:
-    """Send a client's events to other nodes. A run between members has no meta, so events with headers go singly."""
-    subject, bodies = run.subject, run.bodies
-    if run.meta is not None or run.count < RUN_EVENTS_MIN:
-        for connection in connections:
-            for body in bodies:
-                connection.send(Envelope(_EVENT, subject, 0, 0, run.meta, body))
+@functools.lru_cache(256)
+def _describe(nodes: int, groups: int) -> str:
+    counts = (nodes, "node(s)"), (groups, "queue group(s)")
+    return "to " + " and ".join(f"{count} {what}" for count, what in counts if count)
+
+
+def _send_run(run: SharedRun, connection: Connection) -> None:
+    """Send a client's events to another node. The events of a run between members differ only in their bodies."""
+    if run.heads is not None or run.count < RUN_EVENTS_MIN:
+        for (subject, meta), body in zip(run.all_heads, run.bodies, strict=True):
+            connection.send(Envelope(_EVENT, subject, 0, 0, meta, body))
         return
-    longest = max(map(len, bodies))
-    for connection in connections:
-        rest = iter(bodies)
-        for body in rest:
-            connection.send_plain(_EVENT, subject, body).fill(rest, longest)
+    rest, longest = iter(run.bodies), max(map(len, run.bodies))
+    for body in rest:
+        connection.send_plain(_EVENT, run.subject, body).fill(rest, longest)

@@ -51,6 +51,7 @@ COPIED_BYTES_MAX: Final = 16 * 1024
 _RESERVE_EVENTS: Final = 16 * 12_288
 _RESERVE_BYTES: Final = 192 * 1024 * 1024
 _OVERFULL_SHARE: Final = 3 / 16
+_pack: Final = msgspec.msgpack.Encoder().encode
 _RUN_EVENTS_MAX: Final = 511  # the most events in a run, after its first event
 _MISSED: Final = int(MetaKey.MISSED)
 
@@ -328,32 +329,21 @@ class EventQueue:
                 self._on_taken_while_full()
             yield event
 
-    def peek_run(
-        self,
-        subject: str,
-        origin: str,
-        bytes_max: int,
-        ends_run: Callable[[msgspec.Raw], bool] | None = None,
-        meta: object = None,
-    ) -> list[msgspec.Raw]:
-        """Return the bodies of the next events that have this subject, origin and meta. They stay in the queue.
-
-        The run ends before a body for which `ends_run` is true.
-        """
-        bodies: list[msgspec.Raw] = []
+    def peek_run(self, origin: str, bytes_max: int, may_join: Callable[[Envelope], bool]) -> list[Envelope]:
+        """Return the next events of this origin, as far as `may_join` is true for them. They stay in the queue."""
+        events: list[Envelope] = []
         for item in itertools.islice(self.items, _RUN_EVENTS_MAX):
-            if type(item) is not QueuedEvent:
-                break
-            envelope = item.envelope
-            bytes_max -= len(envelope.body)
             # A run has no place for an event's own deadline or receipt.
-            is_plain = envelope.meta == meta and not item.deadline_at and not item.is_acknowledged
-            if bytes_max < 0 or not is_plain or envelope.to != subject or item.origin != origin:
+            if type(item) is not QueuedEvent or item.deadline_at or item.is_acknowledged or item.origin != origin:
                 break
-            if ends_run is not None and ends_run(envelope.body):
+            event = item.envelope
+            if not may_join(event):
                 break
-            bodies.append(envelope.body)
-        return bodies
+            bytes_max -= len(event.body) + len(event.to) + (len(_pack(event.meta)) if event.meta else 0)
+            if bytes_max < 0:
+                break
+            events.append(event)
+        return events
 
     def skip(self, count: int) -> None:
         """Remove the events that `peek_run` has returned."""

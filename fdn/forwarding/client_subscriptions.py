@@ -6,13 +6,11 @@ wait in a queue on the node (`ClientEventQueue`). The next forwarded event carri
 A burst of large events fills both stages before any client could handle it. At-most-once publishers therefore wait for
 a limited grace period.
 
-`_forward` sends in three ways:
+`_forward` sends in two ways:
 
-- One event in an EVENT envelope. Only this form carries a receipt number, a series or a count of dropped events.
-- Consecutive queued events in one RUN envelope (a *run*), if the client has that feature. They share their subject,
-  origin and headers, and have no other meta.
-- A run of a client or a member, past the queue (`pass_on`). It must not overtake anything, so the queued events
-  must leave with it, no event may wait for capacity, and no drop may be unreported.
+- Events with only headers and a trace leave as a *run*, in one RUN envelope if the client has that feature. A run
+  passes the queue (`pass_on`) unless an earlier event waits, or a drop is unreported. Queued events form runs too.
+- Any other event has its own EVENT envelope. Only this form carries a receipt number, a series or a count of drops.
 
 Each way must report its bytes and events to `window.on_sent`.
 """
@@ -30,7 +28,7 @@ import msgspec
 
 from fdn.errors import BadRequest, Error, Overloaded, Unreachable, to_wire
 from fdn.events.delivery.wire_format import HANDLED, read_message_id, read_term
-from fdn.events.event_runs import CLIENT_RUN_BYTES_MAX, SharedRun
+from fdn.events.event_runs import CLIENT_RUN_BYTES_MAX, SharedRun, fits_run
 from fdn.events.pubsub import Events
 from fdn.events.queue import UNKNOWN, Gap, OverflowPolicy, QueuedEvent, UnlimitedTicket, sum_missed
 from fdn.events.subscriptions import Subscription, meta_to_forward
@@ -53,7 +51,7 @@ from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import TaskSet, cancel_all, done_within, start_task
 from fdn.settings import Settings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
-from fdn.transports.wire.runs import EVENT_RUNS, HEADER_RUNS
+from fdn.transports.wire.runs import EVENT_RUNS, MIXED_RUNS
 from fdn.values.dtypes import FEATURE as DTYPES
 from fdn.values.transit_time import CLOCK, clock_ms
 
@@ -61,7 +59,9 @@ __all__ = ("ClientSubscriptions", "SubscribeBody")
 
 _LOST_WINDOWS: Final = 4  # the bytes that a node keeps for all lost connections together, in client windows
 _RUN: Final = int(Kind.RUN)  # looking up an enum member costs as much as making an envelope
-_HEADERS: Final = int(MetaKey.HEADERS)
+_EVENT: Final = int(Kind.EVENT)
+_HEADS: Final = int(MetaKey.HEADS)
+_ORIGIN: Final = int(MetaKey.ORIGIN)
 _STAMP: Final = int(MetaKey.STAMP)
 _NUMBER: Final = int(MetaKey.NUMBER)
 _ID_BYTES: Final = 6  # of a `Subscriber.id`, which every member of the cluster gets
@@ -539,40 +539,53 @@ class ClientSubscriptions:
         reports_handled = subscription.queue and HANDLED in session.hello.features
         queue, meters = self._queues[session, number], self._events.recorder.tables["event.in"]
         takes_runs = EVENT_RUNS in session.hello.features
+        takes_mixed = takes_runs and MIXED_RUNS in session.hello.features
         # An event that the client cannot read travels alone, so that its refusal costs no other event.
         is_unreadable = None if DTYPES in session.hello.features else needs_dtypes
-        takes_headers = takes_runs and HEADER_RUNS in session.hello.features
         is_waiting = False  # true while an event has left the queue and waits for capacity
         window = self._windows[session, number]
         unconfirmed = self._unconfirmed.get((session, number))
         plain_receipts = self._plain_receipts.get((session, number))
         grace = _SlowClientGrace(queue, window, self._loop)
 
+        def envelope_of(run: SharedRun) -> Envelope:
+            meta: dict[int, Any] = {_ORIGIN: run.origin}
+            if run.count == 1:
+                return Envelope(_EVENT, run.subject, number, 0, meta | (run.all_heads[0][1] or {}), run.bodies[0])
+            if run.heads:
+                meta[_HEADS] = run.packed_heads
+            return Envelope(_RUN, run.subject, number, 0, meta, run.packed)
+
         def try_send(run: SharedRun) -> bool:
-            if window.is_closed or (size := run.size) > CLIENT_RUN_BYTES_MAX:
+            if window.is_closed or run.size > CLIENT_RUN_BYTES_MAX or not outlet.try_send(envelope_of(run)):
                 return False
-            meta = {int(MetaKey.ORIGIN): run.origin, **(run.meta or {})}
-            if not outlet.try_send(envelope := Envelope(_RUN, run.subject, number, 0, meta, run.packed)):
-                return False
-            session.client.on_delivered(envelope, run.count)
-            window.on_sent(size, run.count)
-            meters[run.subject].untimed += run.count
+            session.client.on_run_delivered(run.count, run.heads, run.origin)
+            window.on_sent(run.size, run.count)
+            meters.count_untimed(run.subjects)
             return True
 
         def pass_on(run: SharedRun, ticket: Ticket) -> int:
             """Send a run directly to the client, past the queue. Return the number of sent events."""
-            if missed or is_waiting or (run.meta and not takes_headers):
+            if missed or is_waiting or (run.heads and run.count > 1 and not takes_mixed):
                 return 0
             if is_unreadable and any(map(is_unreadable, run.bodies)):
                 return 0
-            if queue.items:  # the first events of a burst travel singly, and may still wait for the loop below
+            if queue.items:  # a member sends the first events of a burst singly, and they may still wait here
                 if grace.is_lagging or queue.has_acknowledged or queue.size > CLIENT_RUN_BYTES_MAX:
                     return 0
-                first = queue.peek_run(run.subject, run.origin, CLIENT_RUN_BYTES_MAX, is_unreadable, run.meta)
-                if len(first) < len(queue.items) or not try_send(run.with_bodies(first)):
+                first = queue.peek_run(run.origin, CLIENT_RUN_BYTES_MAX, functools.partial(may_join, run.subject))
+                if len(first) < len(queue.items) or not try_send(SharedRun.of_envelopes(run.origin, first)):
                     return 0
                 queue.skip(len(first))
-            return sum(part.count for part in itertools.takewhile(try_send, run.client_parts))
+            return sum(part.count for part in itertools.takewhile(try_send, run.client_parts()))
+
+        def may_join(subject: str, event: Envelope) -> bool:
+            """Return whether a queued event may travel in a run that begins with `subject`."""
+            if type(event.body) is not msgspec.Raw or (is_unreadable and is_unreadable(event.body)):
+                return False
+            if event.meta is None:
+                return takes_mixed or event.to == subject
+            return takes_mixed and fits_run(event.meta)
 
         subscription._take_run = pass_on if takes_runs and self._events.observer is None else None
         subscription._reader = weakref.ref(current_runner())
@@ -619,16 +632,16 @@ class ClientSubscriptions:
                 now = self._loop.time()
                 envelope.deadline_ms = max(1, int((queued.deadline_at - now) * 1000))
                 meta[CLOCK] = clock_ms(now)
-            bytes_left, count = CLIENT_RUN_BYTES_MAX - len(event.payload), 1
-            shared = {_HEADERS: meta[_HEADERS]} if takes_headers and _HEADERS in meta else None
-            # An event can start a run only if its meta is just the origin, plus the shared headers.
-            may_run = takes_runs and len(meta) == (2 if shared else 1) and type(event.payload) is msgspec.Raw
-            may_run = may_run and not (is_unreadable and is_unreadable(event.payload))
-            if may_run and (bodies := queue.peek_run(event.subject, event.origin, bytes_left, is_unreadable, shared)):
-                queue.skip(len(bodies))
-                envelope = Envelope(_RUN, event.subject, number, 0, meta, encode([event.payload, *bodies]))
-                meters[event.subject].untimed += len(bodies)
-                count += len(bodies)
+            run = None
+            # Only an event whose meta has gained nothing here can begin a run.
+            may_run = takes_runs and not (missed or queued.deadline_at or queued.is_acknowledged)
+            if may_run and queue.items and may_join(event.subject, queued.envelope):
+                bytes_left = CLIENT_RUN_BYTES_MAX - len(event.payload)
+                if others := queue.peek_run(event.origin, bytes_left, functools.partial(may_join, event.subject)):
+                    queue.skip(len(others))
+                    envelope = envelope_of(run := SharedRun.of_envelopes(event.origin, [queued.envelope, *others]))
+                    meters.count_untimed(collections.Counter(it.to for it in others))
+            count = 1 if run is None else run.count
             is_waiting = True
             if plain_receipts is not None and receipt is not None:
                 plain_receipts.add(receipt)
@@ -640,7 +653,7 @@ class ClientSubscriptions:
                     await (window.wait_capacity(outlet) if is_kept else outlet.wait_capacity())
             except BadRequest as too_large:
                 self._drops.report("event", event.subject, too_large)
-                missed = sum_missed(missed, 1)
+                missed = sum_missed(missed, count)
                 if plain_receipts is not None and receipt is not None:
                     plain_receipts.on_refused()
             except asyncio.CancelledError, Unreachable:
@@ -653,7 +666,10 @@ class ClientSubscriptions:
                 raise
             else:
                 missed = 0
-                session.client.on_delivered(envelope, count)
+                if run is None:
+                    session.client.on_delivered(envelope)
+                else:
+                    session.client.on_run_delivered(count, run.heads, run.origin)
                 window.on_sent(len(envelope.body), count, queue.has_acknowledged)
                 if queue.has_acknowledged and unconfirmed is not None:
                     follows = plain_receipts is not None and _NUMBER in (given or ())

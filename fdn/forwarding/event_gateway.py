@@ -1,8 +1,8 @@
 """The event gateway: it publishes on behalf of clients. `fdn.forwarding.client_subscriptions` subscribes for them.
 
-The node publishes a client's events in their order, with the client's expiry and trace. Consecutive events without
-meta, or with only the same headers, travel in one RUN envelope (a *run*). A receiver that cannot take a whole run gets
-its events singly.
+The node publishes a client's events in their order, with the client's expiry and trace. Consecutive events travel in
+one RUN envelope (a *run*), whatever their subjects, headers and traces. `forward_runs` sends a run as a whole. If it
+cannot, the run's events go on singly, so the steps below know only single events and runs of one subject.
 
 An event that cannot be sent at once goes through its client's *intake* queue, which never waits for a receiver. From
 there it is stored in a durable stream, or enters the *flow* (the ordered queue from this client) of each full receiver:
@@ -23,11 +23,14 @@ the ACK, because clients derive it from their timeout.
 
 import asyncio
 import functools
+from collections.abc import Callable, Collection
 from typing import Any, Final
+
+import msgspec
 
 from fdn.calls.flow_queues import INTAKE, FlowKeys, FlowQueues, WaitingMessage
 from fdn.errors import BadRequest, Error, Overloaded, to_wire
-from fdn.events.event_runs import SharedRun
+from fdn.events.event_runs import Head, SharedRun, fits_run
 from fdn.events.flows import ClientSender
 from fdn.events.pubsub import Events
 from fdn.forwarding.acked_messages import AckedMessages, acknowledgement, is_repeated
@@ -43,7 +46,7 @@ from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.send_options import NO_OPTIONS, SendOptions, options_from_wire
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import start_task
-from fdn.scopes.context import forwarded_scope, one_way_scope, scope_var, unpack_headers
+from fdn.scopes.context import forwarded_scope, one_way_scope, scope_var
 from fdn.settings import Settings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.runs import run_length, split_run
@@ -52,6 +55,10 @@ __all__ = ("EventGateway",)
 
 _ACKNOWLEDGED: Final = ("acknowledged",)  # the flow path of the events that use acknowledged delivery
 _HEADERS: Final = int(MetaKey.HEADERS)
+_HEADS: Final = int(MetaKey.HEADS)
+_HEADS_TYPE: Final = list[tuple[str, dict[int, Any] | None]]
+_TRACE: Final = int(MetaKey.TRACE)
+_EVENT: Final = int(Kind.EVENT)
 _RUN: Final = int(Kind.RUN)  # looking up an enum member costs as much as making an envelope
 
 
@@ -92,32 +99,57 @@ class EventGateway:
         self._storing = 0
         self._runs = ClientRuns(events, queues, self._default_timeout_s, loop, self._start, self._refuse)
         self._drops = events.recorder.drops
+        # Returns whether a client may publish to all these subjects. It reports no denial.
+        self.may_publish: Callable[[Session, Collection[str]], bool] = lambda session, subjects: True
 
     # -- publishing
 
+    def forward_runs(self, session: Session, envelopes: list[Envelope], may_forward: bool) -> None:
+        """Forward the first events of a client's batch, and remove them. Split the mixed runs that remain."""
+        may_forward = may_forward and not self._queues.must_wait(session, INTAKE) and not self._queues.fence.is_shut()
+        rest: list[Envelope] = []
+        for envelope in envelopes:
+            is_mixed = envelope.kind == _RUN and envelope.meta
+            run = _mixed_run(envelope, self._node) if is_mixed else self._run_of(envelope)
+            # Once an event stays, no later one may overtake it.
+            may_forward = may_forward and run is not None and self.may_publish(session, run.subjects)
+            if may_forward := may_forward and self._try_forward(session, run, is_new=True):
+                continue
+            if not is_mixed:
+                rest.append(envelope)
+            elif run is None:
+                session.listener.count_unexpected(session.source, 1)
+            else:
+                rest += (it.envelope for it in run.deliveries)
+        envelopes[:] = rest
+
     def on_run(self, origin: Origin, run: Envelope, ticket: Ticket) -> None:
-        """Handle a client's RUN. A run without credit is split, so that each event counts towards the limit."""
-        headers = run.meta and unpack_headers(run.meta.get(_HEADERS))
-        meta = {_HEADERS: headers} if headers else None
-        if not isinstance(ticket, NoTicket):
-            self.publish(origin, Envelope(_RUN, run.to, meta=meta, body=run.body), ticket)
+        """Handle a client's RUN of one subject. Without credit it is split, so each event counts towards the limit."""
+        assert isinstance(origin, Session)
+        if run.meta:  # it has come in chunks, past `forward_runs`
+            origin.listener.count_unexpected(origin.source, 1)
+        elif not isinstance(ticket, NoTicket):
+            self.publish(origin, Envelope(_RUN, run.to, body=run.body), ticket)
         else:
-            for event in split_run(run, Kind.EVENT, meta):
+            for event in split_run(run, Kind.EVENT):
                 self.publish(origin, event, ticket)
 
     def publish(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Handle a client's EVENT or RUN: forward it at once if possible, or else put it into the intake queue."""
         assert isinstance(origin, Session)
-        origin.client.on_published(envelope, run_length(envelope) if envelope.kind == _RUN else 1)
-        if envelope.meta:
-            name_client(origin.peer, envelope.meta)
         queues = self._queues
         # `must_wait` is true if earlier events of this client are still in the queue.
         if not queues.must_wait(origin, INTAKE):
             # The fence is shut after a stall of this node, until it knows which clients have left.
-            if not queues.fence.is_shut() and self._try_forward(origin, envelope):
+            if not queues.fence.is_shut() and self._try_forward(origin, self._run_of(envelope), is_new=True):
                 return
             self._storing_singly.discard(origin)
+        if envelope.kind == _RUN:
+            origin.client.on_run_published(run_length(envelope), None)
+        else:
+            origin.client.on_published(envelope)
+        if envelope.meta:
+            name_client(origin.peer, envelope.meta)
         # The last batch within the credit may exceed the limit, so only messages without credit are refused.
         if isinstance(ticket, NoTicket) and queues.count_of(origin) >= self._waiting_max:
             self._refuse(origin, envelope, Overloaded("the client has sent more than its credit"))
@@ -137,9 +169,9 @@ class EventGateway:
         may_run = self._events.gate.is_active and has_capacity and session not in self._storing_singly
         if may_run and self._runs.take(session, envelope, self._queues.queued(session, INTAKE.path[0])):
             return
-        if self._try_forward(session, envelope):
+        if self._try_forward(session, self._run_of(envelope), is_new=False):
             return
-        for event in split_run(envelope, Kind.EVENT, envelope.meta) if envelope.kind == _RUN else (envelope,):
+        for event in split_run(envelope, Kind.EVENT) if envelope.kind == _RUN else (envelope,):
             try:
                 await self._publish_one(session, event, message)
             except Error as error:
@@ -182,19 +214,34 @@ class EventGateway:
         except BadRequest:
             return True  # the general path reports the invalid subject
 
-    def _try_forward(self, session: Session, envelope: Envelope) -> bool:
-        """Try the fast path `Publisher.try_forward`. Return False if the message needs the general path."""
-        if envelope.id or envelope.deadline_ms:
-            return False
-        if (meta := envelope.meta) is not None and (len(meta) != 1 or not unpack_headers(meta.get(_HEADERS))):
-            return False
-        if self._no_options is not None or self._events.observer is not None or self._is_behind(session, envelope.to):
-            return False
+    def _run_of(self, envelope: Envelope) -> SharedRun | None:
+        """Return an EVENT, or a RUN of one subject, as a run. Return None if it needs an ACK, or has a deadline."""
         if envelope.kind == _RUN:
-            run = SharedRun(envelope.to, self._node, meta, run_length(envelope), envelope.body)
-        else:
-            run = SharedRun(envelope.to, self._node, meta, 1, None, (envelope.body,))
-        return self._events.publisher.try_forward(run)
+            return SharedRun(envelope.to, self._node, None, run_length(envelope), envelope.body)
+        if envelope.kind != _EVENT or envelope.id or envelope.deadline_ms:
+            return None
+        heads = [(envelope.to, envelope.meta)] if envelope.meta else None
+        return SharedRun(envelope.to, self._node, heads, 1, None, (envelope.body,))
+
+    def _try_forward(self, session: Session, run: SharedRun | None, *, is_new: bool) -> bool:
+        """Send a run to all its receivers, or to none. `is_new` says that the client's meter has yet to record it."""
+        if run is None or self._no_options is not None or self._events.observer is not None:
+            return False
+        if session in self._queues.backlogs and any(self._is_behind(session, it) for it in run.subjects):
+            return False
+        for _, meta in run.heads or ():
+            if meta is not None:
+                if not fits_run(meta):
+                    return False
+                if _TRACE in meta:
+                    session.client.sign(meta)
+        publisher = self._events.publisher
+        if (shares := publisher.shares_of(run)) is None:
+            return False
+        if is_new:
+            session.client.on_run_published(run.count, run.heads)
+        publisher.forward(run, shares)
+        return True
 
     async def _begin_storing(self, session: Session, envelope: Envelope, ticket: Ticket) -> bool:
         """Publish a stream's event in a task, so that many share one sync. Returns False for an ordinary event."""
@@ -301,6 +348,20 @@ class EventGateway:
 
     def _fail(self, session: Session, number: int, error: Error) -> None:
         session.reply(Envelope(Kind.ERROR, "", number, 0, None, encode(to_wire(error, node=self._node))))
+
+
+def _mixed_run(run: Envelope, origin: str) -> SharedRun | None:
+    """Return the events of a RUN with meta, or None if the RUN is malformed."""
+    meta, count = run.meta or {}, run_length(run)
+    heads: list[Head]
+    if _HEADS not in meta:  # the events share their headers
+        heads = [(run.to, {_HEADERS: meta[_HEADERS]} if _HEADERS in meta else None)] * count
+    else:
+        try:
+            heads = msgspec.convert(meta[_HEADS], _HEADS_TYPE)
+        except msgspec.ValidationError:
+            return None
+    return SharedRun(heads[0][0], origin, heads, count, run.body) if len(heads) == count else None
 
 
 def _id_of(envelope: Envelope) -> str | None:

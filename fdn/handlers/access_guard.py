@@ -4,7 +4,7 @@ The guard wraps the handlers of the data plane, so it protects both the dispatch
 without keys has no guard, and pays nothing. Allowed actions are cached until the rules change. Denials are not cached.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final
 
 from fdn.errors import Denied, to_wire
@@ -81,8 +81,7 @@ class AccessGuard:
 
     def _check(self, origin: Origin, act: str, envelope: Envelope) -> Denied | None:
         """Return the denial of an action, or None if it is allowed. Cache an allowed action."""
-        peers = self._allowed.setdefault(act, {})
-        if envelope.to in peers.get(origin.peer, ()):
+        if envelope.to in self.allowed_names(act, origin.peer):
             return None
         is_request = envelope.kind == Kind.CALL and envelope.to in DATA_REQUESTS
         if origin.is_client and (is_request or (act == "serve" and envelope.to.startswith(DURABLE_PREFIX))):
@@ -97,10 +96,18 @@ class AccessGuard:
             if not may_forward:
                 return loss  # never cached, because the receivers change
         if denied is None:
-            if self._cached_count >= _CACHED_MAX:  # clients come and go, each with an id of its own
-                self.clear_cache()
-            allowed = peers.setdefault(origin.peer, set())
-            if len(allowed) < _CACHED_PER_PEER_MAX:
-                allowed.add(envelope.to)
-                self._cached_count += 1
+            self.remember(act, origin.peer, envelope.to)
         return denied
+
+    def allowed_names(self, act: str, peer: str) -> Collection[str]:
+        """Return the cached names to which a peer may do `act`."""
+        return self._allowed.setdefault(act, {}).get(peer, ())
+
+    def remember(self, act: str, peer: str, name: str) -> None:
+        """Cache an allowed action."""
+        if self._cached_count >= _CACHED_MAX:  # clients come and go, each with an id of its own
+            self.clear_cache()
+        allowed = self._allowed.setdefault(act, {}).setdefault(peer, set())
+        if len(allowed) < _CACHED_PER_PEER_MAX:
+            allowed.add(name)
+            self._cached_count += 1

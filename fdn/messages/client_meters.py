@@ -7,7 +7,7 @@ directly. Metrics are kept by given name, because ids and default names change w
 
 import collections
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 import msgspec
@@ -30,6 +30,8 @@ _PARENT_SPAN: Final = int(MetaKey.PARENT_SPAN)
 _TRACE: Final = int(MetaKey.TRACE)
 _CALLER: Final = int(MetaKey.CALLER)
 _EXPORTED: Final = int(MetaKey.EXPORTED)
+
+type _Heads = Iterable[tuple[str, dict[int, Any] | None]] | None  # the subject and the meta of each event
 
 
 class NameFigures:
@@ -125,23 +127,34 @@ class ClientMeter:
         """Record a CAST of this client, or a RUN of `count` casts."""
         self.figures.counts["cast.out"] += count
         if envelope.meta:
-            self._sign(envelope.meta)
+            self.sign(envelope.meta)
             self._all.spans.note("cast.sent", envelope.to.partition("@")[0], envelope.meta, self._all.now(), self)
 
-    def on_published(self, envelope: Envelope, count: int = 1) -> None:
-        """Record an EVENT of this client, or a RUN of `count` events."""
-        self.figures.counts["event.out"] += count
+    def on_published(self, envelope: Envelope) -> None:
+        """Record an EVENT of this client."""
+        self.figures.counts["event.out"] += 1
         if envelope.meta:
-            self._sign(envelope.meta)
-            text = _times(count) + self._all.receivers_of(envelope.to)
+            self.sign(envelope.meta)
+            text = self._all.receivers_of(envelope.to)
             self._all.spans.note("event.sent", envelope.to, envelope.meta, self._all.now(), self, text)
 
-    def on_delivered(self, envelope: Envelope, count: int = 1) -> None:
-        """Record an EVENT, or a RUN of `count` events, that has left for this client."""
-        self.figures.counts["event.in"] += count
+    def on_delivered(self, envelope: Envelope) -> None:
+        """Record an EVENT that has left for this client."""
+        self.figures.counts["event.in"] += 1
         if (meta := envelope.meta) and len(meta) > 1:  # more than its origin
-            text = f"{_times(count)}delivered"
-            self._all.spans.note("event.in", envelope.to, meta, self._all.now(), self, text, meta.get(_ORIGIN, ""))
+            self._all.spans.note("event.in", envelope.to, meta, self._all.now(), self, "delivered", meta[_ORIGIN])
+
+    def on_run_published(self, count: int, heads: _Heads) -> None:
+        """Record a run of this client's events, which `sign` has got."""
+        self.figures.counts["event.out"] += count
+        if heads:
+            self._all.spans.note_all("event.sent", heads, self._all.now(), self, self._all.receivers_of)
+
+    def on_run_delivered(self, count: int, heads: _Heads, origin: str) -> None:
+        """Record a run of events that has left for this client."""
+        self.figures.counts["event.in"] += count
+        if heads:
+            self._all.spans.note_all("event.in", heads, self._all.now(), self, lambda _: "delivered", origin)
 
     def on_refused(self, activity: str, envelope: Envelope, error: BaseException) -> None:
         """Record an event that this client may not publish (`event.out`), or cannot decode (`event.in`)."""
@@ -164,11 +177,7 @@ class ClientMeter:
             meta[_CALLER] = scope.caller
         return meta
 
-    def _sign(self, meta: dict[int, Any]) -> None:
+    def sign(self, meta: dict[int, Any]) -> None:
         """Add this client's name to a cast or event of a sampled trace, for the spans of its handlers."""
         if _TRACE in meta and unpack_trace(meta[_TRACE])[0] and meta[_TRACE][2] & 1:
             meta[_CALLER] = self.name
-
-
-def _times(count: int) -> str:
-    return f"{count} events, " if count > 1 else ""

@@ -23,7 +23,7 @@ import asyncio
 import logging
 import operator
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from typing import Any, Final, TypeVar, cast, get_args
 
 import msgspec
@@ -304,6 +304,12 @@ class MeterTable:
             if len(whole) <= _TARGET_CHARACTERS_MAX:
                 self.known[target] = meter
         return meter
+
+    def count_untimed(self, counts: Mapping[str, int]) -> None:
+        """Count messages that take no time, by target."""
+        known = self.known.get
+        for target, count in counts.items():
+            (known(target) or self[target]).untimed += count
 
     def declare(self, pattern: str) -> None:
         """Reserve a meter for a subscription's pattern, unless the pattern may hold an id."""

@@ -10,7 +10,7 @@ import collections
 import os
 import traceback
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
@@ -18,6 +18,7 @@ import msgspec
 from fdn.errors import Cancelled, DeadlineExceeded, Error, RemoteError
 from fdn.runtime.diagnostics.log_ring import clipped
 from fdn.scopes.context import Scope, new_span, new_trace, received_scope, scope_var
+from fdn.transports.wire.envelope import MetaKey
 from fdn.values.exception_reports import message_of
 from fdn.values.redaction import redacted
 
@@ -47,6 +48,8 @@ _SAMPLES_MIN: Final = 100  # fewer samples have no p99
 _HEADERS_BYTES_MAX: Final = 16 << 20  # for the headers in the whole ring
 _SWEEP_BYTES: Final = _HEADERS_BYTES_MAX // 4  # the bytes of new headers between two sweeps
 _HEADER_OVERHEAD_BYTES: Final = 130  # two strings, and their place in a dict
+_HEADERS: Final = int(MetaKey.HEADERS)
+_TRACESTATE: Final = int(MetaKey.TRACESTATE)
 _rings: "weakref.WeakSet[SpanRing]" = weakref.WeakSet()
 
 
@@ -126,7 +129,7 @@ class SpanRing:
     """One node's recent spans, error groups and symptoms. The arguments are the settings of the section `traces`.
 
     Attributes:
-        entries: The recent spans, in the order of their ends.
+        entries: The recent spans, in the order of their ends. Each is a `RingEntry`, or the arguments of `_passed`.
         notable: The last slow or failed spans, for the black box.
         groups: The error groups, the most recent last.
         symptoms: Symptoms that wait for the `traces` part.
@@ -138,7 +141,7 @@ class SpanRing:
     def __init__(
         self, spans_max: int = 0, slow_min_s: float = float("inf"), kept_per_method: int = 0, groups_max: int = 1
     ) -> None:
-        self.entries: collections.deque[RingEntry] = collections.deque(maxlen=spans_max)
+        self.entries: collections.deque[Any] = collections.deque(maxlen=spans_max)
         self.notable: collections.deque[RingEntry] = collections.deque(maxlen=16)
         self.groups: dict[str, ErrorGroup] = {}
         self.symptoms: collections.deque[Symptom] = collections.deque()
@@ -167,27 +170,46 @@ class SpanRing:
         error: BaseException | None = None,
     ) -> None:
         """Record that a cast or event has passed, if a search can find it by its trace or its headers."""
-        scope = received_scope(meta, 0.0)
-        if scope.trace_id or scope.headers:
-            if not activity.endswith(".in"):  # a sender's record has the ids of the sending span
-                scope = msgspec.structs.replace(scope, span_id=scope.parent_id, parent_id=b"")
-            msgspec.structs.force_setattr(scope, "client", client)
-            failure = None if error is None else _failure_of(error, False)
-            self.entries.append((SpanNote(activity, clipped(target, 300), text), now, 0.0, scope, peer, 0, failure))
+        entry = _passed(activity, now, new_span(), meta, peer, target, text, client)
+        if (scope := entry[3]) is not None and (scope.trace_id or scope.headers):
+            self.entries.append(entry if error is None else (*entry[:6], _failure_of(error, False)))
             self.on_headers(scope)
+
+    def note_all(
+        self,
+        activity: str,
+        heads: Iterable[tuple[str, Mapping[int, Any] | None]],
+        now: float,
+        client: object,
+        text_of: Callable[[str], str],
+        peer: str = "",
+    ) -> None:
+        """Do `note` for each subject with its meta, which is valid. Only `read` builds the spans."""
+        passed = [(activity, now, new_span(), meta, peer, to, text_of(to), client) for to, meta in heads if meta]
+        if passed:
+            self.entries.extend(passed)
+            sizes = list(map(_entry_bytes, passed))
+            self._on_bytes(sum(sizes), max(sizes))
+
+    def read(self, count: int | None = None) -> list[RingEntry]:
+        """Return the ring's spans, or the oldest `count` of them, on any thread."""
+        return [_passed(*it) if type(it[0]) is str else it for it in list(self.entries)[:count]]
 
     def on_headers(self, scope: Scope) -> None:
         """Count the headers of the newest span. The oldest spans leave when the ring's headers near their limit."""
-        size = _headers_bytes(scope)
+        size = _headers_bytes(scope.headers, scope.tracestate)
+        self._on_bytes(size, size)
+
+    def _on_bytes(self, size: int, largest: int) -> None:
         self._unswept_bytes += size
-        if size > self._largest_bytes:
-            self._largest_bytes = size
+        if largest > self._largest_bytes:
+            self._largest_bytes = largest
         if self._unswept_bytes < _SWEEP_BYTES:
             return
         self._unswept_bytes = 0
         if self._largest_bytes * len(self.entries) <= _HEADERS_BYTES_MAX - _SWEEP_BYTES:
             return
-        sizes = [0 if it[3] is None else _headers_bytes(it[3]) for it in list(self.entries)]
+        sizes = list(map(_entry_bytes, list(self.entries)))
         self._largest_bytes = max(sizes)
         excess = sum(sizes) - (_HEADERS_BYTES_MAX - _SWEEP_BYTES)
         for size in sizes:
@@ -285,10 +307,29 @@ class SpanRing:
         self.report(Symptom(cause, kind, trace_id_of(entry), entry))
 
 
-def _headers_bytes(scope: Scope) -> int:
-    size = len(scope.tracestate)
-    if scope.headers:
-        for name, value in scope.headers.items():
+def _passed(
+    activity: str, now: float, span_id: bytes, meta: Mapping[int, Any], peer: str, to: str, text: str, client: object
+) -> RingEntry:
+    """Return the span of a cast or event that has passed this node."""
+    scope = received_scope(meta, 0.0)
+    if not activity.endswith(".in"):  # a sender's record has the ids of the sending span
+        scope = msgspec.structs.replace(scope, span_id=scope.parent_id, parent_id=b"")
+    elif scope.trace_id:
+        scope = msgspec.structs.replace(scope, span_id=span_id)
+    msgspec.structs.force_setattr(scope, "client", client)
+    return SpanNote(activity, clipped(to, 300), text), now, 0.0, scope, peer, 0, None
+
+
+def _entry_bytes(entry: tuple[Any, ...]) -> int:
+    if type(context := entry[3]) is dict:
+        return _headers_bytes(context.get(_HEADERS), context.get(_TRACESTATE, ""))
+    return 0 if context is None else _headers_bytes(context.headers, context.tracestate)
+
+
+def _headers_bytes(headers: Mapping[str, str] | None, tracestate: str) -> int:
+    size = len(tracestate)
+    if headers:
+        for name, value in headers.items():
             size += len(name) + len(value) + _HEADER_OVERHEAD_BYTES
     return size
 

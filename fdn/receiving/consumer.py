@@ -15,7 +15,7 @@ import functools
 import logging
 import threading
 from collections.abc import Awaitable, Callable, Hashable
-from contextvars import Context, copy_context
+from contextvars import Context, Token, copy_context
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Final
 
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
         _client_name: str  # empty for a node's subscription
 
         def close(self) -> object: ...
-        def _enter_scope(self, event: Any) -> bool: ...  # returns whether the event has a trace or headers
+        def _enter_scope(self, event: Any) -> Token[Any] | None: ...  # None without a trace and headers
         def _weight(self, token: Any) -> tuple[int, Series | None]: ...  # the payload's size, and the series
         def _publisher_key(self, token: Any) -> Hashable: ...  # None without one
         def _on_unhandled(self, count: int) -> None: ...  # counts at-most-once events that no handler will finish
@@ -201,8 +201,8 @@ class Consumer:
         enter_scope, thread = source._enter_scope, threading.get_ident() if source._BLOCKS else 0
         while event is not None:
             self._begun += 1
-            has_scope, deliveries, failures, run = enter_scope(event), event._deliveries, 0, event
-            span = begin_span("event.in", event.subject) if has_scope and source._client_name else None
+            scope_token, deliveries, failures, run = enter_scope(event), event._deliveries, 0, event
+            span = begin_span("event.in", event.subject) if scope_token is not None and source._client_name else None
             if thread:
                 self.at_risk[thread] = not deliveries and hasattr(event, "payload")
             while run is not None:
@@ -228,8 +228,10 @@ class Consumer:
                     break
             if thread:
                 del self.at_risk[thread]
+            if scope_token is not None:
+                scope_token.var.reset(scope_token)
             try:
-                if has_scope or source._is_stopping or before != context:
+                if source._is_stopping or before != context:
                     return
             except Exception:  # an incomparable value, so a variable has changed
                 return

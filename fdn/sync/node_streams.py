@@ -203,11 +203,9 @@ class NodeSubscription(OnThreads[Event[T] | G_co]):
 
     _client_name = ""
 
-    def _enter_scope(self, event: Event[T] | Gap | None) -> bool:
+    def _enter_scope(self, event: Event[T] | Gap | None) -> contextvars.Token[Any] | None:
         meta = meta_to_forward(event) if isinstance(event, Event) else {}
-        if meta or event is None:
-            enter(meta)
-        return bool(meta)
+        return enter(meta) if meta or event is None else None
 
     def _weight(self, token: QueuedEvent | None) -> tuple[int, Series | None]:
         return (0, None) if token is None else (len(token.envelope.body), token.series)

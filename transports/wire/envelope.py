@@ -89,6 +89,7 @@ class MetaKey(enum.IntEnum):
     CALLER = 49
     RETURNABLE = 50
     EVENT_ID = 51
+    HEADS = 52
 
 
 class Envelope(msgspec.Struct, array_like=True, gc=False):

@@ -10,12 +10,12 @@ import msgspec
 
 from fdn.transports.wire.envelope import Envelope, Kind
 
-__all__ = ("CAST_RUNS", "EVENT_RUNS", "HEADER_RUNS", "RUN_BYTES_MAX", "bodies_of", "run_length", "split_run")
+__all__ = ("CAST_RUNS", "EVENT_RUNS", "MIXED_RUNS", "RUN_BYTES_MAX", "bodies_of", "run_length", "split_run")
 
 # In a client's HELLO: it accepts a RUN of CASTs. In a node's WELCOME: a client's RUN of CASTs may have headers.
 CAST_RUNS: Final = "cast_runs"
 EVENT_RUNS: Final = "event_runs"  # the feature of nodes and clients that accept a RUN of EVENTs from each other
-HEADER_RUNS: Final = "header_runs"  # the feature for a RUN of EVENTs that share their headers
+MIXED_RUNS: Final = "mixed_runs"  # the feature for a RUN of EVENTs that each have their own subject and meta
 RUN_BYTES_MAX: Final = 128 * 1024  # few bytes can become many objects, and a run is decoded as a whole
 _CAST: Final = int(Kind.CAST)
 _FIXARRAY, _ARRAY16 = 0x90, 0xDC

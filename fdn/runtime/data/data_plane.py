@@ -45,6 +45,7 @@ __all__ = ("OVERTAKEN", "DataPlane", "Handler", "NoTicket", "Origin", "Ticket")
 _log = logging.getLogger(__name__)
 _LATE_REPLY_GRACE_S = 1.0  # for the last replies of a member that has left: the membership update may overtake them
 _OVERDRAFT_REPORT_S = 1.0  # between two facts about a peer that sends without credit
+_EVENTS = Channel.EVENTS
 _SENT = int(Kind.SENT)
 _DELAY_MIN_S = 0.02  # deadlines are checked on arrival only above this queueing delay
 _REPLY_TIME_S = 0.005  # the least time that a reply needs
@@ -167,6 +168,8 @@ class DataPlane:
         on_stream_credit: Called with each CREDIT for a single stream.
         map_shared: Called with the messages of a batch that holds shared-memory handles. Returns the messages that can
             be dispatched.
+        forward_runs: Gets a client's batch of events first, and removes those that it forwards. Its last argument says
+            whether it may forward any.
     """
 
     def __init__(
@@ -221,6 +224,7 @@ class DataPlane:
         self.on_publisher: Callable[[str], None] = lambda node: None
         self.on_stream_credit: Callable[[Origin, Envelope], None] = lambda origin, envelope: None
         self.map_shared: Callable[[Session, list[Envelope]], list[Envelope]] = lambda session, envelopes: envelopes
+        self.forward_runs: Callable[[Session, list[Envelope], bool], None] = lambda session, envelopes, may: None
         self.handlers[Kind.RELAY] = self._on_relay
         self._reply_paths = ReplyPaths(
             greeter.identity.node, self.links, loop, lambda session: self._sessions.close(session)
@@ -397,6 +401,8 @@ class DataPlane:
                 ticket = _Overdraft(session, batch.size)
         if batch.has_handles:
             envelopes[:] = self.map_shared(session, envelopes)  # in place, because the credit refers to the list
+        if channel is _EVENTS and session.is_client and handlers is self.handlers:
+            self.forward_runs(session, envelopes, type(ticket) is FlowTicket and session.filter is None)
         if session.filter is not None:
             session.filter(envelopes)
         # A leading SENT envelope carries the sender's clock in its `id`, from which the delay in transit is estimated.

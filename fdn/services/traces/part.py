@@ -118,7 +118,7 @@ class TracesPart(Part):
         await stop_task(self._task)
 
     def stats(self) -> TraceStats:
-        entries = self._ring.entries
+        entries = self._ring.read(1)
         # Fields 1 and 2 of an entry are its start and its duration, so their sum is the span's end.
         ring_s = self.kernel.loop.time() - sum(entries[0][1:3]) if entries else 0.0
         return TraceStats(ring_s, sum(1 for _ in self._store), self._store.bytes, self._ring.skipped)

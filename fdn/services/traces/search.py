@@ -73,7 +73,7 @@ class RingSearch:
         await asyncio.sleep(self._next_at - loop.time())
         # The first waiter to wake does the pass for all, and fills the `found` that they share.
         if found is self._found:
-            entries = list(self._kernel.recorder.spans.entries)
+            entries = self._kernel.recorder.spans.read()
             found.update(_matching(self._candidates(entries), self._wanted))
             self._wanted, self._found = set(), {}
             self._next_at = loop.time() + min(0.5, len(entries) * _WAIT_PER_ENTRY_S)
