@@ -46,7 +46,8 @@ _OPENING_KINDS: Final = frozenset({Kind.CALL, Kind.CAST, Kind.EVENT})
 _ONE_WAY_KINDS: Final = frozenset({Kind.CAST, Kind.EVENT})
 _ENVELOPES_MAX: Final = 512  # the most messages in one batch
 _BATCH_BYTES_MAX: Final = 64 * 1024
-_RUN_BYTES_MAX: Final = 16 * 1024  # a node forwards a RUN of this size to a client without splitting it
+# By kind, the size of a RUN that a node forwards to a client without splitting it.
+_RUN_BYTES_MAX: Final = {Kind.CAST: 16 * 1024, Kind.EVENT: 60 * 1024}
 _HEAD_BYTES: Final = 5  # the most that MessagePack adds to the subject and the meta of an event in a run
 _WAITING_MAX: Final = 1024  # the queue is full at this many messages, or at `_WAITING_BYTES_MAX`
 _WAITING_BYTES_MAX: Final = 8 * 1024 * 1024
@@ -419,7 +420,7 @@ class ClientSendQueue:
             last = QueuedEnvelope(kind, to, 0, body, 0.0, meta)
             last.heads = {0: (to, meta)}
             self.put(last)
-            self._open, self._open_free_bytes = last, _RUN_BYTES_MAX - size
+            self._open, self._open_free_bytes = last, min(_RUN_BYTES_MAX[kind], self.limits.frame_bytes_max) - size
 
     def adopt(self, former: "ClientSendQueue") -> bool:
         """Put the unsent messages of a lost former connection at the head. Return whether there were any."""

@@ -59,7 +59,7 @@ _SHORT_HEADS: Final = [b"\xc4%c" % size for size in range(_SHORT_BYTES_MAX)]
 _PLAIN_CLASSES: Final = (dict, str, bytes, list, tuple, NoneType, int, float, bytearray, memoryview, msgpack.Timestamp)
 _kind_of: Final = operator.itemgetter(0)
 _new_tuple: Final = tuple.__new__  # a third of the cost of a named tuple's own constructor
-_HEAD_BYTES_MAX: Final = 16 * 1024  # enough for the fields before a body, with their headers
+_HEAD_BYTES_MAX: Final = 64 * 1024  # enough for the fields before a body, with the headers of a whole run
 _ARRAY_OF_ONE: Final = 0x91
 # The MessagePack header of an array with six elements.
 _ENVELOPE_OF_SIX: Final = b"\x96"
@@ -280,12 +280,14 @@ def headers_of(headers: Mapping[str, str] | None) -> Mapping[str, str]:
     """
     if not headers:
         return {}
-    untyped: Mapping[Any, Any] = headers
-    for key, value in untyped.items():
-        if not isinstance(key, str) or not isinstance(value, str):
-            raise BadRequest(f"header {key!r}: {value!r}", hint="headers are a map from str to str")
-        if not _is_utf8(key + value):
-            raise BadRequest(f"header {key!r}: {value!r} is not UTF-8", hint="send such bytes in the payload")
+    try:
+        "".join([*headers, *headers.values()]).encode()
+    except TypeError:
+        key, value = next(it for it in headers.items() if not all(isinstance(text, str) for text in it))
+        raise BadRequest(f"header {key!r}: {value!r}", hint="headers are a map from str to str") from None
+    except UnicodeEncodeError:
+        key, value = next(it for it in headers.items() if not _is_utf8("".join(it)))
+        raise BadRequest(f"header {key!r}: {value!r} is not UTF-8", hint="send such bytes in the payload") from None
     return headers
 
 

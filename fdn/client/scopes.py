@@ -128,8 +128,10 @@ def enter(meta: Mapping[int, Any], deadline_at: float = 0.0, source: object = No
 
     Return the token of the change, or None if the message needs no scope.
     """
-    if _scope() is None and not ((meta or deadline_at) and needs_scope(meta, deadline_at)):
+    if not ((meta or deadline_at) and needs_scope(meta, deadline_at)) and _scope() is None:
         return None
+    if "opentelemetry.sdk.trace" in sys.modules:
+        _scope()  # links the scope to that SDK
     context = _context()
     token: Token[Any] = context.set_scope(context.client_scope(meta, deadline_at, source))
     return token

@@ -27,7 +27,7 @@ def decode_as(kind: Any, may_note: Callable[[], bool] | None) -> Decode:
 
 def decode_with(decoder: "msgspec.msgpack.Decoder[Any]", body: Body) -> Any:
     """Decode a body with a node's decoder, or raise `BadRequest`."""
-    return decode(node_body(body), decoder)
+    return decode(msgspec.Raw(body) if type(body) is bytes else node_body(body), decoder)
 
 
 def decoding(decode_body: Callable[[msgspec.Raw | Parcel], Any]) -> Decode:

@@ -17,7 +17,7 @@ from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
 __all__ = ("CLIENT_RUN_BYTES_MAX", "RUN_EVENTS_MIN", "Head", "SharedRun", "fits_run")
 
-CLIENT_RUN_BYTES_MAX: Final = 16 * 1024  # the limit of every batch to a client, which may have `answers_hwm` queued
+CLIENT_RUN_BYTES_MAX: Final = 60 * 1024  # a listener counts the bytes of larger messages; `answers_hwm` bounds these
 RUN_EVENTS_MIN: Final = 4  # fewer events cost a member less singly than as a run
 _EVENT: Final = int(Kind.EVENT)  # looking up an enum member costs as much as making an envelope
 _CALLER_CHARACTERS_MAX: Final = 100

@@ -393,7 +393,7 @@ class Publisher:
     def describe_receivers(self, subject: str) -> str:
         """Return the receivers of a subject's events, as text for a story."""
         try:
-            route = self.route(subject)
+            route = self._routes.get(subject) or self.route(subject)
         except BadRequest:
             return "invalid subject"
         if not route.nodes and not route.groups:

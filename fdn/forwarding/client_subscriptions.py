@@ -559,7 +559,7 @@ class ClientSubscriptions:
         def try_send(run: SharedRun) -> bool:
             if window.is_closed or run.size > CLIENT_RUN_BYTES_MAX or not outlet.try_send(envelope_of(run)):
                 return False
-            session.client.on_run_delivered(run.count, run.heads, run.origin)
+            session.client.on_run_delivered(run)
             window.on_sent(run.size, run.count)
             meters.count_untimed(run.subjects)
             return True
@@ -669,7 +669,7 @@ class ClientSubscriptions:
                 if run is None:
                     session.client.on_delivered(envelope)
                 else:
-                    session.client.on_run_delivered(count, run.heads, run.origin)
+                    session.client.on_run_delivered(run)
                 window.on_sent(len(envelope.body), count, queue.has_acknowledged)
                 if queue.has_acknowledged and unconfirmed is not None:
                     follows = plain_receipts is not None and _NUMBER in (given or ())

@@ -137,15 +137,15 @@ class EventGateway:
     def publish(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Handle a client's EVENT or RUN: forward it at once if possible, or else put it into the intake queue."""
         assert isinstance(origin, Session)
-        queues = self._queues
+        queues, run = self._queues, self._run_of(envelope)
         # `must_wait` is true if earlier events of this client are still in the queue.
         if not queues.must_wait(origin, INTAKE):
             # The fence is shut after a stall of this node, until it knows which clients have left.
-            if not queues.fence.is_shut() and self._try_forward(origin, self._run_of(envelope), is_new=True):
+            if not queues.fence.is_shut() and self._try_forward(origin, run, is_new=True):
                 return
             self._storing_singly.discard(origin)
-        if envelope.kind == _RUN:
-            origin.client.on_run_published(run_length(envelope), None)
+        if run is not None and envelope.kind == _RUN:
+            origin.client.on_run_published(run)
         else:
             origin.client.on_published(envelope)
         if envelope.meta:
@@ -239,7 +239,7 @@ class EventGateway:
         if (shares := publisher.shares_of(run)) is None:
             return False
         if is_new:
-            session.client.on_run_published(run.count, run.heads)
+            session.client.on_run_published(run)
         publisher.forward(run, shares)
         return True
 

@@ -7,8 +7,8 @@ directly. Metrics are kept by given name, because ids and default names change w
 
 import collections
 import re
-from collections.abc import Callable, Iterable
-from typing import Any, Final
+from collections.abc import Callable, Sequence
+from typing import Any, Final, Protocol
 
 import msgspec
 
@@ -31,7 +31,16 @@ _TRACE: Final = int(MetaKey.TRACE)
 _CALLER: Final = int(MetaKey.CALLER)
 _EXPORTED: Final = int(MetaKey.EXPORTED)
 
-type _Heads = Iterable[tuple[str, dict[int, Any] | None]] | None  # the subject and the meta of each event
+
+class _Run(Protocol):
+    """See `fdn.events.event_runs.SharedRun`."""
+
+    origin: str
+    count: int
+    heads: Sequence[tuple[str, dict[int, Any] | None]] | None
+
+    @property
+    def packed_heads(self) -> msgspec.Raw: ...
 
 
 class NameFigures:
@@ -144,17 +153,19 @@ class ClientMeter:
         if (meta := envelope.meta) and len(meta) > 1:  # more than its origin
             self._all.spans.note("event.in", envelope.to, meta, self._all.now(), self, "delivered", meta[_ORIGIN])
 
-    def on_run_published(self, count: int, heads: _Heads) -> None:
+    def on_run_published(self, run: _Run) -> None:
         """Record a run of this client's events, which `sign` has got."""
-        self.figures.counts["event.out"] += count
-        if heads:
-            self._all.spans.note_all("event.sent", heads, self._all.now(), self, self._all.receivers_of)
+        self.figures.counts["event.out"] += run.count
+        if run.heads:
+            size = len(run.packed_heads)
+            self._all.spans.note_all("event.sent", run.heads, size, self._all.now(), self, self._all.receivers_of)
 
-    def on_run_delivered(self, count: int, heads: _Heads, origin: str) -> None:
+    def on_run_delivered(self, run: _Run) -> None:
         """Record a run of events that has left for this client."""
-        self.figures.counts["event.in"] += count
-        if heads:
-            self._all.spans.note_all("event.in", heads, self._all.now(), self, lambda _: "delivered", origin)
+        self.figures.counts["event.in"] += run.count
+        if run.heads:
+            size, now = len(run.packed_heads), self._all.now()
+            self._all.spans.note_all("event.in", run.heads, size, now, self, lambda _: "delivered", run.origin)
 
     def on_refused(self, activity: str, envelope: Envelope, error: BaseException) -> None:
         """Record an event that this client may not publish (`event.out`), or cannot decode (`event.in`)."""

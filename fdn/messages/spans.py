@@ -48,6 +48,7 @@ _SAMPLES_MIN: Final = 100  # fewer samples have no p99
 _HEADERS_BYTES_MAX: Final = 16 << 20  # for the headers in the whole ring
 _SWEEP_BYTES: Final = _HEADERS_BYTES_MAX // 4  # the bytes of new headers between two sweeps
 _HEADER_OVERHEAD_BYTES: Final = 130  # two strings, and their place in a dict
+_UNPACKED_FACTOR: Final = 32  # the memory of the shortest headers, to their size on the wire
 _HEADERS: Final = int(MetaKey.HEADERS)
 _TRACESTATE: Final = int(MetaKey.TRACESTATE)
 _rings: "weakref.WeakSet[SpanRing]" = weakref.WeakSet()
@@ -179,17 +180,20 @@ class SpanRing:
         self,
         activity: str,
         heads: Iterable[tuple[str, Mapping[int, Any] | None]],
+        packed_bytes: int,
         now: float,
         client: object,
         text_of: Callable[[str], str],
         peer: str = "",
     ) -> None:
-        """Do `note` for each subject with its meta, which is valid. Only `read` builds the spans."""
-        passed = [(activity, now, new_span(), meta, peer, to, text_of(to), client) for to, meta in heads if meta]
-        if passed:
-            self.entries.extend(passed)
-            sizes = list(map(_entry_bytes, passed))
-            self._on_bytes(sum(sizes), max(sizes))
+        """Do `note` for each subject with its meta, which is valid. Only `read` builds the spans.
+
+        `packed_bytes` is the size of `heads` on the wire.
+        """
+        self.entries.extend(
+            [(activity, now, new_span(), meta, peer, to, text_of(to), client) for to, meta in heads if meta]
+        )
+        self._on_bytes(packed_bytes * _UNPACKED_FACTOR)
 
     def read(self, count: int | None = None) -> list[RingEntry]:
         """Return the ring's spans, or the oldest `count` of them, on any thread."""
@@ -197,20 +201,19 @@ class SpanRing:
 
     def on_headers(self, scope: Scope) -> None:
         """Count the headers of the newest span. The oldest spans leave when the ring's headers near their limit."""
-        size = _headers_bytes(scope.headers, scope.tracestate)
-        self._on_bytes(size, size)
+        self._on_bytes(_headers_bytes(scope.headers, scope.tracestate))
 
-    def _on_bytes(self, size: int, largest: int) -> None:
+    def _on_bytes(self, size: int) -> None:
         self._unswept_bytes += size
-        if largest > self._largest_bytes:
-            self._largest_bytes = largest
+        if size > self._largest_bytes:
+            self._largest_bytes = size
         if self._unswept_bytes < _SWEEP_BYTES:
             return
         self._unswept_bytes = 0
         if self._largest_bytes * len(self.entries) <= _HEADERS_BYTES_MAX - _SWEEP_BYTES:
             return
         sizes = list(map(_entry_bytes, list(self.entries)))
-        self._largest_bytes = max(sizes)
+        self._largest_bytes = max(sizes, default=0)
         excess = sum(sizes) - (_HEADERS_BYTES_MAX - _SWEEP_BYTES)
         for size in sizes:
             if excess <= 0:

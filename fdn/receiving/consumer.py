@@ -13,6 +13,7 @@ its own.
 
 import functools
 import logging
+import sys
 import threading
 from collections.abc import Awaitable, Callable, Hashable
 from contextvars import Context, Token, copy_context
@@ -21,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import Error
 from fdn.messages.conflation import Series
-from fdn.messages.handler_spans import begin_span, end_span
+from fdn.messages.handler_spans import SDK, begin_span, end_span
 from fdn.messages.holdups import Holdup
 from fdn.messages.retries_argument import DRAINED_PAUSE_S_MAX, overdue_thread, retries_of, retry_pause_s
 from fdn.receiving.delivery import UNHELD, Outcome, current_runner, mark
@@ -202,7 +203,8 @@ class Consumer:
         while event is not None:
             self._begun += 1
             scope_token, deliveries, failures, run = enter_scope(event), event._deliveries, 0, event
-            span = begin_span("event.in", event.subject) if scope_token is not None and source._client_name else None
+            has_span = scope_token is not None and SDK in sys.modules and source._client_name
+            span = begin_span("event.in", event.subject) if has_span else None
             if thread:
                 self.at_risk[thread] = not deliveries and hasattr(event, "payload")
             while run is not None:

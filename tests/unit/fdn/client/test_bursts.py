@@ -11,7 +11,7 @@ from tests.unit.fdn.client.virtual import Running, World, decode_whole
 def test_a_run_outlasts_its_connection_and_costs_credit_for_each_message():
     outbox, credit = ClientSendQueue(), ConnectionCredit((4, 1000), 1)
     for number, to in enumerate("aaba"):
-        outbox.put_plain(Kind.CAST, to, bytes([number]))
+        outbox.put_one_way(Kind.CAST, to, bytes([number]))
     outbox.on_lost()
     assert len(outbox) == 4
     assert [(it.to, it.body) for it in decode_whole(outbox.next_batch(credit, 0) or b"")] == [

@@ -154,10 +154,10 @@ def test_a_paced_cast_and_its_run_of_followers_outlast_their_connection_and_hold
     path, successor = Path(), Path()
     queue = path.queue(cast(0, LARGE))
     for body in (b"\x01", b"\x02"):
-        queue.put_plain(Kind.CAST, "shop.add", body)
+        queue.put_one_way(Kind.CAST, "shop.add", body)
     path.carry(queue, chunks=1)
     assert queue.has_queued_one_way
-    queue.put_plain(Kind.CAST, "shop.add", b"\x03")
+    queue.put_one_way(Kind.CAST, "shop.add", b"\x03")
     queue.put(call(4, to=PING))
     assert not path.carry(queue, chunks=1)
     queue.on_lost()

@@ -90,9 +90,9 @@ def test_an_exception_after_any_call_leaves_the_counts_of_the_send_queue_right()
         with contextlib.suppress(KeyboardInterrupt):
             sys.setprofile(interrupt)
             for _ in range(2):
-                queue.put_plain(EVENT, "log", b"\x01")
+                queue.put_one_way(EVENT, "log", b"\x01")
             for _ in range(2):
-                queue.put_with_headers(EVENT, "log", b"\x01", {"a": "b"})
+                queue.put_one_way(EVENT, "log", b"\x01", {11: {"a": "b"}})
             queue.next_batch(ConnectionCredit((0, 0), 0), 0.0)
             sys.setprofile(None)
             break

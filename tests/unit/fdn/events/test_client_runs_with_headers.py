@@ -2,9 +2,13 @@
 
 import asyncio
 import collections
+import contextlib
 
 import pytest
 
+import fdn
+from fdn.forwarding.event_gateway import EventGateway
+from fdn.scopes.context import current_scope
 from fdn.testing import Cluster, virtual
 from tests.doubles.plain_clients import omit_feature
 
@@ -20,7 +24,7 @@ async def publish_all(client):
 @virtual
 async def test_each_event_of_a_run_keeps_its_own_headers(is_negotiated, monkeypatch):
     if not is_negotiated:
-        omit_feature(monkeypatch, "header_runs")
+        omit_feature(monkeypatch, "mixed_runs")
     async with Cluster(2) as cluster, cluster.client(0) as sender, cluster.client(0) as near, cluster.client(1) as far:
         subscriptions = [await it.subscribe("a") for it in (near, far, *cluster)]
         for _ in range(2):  # the first burst teaches the node its route
@@ -42,3 +46,52 @@ async def test_the_members_of_a_group_take_turns_within_a_run():
             assert sum(map(len, shares.values())) == len(EVENTS) * (burst + 1)
         assert {len(it) for it in shares.values()} == {len(EVENTS)}
         assert sorted(number for it in shares.values() for number in it) == sorted([*range(len(EVENTS))] * 7)
+
+
+async def publish_unlike(client, count):
+    """Publish events with changing subjects, headers and traces. Return what each handler must see."""
+    sent = []
+    for number in range(count):
+        subject, headers = f"{'ab'[number % 3 == 0]}.{number}", {"n": f"{number}"} if number % 2 else {}
+        with fdn.trace() if number % 5 == 0 else contextlib.nullcontext():
+            await client.publish(subject, number, headers=headers)
+            sent.append((subject, number, headers, trace_id()))
+    return sent
+
+
+def trace_id():
+    scope = current_scope()
+    return b"" if scope is None else scope.trace_id
+
+
+@virtual
+async def test_unlike_events_pass_the_node_together_and_keep_their_own_context(monkeypatch):
+    async with Cluster(1) as cluster, cluster.client() as sender, cluster.client() as receiver:
+        seen = {">": [], "a.*": []}
+        for pattern, own in seen.items():
+
+            async def handle(event, own=own):
+                scope = current_scope()
+                assert dict((scope and scope.headers) or {}) == event.headers
+                own.append((event.subject, event.payload, event.headers, trace_id()))
+
+            await receiver.subscribe(pattern, handle)
+        await sender.publish("warm")
+        await asyncio.sleep(1)
+        seen[">"].clear()
+        singles = []
+        monkeypatch.setattr(EventGateway, "publish", lambda *frame: singles.append(frame))
+        sent = await publish_unlike(sender, 300)
+        await asyncio.sleep(1)
+        assert seen == {">": sent, "a.*": [it for it in sent if it[0].startswith("a.")]}
+        assert not singles
+
+
+@virtual
+async def test_unlike_events_keep_their_order_where_some_must_wait():
+    async with Cluster(2) as cluster, cluster.client(0) as sender, cluster.client(0) as receiver:
+        everything = await receiver.subscribe("*.*")
+        grouped = await cluster[1].subscribe("b.*", queue="q")  # another node's group needs the general path
+        sent = await publish_unlike(sender, 200)
+        assert [(await everything.next(5)).payload for _ in sent] == list(range(200))
+        assert [(await grouped.next(5)).payload for _ in range(0, 200, 3)] == list(range(0, 200, 3))

@@ -295,7 +295,7 @@ async def test_a_burst_passes_the_queue_of_a_client_that_keeps_up(from_client, m
 
 def test_all_clients_share_the_encoded_parts_of_a_run():
     small, large = run_of([bytes(100)] * 100), run_of([b"%100d" % number for number in range(500)])
-    assert [part.packed for part in small.client_parts] == [small.packed]
-    assert [body for part in large.client_parts for body in part.bodies] == large.bodies
-    assert all(part.size <= CLIENT_RUN_BYTES_MAX for part in large.client_parts)
-    assert large.client_parts[0].packed is large.client_parts[0].packed
+    assert [part.packed for part in small.client_parts()] == [small.packed]
+    assert [body for part in large.client_parts() for body in part.bodies] == large.bodies
+    assert all(part.size <= CLIENT_RUN_BYTES_MAX for part in large.client_parts())
+    assert next(large.client_parts()).packed is next(large.client_parts()).packed
