@@ -156,7 +156,7 @@ class SpanRing:
         self._quotas: dict[str, tuple[float, float]] = {}
         self._p99s: dict[Any, tuple[float, float]] = {}  # by meter: the value, and when it expires
         self._unswept_bytes = 0
-        self._largest_bytes = 0  # no span in the ring has more bytes of headers
+        self._largest_bytes = 0  # the most bytes of headers in a span of the ring; for a run, its average
         _rings.add(self)
 
     def note(
@@ -190,10 +190,10 @@ class SpanRing:
 
         `packed_bytes` is the size of `heads` on the wire.
         """
-        self.entries.extend(
-            [(activity, now, new_span(), meta, peer, to, text_of(to), client) for to, meta in heads if meta]
-        )
-        self._on_bytes(packed_bytes * _UNPACKED_FACTOR)
+        passed = [(activity, now, new_span(), meta, peer, to, text_of(to), client) for to, meta in heads if meta]
+        if passed:
+            self.entries.extend(passed)
+            self._on_bytes(packed_bytes * _UNPACKED_FACTOR, len(passed))
 
     def read(self, count: int | None = None) -> list[RingEntry]:
         """Return the ring's spans, or the oldest `count` of them, on any thread."""
@@ -203,10 +203,10 @@ class SpanRing:
         """Count the headers of the newest span. The oldest spans leave when the ring's headers near their limit."""
         self._on_bytes(_headers_bytes(scope.headers, scope.tracestate))
 
-    def _on_bytes(self, size: int) -> None:
+    def _on_bytes(self, size: int, spans: int = 1) -> None:
         self._unswept_bytes += size
-        if size > self._largest_bytes:
-            self._largest_bytes = size
+        if size > self._largest_bytes * spans:
+            self._largest_bytes = size // spans
         if self._unswept_bytes < _SWEEP_BYTES:
             return
         self._unswept_bytes = 0

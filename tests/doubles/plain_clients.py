@@ -1,5 +1,7 @@
 """Makes the Python client as plain as the specification allows, so that a test reaches a node's fallbacks."""
 
+import collections
+
 from fdn.client import connection, handshake
 
 
@@ -15,4 +17,4 @@ def omit_feature(monkeypatch, feature):
 
 def send_no_runs(monkeypatch):
     """Let clients send each cast and event in an envelope of its own."""
-    monkeypatch.setattr("fdn.client.client_send_queue._RUN_BYTES_MAX", 0)
+    monkeypatch.setattr("fdn.client.client_send_queue._RUN_BYTES_MAX", collections.Counter())
