@@ -402,7 +402,12 @@ class DataPlane:
         if batch.has_handles:
             envelopes[:] = self.map_shared(session, envelopes)  # in place, because the credit refers to the list
         if channel is _EVENTS and session.is_client and handlers is self.handlers:
-            self.forward_runs(session, envelopes, type(ticket) is FlowTicket and session.filter is None)
+            try:
+                self.forward_runs(session, envelopes, type(ticket) is FlowTicket and session.filter is None)
+            except Exception:  # as below, but some of the events may have left, so the batch must not go on
+                self._handler_faults += 1
+                _log.exception("forwarding a batch of events failed", extra={"peer": session.peer})
+                envelopes.clear()
         if session.filter is not None:
             session.filter(envelopes)
         # A leading SENT envelope carries the sender's clock in its `id`, from which the delay in transit is estimated.

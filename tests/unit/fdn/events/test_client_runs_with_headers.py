@@ -7,6 +7,8 @@ import contextlib
 import pytest
 
 import fdn
+from fdn.client.client_send_queue import QueuedEnvelope
+from fdn.client.codec import Kind, Meta
 from fdn.forwarding.event_gateway import EventGateway
 from fdn.scopes.context import current_scope
 from fdn.testing import Cluster, virtual
@@ -95,3 +97,20 @@ async def test_unlike_events_keep_their_order_where_some_must_wait():
         sent = await publish_unlike(sender, 200)
         assert [(await everything.next(5)).payload for _ in sent] == list(range(200))
         assert [(await grouped.next(5)).payload for _ in range(0, 200, 3)] == list(range(0, 200, 3))
+
+
+@pytest.mark.parametrize("heads", [None, [], [["a", None]], [["a", None], [1, None]], [["a", None], ["a", 1]]])
+@virtual
+async def test_a_run_with_malformed_heads_costs_only_itself(heads):
+    async with Cluster(1) as cluster, cluster.client() as sender:
+        events = await cluster[0].subscribe("a")
+        await sender.publish("a", 0)
+        await sender.flush()
+        run = QueuedEnvelope(Kind.RUN, "a", 0, b"\x92\x01\x02", meta={Meta.HEADS: heads})
+        queue = sender._core.connection.links["events"].send_queue
+        queue._data.append(run)
+        queue._data_count += 1
+        queue._data_bytes += len(run.body)
+        await sender.publish("a", 3)
+        assert [(await events.next(5)).payload for _ in range(2)] == [0, 3]
+        assert cluster[0]._kernel.data.stats().handler_faults == 0

@@ -54,6 +54,23 @@ async def test_a_narrow_deny_withholds_only_its_subjects_from_a_wide_subscriptio
         assert "may not subscribe 'ev.>'" in caplog.text
 
 
+@pytest.mark.parametrize("rule", ["deny shop publish ev.payroll.*", "deny n2 publish ev.payroll.*"])
+@virtual
+async def test_a_denied_subject_inside_a_burst_costs_only_its_own_events(keys, rule):
+    for line in ("allow shop all >", rule):
+        keys.set_rule(Rule.parse(line))
+    async with two_nodes(keys) as cluster:
+        seen, client = [], cluster.client(cluster[1], key_file=keys.of("shop"))
+        await cluster[0].subscribe("ev.>", seen.append)
+        for burst in range(2):  # the second burst finds open links
+            for number in range(100 * burst, 100 * burst + 100):
+                await client.publish(f"ev.{'payroll' if number % 10 == 5 else 'web'}.{number}", number)
+            await asyncio.sleep(1)
+        assert seen == [it for it in range(200) if it % 10 != 5]
+        with pytest.raises(fdn.Denied, match=r"ev\.payroll"):
+            await client.flush()
+
+
 @virtual
 async def test_a_running_node_suspends_a_service_while_a_rule_denies_it(keys):
     app, casts = fdn.App(), []
