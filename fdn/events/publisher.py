@@ -11,6 +11,7 @@ A `Parcel` is a body with attached buffers. A *borrowed* buffer still belongs to
 
 import asyncio
 import functools
+import itertools
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
@@ -510,10 +511,14 @@ def _describe(nodes: int, groups: int) -> str:
 
 def _send_run(run: SharedRun, connection: Connection) -> None:
     """Send a client's events to another node. The events of a run between members differ only in their bodies."""
-    if run.heads is not None or run.count < RUN_EVENTS_MIN:
-        for (subject, meta), body in zip(run.all_heads, run.bodies, strict=True):
-            connection.send(Envelope(_EVENT, subject, 0, 0, meta, body))
-        return
-    rest, longest = iter(run.bodies), max(map(len, run.bodies))
-    for body in rest:
-        connection.send_plain(_EVENT, run.subject, body).fill(rest, longest)
+    start = 0
+    for (subject, meta), alike in itertools.groupby(run.all_heads):
+        bodies = run.bodies[start : start + len(list(alike))]
+        start += len(bodies)
+        if meta is not None or len(bodies) < RUN_EVENTS_MIN:
+            for body in bodies:
+                connection.send(Envelope(_EVENT, subject, 0, 0, meta, body))
+            continue
+        rest, longest = iter(bodies), max(map(len, bodies))
+        for body in rest:
+            connection.send_plain(_EVENT, subject, body).fill(rest, longest)
