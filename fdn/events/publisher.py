@@ -12,7 +12,7 @@ A `Parcel` is a body with attached buffers. A *borrowed* buffer still belongs to
 import asyncio
 import functools
 import itertools
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import BadRequest, Error
@@ -344,7 +344,9 @@ class Publisher:
         for place, (subject, _) in enumerate(run.all_heads):
             for receiver in receivers_of[subject]:
                 places.setdefault(receiver, []).append(place)
-        return [(receiver, run[own]) for receiver, own in places.items()]
+        if _may_regroup(places):
+            return [(receiver, run[own]) for receiver, own in places.items()]
+        return [(it, run[at : at + 1]) for at, (subject, _) in enumerate(run.all_heads) for it in receivers_of[subject]]
 
     def _ready_receivers(
         self, route: SubjectRoute, here: SubjectSubscriptions, subject: str, run: SharedRun
@@ -507,6 +509,20 @@ def _in_scope(headers: Mapping[str, str] | None, send: Callable[..., Awaitable[i
 def _describe(nodes: int, groups: int) -> str:
     counts = (nodes, "node(s)"), (groups, "queue group(s)")
     return "to " + " and ".join(f"{count} {what}" for count, what in counts if count)
+
+
+def _may_regroup(receivers: Iterable[_Receiver]) -> bool:
+    """Return whether each receiver may get its share of a run at once, before the next receiver gets its own.
+
+    That would reorder the events of a subscription in two queue groups, and the handlers of this node's own program.
+    """
+    subscriptions: list[Subscription[Any]] = []
+    for receiver in receivers:
+        if isinstance(receiver, LocalQueueGroup):
+            subscriptions += receiver.members
+        elif isinstance(receiver, Subscription):
+            subscriptions.append(receiver)
+    return len(set(subscriptions)) == len(subscriptions) and all(it._is_for_client for it in subscriptions)
 
 
 def _send_run(run: SharedRun, connection: Connection) -> None:

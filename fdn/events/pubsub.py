@@ -394,7 +394,7 @@ class Events:
         targets: Sequence[Subscription[Any]] = local.plain
         if meta is not None and _GROUPS in meta:
             targets = self._targets_of_groups(local, meta)
-            if len(meta) == 1:
+            if len(meta) == 1 and type(envelope.body) is msgspec.Raw:
                 envelope.meta = None  # the handler needs no scope
         if not targets:
             self._count_unwanted(envelope.to, 1, is_for_group=_GROUPS in (meta or ()))

@@ -49,7 +49,7 @@ from fdn.scopes.background import start_task
 from fdn.scopes.context import forwarded_scope, one_way_scope, scope_var
 from fdn.settings import Settings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
-from fdn.transports.wire.runs import run_length, split_run
+from fdn.transports.wire.runs import RUN_BYTES_MAX, run_length, split_run
 
 __all__ = ("EventGateway",)
 
@@ -109,13 +109,15 @@ class EventGateway:
         may_forward = may_forward and not self._queues.must_wait(session, INTAKE) and not self._queues.fence.is_shut()
         rest: list[Envelope] = []
         for envelope in envelopes:
-            is_mixed = envelope.kind == _RUN and envelope.meta
-            run = _mixed_run(envelope, self._node) if is_mixed else self._run_of(envelope)
+            run_meta = envelope.meta if envelope.kind == _RUN else None
+            run = _mixed_run(envelope, self._node) if run_meta else self._run_of(envelope)
+            if run is not None and run_meta and _HEADS not in run_meta:  # each head would repeat the shared headers
+                may_forward = may_forward and run.count * len(encode(run_meta)) <= RUN_BYTES_MAX
             # Once an event stays, no later one may overtake it.
             may_forward = may_forward and run is not None and self.may_publish(session, run.subjects)
             if may_forward := may_forward and self._try_forward(session, run, is_new=True):
                 continue
-            if not is_mixed:
+            if not run_meta:
                 rest.append(envelope)
             elif run is None:
                 session.listener.count_unexpected(session.source, 1)
@@ -220,7 +222,8 @@ class EventGateway:
             return SharedRun(envelope.to, self._node, None, run_length(envelope), envelope.body)
         if envelope.kind != _EVENT or envelope.id or envelope.deadline_ms:
             return None
-        heads = [(envelope.to, envelope.meta)] if envelope.meta else None
+        # An event with attachments has an empty meta, by which its receivers know that its body is a `Parcel`.
+        heads = None if envelope.meta is None else [(envelope.to, envelope.meta)]
         return SharedRun(envelope.to, self._node, heads, 1, None, (envelope.body,))
 
     def _try_forward(self, session: Session, run: SharedRun | None, *, is_new: bool) -> bool:

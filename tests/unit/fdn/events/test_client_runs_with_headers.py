@@ -114,3 +114,33 @@ async def test_a_run_with_malformed_heads_costs_only_itself(heads):
         await sender.publish("a", 3)
         assert [(await events.next(5)).payload for _ in range(2)] == [0, 3]
         assert cluster[0]._kernel.data.stats().handler_faults == 0
+
+
+@virtual
+async def test_a_run_keeps_its_order_for_overlapping_groups_and_across_the_handlers_of_a_node():
+    async with Cluster(1) as cluster, cluster.client() as sender, cluster.client() as receiver:
+        wide, own = [], []
+        await receiver.subscribe("x.*", lambda event: wide.append(event.payload), queue="g")
+        await receiver.subscribe("x.eu", lambda event: None, queue="g")
+        for subject in ("y.us", "y.eu"):
+            await cluster[0].subscribe(subject, own.append)
+        for prefix in "xy":
+            for number in range(40):
+                await sender.publish(f"{prefix}.{('us', 'eu')[number % 2]}", number)
+            await asyncio.sleep(1)
+        assert len(wide) >= 20
+        assert wide == sorted(wide)
+        assert own == list(range(40))
+
+
+@virtual
+async def test_a_queue_group_gets_a_members_event_with_attachments():
+    async with Cluster(2) as cluster:
+        seen = []
+        await cluster[1].subscribe("a", seen.append, queue="handler")
+        events = await cluster[1].subscribe("b", queue="iterator")
+        for _ in range(3):
+            for subject in "ab":
+                await cluster[0].publish(subject, {"x": bytes(70_000)})
+            assert len((await events.next(5)).payload["x"]) == 70_000
+        assert len(seen) == 3
