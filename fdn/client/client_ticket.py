@@ -31,7 +31,7 @@ from fdn.client.session_lease import ClientLease
 from fdn.coordination.job_queue.dead_letter_queue import CONFIRMS_ITEMS
 from fdn.coordination.locks.claim_ticket import ClaimSpec, ClaimTicket, InterruptibleSleep, lost_hold_error
 from fdn.coordination.locks.lease import Lease, LeaseState
-from fdn.errors import Conflict, Error, Overloaded, Unreachable
+from fdn.errors import UNANSWERED, Conflict, Error, Overloaded, Unreachable
 from fdn.system_requests.retry import with_retries
 
 if TYPE_CHECKING:
@@ -42,6 +42,7 @@ __all__ = ("ClientTicket",)
 _ENTER: Final = 1  # the sequence numbers of a claim's requests, counted from `ClientLease.acknowledged`
 _LEAVE: Final = 2
 _WITHDRAW: Final = 3
+_LATE_WITHDRAWAL_S: Final = 0.5  # the caller's wait for a withdrawal in an outage; it then goes on in the background
 _WATCH_AFTER_S: Final = 0.05  # a shorter hold sends no long poll for its revocation
 
 
@@ -87,9 +88,12 @@ class ClientTicket(ClaimTicket):
                 wanted = wanted._replace(party=CONFIRMS_ITEMS)
         # Set before the request, because the cluster may have the claim even if the request raises.
         self._may_exist = True
-        exists = self._may_exist = self._update(
-            await self._send_deduplicated("enter", _ENTER, limit_s, **wanted._asdict())
-        )
+        try:
+            claim = await self._send_deduplicated("enter", _ENTER, limit_s, **wanted._asdict())
+        except UNANSWERED:
+            self._limit_s = min(self._limit_s, _LATE_WITHDRAWAL_S)
+            raise
+        exists = self._may_exist = self._update(claim)
         # A token of 0 means that the claim still waits.
         self.is_unseen = exists and not self.token and wanted.party == CONFIRMS_ITEMS
         return exists

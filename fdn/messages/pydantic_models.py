@@ -109,12 +109,14 @@ class ModelPlan(NamedTuple):
         is_transparent: Whether its dump is its fields as they are, at each level, so that a sender needs no dump.
         flat_keys: The keys whose values hold no model and no secret.
         classes: The class, and the models that it holds at any level.
+        serializer: The serializer of the class, which `model_rebuild` replaces.
     """
 
     by_alias: bool
     is_transparent: bool
     flat_keys: frozenset[str]
     classes: frozenset[Any]
+    serializer: object
 
 
 def is_model(kind: object) -> bool:
@@ -205,7 +207,7 @@ def dump_model(model: Any, *, for_json: bool = False) -> Any:
         ValueError: A serializer of the model has failed.
     """
     if not for_json:
-        if (plan := plan_of(model.__class__)).is_transparent:
+        if (plan := plan_of(model.__class__)).is_transparent and plan.serializer is model.__pydantic_serializer__:
             try:
                 return _own_fields(model, plan.classes)
             except _Undeclared:
@@ -433,7 +435,7 @@ def plan_of(cls: Any) -> ModelPlan:
     classes = frozenset((cls, *filter(is_model, (it.get("cls") for it in schemas))))
     is_transparent = by_alias and not has_serializers and all(_is_transparent(it, classes) for it in classes)
     flat = {key for key, (_, info) in fields_by_key(cls).items() if not has_serializers and is_flat(info.annotation)}
-    return ModelPlan(by_alias, is_transparent, frozenset(flat), classes)
+    return ModelPlan(by_alias, is_transparent, frozenset(flat), classes, cls.__pydantic_serializer__)
 
 
 def _is_transparent(cls: Any, models: frozenset[Any]) -> bool:

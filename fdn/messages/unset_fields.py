@@ -123,6 +123,8 @@ def is_flat(annotation: Any, models: Collection[type] = ()) -> bool:
     origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
     if origin is typing.Annotated:
         return is_flat(arguments[0], models)
+    if origin is dict and arguments and not is_flat(arguments[0]):  # no receiver can read a model as a key
+        return False
     if origin in (typing.Union, types.UnionType, list, tuple, dict):
         return bool(arguments) and all(is_flat(it, models) for it in arguments)
     if isinstance(annotation, enum.EnumType):

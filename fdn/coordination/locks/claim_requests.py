@@ -211,6 +211,8 @@ class ClaimRequests:
         if (newest := self._newest_claims.get(request.session)) is None:
             return 0
         sequence, outcome = newest
+        if 0 < sequence <= request.acknowledged:  # an earlier claim of the session
+            return 0
         if (number := await asyncio.shield(outcome)) is not None or not sequence:
             return number or 0
         # A command with the entry's sequence number gets the entry's result. If the entry has not been applied, this

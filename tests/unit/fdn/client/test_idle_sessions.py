@@ -151,3 +151,16 @@ async def test_idle_sessions_are_few_and_end(end):
         await (client.close() if end == "close" else cluster.advance(20))
         assert not sessions(cluster)
         assert not client._background
+
+
+@virtual
+async def test_a_lock_with_an_idle_session_keeps_its_timeout_in_an_outage():
+    async with Cluster(3) as cluster:
+        client, now = cluster.client(0), asyncio.get_running_loop().time
+        await use(client.lock("it"))
+        for place in (1, 2):
+            cluster.pause(place)
+        began = now()
+        with pytest.raises(fdn.Error):
+            await use(client.lock("it", timeout=5))
+        assert now() - began < 6  # virtual seconds

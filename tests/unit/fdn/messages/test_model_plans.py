@@ -13,6 +13,7 @@ import pytest
 from pydantic import BaseModel, Field
 
 from fdn.client import codec
+from fdn.errors import BadRequest
 from fdn.messages.encoding import encode_fields, encode_inline
 from fdn.messages.payloads import decode, decoder_of, encode, encode_value
 from fdn.messages.pydantic_models import model_dump, reveal_secrets
@@ -137,3 +138,24 @@ def test_an_open_place_beside_a_model_gets_all_fields_with_text_keys(value, kind
     other, line = vars(arrived).values() if isinstance(arrived, Pair) else msgspec.structs.astuple(arrived)
     assert [*other.items()] == [("Count", 1), ("data", b""), ("numbers", [])]
     assert line.model_fields_set == set()
+
+
+def test_a_model_as_a_key_is_refused_at_the_sender():
+    class Key(BaseModel, frozen=True):
+        sku: str
+
+    class Cart(BaseModel):
+        counts: dict[Key, int]
+
+    with pytest.raises(BadRequest):
+        encode_value(Cart(counts={Key(sku="a"): 1}), always_note)
+
+
+def test_a_field_that_a_rebuild_excludes_stays_with_the_sender():
+    class Login(BaseModel):
+        password: str
+
+    assert decode(encode_value(Login(password="p"), always_note)) == {"password": "p"}
+    Login.model_fields["password"].exclude = True
+    Login.model_rebuild(force=True)
+    assert decode(encode_value(Login(password="p"), always_note)) == {}
