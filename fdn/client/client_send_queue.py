@@ -105,7 +105,7 @@ class QueuedEnvelope:
     Attributes:
         dropped: Set it to cancel the envelope before it is sent.
         run: The bodies of all messages that the entry stands for, beginning with `body`.
-        heads: By place in `run`, the target and the meta of each message. None unless further messages may join.
+        heads: By place in `run`, the subject and the meta of each event. None if all have `to` and `meta`.
     """
 
     __slots__ = ("body", "deadline_at", "dropped", "heads", "kind", "meta", "number", "on_sent", "run", "to")
@@ -134,11 +134,11 @@ class QueuedEnvelope:
 
     def packed_run(self, may_mix: bool, pack: Callable[[Any], bytes]) -> list[bytes]:
         """Return the envelopes of several messages. `may_mix` says whether the node takes a run of unlike events."""
-        heads = list((self.heads or {}).values())[: len(self.run)]
-        if heads.count(heads[0]) == len(heads) and not (self.meta and self.kind == Kind.EVENT):
-            return [envelope(Kind.RUN, self.to, 0, 0, self.meta, array(self.run), pack)]
+        if self.heads is None:
+            return [array(self.run, envelope(Kind.RUN, self.to, 0, 0, self.meta, b"", pack))]
+        heads = list(self.heads.values())[: len(self.run)]
         if may_mix:
-            return [envelope(Kind.RUN, self.to, 0, 0, {Meta.HEADS: heads}, array(self.run), pack)]
+            return [array(self.run, envelope(Kind.RUN, self.to, 0, 0, {Meta.HEADS: heads}, b"", pack))]
         return [envelope(self.kind, to, 0, 0, meta, self.run[at], pack) for at, (to, meta) in enumerate(heads)]
 
     def left_ms(self, now: float) -> int:
@@ -402,25 +402,27 @@ class ClientSendQueue:
         """
         if not self._keeps_notes:
             body = without_notes(body)
-        last = self._open
-        size = len(body) + len(to) + (len(self._pack(meta)) if meta else 0) + _HEAD_BYTES
-        if (
-            last is not None
-            and last.heads is not None
-            and size <= self._open_free_bytes
-            and (place := len(last.run)) < _ENVELOPES_MAX
-            and (kind == Kind.EVENT or (to == last.to and meta == last.meta))
-        ):
-            last.heads[place] = to, meta  # by place, so that an interrupted sender leaves no head without a body
-            self._open_free_bytes -= size
-            self._data_bytes += len(body)
-            self._data_count += 1
-            last.run.append(body)
-        else:
-            last = QueuedEnvelope(kind, to, 0, body, 0.0, meta)
-            last.heads = {0: (to, meta)}
-            self.put(last)
-            self._open, self._open_free_bytes = last, min(_RUN_BYTES_MAX[kind], self.limits.frame_bytes_max) - size
+        last, size = self._open, len(body) + _HEAD_BYTES + len(to)
+        if meta is not None:
+            size += len(self._pack(meta))
+        if last is None or size > self._open_free_bytes or len(last.run) >= _ENVELOPES_MAX:
+            self._open_run(kind, to, body, meta, size)
+            return
+        if last.heads or to != last.to or meta != last.meta or (meta is not None and kind == Kind.EVENT):
+            if kind == Kind.CAST:
+                self._open_run(kind, to, body, meta, size)
+                return
+            last.heads = last.heads or dict.fromkeys(range(len(last.run)), (last.to, last.meta))
+            last.heads[len(last.run)] = to, meta  # by place, so that an interrupted sender shifts no head
+        self._open_free_bytes -= size
+        self._data_bytes += len(body)
+        self._data_count += 1
+        last.run.append(body)
+
+    def _open_run(self, kind: int, to: str, body: bytes, meta: Mapping[int, Any] | None, size: int) -> None:
+        self.put(first := QueuedEnvelope(kind, to, 0, body, 0.0, meta))
+        self._open_free_bytes = min(_RUN_BYTES_MAX[kind], self.limits.frame_bytes_max) - size
+        self._open = first
 
     def adopt(self, former: "ClientSendQueue") -> bool:
         """Put the unsent messages of a lost former connection at the head. Return whether there were any."""

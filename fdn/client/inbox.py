@@ -111,7 +111,7 @@ class EncodedEvent(ClientEvent[Any]):
         # For speed, `tuple.__new__` bypasses the named tuple's constructor.
         event = tuple.__new__(ClientEvent, (subject, payload, origin, missed, {**headers}, redelivered))
         if attributes := self.__dict__:
-            event.__dict__.update(attributes)
+            event.__dict__ = attributes.copy()
         return event
 
 

@@ -421,9 +421,9 @@ class BaseSubscription(EventSource[ClientEvent[Decoded]]):
         return self._client.name
 
     def _enter_scope(self, event: ClientEvent | None) -> contextvars.Token[Any] | None:
-        if event is None or event._trace_meta:
-            return enter({} if event is None else event._trace_meta, 0.0, self._client._cluster)
-        return None
+        if event is None:
+            return enter({})
+        return enter(meta, 0.0, self._client._cluster) if (meta := event._trace_meta) else None
 
     def _weight(self, token: EncodedEvent | None) -> tuple[int, Series | None]:
         return (0, None) if token is None else (len(token.payload), token._series)

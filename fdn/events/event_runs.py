@@ -116,6 +116,11 @@ class SharedRun:
         return collections.Counter(map(_subject_of, self.heads))
 
     @functools.cached_property
+    def metas(self) -> Sequence[dict[int, Any]]:
+        """The meta of each event that has one."""
+        return [meta for _, meta in self.heads or () if meta]
+
+    @functools.cached_property
     def deliveries(self) -> Sequence[QueuedEvent]:
         """The single events, for a subscription that cannot take a run."""
         return [

@@ -7,14 +7,15 @@ directly. Metrics are kept by given name, because ids and default names change w
 
 import collections
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, Protocol
 
 import msgspec
 
 from fdn.messages.message_metrics import OTHER, Meter, Recorder
+from fdn.messages.spans import PassedRun
 from fdn.metrics.histogram import HistogramMetric
-from fdn.scopes.context import Scope, unpack_trace
+from fdn.scopes.context import Scope, new_span, unpack_trace
 from fdn.transports.wire.envelope import Envelope, MetaKey
 from fdn.transports.wire.handshake import Identity
 
@@ -37,8 +38,11 @@ class _Run(Protocol):
 
     origin: str
     count: int
-    heads: Sequence[tuple[str, dict[int, Any] | None]] | None
 
+    @property
+    def metas(self) -> Sequence[object]: ...
+    @property
+    def subjects(self) -> Mapping[str, int]: ...
     @property
     def packed_heads(self) -> msgspec.Raw: ...
 
@@ -156,16 +160,19 @@ class ClientMeter:
     def on_run_published(self, run: _Run) -> None:
         """Record a run of this client's events, which `sign` has got."""
         self.figures.counts["event.out"] += run.count
-        if run.heads:
-            size = len(run.packed_heads)
-            self._all.spans.note_all("event.sent", run.heads, size, self._all.now(), self, self._all.receivers_of)
+        if run.metas:
+            texts = dict(zip(run.subjects, map(self._all.receivers_of, run.subjects), strict=True))
+            self._note_run("event.sent", run, texts, "")
 
     def on_run_delivered(self, run: _Run) -> None:
         """Record a run of events that has left for this client."""
         self.figures.counts["event.in"] += run.count
-        if run.heads:
-            size, now = len(run.packed_heads), self._all.now()
-            self._all.spans.note_all("event.in", run.heads, size, now, self, lambda _: "delivered", run.origin)
+        if run.metas:
+            self._note_run("event.in", run, {}, run.origin)
+
+    def _note_run(self, activity: str, run: _Run, texts: Mapping[str, str], peer: str) -> None:
+        now, count = self._all.now(), len(run.metas)
+        self._all.spans.note_all(PassedRun(activity, now, run.packed_heads, count, texts, peer, self, new_span()))
 
     def on_refused(self, activity: str, envelope: Envelope, error: BaseException) -> None:
         """Record an event that this client may not publish (`event.out`), or cannot decode (`event.in`)."""

@@ -10,7 +10,7 @@ import collections
 import os
 import traceback
 import weakref
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
@@ -18,13 +18,13 @@ import msgspec
 from fdn.errors import Cancelled, DeadlineExceeded, Error, RemoteError
 from fdn.runtime.diagnostics.log_ring import clipped
 from fdn.scopes.context import Scope, new_span, new_trace, received_scope, scope_var
-from fdn.transports.wire.envelope import MetaKey
 from fdn.values.exception_reports import message_of
 from fdn.values.redaction import redacted
 
 __all__ = (
     "CANCEL_SLACK_S",
     "ErrorGroup",
+    "PassedRun",
     "RingEntry",
     "SpanFailure",
     "SpanNote",
@@ -48,9 +48,7 @@ _SAMPLES_MIN: Final = 100  # fewer samples have no p99
 _HEADERS_BYTES_MAX: Final = 16 << 20  # for the headers in the whole ring
 _SWEEP_BYTES: Final = _HEADERS_BYTES_MAX // 4  # the bytes of new headers between two sweeps
 _HEADER_OVERHEAD_BYTES: Final = 130  # two strings, and their place in a dict
-_UNPACKED_FACTOR: Final = 32  # the memory of the shortest headers, to their size on the wire
-_HEADERS: Final = int(MetaKey.HEADERS)
-_TRACESTATE: Final = int(MetaKey.TRACESTATE)
+_unpack_heads: Final = msgspec.msgpack.Decoder(list[tuple[str, dict[int, Any] | None]]).decode
 _rings: "weakref.WeakSet[SpanRing]" = weakref.WeakSet()
 
 
@@ -75,6 +73,34 @@ class SpanNote(NamedTuple):
 
 # Meter, loop time of the begin, seconds, scope, peer, id of an outgoing call, failure.
 RingEntry: TypeAlias = tuple[Any, float, float, Scope | None, str, int, SpanFailure | None]
+
+
+class PassedRun(msgspec.Struct):
+    """The spans of a run of events that has passed this node, in the form in which the events have travelled.
+
+    Attributes:
+        heads: The encoded subject and meta of each event. Only an event with a meta has a span.
+        count: The number of spans.
+        texts: The outcome, by subject. Another subject's event was delivered.
+        span_id: The id of the first event's span. The ids of the others differ from it by their places.
+    """
+
+    activity: str
+    now: float
+    heads: msgspec.Raw
+    count: int
+    texts: Mapping[str, str]
+    peer: str
+    client: object
+    span_id: bytes
+
+    def spans(self) -> Iterator[RingEntry]:
+        """Yield the spans."""
+        first_id = int.from_bytes(self.span_id)
+        for place, (subject, meta) in enumerate(_unpack_heads(self.heads)):
+            if meta:
+                span_id, text = (first_id ^ place).to_bytes(8), self.texts.get(subject, "delivered")
+                yield _passed(self.activity, self.now, span_id, meta, self.peer, subject, text, self.client)
 
 
 class Symptom(msgspec.Struct):
@@ -130,7 +156,7 @@ class SpanRing:
     """One node's recent spans, error groups and symptoms. The arguments are the settings of the section `traces`.
 
     Attributes:
-        entries: The recent spans, in the order of their ends. Each is a `RingEntry`, or the arguments of `_passed`.
+        entries: The recent spans, in the order of their ends.
         notable: The last slow or failed spans, for the black box.
         groups: The error groups, the most recent last.
         symptoms: Symptoms that wait for the `traces` part.
@@ -142,7 +168,7 @@ class SpanRing:
     def __init__(
         self, spans_max: int = 0, slow_min_s: float = float("inf"), kept_per_method: int = 0, groups_max: int = 1
     ) -> None:
-        self.entries: collections.deque[Any] = collections.deque(maxlen=spans_max)
+        self.entries: collections.deque[RingEntry | PassedRun] = collections.deque(maxlen=spans_max)
         self.notable: collections.deque[RingEntry] = collections.deque(maxlen=16)
         self.groups: dict[str, ErrorGroup] = {}
         self.symptoms: collections.deque[Symptom] = collections.deque()
@@ -156,7 +182,7 @@ class SpanRing:
         self._quotas: dict[str, tuple[float, float]] = {}
         self._p99s: dict[Any, tuple[float, float]] = {}  # by meter: the value, and when it expires
         self._unswept_bytes = 0
-        self._largest_bytes = 0  # the most bytes of headers in a span of the ring; for a run, its average
+        self._largest_bytes = 0  # no entry of the ring counts for more bytes
         _rings.add(self)
 
     def note(
@@ -176,46 +202,38 @@ class SpanRing:
             self.entries.append(entry if error is None else (*entry[:6], _failure_of(error, False)))
             self.on_headers(scope)
 
-    def note_all(
-        self,
-        activity: str,
-        heads: Iterable[tuple[str, Mapping[int, Any] | None]],
-        packed_bytes: int,
-        now: float,
-        client: object,
-        text_of: Callable[[str], str],
-        peer: str = "",
-    ) -> None:
-        """Do `note` for each subject with its meta, which is valid. Only `read` builds the spans.
-
-        `packed_bytes` is the size of `heads` on the wire.
-        """
-        passed = [(activity, now, new_span(), meta, peer, to, text_of(to), client) for to, meta in heads if meta]
-        if passed:
-            self.entries.extend(passed)
-            self._on_bytes(packed_bytes * _UNPACKED_FACTOR, len(passed))
+    def note_all(self, run: PassedRun) -> None:
+        """Do `note` for each event of a run that has a meta. Only `read` builds the spans."""
+        self.entries.append(run)
+        self._on_bytes(self._bytes_of(run))
 
     def read(self, count: int | None = None) -> list[RingEntry]:
-        """Return the ring's spans, or the oldest `count` of them, on any thread."""
-        return [_passed(*it) if type(it[0]) is str else it for it in list(self.entries)[:count]]
+        """Return the ring's spans, or those of its oldest `count` entries, on any thread."""
+        entries = list(self.entries)[:count]
+        return [span for it in entries for span in (it.spans() if type(it) is PassedRun else (it,))]
 
     def on_headers(self, scope: Scope) -> None:
         """Count the headers of the newest span. The oldest spans leave when the ring's headers near their limit."""
-        self._on_bytes(_headers_bytes(scope.headers, scope.tracestate))
+        self._on_bytes(_headers_bytes(scope))
 
-    def _on_bytes(self, size: int, spans: int = 1) -> None:
+    def _bytes_of(self, entry: RingEntry | PassedRun) -> int:
+        if isinstance(entry, PassedRun):  # each of its spans also counts as one place of the ring
+            return len(entry.heads) + entry.count * _HEADERS_BYTES_MAX // (self.entries.maxlen or 1)
+        return 0 if entry[3] is None else _headers_bytes(entry[3])
+
+    def _on_bytes(self, size: int) -> None:
         self._unswept_bytes += size
-        if size > self._largest_bytes * spans:
-            self._largest_bytes = size // spans
+        if size > self._largest_bytes:
+            self._largest_bytes = size
         if self._unswept_bytes < _SWEEP_BYTES:
             return
         self._unswept_bytes = 0
         if self._largest_bytes * len(self.entries) <= _HEADERS_BYTES_MAX - _SWEEP_BYTES:
             return
-        sizes = list(map(_entry_bytes, list(self.entries)))
+        sizes = list(map(self._bytes_of, list(self.entries)))
         self._largest_bytes = max(sizes, default=0)
         excess = sum(sizes) - (_HEADERS_BYTES_MAX - _SWEEP_BYTES)
-        for size in sizes:
+        for size in sizes[:-1]:  # one run may exceed a small ring
             if excess <= 0:
                 break
             self.entries.popleft()
@@ -323,16 +341,10 @@ def _passed(
     return SpanNote(activity, clipped(to, 300), text), now, 0.0, scope, peer, 0, None
 
 
-def _entry_bytes(entry: tuple[Any, ...]) -> int:
-    if type(context := entry[3]) is dict:
-        return _headers_bytes(context.get(_HEADERS), context.get(_TRACESTATE, ""))
-    return 0 if context is None else _headers_bytes(context.headers, context.tracestate)
-
-
-def _headers_bytes(headers: Mapping[str, str] | None, tracestate: str) -> int:
-    size = len(tracestate)
-    if headers:
-        for name, value in headers.items():
+def _headers_bytes(scope: Scope) -> int:
+    size = len(scope.tracestate)
+    if scope.headers:
+        for name, value in scope.headers.items():
             size += len(name) + len(value) + _HEADER_OVERHEAD_BYTES
     return size
 

@@ -1,11 +1,12 @@
 import asyncio
 from unittest import mock
 
+import msgspec
 import pytest
 
 import fdn
 from fdn.messages.message_metrics import Meter
-from fdn.messages.spans import SpanRing, _failure_of
+from fdn.messages.spans import PassedRun, SpanRing, _failure_of
 from fdn.scopes.context import Scope
 
 
@@ -66,3 +67,13 @@ def test_large_headers_shorten_the_ring(scope, least, most, fails):
             meter.done(100, scope, "", call_id)
     assert least <= len(ring.entries) <= most
     assert ring.entries[-1][5] == 2999
+
+
+@pytest.mark.parametrize(("spans_max", "header_bytes", "most"), [(2000, 10, 2100), (50, 10, 100), (10**6, 8000, 2200)])
+def test_runs_stay_within_the_limits_of_the_ring(spans_max, header_bytes, most):
+    ring = SpanRing(spans_max)
+    for number in range(60):
+        heads = msgspec.Raw(msgspec.msgpack.encode([(f"a.{number}", {11: {"k": "v" * header_bytes}})] * 100))
+        ring.note_all(PassedRun("event.in", 0.0, heads, 100, {}, "", None, bytes(8)))
+        assert sum(it.count for it in ring.entries) <= most
+    assert ring.read()[-1][0].target == "a.59"
