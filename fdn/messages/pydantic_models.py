@@ -440,11 +440,12 @@ def plan_of(cls: Any) -> ModelPlan:
 
 def _is_transparent(cls: Any, models: frozenset[Any]) -> bool:
     """Return whether a model dumps just its fields, which hold only flat values and `models`."""
+    missing = getattr(sys.modules["pydantic_core"], "MISSING", ...)  # a dump omits a field with this value
     return (
         cls.model_dump is sys.modules["pydantic"].BaseModel.model_dump
         and models.isdisjoint(cls.__mro__[1:])  # pydantic writes only the fields of the annotated class
         and not (cls.__pydantic_root_model__ or cls.model_config.get("extra") == "allow")
-        and all(is_flat(it.annotation, models) for it in cls.model_fields.values())
+        and all(is_flat(it.annotation, models) and it.default is not missing for it in cls.model_fields.values())
     )
 
 

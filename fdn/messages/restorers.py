@@ -7,7 +7,6 @@ on zones. It changes its argument in place, and msgspec then converts the result
 import datetime
 import decimal
 import functools
-import operator
 import pathlib
 import uuid
 import zoneinfo
@@ -192,12 +191,15 @@ def _zone_setter(note: Note, expected: Expectation) -> Restorer | None:
 def _zone_restorer(offset_s: float, name: str) -> Restorer:
     offset = datetime.timedelta(seconds=offset_s)
     fixed = datetime.timezone(offset)
+    zone: datetime.tzinfo
     try:
         zone = zoneinfo.ZoneInfo(name)
     except ValueError, OSError, zoneinfo.ZoneInfoNotFoundError:  # it has no name, or this host lacks the zone
-        return operator.methodcaller("astimezone", fixed)
+        zone = fixed
 
-    def restore(value: datetime.datetime) -> datetime.datetime:
+    def restore(value: datetime.datetime | str) -> datetime.datetime:
+        if isinstance(value, str):  # a model writes a subclass, such as a pandas `Timestamp`, as text
+            value = datetime.datetime.fromisoformat(value)
         if zone.utcoffset(local := value.astimezone(zone)) == offset:
             return local
         # The zone skips this time of day, or this host has other rules. The instant and the time of day stay.

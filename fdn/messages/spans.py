@@ -210,7 +210,7 @@ class SpanRing:
     def read(self, count: int | None = None) -> list[RingEntry]:
         """Return the ring's spans, or those of its oldest `count` entries, on any thread."""
         entries = list(self.entries)[:count]
-        return [span for it in entries for span in (it.spans() if type(it) is PassedRun else (it,))]
+        return [span for it in entries for span in (it.spans() if isinstance(it, PassedRun) else (it,))]
 
     def on_headers(self, scope: Scope) -> None:
         """Count the headers of the newest span. The oldest spans leave when the ring's headers near their limit."""

@@ -245,18 +245,19 @@ def _model_describer(cls: Any, has_typed_fields: bool) -> Callable[[Any, Note], 
     if not (has_typed_fields or is_checked or cls.__pydantic_root_model__ or cls.model_config.get("extra") == "allow"):
         return None
     # Within a dump, a model has lost its class, so its note names no bases.
-    needs_dump = not (plan := plan_of(cls)).is_transparent or any(map(_lineage, plan.classes - {cls}))
+    plan = plan_of(cls)
+    # A validator may give a field another type than its annotation has.
+    needs_dump = is_checked or not plan.is_transparent or any(map(_lineage, plan.classes - {cls}))
 
     def describe(model: Any, note: Note) -> Note:
         if cls.__pydantic_root_model__:
             note_of(model.root, cls.model_fields["root"].annotation)  # only for its refusals
-        if needs_dump:
-            note = _note_of(model_dump(model), ANYTHING)
+        note = _note_of(model_dump(model), ANYTHING)
         if is_checked:
             require_round_trip(model, note)
         return note
 
-    return describe if needs_dump or is_checked else None
+    return describe if needs_dump else None
 
 
 _LEAVES: Final[dict[type, _Describer]] = {datetime.datetime: _describe_datetime, datetime.time: _describe_time}

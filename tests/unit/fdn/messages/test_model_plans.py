@@ -3,12 +3,15 @@
 import dataclasses
 import datetime
 import functools
+import pathlib
 import sys
 import uuid
+import warnings
 from typing import Annotated, Any, Literal
 
 import msgspec
 import pydantic
+import pydantic_core
 import pytest
 from pydantic import BaseModel, Field
 
@@ -159,3 +162,28 @@ def test_a_field_that_a_rebuild_excludes_stays_with_the_sender():
     Login.model_fields["password"].exclude = True
     Login.model_rebuild(force=True)
     assert decode(encode_value(Login(password="p"), always_note)) == {}
+
+
+def test_a_value_that_a_validator_has_converted_keeps_its_type():
+    class Upload(BaseModel):
+        path: Annotated[str, pydantic.AfterValidator(lambda text: pathlib.Path(text))]
+
+    with warnings.catch_warnings(action="ignore"):  # pydantic's, about the type
+        assert decode(encode_value(Upload(path="/a"), always_note)) == {"path": pathlib.Path("/a")}
+
+
+def test_a_field_whose_value_is_missing_is_omitted():
+    class Patch(BaseModel):
+        count: int = pydantic_core.MISSING
+
+    assert decode(encode_value(Patch(), always_note)) == {}
+
+
+@pytest.mark.parametrize("zone", ["Europe/Berlin", datetime.timezone(datetime.timedelta(hours=2))])
+def test_a_zoned_timestamp_in_a_model_arrives_with_its_offset(zone):
+    class Reading(BaseModel):
+        at: datetime.datetime
+
+    sent = Reading(at=pytest.importorskip("pandas").Timestamp("2030-01-01", tz=zone))
+    arrived = decode(encode_value(sent, always_note), decoder_of(Reading))
+    assert (arrived.at, arrived.at.utcoffset()) == (sent.at, sent.at.utcoffset())
