@@ -5,13 +5,13 @@ that answers".
 """
 
 import contextlib
-import difflib
 import time
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final, overload
 
 from fdn.cli.options import Invocation, default_target
 from fdn.errors import ConfigError, DeadlineExceeded, Denied, Error, NotFound, Unreachable, VersionMismatch
+from fdn.values.collector_pause import collector_paused
 
 if TYPE_CHECKING:
     from fdn.sync import Client
@@ -48,10 +48,11 @@ def connected(invocation: Invocation, *, reconnect: bool = False, keeps_types: b
         Unreachable: No target is reachable. The message names each target and its failure.
         ConfigError: The targets belong to another cluster.
     """
-    from fdn.client.connection import ATTEMPT_S_MAX
-    from fdn.sync import Client
+    with collector_paused():
+        from fdn.client.connection import ATTEMPT_S_MAX
+        from fdn.sync import Client
 
-    settings = invocation.load().settings
+        settings = invocation.load().settings
     targets = settings.join or (default_target(),)
     give_up_at = time.monotonic() + invocation.timeout_s
     failures: list[Error] = []
@@ -150,6 +151,8 @@ def find_member(members: Sequence[dict[str, Any]], name: str) -> dict[str, Any]:
     matches = [member for member in members if name in (member["node"], member["name"])]
     if not matches:
         names = [member["name"] for member in members]
+        import difflib
+
         near = difflib.get_close_matches(name, names, n=1, cutoff=0.6)
         hint = f'did you mean "{near[0]}"?' if near else f"there are {', '.join(names)}"
         raise NotFound(f'no member is named "{name}"', hint=hint, member=name)

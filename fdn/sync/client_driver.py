@@ -434,7 +434,7 @@ def _drain_at_exit() -> None:
     """Drain the handlers while executors still work. The clients stay open for the program's exit handlers."""
     clients = [it for it in _open if it._pid == os.getpid() and not it._in_memory and it._exit_drain is None]
     try:
-        for client in clients if is_last_thread() else ():
+        for client in clients if clients and is_last_thread() else ():
             if not client._is_stalled(_EXIT_S):
                 client._exit_drain = run_at_once(client._drain_handlers)
     except KeyboardInterrupt:
