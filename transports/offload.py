@@ -8,7 +8,6 @@ import concurrent.futures
 import contextlib
 import functools
 import os
-import queue
 import threading
 import weakref
 from collections.abc import Callable
@@ -16,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, TypeVarTuple
 
 if TYPE_CHECKING:
     import asyncio
+    import queue
 
 __all__ = ("EXECUTOR", "DiskExecutor", "DiskThread", "JobThread", "OnDemandExecutor", "offload")
 
@@ -44,6 +44,8 @@ class DiskThread(DiskExecutor):
     """
 
     def __init__(self, name: str) -> None:
+        import queue  # a client needs only `EXECUTOR`
+
         self._jobs: queue.SimpleQueue[_Task | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=_run_in_order, args=(self._jobs,), name=name, daemon=True)
         self._is_shut_down = False

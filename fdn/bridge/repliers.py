@@ -35,7 +35,8 @@ from fdn.bridge.bodies import MessageParts, frames_of, within_size_limit
 from fdn.bridge.replier_shedding import LoadShedder
 from fdn.bridge.request_connections import RequestConnections
 from fdn.bridge.sockets import BridgeSocket
-from fdn.client.client import Client, ClientService
+from fdn.client.client import Client
+from fdn.client.streams import ClientService
 from fdn.errors import Overloaded, Unreachable
 from fdn.receiving.delivery import DeliveryInterrupted
 from fdn.scopes.background import done_within, start_task

@@ -12,8 +12,9 @@ from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column
-from fdn.coordination.job_queue.dead_letter_queue import DEFAULT_TRIES, dead_letter_queue
+from fdn.coordination.job_queue.dead_letter_queue import dead_letter_queue
 from fdn.errors import Denied
+from fdn.messages.retries_argument import DEFAULT_TRIES
 
 if TYPE_CHECKING:
     from fdn.sync.blocking_lock import ClientClaim

@@ -27,6 +27,7 @@ from collections.abc import (
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from fdn.client.awaitables import end_task, load_asyncio, start_task
 from fdn.client.call_retries import retries_in
 from fdn.client.client_operations import Steps
 from fdn.client.client_serving import ClientServingMethods
@@ -35,10 +36,8 @@ from fdn.client.codec import Meta
 from fdn.client.connection import Phase
 from fdn.client.decoded import UNTYPED, Decoded
 from fdn.client.driver import LOOP_CLIENT, decode_as, decode_reply_as
-from fdn.client.handler_coroutines import feed
 from fdn.client.pending import Pending
 from fdn.client.scopes import meta_of, within_deadline
-from fdn.client.streams import ClientService, ClientStream, ClientSubscription, end_task, load_asyncio, start_task
 from fdn.client.unclosed_clients import LoopEndDrain, close_at_exit, close_dropped, open_clients
 from fdn.client.wait_timeouts import WaitTimeouts, delay_s
 from fdn.errors import Error
@@ -64,7 +63,7 @@ if TYPE_CHECKING:
     from fdn.settings.policy import Policy
     from fdn.verbs.options import WhenFull
 
-__all__ = ("Client", "ClientService")
+__all__ = ("Client",)
 
 T = TypeVar("T")
 _BURST_MESSAGES: Final = 8  # this many messages in one read are a burst, and the sends that they cause are batched
@@ -121,8 +120,8 @@ class Client(ClientServingMethods):
     """
 
     # `ClientMethods` returns instances of these two classes from `stream` and `subscribe`.
-    _STREAM = ClientStream
-    _SUBSCRIPTION = ClientSubscription
+    _STREAM = "fdn.client.streams:ClientStream"
+    _SUBSCRIPTION = "fdn.client.streams:ClientSubscription"
     _BLOCKS = False
 
     @staticmethod
@@ -726,6 +725,8 @@ class Client(ClientServingMethods):
     # -- request streams
 
     def _feed(self, pending: Pending, items: Iterable[Any] | AsyncIterable[Any]) -> asyncio.Task[None]:
+        from fdn.client.handler_coroutines import feed
+
         assert self._loop is not None
         return start_task(feed(self, pending, items), self._loop, name="fdn-client-items")
 

@@ -18,17 +18,8 @@ from fdn.client.driver import Driver, decode_as
 from fdn.client.scopes import meta_of, remaining_s, within_deadline
 from fdn.client.shared_methods import SharedCoordinationMethods
 from fdn.errors import ConfigError, Error, NotFound
-from fdn.events.handler_options import (
-    OrderedBy,
-    SubscribeOptions,
-    check_client_queue,
-    check_concurrency,
-    check_latest,
-    event_key,
-    has_annotations,
-    limited_handler,
-)
 from fdn.messages.retries_argument import valid_retries
+from fdn.parts import resolve
 from fdn.system_requests.api_variants import add_handles
 from fdn.values.argument_notes import payload_of
 from fdn.values.durations import Duration, to_seconds
@@ -45,6 +36,7 @@ if TYPE_CHECKING:
     from fdn.client.kv import ClientKv
     from fdn.client.port import ClientPort
     from fdn.client.streams import ClientStream, ClientSubscription
+    from fdn.events.handler_options import OrderedBy, SubscribeOptions
     from fdn.face_types import ClientHandles
     from fdn.runtime.membership.view import Member
     from fdn.services.streams.consumers.moments import Moment
@@ -181,9 +173,9 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
     """The shared methods of `fdn.Client`. `fdn.sync.Client` generates its blocking forms from this class."""
 
     if TYPE_CHECKING:
-        # Each client sets these two to its own stream and subscription classes.
-        _STREAM: Callable[..., ClientStream[Any]]
-        _SUBSCRIPTION: Callable[..., ClientSubscription[Any]]
+        # Each client sets these two to the `module:name` of its stream and subscription classes.
+        _STREAM: str
+        _SUBSCRIPTION: str
 
         def _note_handler(self, place: str, handler: Any, owner: Any, is_open: Callable[[Any], bool]) -> None: ...
         def _subscribe_durably(self, pattern: str, handler: Any, **options: Any) -> Any: ...
@@ -270,7 +262,8 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             send_options=meta_of(self, key, priority, match, None, policy),
             total_timeout_s=remaining_s(target),
         )
-        return self._STREAM(self, opening, items, timeout, decode_as(returns), target)
+        stream: ClientStream[Decoded] = resolve(self._STREAM)(self, opening, items, timeout, decode_as(returns), target)
+        return stream
 
     async def cast_many(self, target: str, payloads: Iterable[Any]) -> None:
         """Cast each payload in order, as a loop over `cast` would. A list or tuple leaves in batches.
@@ -394,6 +387,15 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             ConfigError: The pattern, the handler or an option is invalid.
             Overloaded: The node has too many subscriptions, or their names exceed its record.
         """
+        from fdn.events.handler_options import (
+            check_client_queue,
+            check_concurrency,
+            check_latest,
+            event_key,
+            has_annotations,
+            limited_handler,
+        )
+
         check_latest(latest, is_durable=bool(durable))
         check_client_queue(policy, queue_max, is_durable=bool(durable))
         self._refuse_options("subscribe", f"the subscription to {pattern}", refused)
@@ -451,7 +453,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         self._note_handler(
             f"the subscription to {pattern}", handler, inbox, lambda it: not (it.closed or it.is_draining)
         )
-        live = self._SUBSCRIPTION(self, inbox, decode)
+        live: ClientSubscription[Any] = resolve(self._SUBSCRIPTION)(self, inbox, decode)
         live._retries = retries
         if queue:
             self._group_readers.add(live)

@@ -27,7 +27,6 @@ from fdn.client.codec import Meta, encode, headers_of, valid_target
 from fdn.client.connection import CHANNELS, Phase
 from fdn.client.core import Core
 from fdn.client.inbox import Inbox
-from fdn.client.latest_inbox import LatestInbox
 from fdn.client.pending import Pending, ReplyStream
 from fdn.client.receivers import closed_meanwhile
 from fdn.client.scopes import has_deadline
@@ -419,6 +418,8 @@ class ClientOperations:
         timeout = to_seconds("timeout", timeout)
         valid_subscription(pattern)
         queue = valid_queue(queue)
+        from fdn.client.latest_inbox import LatestInbox
+
         deadline_at = self.deadline_at(None) + (_SUBSCRIBE_S if timeout is None else timeout)
         yield from self.wait_sendable("events", deadline_at)
         kind = LatestInbox if latest else Inbox

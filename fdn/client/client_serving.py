@@ -6,14 +6,13 @@ import sys
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Never, cast
 
+from fdn.client.awaitables import load_asyncio
 from fdn.client.child_runs import end_with_child
 from fdn.client.client_methods import ClientMethods
 from fdn.client.client_operations import END
 from fdn.client.core import CancelJob, StartJob
-from fdn.client.handler_coroutines import snapshot
 from fdn.client.scopes import enter, replied
 from fdn.client.serving import ClientJob
-from fdn.client.streams import ClientService, load_asyncio
 from fdn.client.unclosed_clients import EXITS
 from fdn.errors import Error, raised_by_handler
 from fdn.messages.handler_spans import SDK, end_span
@@ -26,6 +25,7 @@ if TYPE_CHECKING:
     from fdn.client.client import Client
     from fdn.client.handlers import Handler
     from fdn.client.job_tasks import JobTasks
+    from fdn.client.streams import ClientService
     from fdn.registry.check import CheckSpec
 
 __all__ = ("ClientServingMethods",)
@@ -95,6 +95,8 @@ class ClientServingMethods(ClientMethods):
         return self._service_handle(await self._run_steps(self._offer_task(task)))
 
     def _service_handle(self, service: Any) -> ClientService:
+        from fdn.client.streams import ClientService
+
         handle = ClientService(self, service)
         end_with_child(lambda: not service.withdrawn and service.error is None, handle.drain, handle.withdraw)
         return handle
@@ -128,6 +130,8 @@ class ClientServingMethods(ClientMethods):
             result = job.handler.call(job, None)
             replied()
             if submissions.unstored:
+                from fdn.client.handler_coroutines import snapshot
+
                 result = snapshot(self, result)
         except BaseException as error:
             failure = self._failure(error)

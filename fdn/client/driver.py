@@ -13,7 +13,7 @@ import weakref
 from collections.abc import Callable, Collection, Coroutine, Iterable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from fdn.client.awaitables import resolved
+from fdn.client.awaitables import resolved, start_task
 from fdn.client.bodies import Decode, plain
 from fdn.client.client_operations import ClientOperations, Steps
 from fdn.client.client_reference import ClientReference
@@ -35,7 +35,6 @@ from fdn.client.publish_operations import PublishOperations
 from fdn.client.serving import ClientJob, ServedName, own_service_var
 from fdn.errors import BadRequest, ConfigError, Error, Overloaded, raised_by_handler
 from fdn.parts import TASK_WORKER, resolve
-from fdn.receiving.cursor import finish_readers
 from fdn.receiving.source import own_subscription_var
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.entropy import random_bits, random_bytes
@@ -255,9 +254,11 @@ class Driver:
 
     async def _drain_handlers(self) -> bool:
         """Drain all handlers for a close. Return False if the node is silent."""
-        await finish_readers(
-            *(it for it in (*self._group_readers.copy(), *self._durable_subscriptions.copy()) if not it._has_handler)
-        )
+        subscriptions = (*self._group_readers.copy(), *self._durable_subscriptions.copy())
+        if readers := [it for it in subscriptions if not it._has_handler]:
+            from fdn.receiving.cursor import finish_readers
+
+            await finish_readers(*readers)
         durables = {it for it in self._durable_subscriptions.copy() if it._has_handler}
         for subscription in durables:
             self._in_background(functools.partial(_drain_durable, subscription))
@@ -405,8 +406,6 @@ class Driver:
         elif isinstance(owner, Inbox):
             self._run_now(self._core.receivers.unsubscribe, owner)
         elif (closing := owner.close()) is not None:  # only the asyncio client's method is a coroutine
-            from fdn.client.streams import start_task  # imported late: the blocking client needs no asyncio
-
             start_task(closing, name="fdn-replaced")
 
     def _check_room(self, channel: str, target: str, when_full: str) -> None:

@@ -106,6 +106,8 @@ def check_strictness(strict: bool | None, warnings_off: Iterable[str] | None, en
 def _entries(variable: str) -> list[str]:
     """Split a variable's value at commas and whitespace, and remove quotes and enclosing brackets."""
     listed = unquote(variable)
+    if not listed:
+        return []
     if re.fullmatch(r"""\[\s*(["'].*)?\]""", listed, re.DOTALL):  # a list as in TOML or JSON
         listed = listed[1:-1]
     return [*filter(None, map(unquote, re.split(r"[,\s]", listed)))]

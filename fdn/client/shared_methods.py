@@ -9,7 +9,7 @@ import functools
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
 
-from fdn.coordination.job_queue.dead_letter_queue import DEFAULT_TRIES
+from fdn.messages.retries_argument import DEFAULT_TRIES
 from fdn.values.durations import Duration
 from fdn.values.raw_values import bytes_of, valid_text
 

@@ -12,6 +12,7 @@ import functools
 from collections.abc import AsyncIterable, Callable, Coroutine, Generator, Iterable
 from typing import TYPE_CHECKING, Any, Final, Generic
 
+from fdn.client.awaitables import end_task, load_asyncio, load_starter, start_task
 from fdn.client.bodies import Body, Decode, plain
 from fdn.client.client_operations import END, Steps
 from fdn.client.codec import Meta
@@ -40,9 +41,6 @@ __all__ = (
     "ClientService",
     "ClientStream",
     "ClientSubscription",
-    "end_task",
-    "load_asyncio",
-    "start_task",
 )
 
 _ABANDONED: Final = "the subscription has ended before its handler had finished"
@@ -502,38 +500,9 @@ class ClientSubscription(BaseSubscription[Decoded], OnLoop[ClientEvent[Decoded]]
     def _start_run(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         if not self._tasks:
             self._client._handling_subscriptions.add(self)
-        task = _load_starter()(work(), name=f"fdn-client-{self.pattern}", context=contextvars.copy_context())
+        task = load_starter()(work(), name=f"fdn-client-{self.pattern}", context=contextvars.copy_context())
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
 
     def _new_flag(self) -> Any:
         return load_asyncio().Event()
-
-
-@functools.cache
-def load_asyncio() -> Any:
-    """Import asyncio at the first use. An import statement would cost a microsecond in every method."""
-    import asyncio
-
-    return asyncio
-
-
-def start_task(work: Coroutine[Any, Any, Any], loop: Any = None, *, name: str) -> "asyncio.Task[None]":
-    """Call `fdn.scopes.background.start_task`, whose module imports asyncio."""
-    return _load_starter()(work, loop, name=name)
-
-
-@functools.cache
-def _load_starter() -> "Callable[..., asyncio.Task[None]]":
-    from fdn.scopes import background
-
-    return background.start_task
-
-
-async def end_task(task: "asyncio.Task[None]") -> None:
-    """Cancel a task, and wait until it has ended. Do nothing if it is the current task."""
-    import asyncio
-
-    if task is not asyncio.current_task():
-        task.cancel()
-        await asyncio.wait([task])

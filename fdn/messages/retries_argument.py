@@ -5,12 +5,27 @@ from typing import Any, Final
 from fdn.errors import ConfigError
 from fdn.values.backoff import Backoff
 
-__all__ = ("DRAINED_PAUSE_S_MAX", "RequestedPause", "overdue_thread", "retries_of", "retry_pause_s", "valid_retries")
+__all__ = (
+    "DEFAULT_TRIES",
+    "DRAINED_PAUSE_S_MAX",
+    "RequestedPause",
+    "overdue_thread",
+    "retries_of",
+    "retry_pause_s",
+    "valid_retries",
+)
 
 _BACKOFF: Final = Backoff(0.1, 5.0)
 DRAINED_PAUSE_S_MAX: Final = _BACKOFF.max_s  # a drain waits for no longer pause
 _ACKNOWLEDGED_RETRIES: Final = 5
 _REQUESTED_S_MAX: Final = 3600.0  # a pausing message holds up its key, and the pause may come from a foreign server
+
+
+class _DefaultTries(int):
+    """Distinguishes the default from an explicit `tries=5`. Only items that fail under the default are retried."""
+
+
+DEFAULT_TRIES: Final[int] = _DefaultTries(5)  # of a job queue's item
 
 
 class RequestedPause(Exception):

@@ -29,7 +29,7 @@ from fdn.runner.thread_pool import WorkerThreads
 from fdn.scopes.interruptions import cannot_wait
 from fdn.sync.blocking import add_blocking_forms, at_once, blocking_proxy
 from fdn.sync.client_driver import BlockingDriver
-from fdn.sync.client_streams import ClientService, ClientStream, ClientSubscription
+from fdn.sync.client_streams import ClientService
 from fdn.sync.deferred_sends import POLL_S
 from fdn.values.argument_notes import payload_of
 from fdn.values.durations import Duration
@@ -101,8 +101,8 @@ class Client(BlockingDriver, BlockingClientVerbs):
 
     # The base classes, which the asyncio client shares, read these three to select the blocking forms.
     _BLOCKS = True
-    _STREAM = ClientStream
-    _SUBSCRIPTION = ClientSubscription
+    _STREAM = "fdn.sync.client_streams:ClientStream"
+    _SUBSCRIPTION = "fdn.sync.client_streams:ClientSubscription"
 
     if not TYPE_CHECKING:
 

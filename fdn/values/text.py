@@ -31,7 +31,7 @@ TRUTH_WORDS: Final = {
     "off": False,
 }
 _INVISIBLE: Final = "\ufeff\u200b\u200e\u200f\u2060"  # left behind by copying from a web page
-_NOT_TEXT: Final = re.compile("[\0\udc80-\udcff]")  # UTF-16 without a mark is valid UTF-8, with zero bytes
+_NOT_TEXT: Final = "[\0\udc80-\udcff]"  # UTF-16 without a mark is valid UTF-8, with zero bytes
 _QUOTES: Final = {'"': '"', "'": "'", "\u201c": "\u201d", "\u2018": "\u2019", "\u201e": "\u201c"}
 
 
@@ -41,7 +41,7 @@ def check_encoding(line: str) -> None:
     Raises:
         ValueError: The line has a zero byte, or bytes that are not UTF-8.
     """
-    if _NOT_TEXT.search(line):
+    if re.search(_NOT_TEXT, line):
         raise ValueError("not UTF-8 text; save the file as UTF-8")
 
 

@@ -8,10 +8,10 @@ log. A consumer that dies between the two operations leaves a duplicate, and nev
 from typing import Final
 
 from fdn.errors import BadRequest, Error
+from fdn.messages.retries_argument import DEFAULT_TRIES
 
 __all__ = (
     "CONFIRMS_ITEMS",
-    "DEFAULT_TRIES",
     "RETRY_CHECK_S",
     "dead_letter_queue",
     "describe_dead_letter",
@@ -19,12 +19,6 @@ __all__ = (
     "valid_tries",
 )
 
-
-class _DefaultTries(int):
-    """Distinguishes the default from an explicit `tries=5`. Only items that fail under the default are retried."""
-
-
-DEFAULT_TRIES: Final[int] = _DefaultTries(5)
 CONFIRMS_ITEMS: Final = "fdn.confirms"  # the `party` of a client that confirms an awaited item with `fdn.line.tell`
 RETRY_CHECK_S: Final = 5.0  # the interval at which a worker's node checks for a retry that is due
 
@@ -40,7 +34,7 @@ def valid_tries(tries: int) -> int:
     Raises:
         BadRequest: `tries` is negative, or is no integer.
     """
-    if type(tries) not in (int, _DefaultTries) or tries < 0:
+    if type(tries) not in (int, type(DEFAULT_TRIES)) or tries < 0:
         raise BadRequest(f"tries={tries!r}", hint="expected a whole number; 0 means no limit")
     return tries
 

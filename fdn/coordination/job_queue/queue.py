@@ -20,7 +20,6 @@ from typing import Any, Final, TypeVar
 
 from fdn.consensus.claims import PushItem
 from fdn.coordination.job_queue.dead_letter_queue import (
-    DEFAULT_TRIES,
     dead_letter_queue,
     describe_dead_letter,
     describe_possible_duplicate,
@@ -33,6 +32,7 @@ from fdn.coordination.locks.claimable import Claimable
 from fdn.coordination.locks.claims import ClaimService, Hold
 from fdn.coordination.locks.lease import LeaseState
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Denied, Error, NoQuorum, NotFound
+from fdn.messages.retries_argument import DEFAULT_TRIES
 from fdn.receiving.cursor import untouched_error, valid_batch
 from fdn.scopes.submissions import begin_block
 from fdn.system_requests.retry import with_retries
