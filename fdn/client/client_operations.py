@@ -26,7 +26,6 @@ from fdn.client.client_link import ClientLink
 from fdn.client.codec import Meta, encode, headers_of, valid_target
 from fdn.client.connection import CHANNELS, Phase
 from fdn.client.core import Core
-from fdn.client.inbox import Inbox
 from fdn.client.pending import Pending, ReplyStream
 from fdn.client.receivers import closed_meanwhile
 from fdn.client.scopes import has_deadline
@@ -47,6 +46,7 @@ from fdn.values.type_notes import always_note
 
 if TYPE_CHECKING:
     from fdn.client.flow_waits import FlowWaits
+    from fdn.client.inbox import Inbox
 
 __all__ = ("END", "FOREVER", "ClientOperations", "Steps", "node_timeout_s")
 
@@ -418,6 +418,7 @@ class ClientOperations:
         timeout = to_seconds("timeout", timeout)
         valid_subscription(pattern)
         queue = valid_queue(queue)
+        from fdn.client.inbox import Inbox
         from fdn.client.latest_inbox import LatestInbox
 
         deadline_at = self.deadline_at(None) + (_SUBSCRIBE_S if timeout is None else timeout)

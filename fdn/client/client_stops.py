@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Final
 from fdn.client.client_link import ClientLink
 from fdn.client.client_operations import FOREVER, ClientOperations, Steps
 from fdn.client.connection import Phase
-from fdn.client.inbox import Inbox
 from fdn.client.pending import Confirmation
 from fdn.client.serving import ClientJob, ServedName
 from fdn.client.signals import Signal, Wait
 from fdn.errors import DeadlineExceeded, Error
 
 if TYPE_CHECKING:
+    from fdn.client.inbox import Inbox
     from fdn.client.shared_inbox import SharedInbox
 
 __all__ = ("DRAIN_S", "ClientStops")
@@ -103,6 +103,8 @@ class ClientStops:
             core.receivers.drain(shared, self._clock())
             yield from self._wait_drained(shared)
             return
+        from fdn.client.inbox import Inbox
+
         barrier = Inbox(shared.pattern, "", core.new_number(), 0)
         barrier.is_barrier = True
         core.receivers.subscribe(barrier)

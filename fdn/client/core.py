@@ -29,7 +29,6 @@ from fdn.client.codec import INHERITED, TO_CALLEE, Kind, Meta, ReceivedEnvelope,
 from fdn.client.connection import ClientConnection, ConnectionEffect, ConnectionListener
 from fdn.client.core_jobs import TO_CALLER, CoreJobs, refuse
 from fdn.client.core_notices import CLOSED, TOO_SLOW, UNSUBSCRIBED, CoreNotices
-from fdn.client.inbox import Inbox, event_of
 from fdn.client.moves import ClientMoves
 from fdn.client.overload_throttle import OverloadThrottle
 from fdn.client.partition_failover import PartitionFailover
@@ -50,6 +49,7 @@ from fdn.messages.holdups import GAP, HOLDUP, MARK, REPORT
 
 if TYPE_CHECKING:
     from fdn.client.former_node import FormerNode
+    from fdn.client.inbox import Inbox
     from fdn.client.kept_messages import KeptMessages
 
 __all__ = ("CancelJob", "Core", "Effect", "StartJob")
@@ -627,7 +627,7 @@ class Core(CoreJobs, ConnectionListener):
         if inbox.is_barrier:
             return
         if received.kind == Kind.EVENT:
-            event = event_of(received, inbox.decodes_on_arrival)
+            event = inbox.event_of(received, inbox.decodes_on_arrival)
             is_repeated = (Meta.STAMP in received.meta or Meta.TERM in received.meta) and inbox.is_repeated(received)
             if is_repeated or (received.deadline_ms and self._drop_if_expired(link, inbox, received, now)):
                 if event.missed:

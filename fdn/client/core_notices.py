@@ -4,13 +4,15 @@ The core may not log, so each line becomes a `LogNotice` effect for the driver.
 """
 
 from collections.abc import Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from fdn.client.client_link import ClientLink
 from fdn.client.codec import Kind
 from fdn.client.connection import LogNotice
-from fdn.client.inbox import Inbox
 from fdn.messages.drop_log import DropLog, describe_drop
+
+if TYPE_CHECKING:
+    from fdn.client.inbox import Inbox
 
 __all__ = ("CLOSED", "TOO_SLOW", "UNSUBSCRIBED", "CoreNotices")
 

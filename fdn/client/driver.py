@@ -29,7 +29,6 @@ from fdn.client.environment import (
     seeds_of,
     valid_client_name,
 )
-from fdn.client.inbox import Inbox
 from fdn.client.pending import Pending
 from fdn.client.publish_operations import PublishOperations
 from fdn.client.serving import ClientJob, ServedName, own_service_var
@@ -401,6 +400,8 @@ class Driver:
 
     def _end_replaced(self, owner: Any) -> None:
         """End a service, a worker, a live subscription or a durable one."""
+        from fdn.client.inbox import Inbox
+
         if isinstance(owner, ServedName):
             self._run_now(self._core.receivers.withdraw, owner)
         elif isinstance(owner, Inbox):

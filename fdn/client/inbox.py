@@ -223,6 +223,7 @@ class Inbox:
     is_barrier = False  # whether the subscription exists only for its drain, and has no reader
     takes_backlog = False  # whether marks return before their events are read
     dropped_last = 1  # the events that `put` has dropped when it last returned False
+    event_of = staticmethod(event_of)  # a client imports this module with its first subscription
     _reliable_mark = 0  # the last mark that has followed an at-least-once event
 
     def __init__(

@@ -13,7 +13,6 @@ from fdn.client.client_send_queue import QueuedEnvelope
 from fdn.client.codec import TO_CALLEE, Kind, Meta, ReceivedEnvelope, encode
 from fdn.client.connection import ClientConnection
 from fdn.client.core_notices import CLOSED, TOO_SLOW, UNSUBSCRIBED, CoreNotices
-from fdn.client.inbox import Inbox
 from fdn.client.serving import ServedName
 from fdn.errors import Conflict, Error, Overloaded, Unreachable, from_wire
 from fdn.messages.holdups import LASTING_S, MARK, REFUSED, REPORT
@@ -21,6 +20,7 @@ from fdn.values.backoff import Backoff
 
 if TYPE_CHECKING:
     from fdn.client.held_messages import HeldMessages
+    from fdn.client.inbox import Inbox
 
 __all__ = ("ReceiverTable", "closed_meanwhile")
 
@@ -224,7 +224,7 @@ class ReceiverTable:
         """Ask the node for the remaining messages of a subscription or service, and then END. Idempotent."""
         if receiver.is_draining or not receiver.expects_messages:
             return
-        if isinstance(receiver, Inbox):
+        if not isinstance(receiver, ServedName):
             receiver.begin_drain()
         else:
             receiver.is_draining = True
@@ -280,7 +280,9 @@ class ReceiverTable:
         for receiver in (it for it in self.all() if it.channel in lost):
             receiver.on_left()
             if receiver.is_draining and receiver.expects_messages:
-                name, kind = (receiver.pattern, "events") if isinstance(receiver, Inbox) else (receiver.name, "casts")
+                name, kind = (
+                    (receiver.name, "casts") if isinstance(receiver, ServedName) else (receiver.pattern, "events")
+                )
                 self._notices.warn(f"the drain of {name} has lost its connection, so {kind} may be missing")
                 self.end_drain(receiver, now)
 
@@ -308,7 +310,7 @@ class ReceiverTable:
             receiver.on_drained()
         elif received.kind == Kind.END:  # the node stops, and its notice has not been read yet
             receiver.on_left()
-        elif received.kind == Kind.REPLY and isinstance(receiver, Inbox):
+        elif received.kind == Kind.REPLY and not isinstance(receiver, ServedName):
             for reader in receiver.readers if receiver.arrived else ():
                 reader.on_resent()
             receiver.on_confirmed(plain_or_none(received.body))
@@ -316,7 +318,7 @@ class ReceiverTable:
             receiver.on_confirmed()
             link = self._connection.links["data"]
             link.called_at = link.called_at or now  # a silence begins with the first service
-        elif received.kind == Kind.ERROR and isinstance(receiver, Inbox):
+        elif received.kind == Kind.ERROR and not isinstance(receiver, ServedName):
             self._on_subscription_refused(receiver, received.body, now)
         elif received.kind == Kind.ERROR and isinstance(receiver, ServedName):
             self._on_refused(receiver, from_wire(received.body), now)
@@ -357,14 +359,14 @@ class ReceiverTable:
             link.send_queue.put(QueuedEnvelope(Kind.CORE, received.to, number, encode(body)))
 
         if received.to != MARK:
-            for reader in receiver.release_stuck(now) if isinstance(receiver, Inbox) else ():
+            for reader in () if isinstance(receiver, ServedName) else receiver.release_stuck(now):
                 self._notices.warn(
                     f"{reader.title} has read none of its {len(reader)} events for {LASTING_S:g} s, so the others go "
                     "on, and its full queue drops at-least-once events; close a subscription that no task reads"
                 )
-            reporter = receiver.reporter if isinstance(receiver, Inbox) else receiver.backlog
+            reporter = receiver.backlog if isinstance(receiver, ServedName) else receiver.reporter
             answer(reporter.report_holdup(receiver.title, received.body, now, self._notices.warn))
-        elif isinstance(receiver, Inbox):
+        elif not isinstance(receiver, ServedName):
             dropped = receiver.on_mark(received.body, answer, now, is_reliable=Meta.DELIVERY in received.meta)
             self._notices.drops.report("event", receiver.pattern, TOO_SLOW, dropped)
             if receiver.is_in_grace and not self.checks_grace_at:
