@@ -270,7 +270,8 @@ class PartHost:
 
     async def _close(self, name: str) -> None:
         self._closed.add(name)
-        if (part := await self._run("control", self._stop_loading(name))) is not None:
+        # If the control plane begins to load the part after this test, `_make` finds it closed.
+        if name in self._loading and (part := await self._run("control", self._stop_loading(name))) is not None:
             await self._run_guarded(part, part.close())
 
     def _catch_up(self, part: Part) -> None:
@@ -394,6 +395,8 @@ class PartHost:
 
     async def _make(self, name: str, kind: type[Part] | None) -> Part:
         """Import, construct and start a part. Then deliver the current view and the buffered messages."""
+        if name in self._closed:
+            raise _stopping(name)
         kernel, declared = self._kernel, self.declared[name]
         if kind is None:
             # A thread imports, so that heartbeats go on. Two threads at once could get half-initialised modules.
