@@ -138,11 +138,11 @@ class ControlPlane:
         self._rng = rng
         self._data_side = data_side
         self._claims: dict[NodeId, swim.MemberClaim] = {}  # SWIM's current claim about each other member
-        self._load = load = ClusterLoad(self._claims, loop, is_overloaded)
+        self.load = load = ClusterLoad(self._claims, loop, is_overloaded)
         self.is_join_storm, self.is_starved = load.is_join_storm, load.is_starved
         self.is_huge, self.saves_work = load.is_huge, load.saves_work
         self._pump = CorePump(loop, self._on_settled, has_pure_cores=True)
-        self._views = ViewPacer(self._pump, self._publish_view, data_side.fact, self._load.is_starved_now)
+        self._views = ViewPacer(self._pump, self._publish_view, data_side.fact, self.load.is_starved_now)
         self.fact = self.publish_fact = self._views.publish_fact  # publishes a fact on the user's loop
         self.links = ControlLinks(
             transport=transport,
@@ -152,7 +152,7 @@ class ControlPlane:
             rng=rng,
             publish=self.fact,
             owner=self,
-            is_cluster_slow=self._load.is_cluster_slow,
+            is_cluster_slow=self.load.is_cluster_slow,
             has_joiners=lambda: self._swim is not None and bool(self._swim.waiting),
         )
         self._make_link = functools.partial(Link, transport=transport, settings=settings.links, loop=loop, rng=rng)
@@ -175,12 +175,12 @@ class ControlPlane:
         self._broadcaster: Broadcaster | None = None
         self._admission: BatchAdmission | None = None
         self._swim: swim.Swim | None = None
-        self._reports = MemberReports(self._claims, self._load.is_huge_and_starved)
+        self._reports = MemberReports(self._claims, self.load.is_huge_and_starved)
         self._published = b""  # this node's last published record, encoded
         self._records: records.Records | None = None
         self._decoded = DecodedRecords(lambda node: None if self._records is None else self._records.get(node))
-        self._own = OwnRecord(settings.data, loop, data_side, self._publish_record, adapts=settings.adapts_topology)
-        self._own.on_stall.append(self._notify_clients_of_wedge)
+        self.own = OwnRecord(settings.data, loop, data_side, self._publish_record, adapts=settings.adapts_topology)
+        self.own.on_stall.append(self._notify_clients_of_wedge)
         self.layers: list[ControlLayer] = []
         self.on_tick: list[Callable[[], None]] = []
         # `done(0, "")` means no revision and no failure: the cluster has no consensus.
@@ -194,7 +194,7 @@ class ControlPlane:
             self._pump,
             self.links.dial,
             self.record_version,
-            self._load.is_seed_slow,
+            self.load.is_seed_slow,
             lambda: greeter.cluster_id,
         )
         self.routes = RouteDriver(self._claims, self._pump, self.send_core, self._on_route_changed)
@@ -245,9 +245,9 @@ class ControlPlane:
         self._ack_timeout_s = swim_settings.ack_timeout_s
         me = claim_of(identity)
         node, pump = NodeId(identity.node), self._pump
-        self._own.start(pump.on_other_timer, self._load.may_defer_beats, self.saves_work, self.is_join_storm)
+        self.own.start(pump.on_other_timer, self.load.may_defer_beats, self.saves_work, self.is_join_storm)
         pump.on_wake = self._on_wake
-        self._swim = self._load.swim = swim.Swim(
+        self._swim = self.load.swim = swim.Swim(
             me, swim_settings, self._rng, self._is_overloaded, self.links.is_host_silent, self._is_busy
         )
         sync = records.RecordsSettings.local() if self._settings.pace == "local" else records.RecordsSettings()
@@ -257,7 +257,7 @@ class ControlPlane:
             RECORDS: pump.drive(self._records, self._membership.on_records, self._set_records_slack),
         }
         self.joiner.start(self._rng, identity.endpoints)
-        self.routes.start(node, self._settings.relay, self._rng, self._load.is_cluster_slow)
+        self.routes.start(node, self._settings.relay, self._rng, self.load.is_cluster_slow)
         self._broadcaster = Broadcaster(
             node, identity.generation, pump, self.send_core, self._on_broadcast, self._membership.repair
         )
@@ -269,9 +269,9 @@ class ControlPlane:
         )
         self._membership.start(self._swim, self._records, self._broadcaster, self._admission, self.overlays)
         self.advisor = AdvisorDriver(
-            self.overlays, pump, self._settings.overlay, self._swim.least_rtt_s, self.fact, self._load.is_cluster_slow
+            self.overlays, pump, self._settings.overlay, self._swim.least_rtt_s, self.fact, self.load.is_cluster_slow
         )
-        self._own.offer(offers, draining=False)
+        self.own.offer(offers, draining=False)
         self._on_wake()
 
     async def wait_settled(self, timeout_s: float) -> None:
@@ -283,26 +283,26 @@ class ControlPlane:
 
     def offer(self, offers: bytes, draining: bool) -> None:
         """Publish this node's encoded services and subscriptions, and whether it is draining."""
-        self._own.offer(offers, draining)
+        self.own.offer(offers, draining)
 
     def set_raft_status(self, raft_status: Standing, *, gossips: bool = True) -> None:
         """Publish this node's role in consensus in its handshakes, and, if `gossips`, in its record."""
         self._greeter.set_raft_status(raft_status)
         if gossips:
-            self._own.set_raft_status(raft_status)
+            self.own.set_raft_status(raft_status)
 
     def publish_part(self, name: str, data: bytes) -> None:
         """Gossip a part's bytes in this node's record."""
-        self._own.set_part(name, data)
+        self.own.set_part(name, data)
 
     def is_responsive(self) -> bool:
         """Whether the user's loop is not wedged, which means blocked for `data.stall_max_s`."""
-        return self._own.is_responsive
+        return self.own.is_responsive
 
     @property
     def stalls(self) -> list[LoopStall]:
         """The latest stalls of the user's loop, oldest first."""
-        return list(self._own.watch.stalls)
+        return list(self.own.watch.stalls)
 
     def notify_clients_of_drain(self, only: Collection[str] | None = None) -> None:
         """Notify all clients, or the clients `only`, that this node will stop. Wire specification: section 5."""
@@ -314,7 +314,7 @@ class ControlPlane:
         self.links.send_clients(_STOPPING, feature=HANDOVER)
 
     def _notify_clients_of_wedge(self) -> None:
-        if not self._own.is_responsive:
+        if not self.own.is_responsive:
             self.links.send_clients(Envelope(Kind.CORE, "fdn.wedged"), feature=HANDOVER)
 
     def leave(self, reason: str) -> None:
@@ -330,7 +330,7 @@ class ControlPlane:
     async def close(self, goodbye: str) -> None:
         """Stop everything and release the sockets. Idempotent."""
         self._closed = True
-        self._own.close()
+        self.own.close()
         self._views.close()
         self._reports.flush()
         self._pump.close()
@@ -414,14 +414,14 @@ class ControlPlane:
 
     def watch_stalls(self, on_stall: Callable[[], None]) -> None:
         """Call `on_stall` on this plane's loop whenever the user's loop stalls. Either loop may call this method."""
-        self._own.on_stall.append(on_stall)
+        self.own.on_stall.append(on_stall)
 
     def blocking_work(self) -> tuple[str, bool]:
         """Return a name for the work that has wedged the user's loop, and whether that work has no waiting caller.
 
         The name is empty while the loop is not wedged.
         """
-        return ("", False) if self._own.is_responsive else self._data_side.blocking_work()
+        return ("", False) if self.own.is_responsive else self._data_side.blocking_work()
 
     def gone_s(self) -> dict[str, float]:
         """Return the seconds since each remembered member died or left, by node id."""
@@ -455,8 +455,8 @@ class ControlPlane:
             unsent=self.links.unsent,
             malformed=self._malformed,
             unknown_kinds=self._unknown_kinds,
-            data_lag_s=self._own.lag_s,
-            data_lag_worst_s=self._own.watch.worst_lag_s,
+            data_lag_s=self.own.lag_s,
+            data_lag_worst_s=self.own.watch.worst_lag_s,
         )
 
     def check_hello(self, hello: Hello) -> Refused | None:
@@ -495,7 +495,7 @@ class ControlPlane:
 
     def on_beat(self) -> None:
         """Record that the user's loop has replied to a heartbeat."""
-        self._own.on_beat()
+        self.own.on_beat()
 
     def decide(self, key: str, value: str, timeout_s: float, done: Callable[[int, str], None]) -> None:
         """Have a majority agree on a value; see `TopologyDecider`."""
@@ -685,7 +685,7 @@ class ControlPlane:
             self._membership.has_updates = False
             if self.is_huge():
                 self.links.use_return_paths()
-            if not self._load.is_huge_and_starved():
+            if not self.load.is_huge_and_starved():
                 self._reports.flush()
             self.advisor.on_update()
         # a seed sends the member list of a huge batch in several parts, and each would cost a view
@@ -718,12 +718,12 @@ class ControlPlane:
 
     def _on_wake(self) -> None:
         """Do the periodic work that has no timer of its own: heartbeats, `on_tick` and the check of the load."""
-        self._own.on_wake()
+        self.own.on_wake()
         if (now := self._loop.time()) >= self._load_due_at:
             self._load_due_at = now + self._ack_timeout_s
             for callback in self.on_tick:
                 callback()
-            if self._load.check():
+            if self.load.check():
                 self._feed(SWIM, swim.CpuStarved())
 
     def _on_late(self, lag_s: float) -> float:

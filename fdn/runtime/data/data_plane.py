@@ -24,6 +24,7 @@ from fdn.runtime.data.outlets import Outlet
 from fdn.runtime.data.relay_connection import RelayedListener
 from fdn.runtime.diagnostics.facts import Fact, HandshakeRefused, PeerOverdrew
 from fdn.runtime.links.greeter import Greeter
+from fdn.runtime.links.link import Link
 from fdn.runtime.links.reply_paths import ReplyPaths
 from fdn.runtime.links.sessions import Session, Sessions
 from fdn.runtime.membership.view import View
@@ -31,7 +32,7 @@ from fdn.settings import Settings
 from fdn.transports.channel import Channel
 from fdn.transports.credit import EXEMPT_KINDS
 from fdn.transports.limits import Limits
-from fdn.transports.transport import Batch, Listener, Transport
+from fdn.transports.transport import Batch, ConnectionStats, Listener, Transport
 from fdn.transports.wire.batch_trace import spread_trace
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Bye, Hello, Refused
@@ -39,6 +40,7 @@ from fdn.transports.wire.runs import run_length
 
 if TYPE_CHECKING:
     from fdn.runtime.stats import DataPlaneStats
+    from fdn.transports.stats import ListenerStats
 
 __all__ = ("OVERTAKEN", "DataPlane", "Handler", "NoTicket", "Origin", "Ticket")
 
@@ -306,19 +308,24 @@ class DataPlane:
         self._sessions.recheck_keys()
         self.links.recheck_keys()
 
+    def listener_stats(self) -> "dict[str, ListenerStats]":
+        """Return the counters of the listeners, by channel."""
+        return {channel.value: listener.stats() for channel, listener in self._listeners.items()}
+
+    def link_stats(self) -> dict[str, ConnectionStats]:
+        """Return the counters of the open links, by "node channel [lane]"."""
+        return {_key_of(it): it.connection.stats() for it in self.links.all_links() if it.connection is not None}
+
     def stats(self) -> "DataPlaneStats":
         from fdn.runtime.stats import DataPlaneStats
 
-        open_links = {
-            f"{link.peer} {link.channel}{f' {link.lane}' if link.lane else ''}": (link, link.connection)
-            for link in self.links.all_links()
-            if link.connection is not None
-        }
         return DataPlaneStats(
             sessions=self._sessions.stats(),
-            listeners={channel.value: listener.stats() for channel, listener in self._listeners.items()},
-            links={key: connection.stats() for key, (_, connection) in open_links.items()},
-            flows={key: self._congestion.flow(link) for key, (link, _) in open_links.items()},
+            listeners=self.listener_stats(),
+            links=self.link_stats(),
+            flows={
+                _key_of(it): self._congestion.flow(it) for it in self.links.all_links() if it.connection is not None
+            },
             unknown_kinds=self._unknown_kinds + self.links.strays,
             expired=self._expired,
             malformed=self._malformed,
@@ -603,3 +610,7 @@ class DataPlane:
         if end is not None:
             end.cancel()
             self.links.on_peer_lost(node, reason)
+
+
+def _key_of(link: Link) -> str:
+    return f"{link.peer} {link.channel}{f' {link.lane}' if link.lane else ''}"

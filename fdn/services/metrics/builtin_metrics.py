@@ -149,12 +149,14 @@ class ChannelTotals:
         return readings
 
 
-def control_readings(kernel: "Kernel", stats: Any) -> Readings:
-    """Return the metrics of membership and consensus. Runs on the control plane's loop, whose `stats` it takes."""
+def control_readings(kernel: "Kernel") -> Readings:
+    """Return the metrics of membership and consensus. Runs on the control plane's loop."""
+    swim, lag_s = kernel.control.load.swim, kernel.control.own.lag_s
+    assert swim is not None
     counts = collections.Counter(member.status for member in kernel.control.last_view.members.values())
     members: dict[Labels, Value] = {(("status", each),): counts[each] for each in ("alive", "suspect", "dead", "left")}
-    readings = _from_table(_SWIM, stats.swim) | _metric("swim_members", "Members in this node's view.", members)
-    readings |= _metric("loop_current_lag_seconds", "Delay of the latest beat of the loop.", {(): stats.data_lag_s})
+    readings = _from_table(_SWIM, swim.stats()) | _metric("swim_members", "Members in this node's view.", members)
+    readings |= _metric("loop_current_lag_seconds", "Delay of the latest beat of the loop.", {(): lag_s})
     member = kernel.consensus.started_member
     if member is not None and member.group is not None:
         status = member.group.status()

@@ -85,8 +85,9 @@ class MetricsPart(Part):
         # the data plane's last known metrics
         self._data: Readings = {}
         self._backlogs: dict[str, int] = {}  # of clients, by name
-        # the data plane's last known statistics of listeners and links; None before the first reading
-        self._data_plane: Any = None
+        # the data plane's last known statistics of its listeners, and of its links
+        self._data_listeners: dict[str, Any] = {}
+        self._data_links: dict[str, Any] = {}
         self._reading = LoopReading(kernel.loop, self._read_data_plane)
         self._samples_problems = False
         # the service names seen so far, so that `_labels_of` also knows a service that has gone
@@ -281,7 +282,7 @@ class MetricsPart(Part):
         if measuring := [part.measure() for part in parts if hasattr(part, "measure")]:
             await asyncio.wait([asyncio.gather(*measuring, return_exceptions=True)], timeout=_MEASURE_S)
             work = await node._work_stats(builds=False)
-        data_plane = self.kernel.data.stats()
+        listeners, links = self.kernel.data.listener_stats(), self.kernel.data.link_stats()
         # `_store` sets this flag, so that the data plane's parts sample their backlogs once per interval.
         if self._samples_problems:
             self._samples_problems = False
@@ -289,16 +290,17 @@ class MetricsPart(Part):
         if (gateways := self.kernel.client_gateways.built) is not None:
             self._backlogs = await gateways.census.backlogs(_REPORTS_S)
         services = node.registry.services()
-        self._data, self._data_plane = data_readings(work, services), data_plane
+        self._data = data_readings(work, services)
+        self._data_listeners, self._data_links = listeners, links
         self._services = {*services, *(self._services if len(self._services) < _SERVICES_REMEMBERED_MAX else ())}
 
     async def _collect(self, query: MetricsQuery, *, ends_interval: bool = False) -> tuple[Readings, Readings]:
         """Return the current totals of the metrics that `query` selects, and the series removed in this interval."""
         removed: Readings = {}
         kernel = self.kernel
-        control = kernel.control.stats()
-        data = self._data_plane or control
-        readings = self._data | control_readings(kernel, control)
+        listeners = kernel.control.links.listener_stats() | self._data_listeners
+        links = kernel.control.links.link_stats() | self._data_links
+        readings = self._data | control_readings(kernel)
         readings[_RESTARTS] = MetricValues("counter", {(): self._restarts()}, "Starts of this node after its first.")
         readings[_BOOTS] = MetricValues("gauge", {(): kernel.identity.generation}, "Starts with this data directory.")
 
@@ -307,7 +309,7 @@ class MetricsPart(Part):
             found = readings | recorded_readings(kernel) | own
             gateways = kernel.client_gateways.built
             found |= client_readings({} if gateways is None else gateways.meters.names.copy(), self._backlogs)
-            found |= self._channels.read({**control.listeners, **data.listeners}, {**control.links, **data.links})
+            found |= self._channels.read(listeners, links)
             if any(map(query.wants, PROCESS_METRICS)):
                 found |= process_readings(kernel.settings.data_dir)
             return {name: metric for name, metric in found.items() if query.wants(name)}

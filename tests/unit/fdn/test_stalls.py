@@ -89,7 +89,7 @@ async def test_a_wedged_node_does_not_spin():
     async with World() as world:
         node = await world.start("n1", **SETTINGS)
         wedge(node)
-        await until(lambda: node._control._own.watch.state == "wedged")
+        await until(lambda: node._control.own.watch.state == "wedged")
         turns = 0
         on_timer = node._control._pump._on_timer
 
