@@ -22,8 +22,7 @@ from fdn.declarations import (
     missing_name_error,
 )
 from fdn.errors import ConfigError
-from fdn.events.handler_options import check_latest, limited_handler
-from fdn.events.handler_subscriptions import OrderedBy
+from fdn.events.handler_options import OrderedBy, check_latest, limited_handler
 from fdn.events.subscriptions import policy_of
 from fdn.handlers.pool_options import mark_service, service_pool_limits, service_timeout_s, subscription_pool_limits
 from fdn.handlers.services import valid_name

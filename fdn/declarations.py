@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 import msgspec
 
 from fdn.errors import ConfigError
-from fdn.events.handler_subscriptions import OrderedBy
+from fdn.events.handler_options import OrderedBy
 from fdn.messages.interceptors import Interceptor
 from fdn.messages.observers import Observer
 from fdn.registry.check import Check

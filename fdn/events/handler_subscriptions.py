@@ -64,7 +64,7 @@ if TYPE_CHECKING:
     from fdn.events.handler_runs import HandlerRuns
 from fdn.values.type_notes import always_note
 
-__all__ = ("HandledSubscription", "OrderedBy")
+__all__ = ("HandledSubscription",)
 
 _copy_context = contextvars.copy_context
 _MISSED = int(MetaKey.MISSED)

@@ -23,8 +23,7 @@ import msgspec
 from fdn.errors import ConfigError, Error, Overloaded
 from fdn.events.broadcast_trees import EventTrees, TreeEvent
 from fdn.events.event_runs import SharedRun
-from fdn.events.handler_options import check_concurrency
-from fdn.events.handler_subscriptions import HandledSubscription, OrderedBy
+from fdn.events.handler_options import OrderedBy, check_concurrency
 from fdn.events.interests import MISSED_EVENTS, Interests, VacantGroups
 from fdn.events.local_subscriptions import LocalSubscriptions, SubjectSubscriptions
 from fdn.events.predecessor import Predecessor
@@ -55,8 +54,10 @@ from fdn.scopes.context import DEADLINE_S_MAX, scope_var
 from fdn.settings import Settings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.runs import run_length, split_run
+from fdn.values.imported_modules import imported
 
 if TYPE_CHECKING:
+    from fdn.events.handler_subscriptions import HandledSubscription
     from fdn.events.stats import EventsStats
 
 __all__ = ("ClientEvents", "Events")
@@ -220,6 +221,8 @@ class Events:
             subscription: Subscription[Any] = Subscription(pattern, decoder=decoder, **common)
             subscription._retries = retries
         else:
+            from fdn.events.handler_subscriptions import HandledSubscription
+
             subscription = HandledSubscription(
                 pattern,
                 handler,
@@ -511,7 +514,7 @@ class Events:
     @property
     def handling(self) -> int:
         """The number of subscriptions whose handlers have queued or running events."""
-        return sum(isinstance(subscription, HandledSubscription) and subscription.busy for subscription in self._local)
+        return sum(subscription.busy for subscription in _with_handlers(self._local))
 
     def keep_for_clients(self) -> None:
         """Keep the events that members send for this draining node's clients from its own plain subscriptions.
@@ -532,15 +535,13 @@ class Events:
 
     def exempt(self, task: object) -> None:
         """Exempt the handler that is suspended in `task` from the drain, if it belongs to a subscription."""
-        for subscription in list(self._local):
-            if isinstance(subscription, HandledSubscription):
-                subscription.exempt(task)
+        for subscription in _with_handlers(self._local):
+            subscription.exempt(task)
 
     async def drain(self) -> None:
         """Wait until all handlers are idle. Events that are queued for iterators are not awaited."""
-        for subscription in self._local:
-            if isinstance(subscription, HandledSubscription):
-                await subscription.wait_idle()
+        for subscription in _with_handlers(self._local):
+            await subscription.wait_idle()
 
     async def finish_readers(self) -> None:
         """Wait briefly until the iterators of consumer groups hold no at-least-once event."""
@@ -561,7 +562,7 @@ class Events:
             self._local.discard(subscription)
         self._interests.own_changed()
         cancel(*self._tasks, *self._timers)
-        handled = (each.cancel() for each in subscriptions if isinstance(each, HandledSubscription))
+        handled = (each.cancel() for each in _with_handlers(subscriptions))
         await asyncio.gather(*self._tasks, *handled, return_exceptions=True)
 
     def subscriptions(self) -> list[Subscription[Any]]:
@@ -694,3 +695,9 @@ def _retrieve_exception(task: "asyncio.Task[Any]") -> None:
 async def _invoke(incoming: Incoming) -> Any:
     result = incoming.handler(*incoming.arguments)
     return await result if inspect.isawaitable(result) else result
+
+
+def _with_handlers(subscriptions: Iterable[Subscription[Any]]) -> "list[HandledSubscription]":
+    """Return the subscriptions that have a handler. The first of them imports their class."""
+    module = imported("fdn.events.handler_subscriptions")
+    return [it for it in subscriptions if isinstance(it, module.HandledSubscription)] if module else []

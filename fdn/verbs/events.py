@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal, Unpack, overload
 
 from fdn.errors import ConfigError, DeadlineExceeded
 from fdn.events.delivery.guarantees import DeliveryClass, DeliveryGuarantees, delivery_guarantees
-from fdn.events.handler_options import SubscribeOptions, check_latest, limited_handler
-from fdn.events.handler_subscriptions import OrderedBy
+from fdn.events.handler_options import OrderedBy, SubscribeOptions, check_latest, limited_handler
 from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event, Subscription
 from fdn.handlers.injection import inject

@@ -23,6 +23,7 @@ LOADED_AT_FIRST_USE = (
     "fdn.calls.proxy",
     "fdn.consensus",
     "fdn.events.delivery.acked_delivery",
+    "fdn.events.handler_subscriptions",
     "fdn.forwarding.event_gateway",
     "fdn.migrations",
     "fdn.registry.balancing.pool",

@@ -30,6 +30,7 @@ MODULES: Final = (
     "fdn.cli.run",
     "fdn.consensus.storage.files",
     "fdn.events.delivery.acked_delivery",
+    "fdn.events.handler_subscriptions",
     "fdn.hosting.app_loader",
     "fdn.hosting.node_main",
     "fdn.metrics.settings",

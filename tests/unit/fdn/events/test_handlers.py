@@ -8,7 +8,8 @@ import msgspec
 import pytest
 
 import fdn
-from fdn.events.handler_subscriptions import HandledSubscription, OrderedBy
+from fdn.events.handler_options import OrderedBy
+from fdn.events.handler_subscriptions import HandledSubscription
 from fdn.events.queue import OverflowPolicy, QueuedEvent
 from fdn.messages.interceptors import Dispatch, Incoming
 from fdn.runtime.data.data_plane import NoTicket, Ticket
