@@ -2,11 +2,9 @@
 
 import math
 import os.path
-import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
-from urllib.parse import urlsplit
 
 from fdn.errors import ConfigError
 from fdn.values.durations import to_seconds
@@ -109,11 +107,16 @@ def _name_of(what: str | Callable[..., Any]) -> str:
     if not isinstance(what, str):
         return str(getattr(what, "__name__", "function"))
     if what.startswith("script:"):
+        import shlex
+
         return os.path.basename(shlex.split(what.partition(":")[2])[0])
     return what.rstrip(":")
 
 
 def _check_text(what: object) -> None:
+    import shlex
+    from urllib.parse import urlsplit
+
     if what == "heartbeat":
         return
     scheme, colon, rest = what.partition(":") if isinstance(what, str) else ("", "", "")

@@ -3,7 +3,6 @@
 import re
 from collections.abc import Mapping
 from typing import Final
-from urllib.parse import urlsplit
 
 import msgspec
 
@@ -74,6 +73,8 @@ def _is_weight(weight: object) -> bool:
 
 
 def _is_endpoint(text: str) -> bool:
+    from urllib.parse import urlsplit
+
     try:
         address = urlsplit(f"//{text}")
         return bool(address.hostname and address.port) and address.netloc == text and "@" not in text

@@ -6,11 +6,9 @@ The caller sets the timeout. Cancelling a script also kills the processes that i
 import asyncio
 import contextlib
 import os
-import shlex
 import signal
 import ssl
 from typing import Any, Final
-from urllib.parse import urlsplit
 
 from fdn.registry.instance import Health
 from fdn.scopes.background import as_future
@@ -63,6 +61,8 @@ async def connect_tcp(host: str, port: int) -> Result:
 
 async def probe_http(url: str) -> Result:
     """Send a GET: a 2xx status passes, 429 warns, and all else is critical. Redirects are not followed."""
+    from urllib.parse import urlsplit
+
     address = urlsplit(url)
     host, secure = address.hostname or "", address.scheme == "https"
     port = address.port or (443 if secure else 80)
@@ -117,6 +117,8 @@ class _Script(asyncio.SubprocessProtocol):
 
 async def run_script(command: str) -> Result:
     """Run a program: exit status 0 passes, 1 warns, and all else is critical. Its first line becomes the note."""
+    import shlex
+
     script = _Script()
     starting = as_future(
         asyncio.get_running_loop().subprocess_exec(

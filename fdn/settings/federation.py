@@ -13,10 +13,10 @@ from fdn.values.addresses import parse_join
 
 __all__ = ("FederationSettings", "check_link_value", "checked_links")
 
-_CLUSTER: Final = re.compile(r"[a-z0-9._-]{1,64}")
-_LINK: Final = re.compile(r"[a-z0-9_-]{1,32}")  # no dots, because it is the first token of the imported services' names
+_CLUSTER: Final = r"[a-z0-9._-]{1,64}"
+_LINK: Final = r"[a-z0-9_-]{1,32}"  # no dots, because it is the first token of the imported services' names
 _LINKS_MAX: Final = 64
-_PATTERN: Final = re.compile(r"(([^\s.*>]+|\*)\.)*([^\s.*>]+|\*|>)")
+_PATTERN: Final = r"(([^\s.*>]+|\*)\.)*([^\s.*>]+|\*|>)"
 _PATTERNS: Final = ("exports", "imports", "events")
 
 
@@ -86,7 +86,7 @@ def checked_links(links: object, cluster: str) -> dict[str, FederationSettings]:
         key = f"federation.{name}"
         if not isinstance(link, FederationSettings):
             raise ConfigError(f"{key} = {link!r}: expected a FederationSettings", key=key)
-        if not isinstance(name, str) or not _LINK.fullmatch(name) or name == "fdn":
+        if not isinstance(name, str) or not re.fullmatch(_LINK, name) or name == "fdn":
             raise ConfigError(f"{key}: expected a name of 1 to 32 characters of a-z 0-9 _ -, and not fdn", key=key)
         remote_cluster = link.cluster or name
         if remote_cluster == cluster:
@@ -109,11 +109,11 @@ def check_link_value(name: str, value: Any) -> None:
     Raises:
         ValueError: The value is invalid. The message says what is expected.
     """
-    if name == "cluster" and value and not _CLUSTER.fullmatch(value):
+    if name == "cluster" and value and not re.fullmatch(_CLUSTER, value):
         raise ValueError("expected 1 to 64 characters of a-z 0-9 . _ -")
     if name == "gateways":
         for address in value:
             parse_join(address)
     for pattern in value if name in _PATTERNS else ():
-        if not _PATTERN.fullmatch(pattern) or pattern.partition(".")[0] == "fdn":
+        if not re.fullmatch(_PATTERN, pattern) or pattern.partition(".")[0] == "fdn":
             raise ValueError(f'"{pattern}": expected a name, or parts joined by dots with * for one, > for the rest')

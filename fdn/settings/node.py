@@ -53,7 +53,7 @@ __all__ = (
     "value_of",
 )
 
-_SERVICE: Final = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*")
+_SERVICE: Final = r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*"
 # Sections with a table for each name: [services.NAME].
 TABLES: Final[Mapping[str, type[Policy] | type[FederationSettings] | type[StreamSettings]]] = {
     "services": Policy,
@@ -373,7 +373,7 @@ def _policies(services: object) -> dict[str, Policy]:
     if not isinstance(services, Mapping):
         raise ConfigError(f"services = {services!r}: expected a map of names to fdn.Policy", key="services")
     for name, policy in services.items():
-        if name != "*" and not (isinstance(name, str) and _SERVICE.fullmatch(name)):
+        if name != "*" and not (isinstance(name, str) and re.fullmatch(_SERVICE, name)):
             raise ConfigError(f'services: {name!r} is neither a service name nor "*"', key="services")
         if not isinstance(policy, Policy):
             raise ConfigError(f"services.{name} = {policy!r}: expected an fdn.Policy", key="services")

@@ -14,7 +14,7 @@ from fdn.values.text import unprintable
 __all__ = ("check_section", "check_value")
 
 _NAME: Final = re.compile(r"[a-z0-9._-]{1,64}")
-_TAG: Final = re.compile(r"[a-z0-9._-]{1,64}(=[^\s=][^=]{0,255})?")
+_TAG: Final = r"[a-z0-9._-]{1,64}(=[^\s=][^=]{0,255})?"
 _TAGS_MAX: Final = 32
 
 
@@ -75,7 +75,7 @@ def _check_grammar(key: str, value: object) -> None:
             parse_listen(value)
         case ("tags", tuple()):
             for tag in value:
-                if not _TAG.fullmatch(tag):
+                if not re.fullmatch(_TAG, tag):
                     raise ValueError(f'"{tag}": expected KEY=VALUE or KEY; {_tag_hint(tag)}')
             if len(value) > _TAGS_MAX:
                 raise ValueError(f"expected at most {_TAGS_MAX}")

@@ -14,13 +14,16 @@ Any other node may merely be cut off from an existing group, so it never bootstr
 import math
 import types
 from collections.abc import Mapping
+from typing import TYPE_CHECKING
 
 import msgspec
 
-from fdn.coordination.founding.candidacy import BootstrapElectorate
 from fdn.runtime.membership.join_attempt import VACANT, coordination_endpoint
 from fdn.runtime.membership.view import Member
 from fdn.settings import Settings
+
+if TYPE_CHECKING:
+    from fdn.coordination.founding.candidacy import BootstrapElectorate
 
 __all__ = ("BootstrapDecision", "BootstrapRule", "obstacle_to_bootstrap")
 
@@ -158,6 +161,8 @@ class BootstrapRule:
         """Decide the next step for a node with `expect=N`."""
         if self._me not in members or (me := members[self._me]).raft_status is None:
             return BootstrapDecision("it has not begun: this node is starting", backs=backs)
+        from fdn.coordination.founding.candidacy import BootstrapElectorate
+
         # The inner electorate has all addresses, and decides which of them still count. The outer one has only those.
         electorate = BootstrapElectorate(
             me, members, self._counted_seeds(BootstrapElectorate(me, members, seeds), seeds, now)

@@ -30,7 +30,7 @@ _log = logging.getLogger(__name__)
 _COARSE_S: Final = 1800.0
 _DETAILED_S: Final = 3600.0
 # the fields of `_Entry`: tier, number, start and end
-_FILE: Final = re.compile(r"(detail|coarse)-([0-9]+)-(-?[0-9]+)-(-?[0-9]+)\.v1")
+_FILE: Final = r"(detail|coarse)-([0-9]+)-(-?[0-9]+)-(-?[0-9]+)\.v1"
 _UNPACKED_BYTES_MAX: Final = 2**28
 _WIDTHS: Final = (1, 4, 16, 64)  # histogram buckets merged into one, tried in this order until an interval fits
 
@@ -73,7 +73,7 @@ class MetricsHistory:
         self._width = 1
         self._writing = threading.Lock()
         with contextlib.suppress(OSError):  # the first write logs the error
-            found = filter(None, (_FILE.fullmatch(path.name) for path in (folder.iterdir() if folder else ())))
+            found = filter(None, (re.fullmatch(_FILE, path.name) for path in (folder.iterdir() if folder else ())))
             for entry in sorted(_Entry(match[1], *map(int, match.groups()[1:])) for match in found):
                 self._tiers[entry.tier].append(entry)
 
