@@ -21,7 +21,6 @@ import asyncio
 import contextvars
 import functools
 import logging
-import urllib.parse
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -197,6 +196,8 @@ class ItemRetries:
 
 
 def _schedule_key(name: str) -> str:
+    import urllib.parse
+
     return _PREFIX + urllib.parse.quote(name, safe="")
 
 

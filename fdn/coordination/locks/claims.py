@@ -11,7 +11,6 @@ import abc
 import contextlib
 import contextvars
 import functools
-import shlex
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, Literal, Self
 
@@ -20,7 +19,6 @@ from fdn.coordination.locks.lease import LeaseState
 from fdn.errors import BadRequest, DeadlineExceeded, Error, NoQuorum
 from fdn.scopes.submissions import UNAWAITED, Submissions, begin_block, open_submissions
 from fdn.system_requests.handle import Handle
-from fdn.system_requests.watch_iterator import WatchIterator
 from fdn.values.raw_values import bytes_of
 
 if TYPE_CHECKING:
@@ -137,6 +135,8 @@ class Hold(Handle):
                         # Sleep until the lease's state changes by the passing of time. The claim's end interrupts the
                         # sleep.
                         await sleep(self._ticket.lease.next_change_s() or 0.0)
+
+        from fdn.system_requests.watch_iterator import WatchIterator
 
         return WatchIterator(changes)
 
@@ -339,6 +339,8 @@ class ClaimService(abc.ABC):
             case _:
                 why = f"{holders or 'nobody'} has it, {queue.waits - 1} others wait"
                 if spec.kind == "semaphore" and queue.size != spec.size:
+                    import shlex
+
                     why += f"; a resize has set its permits to {queue.size} in place of {spec.size}"
                     hint = f"undo that with `fdn semaphore resize {shlex.quote(spec.name)} 0`, or {hint}"
                 waiters = {queue.owners.get(claim.session) for claim in queue.waiting}

@@ -5,7 +5,6 @@ import logging
 from collections.abc import Sequence
 from typing import Final
 
-from fdn.coordination.founding.split_brain import new_cluster_id
 from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
 from fdn.coordination.raft_group.local_log import LocalLog
 from fdn.coordination.raft_group.log_problems import (
@@ -76,6 +75,7 @@ class GroupBootstrap:
             self.start_if_due()
 
     async def _bootstrap_group(self, backers: Sequence[str]) -> None:
+        from fdn.coordination.founding.split_brain import new_cluster_id
         from fdn.coordination.raft_group.autopilot_driver import first_voters
 
         cluster_id = new_cluster_id(wall_ms() / 1000)
