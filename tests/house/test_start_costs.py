@@ -74,6 +74,27 @@ async def main():
 asyncio.run(main())
 """
 
+CLIENT_PROGRAM = """
+import asyncio, sys
+import fdn
+
+async def main():
+    async with fdn.Client(sys.argv[1], timeout=60) as client:
+        await client.call("echo", 1)
+
+asyncio.run(main())
+print(*sys.modules)
+"""
+
+BLOCKING_PROGRAM = """
+import atexit, sys
+atexit.register(lambda: print(*sys.modules))
+import fdn
+
+with fdn.sync.Client(sys.argv[1], timeout=60) as client:
+    client.call("echo", 1)
+"""
+
 PROGRAM = """
 import asyncio, dataclasses, gc, importlib, json, sys
 import fdn
@@ -182,7 +203,27 @@ def test_handing_the_metrics_over_builds_no_unused_component():
 
     imported = asyncio.run(stop_beside_a_member())
     assert "fdn.services.metrics.part" in imported
-    assert not {"fdn.events.delivery.acked_delivery", "fdn.registry.resilience"} & set(imported)
+    assert not {"fdn.events.delivery.acked_delivery", "fdn.registry.resilience", "fdn.runtime.stats"} & set(imported)
+
+
+@pytest.mark.parametrize(
+    ("program", "unused"),
+    [
+        (CLIENT_PROGRAM, {"fdn.client.inbox", "fdn.client.streams", "fdn.events", "fdn.coordination"}),
+        (BLOCKING_PROGRAM, {"asyncio", "logging", "fdn.transports.offload"}),
+    ],
+    ids=["asyncio", "blocking"],
+)
+def test_a_client_that_only_calls_imports_little(program, unused):
+    async def call_a_member():
+        async with fdn.Node(bind="tcp://127.0.0.1:0", stateless=True) as member:
+            member.serve("echo", lambda value: value)
+            command = [sys.executable, "-c", program, member.endpoint]
+            return await asyncio.to_thread(subprocess.check_output, command, text=True, timeout=120)
+
+    imported = asyncio.run(call_a_member()).split()
+    assert "fdn.client.core" in imported
+    assert not unused & set(imported)
 
 
 def test_a_forked_node_inherits_all_modules_of_its_start():

@@ -117,6 +117,17 @@ async def test_a_start_that_does_not_succeed_fails_its_users_and_is_closed(kind,
 
 
 @virtual
+async def test_a_load_that_races_with_the_close_builds_no_part():
+    with listed(Recorder):
+        async with Cluster(1) as cluster:
+            parts = cluster[0]._parts
+            await parts._close("x")
+            with pytest.raises(fdn.Unreachable):
+                await parts._begin("x", None)  # the control plane's thread has just found the part open
+            assert not hasattr(cluster[0], "recorder")
+
+
+@virtual
 async def test_a_bug_in_a_part_is_reported_and_the_node_goes_on():
     reported = []
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: reported.append(context["message"]))
