@@ -208,6 +208,7 @@ class HandledSubscription(Subscription[Any]):
         self._idle_waiters: list[asyncio.Future[None]] = []
         self._queue.on_more = self._on_more
         if self._is_inline:
+            self._may_run_inline = True
             self.deliver = self._usual_deliver = self._run_inline
         self._runs: HandlerRuns | None = None
         # Runs wait outside the queue's items, where no policy could drop them. Calling an `async def` cannot raise.

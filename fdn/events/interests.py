@@ -213,7 +213,7 @@ class Interests:
         self.on_departed: Callable[[Callable[[], None]], object] = lambda forget: None
         self.routes: dict[str, SubjectRoute] = {}
         self.stored_routes: dict[str, SubjectRoute] = {}
-        self._shared_routes: dict[tuple[int, ...], SubjectRoute] = {}  # see `route` for the key
+        self._shared_routes: dict[tuple[int, ...], SubjectRoute] = {}  # see `find_route` for the key
         self.is_stored: Callable[[str], bool] = lambda subject: False
         self.skips_links: Callable[[str], bool] = lambda subject: False
 
@@ -263,23 +263,25 @@ class Interests:
 
     def route(self, subject: str) -> SubjectRoute:
         """Return the receivers of a valid subject. There may be none."""
-        route = self.routes.get(subject) or self.stored_routes.get(subject)
-        if route is None:
-            found, is_stored = self._matching(subject), self.is_stored(subject)
-            if is_stored and self.skips_links(subject):
-                found = [it for it in found if not it[1].queue.startswith(LINK_GROUP_PREFIX)]
-            # The index holds the matches until the next change, so their ids name them.
-            key = (is_stored, *map(id, found))
-            if (route := self._shared_routes.get(key)) is None:
-                if len(self._shared_routes) >= _ROUTES_MAX:
-                    self._shared_routes.clear()
-                route = self._shared_routes[key] = self._build_route(found)
-                route.is_stored = is_stored
-            is_special = is_stored or route.is_stamped or route.is_forked or route.skipped
-            routes = self.stored_routes if is_special else self.routes
-            if len(routes) >= _ROUTES_MAX:
-                routes.clear()  # an occasional reset drops the subjects that are not used again
-            routes[subject] = route
+        return self.routes.get(subject) or self.stored_routes.get(subject) or self.find_route(subject)
+
+    def find_route(self, subject: str) -> SubjectRoute:
+        """Do `route` for a subject that the caches lack."""
+        found, is_stored = self._matching(subject), self.is_stored(subject)
+        if is_stored and self.skips_links(subject):
+            found = [it for it in found if not it[1].queue.startswith(LINK_GROUP_PREFIX)]
+        # The index holds the matches until the next change, so their ids name them.
+        key = (is_stored, id(found[0])) if len(found) == 1 else (is_stored, *map(id, found))
+        if (route := self._shared_routes.get(key)) is None:
+            if len(self._shared_routes) >= _ROUTES_MAX:
+                self._shared_routes.clear()
+            route = self._shared_routes[key] = self._build_route(found)
+            route.is_stored = is_stored
+        is_special = is_stored or route.is_stamped or route.is_forked or route.skipped
+        routes = self.stored_routes if is_special else self.routes
+        if len(routes) >= _ROUTES_MAX:
+            routes.clear()  # an occasional reset drops the subjects that are not used again
+        routes[subject] = route
         return route
 
     def matching(self, subject: str) -> Iterable[tuple[str, str, str]]:

@@ -27,7 +27,7 @@ from fdn.runtime.data.data_plane import NoTicket
 from fdn.runtime.data.flow_accounts import NOTICE_INTERVAL_S
 from fdn.runtime.data.unsent import WaitingSenders
 from fdn.transports.channel import Channel
-from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.values.progress import EXHAUSTED, NORMAL, RECHECKS, Hop, Path, Report, cycle_error, is_exhausted
 
 if TYPE_CHECKING:
@@ -37,6 +37,7 @@ __all__ = ("LocalReceivers", "LocalWaits", "name_of")
 
 _NO_TICKET: Final = NoTicket()
 _EVENT: Final = int(Kind.EVENT)  # looking up an enum member costs as much as making an envelope
+_GROUPS: Final = int(MetaKey.GROUPS)
 
 
 def name_of(pattern: str) -> str:
@@ -162,6 +163,24 @@ class LocalReceivers:
         local_group = self._here.of(subject).groups.get(group)
         # None: the group has closed since the route was built
         return local_group is not None and local_group.has_space
+
+    def can_queue(self, subject: str) -> bool:
+        """Return whether all subscriptions of a subject have space, and run no handler during the delivery.
+
+        Such a handler might be the publisher, and would then be entered a second time.
+        """
+        for subscription in self._here.of(subject).all:
+            if subscription._queue.full or subscription._may_run_inline:
+                return False
+        return True
+
+    def queue(self, event: Envelope, deadline_at: float) -> None:
+        """Deliver an at-most-once event after `can_queue`. Its meta names its queue groups, as for another node."""
+        prepare_local_delivery(event)
+        delivery = QueuedEvent(event, self._node, deadline_at)
+        local, meta = self._here.of(event.to), event.meta
+        for subscription in local.selected(meta[_GROUPS], meta) if meta and _GROUPS in meta else local.plain:
+            subscription.deliver(delivery, _NO_TICKET)
 
     async def send_acknowledged(
         self,

@@ -11,6 +11,7 @@ import msgspec
 
 from fdn.events.event_runs import SharedRun
 from fdn.events.queue_groups import member_name
+from fdn.events.send_targets import PLAIN_GROUP
 from fdn.events.subscriptions import Subscription
 from fdn.messages.delivery_receipt import Receipt
 from fdn.messages.offers import Interest, Subscriber
@@ -122,15 +123,24 @@ class SubjectSubscriptions:
     """The subscriptions of this node that match one subject.
 
     Attributes:
+        all: All these subscriptions.
         plain: The subscriptions that are in no queue group. Each gets every event.
         groups: The queue groups by name. One member of each group gets an event.
     """
 
-    __slots__ = ("groups", "plain")
+    __slots__ = ("all", "groups", "plain")
 
     def __init__(self, plain: Sequence[Subscription[Any]], groups: dict[str, LocalQueueGroup]) -> None:
         self.plain = tuple(plain)
         self.groups = groups
+        self.all = (*plain, *(member for group in groups.values() for member in group.members))
+
+    def selected(
+        self, names: Sequence[str], meta: Mapping[int, Any], is_acknowledged: bool = False
+    ) -> list[Subscription[Any]]:
+        """Return the receivers of an event for the named groups: one member of each, or all of `PLAIN_GROUP`."""
+        members = [self.groups[it].next(meta, is_acknowledged) for it in dict.fromkeys(names) if it in self.groups]
+        return [*self.plain, *members] if PLAIN_GROUP in names else members
 
 
 class LocalSubscriptions:

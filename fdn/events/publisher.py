@@ -80,7 +80,7 @@ class Publisher:
         allowances: The send limits that full subscriptions on other nodes have set.
         flows: Maps the events of clients to the queues in which they wait.
         local: Delivers to the subscriptions of this node.
-        general: Sends the events that must wait, that have options, or that this node receives.
+        general: Sends the events that must wait, and those of `publish_with`.
         backlogs: The result of `get_backlogs`, or None before its first call.
         earlier_events: Takes a node id. Returns a function that sends it the acknowledged events submitted so far.
     """
@@ -149,14 +149,21 @@ class Publisher:
         """The number of events to other nodes, once for each node. An event without subscribers is not sent."""
         return self._sent_at_once + self._remote.sent
 
-    def publish(self, subject: str, payload: Any = None, headers: Mapping[str, str] | None = None) -> Awaitable[int]:
+    def publish(
+        self,
+        subject: str,
+        payload: Any = None,
+        headers: Mapping[str, str] | None = None,
+        options: SendOptions | None = None,
+    ) -> Awaitable[int]:
         """Send an event to every subscribing node, at most once. The events of one task arrive in order.
 
-        The event is sent during the call if all links are open and have capacity. Otherwise the `await` waits for a
-        link to open, or for a receiver's credit. Errors are raised by the `await`.
+        The event is sent during the call if all receivers have capacity. Otherwise the `await` waits for a link to
+        open, or for a receiver's credit. The `await` also runs this node's plain `def` handlers, and raises the errors.
 
         Args:
             headers: Extend and override the headers of the scope.
+            options: Only `key` and `refuse`, on a node without lanes. All other options need `publish_with`.
 
         Returns:
             The number of nodes that the event was sent to, this one included; 0 if no node subscribes.
@@ -165,17 +172,14 @@ class Publisher:
             BadRequest: The subject or a header is invalid, or the payload cannot be sent.
             DeadlineExceeded: A receiver granted no credit in time. The other receivers have got the event.
         """
-        scope = get_scope()
-        try:
-            baggage = None if headers is None else merged_headers(scope, headers)
-            route = self._routes.get(subject)
-            if route is None:
-                if subject not in self._stored_routes:
-                    route = self._interests.route(valid_subject(subject))
-                if route is None or subject in self._stored_routes:
-                    return _in_scope(headers, self.publish_with, subject, payload, None)
-        except BadRequest as invalid:
-            return _raise(invalid)
+        route = self._routes.get(subject)
+        if route is None:
+            try:
+                route = self._stored_routes.get(subject) or self._interests.find_route(valid_subject(subject))
+            except BadRequest as invalid:
+                return _raise(invalid)
+            if subject in self._stored_routes:
+                return _in_scope(headers, self.publish_with, subject, payload, options)
         body = payload
         if type(payload) is not bytes:
             try:
@@ -183,57 +187,71 @@ class Publisher:
             except BadRequest as unsendable:
                 return _in_scope(headers, self._refuse, subject, unsendable)
             if type(body) is Parcel and body is not payload and has_borrowed(body):
+                if options is not None:
+                    return _in_scope(headers, self.publish_with, subject, payload, options)
                 return _in_scope(headers, send_borrowed, self.publish, subject, body, self._large_bytes)
         if body is not None and len(body) > self._large_bytes:
             if len(body) > self._body_bytes_max:
                 return _in_scope(headers, self._refuse, subject, self._too_large(subject, len(body)))
-            return _in_scope(headers, self.publish_with, subject, body, None)
-        self.published = published = self.published + 1
-        is_repeated = subject == self._last_subject and route is self._last_route and scope is None and headers is None
-        if is_repeated and not self._limited and self._run.add(body):
+            return _in_scope(headers, self.publish_with, subject, body, options)
+        scope = get_scope()
+        if subject == self._last_subject and route is self._last_route and scope is headers is options is None:
+            if not self._limited and self._run.add(body):
+                self.published = published = self.published + 1
+                self._sent_at_once += 1
+                (self._meters.known.get(subject) or self._meters[subject]).untimed += 1
+                return self._sent_to_one if published < self._yield_at else self._yield_to_loop(1)
+            self._repeats += 1
+        else:
+            self._last_route, self._last_subject, self._repeats = route, subject, 0
+        self._run = CLOSED_RUN
+        meta: dict[int, Any] | None = None
+        deadline_at = 0.0
+        if scope is not None:
+            meta = inherited_meta(scope)
+            deadline_at = expiry_of(scope)
+        if headers is not None:
+            try:
+                baggage = merged_headers(scope, headers)
+            except BadRequest as invalid:
+                return _raise(invalid)
+            meta = {_HEADERS: baggage} if meta is None else meta | {_HEADERS: baggage}
+        key = None
+        if options is not None:
+            key, meta = options.key, options.add_to(meta)
+        self.published += 1
+        # `node` is the sole receiving node, or empty.
+        group = route.only_group
+        node = route.only if group is None else group.next() if key is None else group.node_of(key)
+        link = self._links.get(node)
+        connection = None if link is None else link.connection
+        if (
+            connection is not None
+            and not connection.full
+            and not self._limited
+            and (group is None or connection.has_credit)
+        ):
+            if group is not None:
+                meta = group.meta if meta is None else meta | group.meta
+            if self._repeats < RUN_EVENTS_MIN or (group and not self._data_links.may_write("group_runs")):
+                connection.send(Envelope(_EVENT, subject, 0, 0, meta, body), deadline_at)
+            else:
+                run = connection.send_plain(_EVENT, subject, body, meta)
+                self._run = run if group is None else CLOSED_RUN  # the next event is another member's turn
+            self._sent_at_once += 1
             sent, done = 1, self._sent_to_one
         else:
-            self._last_route, self._last_subject, self._run = route, subject, CLOSED_RUN
-            self._repeats = self._repeats + 1 if is_repeated else 0
-            meta: dict[int, Any] | None = None
-            deadline_at = 0.0
-            if scope is not None:
-                meta = inherited_meta(scope)
-                deadline_at = expiry_of(scope)
-            if baggage:
-                meta = {_HEADERS: baggage} if meta is None else meta | {_HEADERS: baggage}
-            # `node` is the sole receiving node, or empty.
-            group = route.only_group
-            node = route.only if group is None else group.next()
-            link = self._links.get(node)
-            connection = None if link is None else link.connection
-            if (
-                connection is not None
-                and not connection.full
-                and not self._limited
-                and (group is None or connection.has_credit)
-            ):
-                if group is not None:
-                    meta = group.meta if meta is None else meta | group.meta
-                if self._repeats < RUN_EVENTS_MIN or (group and not self._data_links.may_write("group_runs")):
-                    connection.send(Envelope(_EVENT, subject, 0, 0, meta, body), deadline_at)
-                else:
-                    run = connection.send_plain(_EVENT, subject, body, meta)
-                    self._run = run if group is None else CLOSED_RUN  # the next event is another member's turn
-                sent, done = 1, self._sent_to_one
-            else:
-                turns = [it.next() for it in route.groups] if group is None else [node]
-                sent = self._try_send_all(route, turns, subject, meta, body, deadline_at)
-                if sent < 0:
-                    event = Envelope(_EVENT, subject, 0, 0, meta, body)
-                    return _in_scope(headers, self._publish_waiting, route, event, deadline_at, turns)
-                if meta and not sent:
-                    self._spans.note("event.sent", subject, meta, self._now(), text=self.describe_receivers(subject))
-                done = self._sent_to.get(sent) or self._sent_to.setdefault(sent, completed_future(sent, self._loop))
-        self._sent_at_once += sent
+            turns = [node] if group else [it.next() if key is None else it.node_of(key) for it in route.groups]
+            sent = self._try_send_all(route, turns, subject, meta, body, deadline_at)
+            if sent < 0:
+                event = Envelope(_EVENT, subject, 0, 0, meta, body)
+                return _in_scope(headers, self._publish_waiting, route, event, deadline_at, options, turns)
+            if meta and not sent:
+                self._spans.note("event.sent", subject, meta, self._now(), text=self.describe_receivers(subject))
+            done = self._sent_to.get(sent) or self._sent_to.setdefault(sent, completed_future(sent, self._loop))
         # Count the event without timing it. `known` is a cache of `_meters[...]`.
         (self._meters.known.get(subject) or self._meters[subject]).untimed += 1
-        return done if published < self._yield_at else self._yield_to_loop(sent)
+        return done if self.published < self._yield_at else self._yield_to_loop(sent)
 
     async def _publish_with(
         self, subject: str, payload: Any, options: SendOptions | None, client: ClientSender | None = None
@@ -391,7 +409,7 @@ class Publisher:
             BadRequest: The subject is invalid.
         """
         known = self._routes.get(subject) or self._stored_routes.get(subject)
-        return known or self._interests.route(valid_subject(subject))
+        return known or self._interests.find_route(valid_subject(subject))
 
     def describe_receivers(self, subject: str) -> str:
         """Return the receivers of a subject's events, as text for a story."""
@@ -432,12 +450,12 @@ class Publisher:
         self._remote.on_view(view)
 
     async def _publish_waiting(
-        self, route: SubjectRoute, event: Envelope, deadline_at: float, turns: Sequence[str]
+        self, route: SubjectRoute, event: Envelope, deadline_at: float, options: SendOptions | None, turns: list[str]
     ) -> int:
         """Finish a `publish` that could not be sent at once, and record its duration."""
         began = self._now()
         try:
-            sent = await self.general.send(route, event, deadline_at, turns=turns)
+            sent = await self.general.send(route, event, deadline_at, options, turns=turns)
         except BaseException as error:
             self._meters[event.to].failed(began, get_scope(), "", error)
             raise
@@ -463,7 +481,7 @@ class Publisher:
         body: Any,
         deadline_at: float,
     ) -> int:
-        """Send to all receivers if all are other nodes that can take the event now. Return their number, or else -1.
+        """Send to all receiving nodes if all can take the event now. Return their number, or else -1.
 
         Args:
             turns: For each queue group of the route, the node whose turn it is.
@@ -478,8 +496,10 @@ class Publisher:
                 names = earlier[_GROUPS]
             names.append(route.groups[place].name)
             receivers[node] = {_GROUPS: names} if meta is None else meta | {_GROUPS: names}
+        is_here = self._node in receivers
+        meta_here = receivers.pop(self._node, None)
         connections = self._remote.ready_connections(receivers, subject, turns)
-        if connections is None:
+        if connections is None or (is_here and not self.local.can_queue(subject)):
             return -1
         for connection, own_meta in zip(connections, receivers.values(), strict=True):
             if own_meta is not None or self._repeats < RUN_EVENTS_MIN:
@@ -487,7 +507,10 @@ class Publisher:
                 connection.send(Envelope(_EVENT, subject, 0, 0, own_meta, body), deadline_at)
             else:
                 connection.send_plain(_EVENT, subject, body)
-        return len(connections)
+        self._sent_at_once += len(connections)
+        if is_here:
+            self.local.queue(Envelope(_EVENT, subject, 0, 0, meta_here, body), deadline_at)
+        return len(connections) + is_here
 
     def _too_large(self, subject: str, size: int) -> BadRequest:
         return BadRequest(

@@ -29,7 +29,6 @@ from fdn.events.local_subscriptions import LocalSubscriptions, SubjectSubscripti
 from fdn.events.predecessor import Predecessor
 from fdn.events.publisher import Publisher
 from fdn.events.queue import UNKNOWN, QueuedEvent
-from fdn.events.send_targets import PLAIN_GROUP
 from fdn.events.silent_members import SilentMembers
 from fdn.events.stream_gate import StreamGate
 from fdn.events.subscriptions import Subscription, policy_of
@@ -637,11 +636,7 @@ class Events:
         if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
             self._n_malformed += 1
             return []
-        targets = list(local.plain) if PLAIN_GROUP in names else []
-        targets += [
-            local.groups[name].next(meta, is_acknowledged) for name in dict.fromkeys(names) if name in local.groups
-        ]
-        return targets
+        return local.selected(names, meta, is_acknowledged)
 
     # -- announcing interests
 

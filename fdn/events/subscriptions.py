@@ -212,6 +212,7 @@ class Subscription(OnLoop[I_co]):
         # A program that iterates decides itself when to stop, so its unread events are logged as information.
         self._warns_of_discards = False
         self._is_for_client = False
+        self._may_run_inline = False  # whether `deliver` may call a handler
         self._is_followed = False  # whether publishers send the unread at-least-once events to a client's next node
         self._subscriber = Subscriber()  # how the node's record lists this subscription
         self._on_gap: Callable[[], object] = bool  # tells a client at once that events may have been missed

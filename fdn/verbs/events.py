@@ -55,7 +55,7 @@ class NodeEventMethods(PoolOwner):
     __slots__ = ()
     # `_publish` sends without options, and `_publish_with` with them
     _publish: Callable[..., Awaitable[int]]
-    _publish_takes_headers: bool  # as its third argument; observers and interceptors need them in the scope
+    _publish_is_direct: bool  # whether `_publish` is `Publisher.publish`, which also takes headers and a key
     _publish_with: Callable[[str, Any, SendOptions], Awaitable[int]]
 
     @overload
@@ -170,7 +170,7 @@ class NodeEventMethods(PoolOwner):
             payload = payload_of(subject, payload)
         if options:  # not named parameters, whose defaults would cost each message as much as building its envelope
             if headers := options.pop("headers", None):
-                if not options and self._publish_takes_headers:
+                if not options and self._publish_is_direct:
                     return self._publish(subject, payload, headers)
                 return with_headers(headers, self._publish_by_options, subject, payload, **options)
             return self._publish_by_options(subject, payload, **options)
@@ -423,12 +423,12 @@ class NodeEventMethods(PoolOwner):
         if self._interceptors:
             self._send_event = compose_one_way(self._interceptors, publish, publish_with)
             self._publish = self._publish_with = self._publish_intercepted
-        self._publish_takes_headers = self._publish == self._events.publisher.publish
+        self._publish_is_direct = self._publish == self._events.publisher.publish
 
     def _disable_publish(self) -> None:
         """Make `publish` raise, because the node is not running."""
         self._publish = self._publish_with = self._refuse_send
-        self._publish_takes_headers = False
+        self._publish_is_direct = False
 
     def _publish_by_options(
         self,
@@ -458,6 +458,8 @@ class NodeEventMethods(PoolOwner):
         if key is None and priority is None and latest is None and when_full is None and id is None and copy:
             return self._publish(subject, payload)
         options = send_options(key, priority, latest, when_full, "wait", copy=copy)
+        if self._publish_is_direct and not priority and not latest and id is None and copy:
+            return self._publish(subject, payload, None, options)
         return self._publish_with(subject, payload, options if id is None else options.with_id(id))
 
     async def _publish_acked(self, subject: str, payload: Any, guarantees: DeliveryGuarantees) -> int:

@@ -212,9 +212,58 @@ async def test_events_over_lanes_with_and_without_a_key():
 async def test_a_group_that_ends_here_between_publish_and_await_is_no_error():
     async with World() as world:
         first, second = await world.cluster(2)
-        here, there = await first.subscribe("a", queue="g"), await second.subscribe("a", queue="g")
+        here = await first.subscribe("a", lambda number: None, queue="g")  # a plain `def` gets its event at the `await`
+        there = await second.subscribe("a", queue="g")
         await until(lambda: len(first._events.publisher.route("a").groups[0].nodes) == 2)
         publishing = [first.publish("a", number) for number in range(4)]
         await here.close()
         assert [await each for each in publishing] == [1] * 4
         await until(lambda: there.pending == 4)
+
+
+@pytest.mark.parametrize("options", [{}, {"key": "k"}, {"when_full": "refuse"}])
+@virtual
+async def test_an_event_leaves_during_the_call_for_own_subscribers_and_with_a_key(options):
+    async with World() as world:
+        first, second = await world.cluster(2)
+        own = [await first.subscribe("a"), await first.subscribe("a", queue="here")]
+        others = [await second.subscribe("a"), await second.subscribe("a", queue="there")]
+        await first.publish("a", 0)
+        before = await sent(first)
+        publishing = first.publish("a", 1, **options)
+        assert [it.pending for it in own] == [2, 2]
+        assert await sent(first) == before + 1
+        assert await publishing == 2
+        for subscription in (*own, *others):
+            assert await payloads(subscription, 2) == [0, 1]
+
+
+@virtual
+async def test_a_key_keeps_its_member_whether_or_not_its_event_leaves_at_once():
+    async with World() as world:
+        nodes = await world.cluster(3)
+        members = [await node.subscribe("a", queue="q") for node in (*nodes, nodes[0])]
+        for options in ({}, {}, {"priority": 1}):
+            for key in map(str, range(40)):
+                await nodes[0].publish("a", key, key=key, **options)
+        await until(lambda: sum(it.pending for it in members) == 120)
+        for member in members:
+            keys = await payloads(member, member.pending)
+            assert {keys.count(it) for it in keys} == {3}
+
+
+@virtual
+async def test_a_plain_handler_that_publishes_to_itself_is_not_entered_twice():
+    async with World() as world:
+        (node,) = await world.cluster(1)
+        steps, sends = [], []
+
+        def handle(number: int) -> None:
+            if number < 3:
+                sends.append(asyncio.ensure_future(node.publish("a", number + 1)))
+            steps.append(number)
+
+        await node.subscribe("a", handle)
+        await node.publish("a", 0)
+        await until(lambda: len(steps) == 4)
+        assert steps == [0, 1, 2, 3]
