@@ -24,7 +24,7 @@ import logging
 import operator
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from typing import Any, Final, TypeVar, cast, get_args
+from typing import Any, Final, TypeVar, get_args
 
 import msgspec
 
@@ -278,6 +278,7 @@ class MeterTable:
         self._targets_max = targets_max
         self._known_max = 8 * targets_max + 64
         self._is_of_events = activity.startswith("event")
+        self._keeps_subjects = activity == "event.in"  # see `FoldedSubject`
         self._shapes = SubjectShapes() if self._is_of_events and targets_max else None
         self._is_full = False
         self.now = now
@@ -288,22 +289,27 @@ class MeterTable:
     def __getitem__(self, target: str) -> Meter:
         meter = self.known.get(target)
         if meter is None:
-            whole = str(target)
-            name = whole[:_TARGET_CHARACTERS_MAX]
-            if not self._is_of_events:
-                # All instances of a service (`service@instance`) share one meter.
-                name = name.partition("@")[0]
-            if not name.isprintable():
-                # Escape control characters. A lone surrogate stays, so that `_add` counts the name as "(invalid)".
-                name = "".join(it if it.isprintable() or "\ud800" <= it <= "\udfff" else ascii(it)[1:-1] for it in name)
+            is_short = type(target) is str and len(target) <= _TARGET_CHARACTERS_MAX
+            name = target if is_short and self._is_of_events and target.isprintable() else self._name_of(target)
             meter = self.meters.get(name) or self.meters.get(self.fold(name)) or self._add(name)
-            if meter.target != name and self._activity == "event.in" and name.isprintable():
-                meter = cast("Meter", FoldedSubject(meter, name))
+            if self._keeps_subjects and meter.target != name and name.isprintable():
+                meter = FoldedSubject(meter, name)  # type: ignore[assignment]  # it stands in for its meter
             if len(self.known) >= self._known_max:
                 self.known.clear()  # an occasional reset drops the subjects that are not used again
-            if len(whole) <= _TARGET_CHARACTERS_MAX:
+            if is_short or len(str(target)) <= _TARGET_CHARACTERS_MAX:
                 self.known[target] = meter
-        return meter
+        return meter  # type: ignore[return-value]
+
+    def _name_of(self, target: str) -> str:
+        """Return a target as short and printable text."""
+        name = str(target)[:_TARGET_CHARACTERS_MAX]
+        if not self._is_of_events:
+            # All instances of a service (`service@instance`) share one meter.
+            name = name.partition("@")[0]
+        if name.isprintable():
+            return name
+        # Escape control characters. A lone surrogate stays, so that `_add` counts the name as "(invalid)".
+        return "".join(it if it.isprintable() or "\ud800" <= it <= "\udfff" else ascii(it)[1:-1] for it in name)
 
     def count_untimed(self, counts: Mapping[str, int]) -> None:
         """Count messages that take no time, by target."""

@@ -6,6 +6,7 @@ them, so a subscriber to everything gets only users' events.
 """
 
 import re
+from collections.abc import Iterable
 from typing import Final, Generic, TypeVar
 
 from fdn.errors import BadRequest, ConfigError
@@ -193,26 +194,20 @@ class PatternTrie(Generic[T]):
     def matching(self, subject: str) -> list[T]:
         """Return the values of all patterns that match a subject, once for each time that they were added."""
         found: list[T] = []
-        reached = [self._root]
-        tokens = subject.split(".")
-        # Whether wildcards may match the current token. They cannot match a system subject's first token.
-        wild = tokens[0] != _SYSTEM
+        tokens = iter(subject.split("."))
+        branch = self._root
+        if subject.startswith(_SYSTEM) and _is_system(subject):  # no wildcard matches its first token
+            branch = branch.named.get(next(tokens)) or _Branch()
         for token in tokens:
-            below: list[_Branch[T]] = []
-            for branch in reached:
-                named = branch.named.get(token)
-                if named is not None:
-                    below.append(named)
-                if wild:
-                    found += branch.rest
-                    if branch.any is not None:
-                        below.append(branch.any)
-            if not below:
+            if branch.rest:
+                found += branch.rest
+            below = branch.named.get(token, branch.any)
+            if below is None:
                 return found
-            reached, wild = below, True
-        for branch in reached:
-            found += branch.ends
-        return found
+            if branch.any is not None and below is not branch.any:
+                return found + _matching_below([below, branch.any], tokens)
+            branch = below
+        return found + branch.ends
 
     def overlapping(self, pattern: str) -> list[T]:
         """The values of all patterns that share a subject with `pattern`. Wildcards cover system subjects here."""
@@ -226,3 +221,19 @@ class PatternTrie(Generic[T]):
                     found += [value for branch in reached for value in (*branch.ends, *branch.rest)]
                     reached = [below for branch in reached for below in branch.under(token)]
         return found + [value for branch in reached for value in branch.ends]
+
+
+def _matching_below(reached: list[_Branch[T]], tokens: Iterable[str]) -> list[T]:
+    """Finish `PatternTrie.matching` for a subject that has reached several branches, and has `tokens` left."""
+    found: list[T] = []
+    for token in tokens:
+        above, reached = reached, []
+        for branch in above:
+            found += branch.rest
+            if token in branch.named:
+                reached.append(branch.named[token])
+            if branch.any is not None:
+                reached.append(branch.any)
+    for branch in reached:
+        found += branch.ends
+    return found

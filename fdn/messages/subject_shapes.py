@@ -16,11 +16,9 @@ __all__ = ("SubjectShapes", "has_digit", "without_ids")
 _SIBLINGS_MAX: Final = 24
 _SHAPES_MAX: Final = 256
 _BUSY_FACTOR: Final = 20  # a subject with this many times the median's messages is a name among ids
-# A whole token with four digits in a row, an e-mail address, a hexadecimal id or UUID, or a long alphanumeric id such
-# as a ULID. `S` stands for the separators.
+# A token with four digits in a row, an e-mail address, a hexadecimal id or UUID, or a long alphanumeric id like a ULID.
 _ID: Final = (
-    r"(?<![^S])(?:[^S]*?(?:\d{4}|@)[^S]*+|(?=[^S0-9]*+[0-9])(?=[^Sa-f]*+[a-f])[0-9a-f-]{12,}+"
-    r"|(?=(?:[^S\d]*+\d){3})[0-9a-z]{20,}+)(?![^S])"
+    r"(?s:.*?)(?:\d{4}|@)|(?i:(?=[^0-9]*+[0-9])(?=[^a-f]*+[a-f])[0-9a-f-]{12,}+|(?=(?:\D*+\d){3})[0-9a-z]{20,}+)\Z"
 )
 _DIGIT: Final = re.compile(r"\d")
 
@@ -32,12 +30,14 @@ def has_digit(text: str) -> bool:
 
 def without_ids(name: str, separators: str = ".") -> str:
     """Replace by `*` each token with four digits in a row, and each UUID, hash, ULID or e-mail address."""
-    return _ids_between(separators).sub("*", name) if has_digit(name) or "@" in name else name
+    if separators != ".":
+        return re.sub(f"[^{separators}]+", lambda token: without_ids(token[0]), name)
+    return ".".join([it if it.isalpha() or not _id_pattern().match(it) else "*" for it in name.split(".")])
 
 
 @functools.cache
-def _ids_between(separators: str) -> re.Pattern[str]:
-    return re.compile(_ID.replace("S", separators), re.IGNORECASE)
+def _id_pattern() -> re.Pattern[str]:
+    return re.compile(_ID)
 
 
 class SubjectShapes:
