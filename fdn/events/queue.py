@@ -17,7 +17,7 @@ import collections
 import enum
 import itertools
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -289,6 +289,23 @@ class EventQueue:
             self.full = True
         if (on_more := self.on_more) is not None:
             on_more()
+
+    def put_all(self, deliveries: Sequence[QueuedEvent]) -> None:
+        """Do `put` for the events of a run, for which `takes` is true."""
+        if self._overruns:
+            deliveries = [self._with_overruns(deliveries[0]), *deliveries[1:]]
+        size = 0
+        for delivery in deliveries:
+            envelope = delivery.envelope
+            size += (length := len(envelope.body))
+            if length <= COPIED_BYTES_MAX:
+                envelope.body = envelope.body.copy()
+        self.items += deliveries
+        self.count += len(deliveries)
+        self.size += size
+        self.full = self.count >= self._events_max or self.size >= self._bytes_max
+        if self.on_more is not None:
+            self.on_more()
 
     def take(self) -> QueuedEvent | Gap | None:
         """Remove and return the next event or gap, or return None if the queue is empty."""

@@ -276,7 +276,12 @@ class Subscription(OnLoop[I_co]):
         # Code that has replaced `deliver` must see each event.
         if self._take_run is not None and self.deliver is self._usual_deliver:
             taken = self._take_run(run, ticket)
-        if taken < run.count:
+        if taken == run.count:
+            return
+        queue = self._queue
+        if type(queue) is EventQueue and self.deliver == queue.put and queue.takes(run.count, run.size):
+            queue.put_all(run.deliveries[taken:])
+        else:
             for delivery in run.deliveries[taken:]:
                 deliver = self.deliver  # CPython calls a local faster than a function that is an attribute
                 deliver(delivery, ticket)
