@@ -299,3 +299,19 @@ def test_all_clients_share_the_encoded_parts_of_a_run():
     assert [body for part in large.client_parts() for body in part.bodies] == large.bodies
     assert all(part.size <= CLIENT_RUN_BYTES_MAX for part in large.client_parts())
     assert next(large.client_parts()).packed is next(large.client_parts()).packed
+
+
+@pytest.mark.parametrize("queue_max", [40, 41, 400])
+@virtual
+async def test_a_run_counts_towards_the_limits_of_a_reader(queue_max):
+    async with Cluster(2) as cluster:
+        first, second = cluster[0], cluster[1]
+        events = await second.subscribe("a", queue_max=queue_max)
+        await first.publish("a", 0)
+        for number in range(1, 40):
+            await first.publish("a", number)
+        await asyncio.sleep(1)
+        assert events.pending == 40
+        assert events.full == (queue_max == 40)
+        assert [(await anext(events)).payload for _ in range(40)] == list(range(40))
+        assert events.used_share == 0
