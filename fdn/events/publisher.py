@@ -195,7 +195,13 @@ class Publisher:
                 return _in_scope(headers, self._refuse, subject, self._too_large(subject, len(body)))
             return _in_scope(headers, self.publish_with, subject, body, options)
         scope = get_scope()
-        if subject == self._last_subject and route is self._last_route and scope is headers is options is None:
+        if (
+            subject == self._last_subject
+            and route is self._last_route
+            and scope is None
+            and headers is None
+            and options is None
+        ):
             if not self._limited and self._run.add(body):
                 self.published = published = self.published + 1
                 self._sent_at_once += 1
