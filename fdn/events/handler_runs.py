@@ -91,7 +91,7 @@ class HandlerRuns:
         def on_failed(subject: str, error: BaseException) -> None:
             nonlocal uncounted
             uncounted += 1
-            meters[subject].failed(meters.now(), None, run.origin, error)
+            meters[subject].failed(meters.now(), None, run.origin, error, 0, subject)
             self.on_failed(subject, error)
 
         def on_result(result: Any) -> None:

@@ -374,7 +374,7 @@ class HandledSubscription(Subscription[Any]):
                 if type(result) is CoroutineType:
                     self._move_to_workers(delivery, result, scope)
                     return
-                meter.done(began, scope, delivery.origin)
+                meter.done(began, scope, delivery.origin, 0, envelope.to)
                 delivery.handled()
                 return
             if self._observer is not None:
@@ -399,7 +399,7 @@ class HandledSubscription(Subscription[Any]):
             is_retried = retries_of(self._retries, delivery.is_acknowledged) and not from_signal(error)
             if is_retried and self._retry_on_workers(delivery, error, scope):
                 return
-            meter.failed(began or self._now(), scope, delivery.origin, error)
+            meter.failed(began or self._now(), scope, delivery.origin, error, 0, envelope.to)
             self._fail(envelope.to, error)
             if from_signal(error):
                 raise
@@ -554,7 +554,7 @@ class HandledSubscription(Subscription[Any]):
                 await yield_to_loop()
                 return
             subject = delivery.envelope.to
-            (meters.known.get(subject) or meters[subject]).done(job.began, job.scope, delivery.origin)
+            (meters.known.get(subject) or meters[subject]).done(job.began, job.scope, delivery.origin, 0, subject)
             queue.take()
             job.delivery = delivery = following
             job.began, job.missed = now(), 0
@@ -657,15 +657,16 @@ class HandledSubscription(Subscription[Any]):
             error = None if isinstance(error, asyncio.CancelledError) else error
         if (receipt := delivery.receipt) is not None:
             receipt.end(error)
-        meter = self._meters.known.get(delivery.envelope.to) or self._meters[delivery.envelope.to]
+        subject = delivery.envelope.to
+        meter = self._meters.known.get(subject) or self._meters[subject]
         if error is None:
-            meter.done(job.began, job.scope, delivery.origin)
+            meter.done(job.began, job.scope, delivery.origin, 0, subject)
         else:
-            meter.failed(job.began, job.scope, delivery.origin, error)
+            meter.failed(job.began, job.scope, delivery.origin, error, 0, subject)
         if expired:
             self._report_expired()
         elif error is not None and not _is_interruption(error, delivery):
-            self._fail(delivery.envelope.to, error)
+            self._fail(subject, error)
         elif error is not None and delivery.receipt is None:
             self._drops.report("event", self.pattern, "the handler was cancelled")
         self._unfinished -= 1
@@ -697,7 +698,7 @@ class HandledSubscription(Subscription[Any]):
     def _fail_before_start(self, delivery: QueuedEvent, error: BaseException) -> None:
         envelope = delivery.envelope
         self._fail(envelope.to, error)
-        self._meters[envelope.to].failed(self._now(), scope_of(envelope, 0.0), delivery.origin, error)
+        self._meters[envelope.to].failed(self._now(), scope_of(envelope, 0.0), delivery.origin, error, 0, envelope.to)
         if self._observer is not None:
             self._fresh_context().run(
                 observe_instant, self._observer, "event.in", envelope.to, envelope, delivery.origin, error

@@ -113,16 +113,19 @@ class Meter(HistogramMetric):
         """This meter. A span names a meter or a `FoldedSubject`."""
         return self
 
-    def done(self, began: float, scope: Scope | None, peer: str, call_id: int = 0, name: object = None) -> None:
-        """Record a message that has just succeeded. A caller's `call_id` joins its span to the handler's."""
+    def done(self, began: float, scope: Scope | None, peer: str, call_id: int = 0, subject: str = "") -> None:
+        """Record a message that has just succeeded.
+
+        A caller's `call_id` joins its span to the handler's. The span of a received event keeps its whole `subject`.
+        """
         # `_pending` is the base class's buffer of durations. At `_batch` entries, `_fold` moves them into the histogram
         # `_folded`.
         now, pending = self._now, self._pending
         seconds = now() - began
         pending.append(seconds)
         if call_id or scope is not None:
-            # A `fdn.messages.spans.RingEntry`. `name` is the `FoldedSubject` that stands for this meter, if any.
-            self._ring.append((name or self, began, seconds, scope, peer, call_id, None))
+            named = self._named(subject) if subject and subject != self.target else self
+            self._ring.append((named, began, seconds, scope, peer, call_id, None))  # a `fdn.messages.spans.RingEntry`
             if scope is not None:
                 if scope.headers or scope.tracestate:
                     self._spans.on_headers(scope)
@@ -130,17 +133,17 @@ class Meter(HistogramMetric):
                     (client.durations.get(self) or client.durations_of(self)).observe(seconds)
         if seconds > self._slow_s:
             self._was_slow = True
-            self._spans.on_long((name or self, began, seconds, scope, peer, call_id, None))
+            self._spans.on_long((self._named(subject), began, seconds, scope, peer, call_id, None))
         if len(pending) >= self._batch:
             self._fold()
 
     def failed(
-        self, began: float, scope: Scope | None, peer: str, error: BaseException, call_id: int = 0, name: object = None
+        self, began: float, scope: Scope | None, peer: str, error: BaseException, call_id: int = 0, subject: str = ""
     ) -> None:
         """Record a message that has just failed. A cancellation is an error only at the deadline."""
         now = self._now()
         self.observe(now - began)
-        self._spans.on_failed((name or self, began, now - began, scope, peer, call_id, None), error)
+        self._spans.on_failed((self._named(subject), began, now - began, scope, peer, call_id, None), error)
         is_error = True
         # A cancellation that another node reports (it has a `node`) counts as an ordinary error.
         if not isinstance(error, asyncio.CancelledError | GeneratorExit | Cancelled) or getattr(error, "node", None):
@@ -153,6 +156,9 @@ class Meter(HistogramMetric):
             scope.client.durations_of(self).observe(now - began)
             if is_error:
                 scope.client.count_error(self)
+
+    def _named(self, subject: str) -> "Meter | FoldedSubject":
+        return FoldedSubject(self, subject[:_TARGET_CHARACTERS_MAX]) if subject else self
 
     def failed_again(self, kind: str) -> None:
         """Count a message that fdn has refused like the previous one, without a span of its own."""
@@ -236,31 +242,22 @@ class Meter(HistogramMetric):
             self._folded.add(self._sample_s, messages)
 
 
-class FoldedSubject(msgspec.Struct, eq=False):  # made for each new id: a plain class costs more
-    """Counts an event under the shape of its subject, such as `user.*.seen`, while its span keeps the whole subject."""
+class FoldedSubject(msgspec.Struct, eq=False):  # made for each span: a plain class costs more
+    """Names the span of an event that counts under the shape of its subject, such as `user.*.seen`."""
 
     meter: Meter
-    target: str
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self.meter, name)
+    subject: str
 
     @property
-    def untimed(self) -> int:
+    def activity(self) -> str:
         """See `Meter`."""
-        return self.meter.untimed
+        return self.meter.activity
 
-    @untimed.setter
-    def untimed(self, count: int) -> None:
-        self.meter.untimed = count
-
-    def done(self, began: float, scope: Scope | None, peer: str, call_id: int = 0) -> None:
-        """See `Meter`."""
-        self.meter.done(began, scope, peer, call_id, self)
-
-    def failed(self, began: float, scope: Scope | None, peer: str, error: BaseException, call_id: int = 0) -> None:
-        """See `Meter`."""
-        self.meter.failed(began, scope, peer, error, call_id, self)
+    @property
+    def target(self) -> str:
+        """The whole subject."""
+        name = self.subject if self.subject.isprintable() else _escaped(self.subject)
+        return name if name.isprintable() else self.meter.target
 
 
 class MeterTable:
@@ -278,7 +275,6 @@ class MeterTable:
         self._targets_max = targets_max
         self._known_max = 8 * targets_max + 64
         self._is_of_events = activity.startswith("event")
-        self._keeps_subjects = activity == "event.in"  # see `FoldedSubject`
         self._shapes = SubjectShapes() if self._is_of_events and targets_max else None
         self._is_full = False
         self.now = now
@@ -289,27 +285,20 @@ class MeterTable:
     def __getitem__(self, target: str) -> Meter:
         meter = self.known.get(target)
         if meter is None:
-            is_short = type(target) is str and len(target) <= _TARGET_CHARACTERS_MAX
-            name = target if is_short and self._is_of_events and target.isprintable() else self._name_of(target)
+            name = whole = target if type(target) is str else str(target)
+            if len(name) > _TARGET_CHARACTERS_MAX:
+                name = name[:_TARGET_CHARACTERS_MAX]
+            if not self._is_of_events:
+                # All instances of a service (`service@instance`) share one meter.
+                name = name.partition("@")[0]
+            if not name.isprintable():
+                name = _escaped(name)
             meter = self.meters.get(name) or self.meters.get(self.fold(name)) or self._add(name)
-            if self._keeps_subjects and meter.target != name and name.isprintable():
-                meter = FoldedSubject(meter, name)  # type: ignore[assignment]  # it stands in for its meter
             if len(self.known) >= self._known_max:
                 self.known.clear()  # an occasional reset drops the subjects that are not used again
-            if is_short or len(str(target)) <= _TARGET_CHARACTERS_MAX:
+            if len(whole) <= _TARGET_CHARACTERS_MAX:
                 self.known[target] = meter
-        return meter  # type: ignore[return-value]
-
-    def _name_of(self, target: str) -> str:
-        """Return a target as short and printable text."""
-        name = str(target)[:_TARGET_CHARACTERS_MAX]
-        if not self._is_of_events:
-            # All instances of a service (`service@instance`) share one meter.
-            name = name.partition("@")[0]
-        if name.isprintable():
-            return name
-        # Escape control characters. A lone surrogate stays, so that `_add` counts the name as "(invalid)".
-        return "".join(it if it.isprintable() or "\ud800" <= it <= "\udfff" else ascii(it)[1:-1] for it in name)
+        return meter
 
     def count_untimed(self, counts: Mapping[str, int]) -> None:
         """Count messages that take no time, by target."""
@@ -443,10 +432,11 @@ class Recorder(Observer):
         if token is not None:
             table, target, began, scope = token
             meter = table.known.get(target) or table[target]
+            subject = target if meter.activity == "event.in" else ""
             if error is None:
-                meter.done(began, scope, peer, call_id)
+                meter.done(began, scope, peer, call_id, subject)
             else:
-                meter.failed(began, scope, peer, error, call_id)
+                meter.failed(began, scope, peer, error, call_id, subject)
 
     def combined_with(self, observer: Observer | None) -> Observer | None:
         """Return one observer for this recorder and `observer`, for paths that do not call a meter directly."""
@@ -498,6 +488,11 @@ class RunTimer:
         finished = max(0, taken - unfinished)
         self._meter.ran(each_s * finished, finished)
         return self._began - each_s
+
+
+def _escaped(name: str) -> str:
+    """Escape control characters. A lone surrogate stays, so that `MeterTable` counts the name as "(invalid)"."""
+    return "".join(it if it.isprintable() or "\ud800" <= it <= "\udfff" else ascii(it)[1:-1] for it in name)
 
 
 def _clock_of(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:

@@ -134,3 +134,20 @@ def test_only_a_flood_goes_untimed(gap_s, skips):
         now = number * gap_s
         meter.sample(now - 1e-7)
     assert (meter.untimed < meter.untimed_max) is skips
+
+
+@pytest.mark.parametrize("handler", [plain, eager, waits])
+@pytest.mark.parametrize("observers", [[], [fdn.Observer()]])
+@virtual
+async def test_a_span_keeps_the_id_that_its_meter_folds(handler, observers):
+    app = fdn.App(observers=observers)
+    app.subscribe("order.*")(handler)
+    async with Cluster() as cluster:
+        node = await cluster.start("n1", app)
+        with fdn.trace():
+            for number in (4700, 4701, 4799, 4702):  # the third one fails
+                await node.publish(f"order.{number}", number)
+        await asyncio.sleep(1)
+        spans = [it[0].target for it in node._recorder.spans.entries if it[0].activity == "event.in"]
+        assert spans == ["order.4700", "order.4701", "order.4799", "order.4702"]
+        assert list(node._recorder.tables["event.in"].meters) == ["order.*"]

@@ -11,6 +11,7 @@ import pytest
 import fdn
 from fdn.messages.message_metrics import MeterTable
 from fdn.messages.spans import SpanRing
+from fdn.scopes.context import Scope
 from fdn.testing import Cluster, virtual
 
 WORDS = ["".join(letters) for letters in itertools.product(string.ascii_lowercase, repeat=3)]
@@ -98,11 +99,13 @@ def test_each_restart_counts_once_in_the_history(tmp_path):
     ],
 )
 def test_ids_cost_no_series_and_no_message_is_lost(subject, shape):
-    table, names = MeterTable("event.in", 500, float, SpanRing()), ["http.404", "http.500", "v2.order.paid", "a.b"]
+    spans = SpanRing(8)
+    table, names = MeterTable("event.in", 500, float, spans), ["http.404", "http.500", "v2.order.paid", "a.b"]
     for name in (*names[:2], *map(subject, range(1200)), *names[2:]):
         table[name].untimed += 1
     assert {name: it.read().count for name, it in table.meters.items()} == {shape: 1200, **dict.fromkeys(names, 1)}
-    assert table[subject(7)].target == subject(7)  # for the span
+    table[subject(7)].done(0.0, Scope(), "", subject=subject(7))
+    assert spans.entries[-1][0].target == subject(7)
 
 
 def test_a_version_beside_an_id_keeps_its_series():
