@@ -130,6 +130,8 @@ class Publisher:
         self._last_subject = ""
         self._repeats = 0  # the events before that one which had the same subject and route
         self._run = CLOSED_RUN  # the run of that event, if it has only one receiving node
+        # Whether an event's `await` has yet to begin. An event with a key, or for this node, must not overtake it.
+        self._has_deferred = False
         self.allowances = NodeAllowances(loop, of_events=True)
         # The allowances' own dict, not a copy. It is empty while no node limits this publisher.
         self._limited = self.allowances.by_node
@@ -163,7 +165,7 @@ class Publisher:
 
         Args:
             headers: Extend and override the headers of the scope.
-            options: Only `key` and `refuse`, on a node without lanes. All other options need `publish_with`.
+            options: Only `key`, on a node without lanes. All other options need `publish_with`.
 
         Returns:
             The number of nodes that the event was sent to, this one included; 0 if no node subscribes.
@@ -179,21 +181,21 @@ class Publisher:
             except BadRequest as invalid:
                 return _raise(invalid)
             if subject in self._stored_routes:
-                return _in_scope(headers, self.publish_with, subject, payload, options)
+                return self._defer(headers, self.publish_with, subject, payload, options)
         body = payload
         if type(payload) is not bytes:
             try:
                 body = encode_value(payload, self.may_note)
             except BadRequest as unsendable:
-                return _in_scope(headers, self._refuse, subject, unsendable)
+                return self._defer(headers, self._refuse, subject, unsendable)
             if type(body) is Parcel and body is not payload and has_borrowed(body):
                 if options is not None:
-                    return _in_scope(headers, self.publish_with, subject, payload, options)
-                return _in_scope(headers, send_borrowed, self.publish, subject, body, self._large_bytes)
+                    return self._defer(headers, self.publish_with, subject, payload, options)
+                return self._defer(headers, send_borrowed, self.publish, subject, body, self._large_bytes)
         if body is not None and len(body) > self._large_bytes:
             if len(body) > self._body_bytes_max:
-                return _in_scope(headers, self._refuse, subject, self._too_large(subject, len(body)))
-            return _in_scope(headers, self.publish_with, subject, body, options)
+                return self._defer(headers, self._refuse, subject, self._too_large(subject, len(body)))
+            return self._defer(headers, self.publish_with, subject, body, options)
         scope = get_scope()
         if (
             subject == self._last_subject
@@ -224,6 +226,8 @@ class Publisher:
             meta = {_HEADERS: baggage} if meta is None else meta | {_HEADERS: baggage}
         key = None
         if options is not None:
+            if self._has_deferred:
+                return self._defer(headers, self.publish_with, subject, body, options)
             key, meta = options.key, options.add_to(meta)
         self.published += 1
         # `node` is the sole receiving node, or empty.
@@ -251,7 +255,7 @@ class Publisher:
             sent = self._try_send_all(route, turns, subject, meta, body, deadline_at)
             if sent < 0:
                 event = Envelope(_EVENT, subject, 0, 0, meta, body)
-                return _in_scope(headers, self._publish_waiting, route, event, deadline_at, options, turns)
+                return self._defer(headers, self._publish_waiting, route, event, deadline_at, options, turns)
             if meta and not sent:
                 self._spans.note("event.sent", subject, meta, self._now(), text=self.describe_receivers(subject))
             done = self._sent_to.get(sent) or self._sent_to.setdefault(sent, completed_future(sent, self._loop))
@@ -272,6 +276,7 @@ class Publisher:
         Raises:
             Overloaded: A receiver is full, and `options.refuse` is set. The other receivers have got the event.
         """
+        self._has_deferred = False
         route = self._routes.get(subject) or self._stored_routes.get(subject) or self.route(subject)
         body = encode_value(payload, self.may_note)
         if body is not None and len(body) > self._body_bytes_max:
@@ -455,10 +460,18 @@ class Publisher:
             self.backlogs.on_view()
         self._remote.on_view(view)
 
+    def _defer(
+        self, headers: Mapping[str, str] | None, send: Callable[..., Awaitable[int]], *values: Any
+    ) -> Awaitable[int]:
+        """Call a slower way to publish, which begins at the `await`. It finds an event's own headers in the scope."""
+        self._has_deferred = True
+        return send(*values) if headers is None else with_headers(headers, send, *values)
+
     async def _publish_waiting(
         self, route: SubjectRoute, event: Envelope, deadline_at: float, options: SendOptions | None, turns: list[str]
     ) -> int:
         """Finish a `publish` that could not be sent at once, and record its duration."""
+        self._has_deferred = False
         began = self._now()
         try:
             sent = await self.general.send(route, event, deadline_at, options, turns=turns)
@@ -505,7 +518,7 @@ class Publisher:
         is_here = self._node in receivers
         meta_here = receivers.pop(self._node, None)
         connections = self._remote.ready_connections(receivers, subject, turns)
-        if connections is None or (is_here and not self.local.can_queue(subject)):
+        if connections is None or (is_here and (self._has_deferred or not self.local.can_queue(subject))):
             return -1
         for connection, own_meta in zip(connections, receivers.values(), strict=True):
             if own_meta is not None or self._repeats < RUN_EVENTS_MIN:
@@ -527,11 +540,6 @@ class Publisher:
 
 async def _raise(error: Error) -> int:
     raise error
-
-
-def _in_scope(headers: Mapping[str, str] | None, send: Callable[..., Awaitable[int]], *values: Any) -> Awaitable[int]:
-    """Call a slower way to publish. It finds an event's own headers in the scope."""
-    return send(*values) if headers is None else with_headers(headers, send, *values)
 
 
 @functools.lru_cache(256)

@@ -169,9 +169,11 @@ class NodeEventMethods(PoolOwner):
         if payload is None or payload is ...:
             payload = payload_of(subject, payload)
         if options:  # not named parameters, whose defaults would cost each message as much as building its envelope
-            if headers := options.pop("headers", None):
-                if not options and self._publish_is_direct:
-                    return self._publish(subject, payload, headers)
+            headers = options.pop("headers", None) or None
+            if self._publish_is_direct and (not options or (len(options) == 1 and "key" in options)):
+                key = options.get("key")
+                return self._publish(subject, payload, headers, None if key is None else SendOptions(key))
+            if headers:
                 return with_headers(headers, self._publish_by_options, subject, payload, **options)
             return self._publish_by_options(subject, payload, **options)
         publish = self._publish  # CPython calls a local faster than a function that is an attribute
@@ -458,8 +460,6 @@ class NodeEventMethods(PoolOwner):
         if key is None and priority is None and latest is None and when_full is None and id is None and copy:
             return self._publish(subject, payload)
         options = send_options(key, priority, latest, when_full, "wait", copy=copy)
-        if self._publish_is_direct and not priority and not latest and id is None and copy:
-            return self._publish(subject, payload, None, options)
         return self._publish_with(subject, payload, options if id is None else options.with_id(id))
 
     async def _publish_acked(self, subject: str, payload: Any, guarantees: DeliveryGuarantees) -> int:

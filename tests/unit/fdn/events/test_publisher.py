@@ -221,7 +221,7 @@ async def test_a_group_that_ends_here_between_publish_and_await_is_no_error():
         await until(lambda: there.pending == 4)
 
 
-@pytest.mark.parametrize("options", [{}, {"key": "k"}, {"when_full": "refuse"}])
+@pytest.mark.parametrize("options", [{}, {"key": "k"}, {"key": "k", "headers": {"a": "b"}}])
 @virtual
 async def test_an_event_leaves_during_the_call_for_own_subscribers_and_with_a_key(options):
     async with World() as world:
@@ -267,3 +267,21 @@ async def test_a_plain_handler_that_publishes_to_itself_is_not_entered_twice():
         await node.publish("a", 0)
         await until(lambda: len(steps) == 4)
         assert steps == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize(("receiver", "options"), [(0, {}), (0, {"key": "k"}), (1, {"key": "k"})])
+@virtual
+async def test_gathered_events_of_a_key_or_for_own_subscribers_keep_their_order_at_any_size(receiver, options):
+    async with World() as world:
+        nodes = await world.cluster(2)
+        events = await nodes[receiver].subscribe("a")
+        await nodes[0].publish("a", b"")
+        sizes = [1, 2, nodes[0].settings.data.chunk_bytes + 1, 3, 4]
+        headers = [{"first": "yes"}, None, None, None, {"last": "yes"}]
+        await asyncio.gather(
+            *(
+                nodes[0].publish("a", bytes(size), headers=it, **options)
+                for size, it in zip(sizes, headers, strict=True)
+            )
+        )
+        assert list(map(len, await payloads(events, 6))) == [0, *sizes]
