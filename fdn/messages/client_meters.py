@@ -31,6 +31,7 @@ _PARENT_SPAN: Final = int(MetaKey.PARENT_SPAN)
 _TRACE: Final = int(MetaKey.TRACE)
 _CALLER: Final = int(MetaKey.CALLER)
 _EXPORTED: Final = int(MetaKey.EXPORTED)
+_SEARCHED: Final = frozenset((_TRACE, int(MetaKey.HEADERS)))  # an event without these keys has no span
 
 
 class _Run(Protocol):
@@ -146,7 +147,7 @@ class ClientMeter:
     def on_published(self, envelope: Envelope) -> None:
         """Record an EVENT of this client."""
         self.figures.counts["event.out"] += 1
-        if envelope.meta:
+        if envelope.meta and not _SEARCHED.isdisjoint(envelope.meta):
             self.sign(envelope.meta)
             text = self._all.receivers_of(envelope.to)
             self._all.spans.note("event.sent", envelope.to, envelope.meta, self._all.now(), self, text)
@@ -154,7 +155,7 @@ class ClientMeter:
     def on_delivered(self, envelope: Envelope) -> None:
         """Record an EVENT that has left for this client."""
         self.figures.counts["event.in"] += 1
-        if (meta := envelope.meta) and len(meta) > 1:  # more than its origin
+        if (meta := envelope.meta) and not _SEARCHED.isdisjoint(meta):
             self._all.spans.note("event.in", envelope.to, meta, self._all.now(), self, "delivered", meta[_ORIGIN])
 
     def on_run_published(self, run: _Run) -> None:
