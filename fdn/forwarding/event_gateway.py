@@ -1,8 +1,9 @@
 """The event gateway: it publishes on behalf of clients. `fdn.forwarding.client_subscriptions` subscribes for them.
 
 The node publishes a client's events in their order, with the client's expiry and trace. Consecutive events travel in
-one RUN envelope (a *run*), whatever their subjects, headers and traces. `forward_runs` sends a run as a whole. If it
-cannot, the run's events go on singly, so the steps below know only single events and runs of one subject.
+one RUN envelope (a *run*), whatever their subjects, headers and traces. `forward_runs` sends a run as a whole, and
+joins consecutive EVENT envelopes into one. If it cannot send a run, its events go on singly, so the steps below know
+only single events and runs of one subject.
 
 An event that cannot be sent at once goes through its client's *intake* queue, which never waits for a receiver. From
 there it is stored in a durable stream, or enters the *flow* (the ordered queue from this client) of each full receiver:
@@ -17,13 +18,16 @@ The head of the intake queue takes the first path that accepts it. No path may o
 4. An event that requests acknowledged delivery enters the flow `_ACKNOWLEDGED`.
 5. Any other event is published at most once.
 
+While the intake queue is empty, an event takes step 2 or 4 without entering it.
+
 A nonzero `id` in the envelope requests an ACK. For an event that a stream stores, the deadline limits only the wait for
 the ACK, because clients derive it from their timeout.
 """
 
 import asyncio
 import functools
-from collections.abc import Callable, Collection
+import itertools
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from typing import Any, Final
 
 import msgspec
@@ -41,7 +45,7 @@ from fdn.messages.conflation import name_client
 from fdn.messages.drop_log import EXPIRED
 from fdn.messages.observers import observed
 from fdn.messages.payloads import encode
-from fdn.messages.subject_matching import valid_event_id, valid_subject
+from fdn.messages.subject_matching import valid_event_id
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.send_options import NO_OPTIONS, SendOptions, options_from_wire
 from fdn.runtime.links.sessions import Session
@@ -54,6 +58,8 @@ from fdn.transports.wire.runs import RUN_BYTES_MAX, run_length, split_run
 __all__ = ("EventGateway",)
 
 _ACKNOWLEDGED: Final = ("acknowledged",)  # the flow path of the events that use acknowledged delivery
+_OWN_QUEUES: Final = {INTAKE.path[0], _ACKNOWLEDGED}  # the queues that belong to no receiver
+_DELIVERY: Final = int(MetaKey.DELIVERY)
 _HEADERS: Final = int(MetaKey.HEADERS)
 _HEADS: Final = int(MetaKey.HEADS)
 _HEADS_TYPE: Final = list[tuple[str, dict[int, Any] | None]]
@@ -108,9 +114,8 @@ class EventGateway:
         """Forward the first events of a client's batch, and remove them. Split the mixed runs that remain."""
         may_forward = may_forward and not self._queues.must_wait(session, INTAKE) and not self._queues.fence.is_shut()
         rest: list[Envelope] = []
-        for envelope in envelopes:
-            run_meta = envelope.meta if envelope.kind == _RUN else None
-            run = _mixed_run(envelope, self._node) if run_meta else self._run_of(envelope)
+        for parts, run in self._runs_in(envelopes):
+            run_meta = parts[0].meta if parts[0].kind == _RUN else None
             if run is not None and run_meta and _HEADS not in run_meta:  # each head would repeat the shared headers
                 may_forward = may_forward and run.count * len(encode(run_meta)) <= RUN_BYTES_MAX
             # Once an event stays, no later one may overtake it.
@@ -118,12 +123,21 @@ class EventGateway:
             if may_forward := may_forward and self._try_forward(session, run, is_new=True):
                 continue
             if not run_meta:
-                rest.append(envelope)
+                rest += parts
             elif run is None:
                 session.listener.count_unexpected(session.source, 1)
             else:
                 rest += (it.envelope for it in run.deliveries)
         envelopes[:] = rest
+
+    def _runs_in(self, envelopes: list[Envelope]) -> Iterator[tuple[list[Envelope], SharedRun | None]]:
+        """Yield a batch in parts, each with the run that it forms, or None."""
+        for kind, alike in itertools.groupby(envelopes, _run_kind):
+            parts = list(alike)
+            if kind == _RUN:
+                yield from (([it], _mixed_run(it, self._node) if it.meta else self._run_of(it)) for it in parts)
+            else:
+                yield parts, SharedRun.of_envelopes(self._node, parts) if kind == _EVENT else None
 
     def on_run(self, origin: Origin, run: Envelope, ticket: Ticket) -> None:
         """Handle a client's RUN of one subject. Without credit it is split, so each event counts towards the limit."""
@@ -139,11 +153,11 @@ class EventGateway:
     def publish(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Handle a client's EVENT or RUN: forward it at once if possible, or else put it into the intake queue."""
         assert isinstance(origin, Session)
-        queues, run = self._queues, self._run_of(envelope)
+        queues, run = self._queues, None if envelope.id else self._run_of(envelope)
         # `must_wait` is true if earlier events of this client are still in the queue.
-        if not queues.must_wait(origin, INTAKE):
+        if is_first := not queues.must_wait(origin, INTAKE):
             # The fence is shut after a stall of this node, until it knows which clients have left.
-            if not queues.fence.is_shut() and self._try_forward(origin, run, is_new=True):
+            if run is not None and not queues.fence.is_shut() and self._try_forward(origin, run, is_new=True):
                 return
             self._storing_singly.discard(origin)
         if run is not None and envelope.kind == _RUN:
@@ -155,6 +169,8 @@ class EventGateway:
         # The last batch within the credit may exceed the limit, so only messages without credit are refused.
         if isinstance(ticket, NoTicket) and queues.count_of(origin) >= self._waiting_max:
             self._refuse(origin, envelope, Overloaded("the client has sent more than its credit"))
+        elif is_first and _is_acknowledged(envelope) and not self._may_store(envelope):
+            self._queue_acknowledged(origin, envelope, ticket, self._loop.time())
         else:
             queues.put(
                 origin, WaitingMessage(INTAKE, envelope, ticket, functools.partial(self._process_intake, origin))
@@ -186,30 +202,45 @@ class EventGateway:
         if may_store and await self._begin_storing(session, event, ticket):
             self._storing_singly.add(session)
             return
-        options = options_from_wire(event.meta) or self._no_options
-        # With DELIVERY in the meta, the client requests acknowledged delivery.
-        if event.id and event.meta is not None and MetaKey.DELIVERY in event.meta:
-            valid_subject(event.to)
-            flow = FlowKeys((_ACKNOWLEDGED,), ((_ACKNOWLEDGED, event.to),), lambda: self._must_wait(session, event.to))
-
-            async def send(_: WaitingMessage) -> None:
-                await self._publish_acknowledged(session, event, options or NO_OPTIONS, ticket, message.arrived_at)
-
-            self._queues.put(session, WaitingMessage(flow, event, ticket, send))
+        if _is_acknowledged(event):
+            self._queue_acknowledged(session, event, ticket, message.arrived_at)
             return
+        options = options_from_wire(event.meta) or self._no_options
         if event.meta and not event.id and not session.client_transit.shorten_expiry(event.meta, message.arrived_at):
             self._drops.report("event", event.to, EXPIRED)
             return
         scope_var.set(one_way_scope(event.meta, event.deadline_ms, message.arrived_at))
         await self._publish_with(event.to, event.body, options, ClientSender(self._queues, session, ticket))
 
+    def _may_store(self, event: Envelope) -> bool:
+        return self._events.gate.captures(event.to) or _id_of(event) is not None
+
+    def _queue_acknowledged(self, session: Session, event: Envelope, ticket: Ticket, arrived_at: float) -> None:
+        """Put an event that requests acknowledged delivery into the flow `_ACKNOWLEDGED`."""
+        try:
+            self._events.publisher.route(event.to)
+        except BadRequest as invalid:
+            self._refuse(session, event, invalid)
+            return
+        options = options_from_wire(event.meta) or NO_OPTIONS
+        flow = FlowKeys((_ACKNOWLEDGED,), ((_ACKNOWLEDGED, event.to),), lambda: self._must_wait(session, event.to))
+
+        def send(_: WaitingMessage) -> Awaitable[None]:
+            return self._publish_acknowledged(session, event, options, ticket, arrived_at)
+
+        self._queues.put(session, WaitingMessage(flow, event, ticket, send))
+
     def _must_wait(self, session: Session, subject: str) -> bool:
         return self._is_behind(session, subject) or self._flows.is_blocked(subject)
 
+    def _waits_for_receivers(self, session: Session) -> bool:
+        """Return whether any event of this client waits for a receiver."""
+        backlog = self._queues.backlogs.get(session)
+        return backlog is not None and not _OWN_QUEUES.issuperset(backlog.queues)
+
     def _is_behind(self, session: Session, subject: str) -> bool:
         """Return whether an earlier event of this client waits for a receiver of `subject`."""
-        backlog = self._queues.backlogs.get(session)
-        if backlog is None or backlog.queues.keys() == {INTAKE.path[0]}:
+        if not self._waits_for_receivers(session):
             return False
         try:
             return any(self._queues.must_wait(session, flow) for flow in self._flows.of(subject))
@@ -230,14 +261,17 @@ class EventGateway:
         """Send a run to all its receivers, or to none. `is_new` says that the client's meter has yet to record it."""
         if run is None or self._no_options is not None or self._events.observer is not None:
             return False
-        if session in self._queues.backlogs and any(self._is_behind(session, it) for it in run.subjects):
+        if self._waits_for_receivers(session) and any(self._is_behind(session, it) for it in run.subjects):
             return False
+        checked = None  # the last meta without a trace, which the next event often repeats
         for _, meta in run.heads or ():
-            if meta is not None:
+            if meta is not None and meta != checked:
                 if not fits_run(meta):
                     return False
                 if _TRACE in meta:
                     session.client.sign(meta)
+                else:
+                    checked = meta
         publisher = self._events.publisher
         if (shares := publisher.shares_of(run)) is None:
             return False
@@ -268,7 +302,7 @@ class EventGateway:
             options = options_from_wire(envelope.meta) or NO_OPTIONS
             if (id := _id_of(envelope)) is not None:
                 options = options.with_id(valid_event_id(id))
-            if envelope.id and envelope.meta is not None and MetaKey.DELIVERY in envelope.meta:
+            if _is_acknowledged(envelope):
                 await self._publish_acknowledged(session, envelope, options, ticket, self._loop.time(), is_stored=True)
                 return
             client = ClientSender(self._queues, session, ticket)
@@ -299,7 +333,7 @@ class EventGateway:
         is_stored: bool = False,
     ) -> None:
         """Submit a client's event for acknowledged delivery, behind the client's earlier events for its receivers."""
-        for flow in self._flows.of(envelope.to) if session in self._queues.backlogs else ():
+        for flow in self._flows.of(envelope.to) if self._waits_for_receivers(session) else ():
             if self._queues.must_wait(session, flow):
                 await self._queues.turn(session, flow)
         key = "" if options.priority else options.key or f"\0{envelope.to}"
@@ -310,7 +344,7 @@ class EventGateway:
     def _may_overtake(self, session: Session, event: Envelope, is_stored: bool) -> bool:
         """Return whether an earlier acknowledged event of a client may still wait, for a stream or for a receiver."""
         backlog = self._queues.backlogs.get(session)
-        for flow in backlog.queues if backlog is not None else ():
+        for flow in backlog.queues if backlog is not None and self._waits_for_receivers(session) else ():
             match flow:
                 case (path, subject) if path == _ACKNOWLEDGED and subject != event.to:
                     return True
@@ -351,6 +385,19 @@ class EventGateway:
 
     def _fail(self, session: Session, number: int, error: Error) -> None:
         session.reply(Envelope(Kind.ERROR, "", number, 0, None, encode(to_wire(error, node=self._node))))
+
+
+def _run_kind(envelope: Envelope) -> int:
+    """Return the kind of an envelope that is a run or may join one, or else 0."""
+    if envelope.kind == _RUN:
+        return _RUN
+    is_plain = envelope.kind == _EVENT and not envelope.id and not envelope.deadline_ms
+    return _EVENT if is_plain and type(envelope.body) is msgspec.Raw and envelope.meta != {} else 0
+
+
+def _is_acknowledged(event: Envelope) -> bool:
+    """Return whether a client requests acknowledged delivery for an event."""
+    return bool(event.id) and event.meta is not None and _DELIVERY in event.meta
 
 
 def _mixed_run(run: Envelope, origin: str) -> SharedRun | None:
