@@ -69,7 +69,7 @@ class AckedMessages:
         self._publish = observed(events.observer, "event.out", publish)
         self._cast = observed(events.observer, "cast.out", cast)
         self._series: dict[tuple[str, int], _Series] = {}  # by the client's id and its series
-        self._submitting: collections.Counter[Session] = collections.Counter()
+        self._submitting: dict[Session, int] = {}
         self._flushes: dict[Session, collections.deque[int]] = {}  # the ids of the pings that await the ACKs
         self._tasks = TaskSet("fdn-acked-messages")
         self._timer: asyncio.TimerHandle | None = None
@@ -96,7 +96,7 @@ class AckedMessages:
         if term is not None and self._has_taken(session, term):
             session.reply(Envelope(Kind.ACK, "", envelope.id))
             return
-        message = ClientMessage(identity, is_repeated=is_repeated(meta))
+        message = ClientMessage(identity, is_repeated(meta))
         guarantees = DeliveryGuarantees(
             key=options.key or "",
             confirm=meta.get(MetaKey.DELIVERY) == _CONFIRM,
@@ -104,7 +104,7 @@ class AckedMessages:
             id=options.id,
             crossing=options.crossing(),
         )
-        self._submitting[session] += 1
+        self._submitting[session] = self._submitting.get(session, 0) + 1
         try:
             expires_at = self._expiry_of(session, envelope, arrived_at)
             scope_var.set(msgspec.structs.replace(forwarded_scope(meta, expires_at), expires_at=expires_at))
@@ -114,9 +114,8 @@ class AckedMessages:
             self._fail(session, envelope.id, error)
             return
         finally:
-            self._submitting[session] -= 1
-            if not self._submitting[session]:
-                del self._submitting[session]
+            if others := self._submitting.pop(session) - 1:
+                self._submitting[session] = others
         if term is not None:
             self._track(session, term, has_key=bool(options.key))
         if message.confirm is None:
@@ -133,7 +132,8 @@ class AckedMessages:
 
     def unfinished(self, session: Session) -> int:
         """Return the number of a leaving client's messages that this node should finish. All others are reported."""
-        return self._submitting[session] + sum(it.busy for it in self._series.values() if it.session is session)
+        busy = sum(it.busy for it in self._series.values() if it.session is session)
+        return self._submitting.get(session, 0) + busy
 
     async def close(self) -> None:
         """Stop reporting. The clients repeat what this node gives up at its stop."""

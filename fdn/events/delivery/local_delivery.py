@@ -13,6 +13,7 @@ from fdn.events.delivery.sender import (
     Message,
     MessageCopy,
 )
+from fdn.events.delivery.wire_format import MessageId
 from fdn.events.pubsub import Events
 from fdn.events.queue import UnlimitedTicket
 from fdn.handlers.dispatch import Dispatcher
@@ -46,7 +47,9 @@ class LocalDelivery:
 
     def is_new(self, message: Message, group: str) -> bool:
         """Return whether the message is not a duplicate for `group`, and add it to the dedup window."""
-        return message.identity is None or self._receiver.accept_local(message.identity._replace(group=group))
+        if (identity := message.identity) is None:
+            return True
+        return self._receiver.accept_local(MessageId(identity.origin, identity.sequence, group, identity.term))
 
     def take(self, copy: MessageCopy) -> DispatchOutcome:
         """Queue a copy that lost its receiver, and is rerouted to this node."""

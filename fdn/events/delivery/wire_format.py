@@ -158,6 +158,8 @@ def read_tag(meta: Mapping[int, Any]) -> Tag | None:
 
 def read_message_id(meta: Mapping[int, Any]) -> MessageId | None:
     """Return the message id in `meta`, or None if its origin or sequence is missing or malformed."""
+    if MetaKey.SEQUENCE not in meta:
+        return None
     match meta.get(MetaKey.ORIGIN), meta.get(MetaKey.SEQUENCE):
         case str(origin), int(sequence) if len(origin) <= _NODE_CHARACTERS_MAX and 0 < sequence <= _NUMBER_MAX:
             match meta.get(MetaKey.GROUPS):
@@ -173,18 +175,19 @@ def read_identity(meta: Mapping[int, Any]) -> MessageId | None:
     # A copy for named subscriptions may reach a node that has had the event. Their clients drop the duplicates.
     if (term := read_term(meta)) is None or MetaKey.SUBSCRIBERS in meta:
         return identity
-    if identity is None:
-        match meta.get(MetaKey.GROUPS):
-            case [str(group)]:
-                identity = MessageId("", term.series + term.number, group)
-            case _:
-                identity = MessageId("", term.series + term.number)
-    return MessageId(*identity[:3], term)
+    if identity is not None:
+        return MessageId(*identity[:3], term)
+    match meta.get(MetaKey.GROUPS):
+        case [str(group)]:
+            return MessageId("", term.series + term.number, group, term)
+    return MessageId("", term.series + term.number, "", term)
 
 
 def read_term(meta: Mapping[int, Any]) -> ClientTerm | None:
     """Return the value of `MetaKey.TERM` between nodes, or None if it is missing or malformed."""
     match meta.get(MetaKey.TERM):
+        case ClientTerm() as own:  # from this node, which has checked it
+            return own
         case [
             str(client),
             int(series),
