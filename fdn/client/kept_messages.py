@@ -97,6 +97,11 @@ class KeptMessages:
         """Return the links whose nodes have undelivered messages."""
         return {it.link for it in self._messages.values()}
 
+    @staticmethod
+    def new_message(to: str, body: bytes, meta: dict[int, Any]) -> KeptMessage:
+        """Return a message for `send`."""
+        return KeptMessage(to, body, meta)
+
     def holds(self, message: KeptMessage) -> bool:
         """Return whether a new message must wait: for the repetitions, or for its key's messages at a former node."""
         if self.is_repeating:

@@ -281,6 +281,8 @@ class PublishOperations:
         operations = self._operations
         if self._core.failover.due_at:
             yield from self._leave_cut_off_node()
+        if operations.can_send_now(channel, target) and not self._connection.links[channel].allowances.left:
+            return operations.deadline_at(None)
         yield from operations.wait_unfenced(channel, target)
         deadline_at = operations.deadline_at(None)
         yield from operations.wait_sendable(channel, deadline_at, target, is_one_way=True, is_acknowledged=True)
@@ -414,11 +416,11 @@ class PublishOperations:
             pending = Pending(pending.target, channel, self._core.new_number(), deadline_at)
 
     def _keep(self, pending: Pending, body: bytes, meta: dict[int, Any]) -> "tuple[KeptMessages, KeptMessage]":
-        from fdn.client.kept_messages import KeptMessage, KeptMessages
+        if (kept := self._core.kept.get(pending.channel)) is None:
+            from fdn.client.kept_messages import KeptMessages
 
-        if pending.channel not in self._core.kept:
-            self._core.kept[pending.channel] = KeptMessages(self._core, pending.channel)
-        return self._core.kept[pending.channel], KeptMessage(pending.target, body, meta)
+            kept = self._core.kept[pending.channel] = KeptMessages(self._core, pending.channel)
+        return kept, kept.new_message(pending.target, body, meta)
 
     def _send_kept(self, kept: "KeptMessages", message: "KeptMessage", pending: Pending) -> Steps[None]:
         """Send one attempt, and wait for the node's answer while the receivers make progress."""
@@ -440,7 +442,8 @@ class PublishOperations:
     ) -> Steps[None]:
         """Wait for the channel, until no earlier message could arrive behind a new one."""
         while True:
-            yield from self._operations.wait_sendable(channel, deadline_at)
+            if not self._operations.can_send_now(channel, ""):
+                yield from self._operations.wait_sendable(channel, deadline_at)
             if not (kept.is_repeating if message is None else kept.holds(message)):
                 return
             if self._clock() >= deadline_at:
