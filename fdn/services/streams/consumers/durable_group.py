@@ -14,6 +14,7 @@ that the next crash can be attributed to it.
 import bisect
 import heapq
 import math
+import operator
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final
 
@@ -23,6 +24,7 @@ __all__ = ("DurableGroup", "GroupPosition", "PassedRange", "UnackedEvent")
 
 _CRASHES_TO_ISOLATE: Final = 2
 _SHARD_EVENTS: Final = 64  # consecutive sequence numbers in one stored value, so that a change rewrites little
+_sequence_of: Final = operator.attrgetter("sequence")
 
 
 class UnackedEvent(msgspec.Struct, array_like=True, eq=False, gc=False):
@@ -135,7 +137,7 @@ class DurableGroup:
     def runs_of(self, consumer: str, pull: int) -> list[list[UnackedEvent]]:
         """Return the runs that a consumer holds from one pull."""
         runs: dict[bytes | int, list[UnackedEvent]] = {}
-        for event in sorted((it for it in self.held_by(consumer) if it.pull == pull), key=lambda it: it.sequence):
+        for event in sorted((it for it in self.held_by(consumer) if it.pull == pull), key=_sequence_of):
             runs.setdefault(event.chain, []).append(event)
         return list(runs.values())
 
@@ -148,12 +150,12 @@ class DurableGroup:
         self.unacked[event.sequence] = event
         self.size += event.size
         self._changed.add(event.sequence // _SHARD_EVENTS)
-        chain = self._chains.setdefault(event.chain, [])
-        bisect.insort(chain, event, key=lambda each: each.sequence)
+        chain = self._chains.setdefault(key := event.chain, [])
+        bisect.insort(chain, event, key=_sequence_of)
         if event.holder:
             self._hold(event, event.holder)
         elif chain[0] is event:
-            self._schedule_chain(event.chain)
+            self._schedule_chain(key)
 
     def rekey(self, keys: Mapping[int, bytes]) -> None:
         """Give events other keys, by sequence number. Holders keep their events."""
@@ -196,9 +198,10 @@ class DurableGroup:
         """Forget an event that is acknowledged, dead or expired."""
         del self.unacked[event.sequence]
         self.size -= event.size
-        self._chains[event.chain].remove(event)
-        if not self._chains[event.chain]:
-            del self._chains[event.chain]
+        chain = self._chains[key := event.chain]
+        chain.remove(event)
+        if not chain:
+            del self._chains[key]
         self.release(event)
 
     def give_back(self, event: UnackedEvent) -> None:
@@ -209,22 +212,23 @@ class DurableGroup:
 
     def release(self, event: UnackedEvent, due_at: float | None = None) -> None:
         """Take an event from its consumer, and make it deliverable again, from `due_at` if that is given."""
+        key = event.chain
         if event.holder:
             del self._held[event.holder][event.sequence]
             if not self._held[event.holder]:
                 del self._held[event.holder]
-            self._held_counts[event.chain] -= 1
-            if not self._held_counts[event.chain]:
-                del self._held_counts[event.chain]
+            if others := self._held_counts.pop(key) - 1:
+                self._held_counts[key] = others
         event.holder, event.due_at = "", due_at
         self._changed.add(event.sequence // _SHARD_EVENTS)
-        self._schedule_chain(event.chain)
+        self._schedule_chain(key)
 
     def _hold(self, event: UnackedEvent, consumer: str) -> None:
         event.holder = consumer
         self._changed.add(event.sequence // _SHARD_EVENTS)
         self._held.setdefault(consumer, {})[event.sequence] = event
-        self._held_counts[event.chain] = self._held_counts.get(event.chain, 0) + 1
+        key = event.chain
+        self._held_counts[key] = self._held_counts.get(key, 0) + 1
 
     def _schedule_chain(self, chain: bytes | int) -> None:
         """Put a chain into the ready heap or the backoff heap, unless one of its events is held."""
@@ -243,10 +247,10 @@ class DurableGroup:
             event = self.unacked.get(self._ready[0])
             if (
                 event is not None
-                and event.chain not in self._held_counts
+                and (key := event.chain) not in self._held_counts
                 and (event.due_at is None or event.due_at <= now)
             ):
-                chain = self._chains[event.chain]
+                chain = self._chains[key]
                 if chain[0] is event:
                     yield chain
             heapq.heappop(self._ready)
