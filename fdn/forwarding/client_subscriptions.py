@@ -564,12 +564,26 @@ class ClientSubscriptions:
             meters.count_untimed(run.subjects)
             return True
 
+        def send_singly(run: SharedRun) -> int:
+            """Send each event of a run in its own envelope, while the client has space. Return their number."""
+            sent, origin = 0, {_ORIGIN: run.origin}
+            for (subject, meta), body in zip(run.all_heads, run.bodies, strict=True):
+                event = Envelope(_EVENT, subject, number, 0, origin | (meta or {}), body)
+                if window.is_closed or len(body) > CLIENT_RUN_BYTES_MAX or not outlet.try_send(event):
+                    break
+                window.on_sent(len(body))
+                sent += 1
+            if sent:
+                session.client.on_run_delivered(part := run if sent == run.count else run[:sent])
+                meters.count_untimed(part.subjects)
+            return sent
+
         def pass_on(run: SharedRun, ticket: Ticket) -> int:
             """Send a run directly to the client, past the queue. Return the number of sent events."""
-            if missed or is_waiting or (run.heads and run.count > 1 and not takes_mixed):
+            if missed or is_waiting or (is_unreadable and any(map(is_unreadable, run.bodies))):
                 return 0
-            if is_unreadable and any(map(is_unreadable, run.bodies)):
-                return 0
+            if not (takes_mixed if run.heads and run.count > 1 else takes_runs):
+                return 0 if queue.items else send_singly(run)
             if queue.items:  # a member sends the first events of a burst singly, and they may still wait here
                 if grace.is_lagging or queue.has_acknowledged or queue.size > CLIENT_RUN_BYTES_MAX:
                     return 0
@@ -587,7 +601,7 @@ class ClientSubscriptions:
                 return takes_mixed or event.to == subject
             return takes_mixed and fits_run(event.meta)
 
-        subscription._take_run = pass_on if takes_runs and self._events.observer is None else None
+        subscription._take_run = pass_on if self._events.observer is None else None
         subscription._reader = weakref.ref(current_runner())
         while (queued := await subscription._next_queued()) is not None:
             if isinstance(queued, Gap):
