@@ -15,7 +15,7 @@ import msgspec
 
 from fdn.errors import DeadlineExceeded, Error, to_wire
 from fdn.events.delivery.guarantees import ClientMessage, DeliveryGuarantees
-from fdn.events.delivery.wire_format import ClientTerm, MessageId, read_identity, read_message_id
+from fdn.events.delivery.wire_format import ClientTerm, MessageId, read_identity, read_message_id, read_term
 from fdn.messages.observers import observed
 from fdn.messages.payloads import encode
 from fdn.messages.published import Published
@@ -213,7 +213,8 @@ class AckedMessages:
         copies, now, count = self._delivery().copies(), self._loop.time(), 0
         awaited = _numbers(it.message.identity for it in copies.awaited)
         kept = _numbers(it.message.identity for it in copies.kept)
-        queued = _numbers(read_identity(it.envelope.meta or {}) for it in copies.queued)
+        metas = (it.envelope.meta for it in copies.queued)
+        queued = _term_numbers(read_term(meta) for meta in metas if meta and MetaKey.SUBSCRIBERS not in meta)
         unconfirmed = _numbers(it.identity for it in copies.unconfirmed)
         for key, series in list(self._series.items()):
             # A draining node finishes its own handlers' messages. Only the next messages of a key wait for that.
@@ -286,8 +287,11 @@ def _identity_of(
 
 def _numbers(identities: Iterable[MessageId | None]) -> dict[tuple[str, int], set[int]]:
     """Return the numbers of the clients' messages, by client and series."""
+    return _term_numbers(it and it.term for it in identities)
+
+
+def _term_numbers(terms: Iterable[ClientTerm | None]) -> dict[tuple[str, int], set[int]]:
     numbers: collections.defaultdict[tuple[str, int], set[int]] = collections.defaultdict(set)
-    for identity in identities:
-        if identity is not None and (term := identity.term) is not None:
-            numbers[term.client, term.series].add(term.number)
+    for term in filter(None, terms):
+        numbers[term.client, term.series].add(term.number)
     return numbers
