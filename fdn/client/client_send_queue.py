@@ -134,9 +134,9 @@ class QueuedEnvelope:
 
     def packed_run(self, may_mix: bool, pack: Callable[[Any], bytes]) -> list[bytes]:
         """Return the envelopes of several messages. `may_mix` says whether the node takes a run of unlike events."""
-        if self.heads is None:
+        if self.heads is None and (may_mix or self.meta is None or self.kind == Kind.CAST):
             return [array(self.run, envelope(Kind.RUN, self.to, 0, 0, self.meta, b"", pack))]
-        heads = list(self.heads.values())[: len(self.run)]
+        heads = list(self.heads.values())[: len(self.run)] if self.heads else [(self.to, self.meta)] * len(self.run)
         if may_mix:
             return [array(self.run, envelope(Kind.RUN, self.to, 0, 0, {Meta.HEADS: heads}, b"", pack))]
         return [envelope(self.kind, to, 0, 0, meta, self.run[at], pack) for at, (to, meta) in enumerate(heads)]
@@ -408,7 +408,7 @@ class ClientSendQueue:
         if last is None or size > self._open_free_bytes or len(last.run) >= _ENVELOPES_MAX:
             self._open_run(kind, to, body, meta, size)
             return
-        if last.heads or to != last.to or meta != last.meta or (meta is not None and kind == Kind.EVENT):
+        if last.heads or to != last.to or meta != last.meta or (meta is not None and Meta.TRACE in meta):
             if kind == Kind.CAST:
                 self._open_run(kind, to, body, meta, size)
                 return
