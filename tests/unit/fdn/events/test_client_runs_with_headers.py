@@ -9,10 +9,12 @@ import pytest
 import fdn
 from fdn.client.client_send_queue import QueuedEnvelope
 from fdn.client.codec import Kind, Meta
+from fdn.events.publisher import Publisher
+from fdn.events.queue import EventQueue
 from fdn.forwarding.event_gateway import EventGateway
 from fdn.scopes.context import current_scope
 from fdn.testing import Cluster, virtual
-from tests.doubles.plain_clients import omit_feature
+from tests.doubles.plain_clients import omit_feature, send_no_runs
 
 EVENTS = [(number, {"part": f"{number // 30}"} if number % 90 < 60 else {}) for number in range(180)]
 
@@ -22,11 +24,11 @@ async def publish_all(client):
         await client.publish("a", number, headers=headers)
 
 
-@pytest.mark.parametrize("is_negotiated", [True, False])
+@pytest.mark.parametrize("omitted", ["", "mixed_runs", "event_runs"])
 @virtual
-async def test_each_event_of_a_run_keeps_its_own_headers(is_negotiated, monkeypatch):
-    if not is_negotiated:
-        omit_feature(monkeypatch, "mixed_runs")
+async def test_each_event_of_a_run_keeps_its_own_headers(omitted, monkeypatch):
+    if omitted:
+        omit_feature(monkeypatch, omitted)
     async with Cluster(2) as cluster, cluster.client(0) as sender, cluster.client(0) as near, cluster.client(1) as far:
         subscriptions = [await it.subscribe("a") for it in (near, far, *cluster)]
         for _ in range(2):  # the first burst teaches the node its route
@@ -144,3 +146,73 @@ async def test_a_queue_group_gets_a_members_event_with_attachments():
                 await cluster[0].publish(subject, {"x": bytes(70_000)})
             assert len((await events.next(5)).payload["x"]) == 70_000
         assert len(seen) == 3
+
+
+def calls_of(monkeypatch, owner, name):
+    """Return a list that gets the arguments of each call of a method."""
+    calls, method = [], getattr(owner, name)
+    monkeypatch.setattr(owner, name, lambda self, *arguments: (calls.append(arguments), method(self, *arguments))[1])
+    return calls
+
+
+@virtual
+async def test_single_events_pass_the_node_together_between_clients_that_know_no_runs(monkeypatch):
+    omit_feature(monkeypatch, "event_runs")
+    send_no_runs(monkeypatch)
+    forwarded, queued = calls_of(monkeypatch, Publisher, "forward"), calls_of(monkeypatch, EventQueue, "put")
+    async with Cluster(1) as cluster, cluster.client() as sender, cluster.client() as receiver:
+        events = await receiver.subscribe("*.*")
+        await sender.publish("warm.up")
+        await events.next(5)
+        forwarded.clear()
+        queued.clear()
+        sent = await publish_unlike(sender, 100)
+        arrived = [await events.next(5) for _ in sent]
+        assert [(it.subject, it.payload, it.headers) for it in arrived] == [it[:3] for it in sent]
+        assert [fdn.Event._from_event(it).trace_id for it in arrived] == [it[3].hex() for it in sent]
+        assert len(forwarded) < 10
+        assert not queued
+
+
+@virtual
+async def test_single_events_keep_their_order_around_those_that_join_no_run(monkeypatch):
+    omit_feature(monkeypatch, "event_runs")
+    send_no_runs(monkeypatch)
+    async with Cluster(1) as cluster, cluster.client() as sender, cluster.client() as receiver:
+        subscriptions = [await it.subscribe("a") for it in (receiver, cluster[0])]
+        sent = [[number, bytes(70_000 if number % 20 == 9 else 0)] for number in range(60)]
+        for number, payload in enumerate(sent):
+            await sender.publish("a", payload, key="k" if number % 20 == 15 else None)
+        for events in subscriptions:
+            assert [(await events.next(5)).payload for _ in sent] == sent
+
+
+@virtual
+async def test_events_with_the_same_subject_and_headers_state_them_once(monkeypatch):
+    metas, forward_runs = [], EventGateway.forward_runs
+
+    def record(gateway, session, envelopes, may_forward):
+        metas.extend(it.meta for it in envelopes if it.kind == Kind.RUN)
+        forward_runs(gateway, session, envelopes, may_forward)
+
+    monkeypatch.setattr(EventGateway, "forward_runs", record)
+    async with Cluster(1) as cluster, cluster.client() as sender, cluster.client() as receiver:
+        events = await receiver.subscribe("a")
+        for number in range(30):
+            await sender.publish("a", number, headers={"b": "c"})
+        assert [(await events.next(5)).headers for _ in range(30)] == [{"b": "c"}] * 30
+        assert metas
+        assert all(it == {Meta.HEADERS: {"b": "c"}} for it in metas)
+
+
+@virtual
+async def test_acknowledged_events_enter_one_queue_if_no_stream_may_store_them(monkeypatch):
+    async with Cluster(1) as cluster, cluster.client() as sender, cluster.client() as receiver:
+        seen = []
+        await receiver.subscribe("a", lambda event: seen.append(event.payload), queue="q")
+        await asyncio.sleep(30)
+        taken = calls_of(monkeypatch, EventGateway, "_process_intake")
+        await asyncio.gather(*(sender.publish("a", number, delivery="at_least_once") for number in range(50)))
+        await asyncio.sleep(1)
+        assert seen == list(range(50))
+        assert not taken
