@@ -5,9 +5,11 @@ a lost or duplicate CREDIT leaks nothing. Wire format: `docs/spec/0001-wire.md`,
 of a batch.
 """
 
+from typing import Protocol
+
 from fdn.transports.wire.envelope import Kind
 
-__all__ = ("EXEMPT_KINDS", "STEPS_MAX", "STEPS_MIN", "GrantWindow", "SendWindow")
+__all__ = ("EXEMPT_KINDS", "STEPS_MAX", "STEPS_MIN", "GrantWindow", "NoTicket", "SendWindow", "Ticket")
 
 STEPS_MIN = 2  # fewest steps of a window; a CREDIT is sent each time one step is consumed
 STEPS_MAX = 64  # most steps of a window
@@ -145,3 +147,29 @@ class GrantWindow:
         self._messages_granted = messages_total
         self._bytes_granted = bytes_total
         return messages_total, bytes_total
+
+
+class Ticket(Protocol):
+    """A hold on a batch's credit, until its messages are consumed.
+
+    Attributes:
+        held: A reference count. A handler adds one for each message that it queues, and calls `release` for each later.
+    """
+
+    held: int
+
+    def release(self) -> None:
+        """Release the hold of one message that was taken from its queue."""
+
+
+class NoTicket:
+    """The null ticket, for messages that were never on a link, or need no credit."""
+
+    held = 0
+
+    def release(self) -> None:
+        pass
+
+    def switch_to(self, target: str) -> "NoTicket":
+        """Return the ticket for the batch's next messages, which have another target."""
+        return self

@@ -25,7 +25,7 @@ import msgspec
 from fdn.messages.conflation import LATEST, Series, series_of
 from fdn.messages.delivery_receipt import Receipt
 from fdn.receiving.delivery import Marks
-from fdn.runtime.data.data_plane import NoTicket, Ticket
+from fdn.transports.credit import NoTicket, Ticket
 from fdn.transports.wire.envelope import Envelope, MetaKey
 from fdn.values.progress import EXHAUSTED, NORMAL, OVERFULL
 

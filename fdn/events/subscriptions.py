@@ -33,11 +33,11 @@ from fdn.receiving.cursor import finish_readers
 from fdn.receiving.delivery import Marks, Outcome
 from fdn.receiving.on_loop import OnLoop
 from fdn.receiving.source import locator
-from fdn.runtime.data.data_plane import Ticket
 from fdn.runtime.data.send_options import clusters_of
 from fdn.scopes.background import done_within, wait_woken, wake
 from fdn.scopes.context import Scope, inherited_meta, unpack_headers, unpack_trace, unpack_tracestate
 from fdn.scopes.tracing import parse_trace, traceparent_of
+from fdn.transports.credit import Ticket
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.values.durations import NO_LIMIT_S
 

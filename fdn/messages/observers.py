@@ -8,13 +8,15 @@ import inspect
 import logging
 import sys
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final, Literal, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, cast
 
 from fdn.errors import ConfigError
 from fdn.messages.completed_future import CompletedFuture
-from fdn.runtime.data.outlets import Outlet
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.values.exception_reports import log_failure
+
+if TYPE_CHECKING:  # a client's durable consumer imports this module, and needs no link or setting
+    from fdn.runtime.data.outlets import Outlet
 
 __all__ = (
     "Activity",

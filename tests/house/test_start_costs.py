@@ -228,3 +228,9 @@ def test_a_client_that_only_calls_imports_little(program, unused):
 
 def test_a_forked_node_inherits_all_modules_of_its_start():
     assert [name for name in costs_of("forked")["start"] if name.startswith("fdn.")] == []
+
+
+def test_a_durable_consumer_of_a_client_imports_no_settings_and_no_data_plane():
+    program = "import sys, fdn.services.streams.consumers.clients; print(*sys.modules)"
+    loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
+    assert not {"fdn.settings", "fdn.runtime.data.data_plane"} & set(loaded)

@@ -30,7 +30,7 @@ from fdn.runtime.links.sessions import Session, Sessions
 from fdn.runtime.membership.view import View
 from fdn.settings import Settings
 from fdn.transports.channel import Channel
-from fdn.transports.credit import EXEMPT_KINDS
+from fdn.transports.credit import EXEMPT_KINDS, NoTicket, Ticket
 from fdn.transports.limits import Limits
 from fdn.transports.transport import Batch, ConnectionStats, Listener, Transport
 from fdn.transports.wire.batch_trace import spread_trace
@@ -81,32 +81,6 @@ class Origin(Protocol):
 
     def withdraw(self, call_id: int) -> None:
         """Cancel the unsent remainder of a large reply to this call."""
-
-
-class Ticket(Protocol):
-    """A hold on a batch's credit, until its messages are consumed. See `fdn.runtime.data.flow_credit`.
-
-    Attributes:
-        held: A reference count. A handler adds one for each message that it queues, and calls `release` for each later.
-    """
-
-    held: int
-
-    def release(self) -> None:
-        """Release the hold of one message that was taken from its queue."""
-
-
-class NoTicket:
-    """The null ticket, for messages that were never on a link, or need no credit."""
-
-    held = 0
-
-    def release(self) -> None:
-        pass
-
-    def switch_to(self, target: str) -> "NoTicket":
-        """See `FlowTicket.switch_to`."""
-        return self
 
 
 class _Overdraft(NoTicket):
