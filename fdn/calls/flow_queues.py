@@ -125,9 +125,13 @@ class _SessionBacklog:
 
     def enter(self, message: WaitingMessage) -> bool:
         """Append a message to the queues of its keys. Return whether it is at the head of all of them."""
-        is_first = not self.has_queued(message.keys)
+        is_first = True
         for key in message.keys:
-            self.queues.setdefault(key, collections.deque()).append(message)
+            if (queue := self.queues.get(key)) is None:
+                self.queues[key] = collections.deque((message,))
+            else:
+                is_first = is_first and queue[0] is message  # it may name a key twice
+                queue.append(message)
         return is_first
 
     def leave(self, message: WaitingMessage) -> list[WaitingMessage]:
@@ -143,7 +147,7 @@ class _SessionBacklog:
                 del self.queues[key]
             elif was_first:
                 heads[queue[0]] = None
-        return list(filter(self.is_first, heads))
+        return [it for it in heads if len(it.keys) == 1 or self.is_first(it)]
 
     def is_first(self, message: WaitingMessage) -> bool:
         return all(self.queues[key][0] is message for key in message.keys)
@@ -402,7 +406,8 @@ class FlowQueues:
                 if backlog.enter(message):
                     self._start(session, backlog, message)
             else:
-                await self._send(backlog, message)
+                if message.send is not None or message.turn is not None or backlog.latest:
+                    await self._send(backlog, message)
                 if self.backlogs.get(session) is not backlog:
                     return  # dropped meanwhile
                 sends_left = 0 if message.turn is not None and message.begin is None else sends_left - 1
