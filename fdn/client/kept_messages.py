@@ -43,6 +43,8 @@ class KeptMessage:
         is_repeated: Whether its sender has returned, so that `KeptMessages` waits for the ACK.
     """
 
+    __slots__ = ("attempt", "body", "is_repeated", "link", "meta", "number", "to")
+
     link: ClientLink
     attempt: Pending
 

@@ -15,7 +15,7 @@ import msgspec
 
 from fdn.errors import DeadlineExceeded, Error, to_wire
 from fdn.events.delivery.guarantees import ClientMessage, DeliveryGuarantees
-from fdn.events.delivery.wire_format import ClientTerm, MessageId, read_identity, read_message_id, read_term
+from fdn.events.delivery.wire_format import ClientTerm, MessageId, identity_with, read_message_id, read_term, valid_term
 from fdn.messages.observers import observed
 from fdn.messages.payloads import encode
 from fdn.messages.published import Published
@@ -23,7 +23,7 @@ from fdn.runtime.data.data_plane import Ticket
 from fdn.runtime.data.send_options import SendOptions
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import TaskSet, cancel, cancel_all
-from fdn.scopes.context import forwarded_scope, scope_var
+from fdn.scopes.context import Scope, forwarded_scope, scope_var
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
 if TYPE_CHECKING:
@@ -34,6 +34,8 @@ __all__ = ("AckedMessages", "acknowledgement", "is_repeated")
 
 _DELIVERED: Final = "fdn.delivered"
 _CONFIRM: Final = [1]  # in a client's `MetaKey.DELIVERY`
+_SCOPED: Final = frozenset((MetaKey.TRACE, MetaKey.HEADERS, MetaKey.EXPIRES_MS))  # the meta that a scope carries
+_EMPTY_SCOPE: Final = Scope()
 _SCAN_S: Final = 0.01
 _SCAN_S_PER_COPY: Final = 20e-6  # so the scans of a long backlog take a small share of the processor
 _IDLE_SCAN_S_MAX: Final = 0.25  # the interval doubles up to this while no message is delivered
@@ -106,8 +108,7 @@ class AckedMessages:
         )
         self._submitting[session] = self._submitting.get(session, 0) + 1
         try:
-            expires_at = self._expiry_of(session, envelope, arrived_at)
-            scope_var.set(msgspec.structs.replace(forwarded_scope(meta, expires_at), expires_at=expires_at))
+            scope_var.set(self._scope_of(session, envelope, arrived_at))
             send = self._cast if envelope.kind == Kind.CAST else self._publish
             result = await send(envelope.to, envelope.body, guarantees, message)
         except Error as error:
@@ -143,17 +144,20 @@ class AckedMessages:
         cancel(self._timer)
         await cancel_all(*self._tasks)
 
-    def _expiry_of(self, session: Session, envelope: Envelope, arrived_at: float) -> float:
-        """Return the loop time at which a message expires, or 0. The client's own wait does not limit its delivery."""
+    def _scope_of(self, session: Session, envelope: Envelope, arrived_at: float) -> Scope:
+        """Return a message's scope, with its expiry. The client's own wait does not limit its delivery."""
         meta = envelope.meta or {}
         left_ms = envelope.deadline_ms
+        if not left_ms and _SCOPED.isdisjoint(meta):
+            return _EMPTY_SCOPE
         if MetaKey.TERM in meta and type(meta.get(MetaKey.EXPIRES_MS)) is int and meta[MetaKey.EXPIRES_MS] > 0:
             if not session.client_transit.shorten_expiry(meta, arrived_at):
                 raise DeadlineExceeded(
                     f"the deadline had passed before {envelope.to} was sent", hint="nothing was sent"
                 )
             left_ms = meta[MetaKey.EXPIRES_MS]
-        return arrived_at + left_ms / 1000 if left_ms else 0.0
+        expires_at = arrived_at + left_ms / 1000 if left_ms else 0.0
+        return msgspec.structs.replace(forwarded_scope(meta, expires_at), expires_at=expires_at)
 
     async def _confirm(
         self, session: Session, number: int, result: int | None, wait: Callable[[], Awaitable[None]]
@@ -274,15 +278,15 @@ def _identity_of(
     An event from another cluster has one identity at all gateways. It covers the subject, which the client may publish.
     """
     meta = message.meta or {}
-    own: dict[int, Any] = {}
+    claimed = read_message_id(meta)
     if options.event_id:
         digest = blake3.blake3(f"{message.to} {options.event_id}".encode()).digest(length=8)
-        own = {MetaKey.ORIGIN: f"{options.clusters[0][:64]}/", MetaKey.SEQUENCE: int.from_bytes(digest) >> 1 or 1}
-    elif (claimed := read_message_id(meta)) is not None and claimed.origin == session.peer:
-        own = {MetaKey.ORIGIN: claimed.origin, MetaKey.SEQUENCE: claimed.sequence}
-    if isinstance(term := meta.get(MetaKey.TERM), list):
-        own[MetaKey.TERM] = [session.peer, *term, ordered_key]
-    return read_identity(own)
+        claimed = MessageId(f"{options.clusters[0][:64]}/", int.from_bytes(digest) >> 1 or 1)
+    elif claimed is not None:
+        claimed = MessageId(claimed.origin, claimed.sequence) if claimed.origin == session.peer else None
+    given = meta.get(MetaKey.TERM)
+    term = valid_term([session.peer, *given, ordered_key]) if isinstance(given, list) else None
+    return claimed if term is None else identity_with(term, claimed)
 
 
 def _numbers(identities: Iterable[MessageId | None]) -> dict[tuple[str, int], set[int]]:

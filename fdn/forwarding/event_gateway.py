@@ -222,13 +222,14 @@ class EventGateway:
         except BadRequest as invalid:
             self._refuse(session, event, invalid)
             return
-        options = options_from_wire(event.meta) or NO_OPTIONS
-        flow = FlowKeys((_ACKNOWLEDGED,), ((_ACKNOWLEDGED, event.to),), lambda: self._must_wait(session, event.to))
-
-        def send(_: WaitingMessage) -> Awaitable[None]:
-            return self._publish_acknowledged(session, event, options, ticket, arrived_at)
-
+        must_wait = functools.partial(self._must_wait, session, event.to)
+        flow = FlowKeys((_ACKNOWLEDGED,), ((_ACKNOWLEDGED, event.to),), must_wait)
+        send = functools.partial(self._send_acknowledged, session, arrived_at)
         self._queues.put(session, WaitingMessage(flow, event, ticket, send))
+
+    def _send_acknowledged(self, session: Session, arrived_at: float, message: WaitingMessage) -> Awaitable[None]:
+        options = options_from_wire(message.envelope.meta) or NO_OPTIONS
+        return self._publish_acknowledged(session, message.envelope, options, message.ticket, arrived_at)
 
     def _must_wait(self, session: Session, subject: str) -> bool:
         return self._is_behind(session, subject) or self._flows.is_blocked(subject)
@@ -337,7 +338,7 @@ class EventGateway:
             if self._queues.must_wait(session, flow):
                 await self._queues.turn(session, flow)
         key = "" if options.priority else options.key or f"\0{envelope.to}"
-        if key and not is_repeated(envelope.meta) and self._may_overtake(session, envelope, is_stored):
+        if key and self._may_overtake(session, envelope, is_stored) and not is_repeated(envelope.meta):
             key = ""
         await self._acked.submit(session, envelope, options, ticket, arrived_at, key)
 

@@ -248,8 +248,6 @@ class AckedDelivery:
             if is_new is False and guarantees.identified:
                 return Published(0, duplicate=True)
         message, ends_at = await self._build_message(Kind.EVENT, subject, payload, guarantees, client)
-        # The destination and the queue group of each copy. The group is empty for plain subscribers.
-        copies: list[tuple[Destination, str]] = []
         route = self._events.publisher.route(subject)  # look up again: the subscribers may have changed during the wait
         for vacant in sorted(self._events.vacancies.of(subject, route)):
             if is_repeated:
@@ -263,7 +261,8 @@ class AckedDelivery:
             message.meta |= {**self._events.publisher.new_event_id(), **(guarantees.crossing or {})}
         # A plain subscriber is one outside any queue group.
         plain_here = self._node in route.nodes
-        copies += (((node, _EVENTS), "") for node in route.nodes if node != self._node)
+        # The destination and the queue group of each copy. The group is empty for plain subscribers.
+        copies = [((node, _EVENTS), "") for node in route.nodes if node != self._node]
         groups_here = []
         followers: list[Message] = []
         for group in route.acked_groups:

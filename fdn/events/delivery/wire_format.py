@@ -22,6 +22,7 @@ __all__ = (
     "Dependency",
     "MessageId",
     "Tag",
+    "identity_with",
     "pack_ack",
     "pack_causal",
     "pack_handled",
@@ -34,6 +35,7 @@ __all__ = (
     "read_query",
     "read_tag",
     "read_term",
+    "valid_term",
 )
 
 ACK_RANGES_MAX: Final = 64  # the most ranges in one ACK, and the most refused numbers
@@ -175,17 +177,27 @@ def read_identity(meta: Mapping[int, Any]) -> MessageId | None:
     # A copy for named subscriptions may reach a node that has had the event. Their clients drop the duplicates.
     if (term := read_term(meta)) is None or MetaKey.SUBSCRIBERS in meta:
         return identity
-    if identity is not None:
-        return MessageId(*identity[:3], term)
     match meta.get(MetaKey.GROUPS):
         case [str(group)]:
-            return MessageId("", term.series + term.number, group, term)
-    return MessageId("", term.series + term.number, "", term)
+            return identity_with(term, identity, group)
+    return identity_with(term, identity)
+
+
+def identity_with(term: ClientTerm, identity: MessageId | None, group: str = "") -> MessageId:
+    """Return the identity of a client's message from its term, and from its message id if it has one."""
+    if identity is None:
+        return MessageId("", term.series + term.number, group, term)
+    return MessageId(identity.origin, identity.sequence, group, term)
 
 
 def read_term(meta: Mapping[int, Any]) -> ClientTerm | None:
     """Return the value of `MetaKey.TERM` between nodes, or None if it is missing or malformed."""
-    match meta.get(MetaKey.TERM):
+    return valid_term(meta.get(MetaKey.TERM))
+
+
+def valid_term(packed: object) -> ClientTerm | None:
+    """Return a value as a term, or None if it is malformed."""
+    match packed:
         case ClientTerm() as own:  # from this node, which has checked it
             return own
         case [
