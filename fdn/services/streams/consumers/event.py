@@ -64,8 +64,8 @@ def decode_event(
     Raises:
         BadRequest: The payload does not match the decoder's type.
     """
-    meta, more = event.meta, dict[str, Any]()
-    if meta:
+    more: dict[str, Any] = {}
+    if meta := event.meta:
         trace_id, parent_id = unpack_trace(meta.get(_TRACE))
         more = {"key": meta.get(_KEY), "headers": unpack_headers(meta.get(MetaKey.HEADERS)) or {}}
         if trace_id:
@@ -88,7 +88,7 @@ def decode_event(
 def traced_meta(event: StoredEvent) -> dict[int, Any]:
     """Return the event's meta with a trace. An untraced event gets a derived id, which all its handlers share."""
     meta = event.meta or {}
-    if unpack_trace(meta.get(_TRACE))[0]:
+    if _TRACE in meta and unpack_trace(meta[_TRACE])[0]:
         return meta
     digest = hashlib.blake2b(f"{event.subject} {event.sequence} {event.time}".encode(), digest_size=24).digest()
     return {**meta, _TRACE: (digest[:16], digest[16:], 0)}

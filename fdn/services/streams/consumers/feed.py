@@ -127,7 +127,8 @@ class GroupFeed:
             asyncio.wrap_future(thread).add_done_callback(lambda _: self.report(pull, sequence, kind, error))
             return
         pause_s = retry_pause_s(error, 1) if isinstance(error, RequestedPause) else None
-        self._outcomes.append((sequence, pull, kind, *(("", "") if error is None else _format_error(error)), pause_s))
+        text, frames = ("", "") if error is None else _format_error(error)
+        self._outcomes.append((sequence, pull, kind, text, frames, pause_s))
         self._has_outcomes.set()
 
     def give_back(self, run: EventRun) -> int:

@@ -543,7 +543,8 @@ class DurableSubscription(OnLoop[DurableEvent[T]]):
                 self._report(started, Outcome.FAILED, error)
                 release_frames(error)
             else:
-                self._report(started, Outcome.HANDLED, None)
+                self.handled += 1
+                self._end(started, "handled")
             finally:
                 del began[task]
             if contextvars.copy_context() != context:  # the next event must not see this handler's variables
