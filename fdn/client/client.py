@@ -538,7 +538,8 @@ class Client(ClientServingMethods):
 
         At each `Wait`, send the queued messages, and resume when the signal fires or the time is up.
         """
-        loop, timeouts = self._bind(), self._timeouts
+        loop = self._loop if self._loop and self._checked_on == get_ident() else self._bind()
+        timeouts = self._timeouts
         try:
             while True:
                 signal, until = next(steps)
