@@ -611,7 +611,10 @@ class ClientOperations:
             self.check_open()
 
     def _wait_writable(self, channel: str, deadline_at: float) -> Steps[ClientLink]:
-        """Connect if necessary, and return the channel's link when it is ready and its send queue has space."""
+        """Connect if necessary, and return the channel's link when it is ready and its send queue has space.
+
+        A sender that waits for the connection has a place among the queue's waiters too, so no later sender passes it.
+        """
         failed_rounds, send_queue = self._connection.failed_rounds, self._connection.links[channel].send_queue
         waiter: Signal | None = None  # this sender's place among the waiters of the send queue
         try:
@@ -636,9 +639,11 @@ class ClientOperations:
                             f"{self._connection.endpoint} takes no more messages", hint="send fewer, or allow more time"
                         )
                     raise self._connection.failure()
-                if usable and waiter is None:
+                if waiter is None:
                     send_queue.waiters[waiter := Signal()] = None
-                yield Wait(waiter if usable and waiter is not None else self._connection.changed, deadline_at)
+                if not usable:
+                    self._connection.changed.add(send_queue.wake_all)
+                yield Wait(waiter, deadline_at)
                 self.check_open()
         finally:
             if waiter is not None:

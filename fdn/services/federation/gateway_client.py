@@ -201,12 +201,17 @@ class FederationClient(Client):
     async def _run_steps(self, steps: Steps[T]) -> T:
         return await super()._run_steps(self._unless_abandoned(steps))
 
+    def _is_for_connection(self, wait: Wait) -> bool:
+        connection = self._core.connection
+        unready = (it for it in connection.links.values() if not it.ready or connection.phase is not Phase.READY)
+        return wait.signal is connection.changed or any(wait.signal in it.send_queue.waiters for it in unready)
+
     def _unless_abandoned(self, steps: Steps[T]) -> Steps[T]:
         """Run the steps of an operation, but fail it if it waits for a connection after `abandon`."""
         try:
             while True:
                 yield (wait := next(steps))
-                if self._abandon_error is not None and wait.signal is self._core.connection.changed:
+                if self._abandon_error is not None and self._is_for_connection(wait):
                     raise self._abandon_error  # otherwise it would redial until its deadline
         except StopIteration as done:
             result: T = done.value

@@ -5,7 +5,7 @@ import pytest
 from fdn.client.client_send_queue import ClientSendQueue, ConnectionCredit
 from fdn.client.codec import Kind
 from fdn.errors import Overloaded, to_wire
-from tests.unit.fdn.client.virtual import Running, World, decode_whole
+from tests.unit.fdn.client.virtual import Running, World, decode_whole, welcome
 
 
 def test_a_run_outlasts_its_connection_and_costs_credit_for_each_message():
@@ -61,3 +61,32 @@ def test_after_a_refusal_the_rest_of_a_burst_waits_unless_the_service_hangs(serv
         world.pass_time(1)
     assert len(leaving(world, calls)) == 1024
     assert bool(leaving(world, calls)) == (service == "hangs")
+
+
+@pytest.mark.parametrize("last_ready", ["coordination", "data"])
+def test_a_new_call_stays_behind_the_calls_that_have_waited_for_the_connection(last_ready):
+    world, calls, running = World(), [], [0]
+    world.verbs._sender = lambda: running[0]
+
+    def begin_call() -> None:
+        running[0] = len(calls)
+        steps = world.verbs.call("a", len(calls), timeout=None, headers=None, retry=0, channel="data")
+        calls.append(world.run(steps))
+
+    def run_woken() -> None:
+        while world.woken:
+            running[0] = calls.index(world.woken.pop(0))
+            calls[running[0]].go()
+
+    begin_call()
+    begin_call()
+    world.hear("coordination", welcome())
+    if last_ready == "data":
+        world.hear("data", welcome())
+        assert not world.verbs.can_send_now("data", "a")
+    begin_call()  # before the woken callers run
+    run_woken()
+    if last_ready == "coordination":
+        world.hear("data", welcome())
+        run_woken()
+    assert [it.body for it in world.sent("data") if it.kind == Kind.CALL] == [0, 1, 2]

@@ -47,10 +47,12 @@ class World:
 
     Attributes:
         done: Effects carried out, in order; what `take` returned already is not among them.
+        woken: The operations in the order of their wake-ups, in which an event loop would resume them.
     """
 
     def __init__(self, *seeds: str, **settings: Any) -> None:
         self.now = 100.0
+        self.woken: list[Running] = []
         defaults: dict[str, Any] = {
             "cluster": "fdn",
             "node": "client-1",
@@ -165,3 +167,4 @@ class Running:
 
     def _wake(self) -> None:
         self._woken = True
+        self._world.woken.append(self)
