@@ -160,7 +160,7 @@ class Client(ClientServingMethods):
             self._clock,
             watch=functools.partial(call, Client._watch),
             unwatch=functools.partial(call, Client._unwatch),
-            start_job=functools.partial(call, Client._start_job),
+            start_jobs=functools.partial(call, Client._start_jobs),
             cancel_job=functools.partial(call, Client._cancel_job),
             keys=self._keys,
         )
@@ -570,9 +570,8 @@ class Client(ClientServingMethods):
         `ClientOperations`.
         """
         woken, timeouts = load_asyncio().Future(loop=self._loop), self._timeouts
-        wake = functools.partial(_wake, woken)
+        wake = pending.on_over = functools.partial(_wake, woken)
         timeouts.add(wake, pending.deadline_at)
-        pending.signal.add(wake)
         try:
             self._send_soon(_REQUEST_BATCH)
             await woken

@@ -3,7 +3,7 @@
 from __future__ import annotations  # evaluating annotations would slow the start of a script
 
 import sys
-from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Never, cast
 
 from fdn.client.awaitables import load_asyncio
@@ -103,23 +103,23 @@ class ClientServingMethods(ClientMethods):
 
     # -- handlers
 
-    def _start_job(self, effect: StartJob) -> None:
-        """Start a job. A plain `def` runs inline, and any other handler runs in a task."""
-        job = effect.job
-        if self._loop is None:  # the program exits
-            self._core.abandon(job, EXITS, self._clock())
-            return
-        handler: Handler = job.handler
-        if handler.needs_task or job.retries:
-            if self._jobs is None:
-                from fdn.client.job_tasks import JobTasks
+    def _start_jobs(self, effects: Iterable[StartJob]) -> None:
+        """Start some jobs. A plain `def` runs inline, and any other handler runs in a task."""
+        for effect in effects:
+            job = effect.job
+            handler: Handler = job.handler
+            if self._loop is None:  # the program exits
+                self._core.abandon(job, EXITS, self._clock())
+            elif handler.needs_task or job.retries:
+                if self._jobs is None:
+                    from fdn.client.job_tasks import JobTasks
 
-                self._jobs = JobTasks(cast("Client", self))
-            self._jobs.start(job)
-        elif job.deadline_at and job.is_expired(self._clock()):
-            self._core.expire(job, self._clock())
-        else:
-            job.service.context.copy().run(self._run_inline, job)
+                    self._jobs = JobTasks(cast("Client", self))
+                self._jobs.start(job)
+            elif job.deadline_at and job.is_expired(self._clock()):
+                self._core.expire(job, self._clock())
+            else:
+                job.service.context.copy().run(self._run_inline, job)
 
     def _run_inline(self, job: ClientJob) -> None:
         set_submissions(submissions := Submissions() if job.number else UNAWAITED)

@@ -8,10 +8,11 @@ Each such reading is a system call, so a wake-up checks only the socket whose de
 """
 
 import contextlib
+import itertools
 import os
 import struct
 import sys
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from typing import TYPE_CHECKING, Final, cast
 
 import zmq
@@ -28,7 +29,7 @@ from fdn.client.connection import (
     OpenSocket,
     SetAside,
 )
-from fdn.client.core import CancelJob, Core, StartJob
+from fdn.client.core import CancelJob, Core, Effect, StartJob
 from fdn.errors import Denied, Error, Unreachable
 from fdn.transports.descriptors import require_descriptors
 
@@ -243,7 +244,7 @@ class ClientSockets:
         clock: Returns monotonic seconds.
         watch: Makes the driver poll a descriptor for reading.
         unwatch: Makes the driver stop polling a descriptor.
-        start_job: Starts a job's handler.
+        start_jobs: Starts the handlers of some jobs, in order.
         cancel_job: Cancels a job's handler.
         log: Takes each log line, and whether it is a warning. None writes it at once.
         keys: The CURVE credentials, or None for no encryption.
@@ -257,7 +258,7 @@ class ClientSockets:
         *,
         watch: Callable[[int], object],
         unwatch: Callable[[int], object],
-        start_job: Callable[[StartJob], object],
+        start_jobs: Callable[[Iterable[StartJob]], object],
         cancel_job: Callable[[CancelJob], object],
         log: Callable[[str, bool], object] | None = None,
         keys: "ClientKeys | None" = None,
@@ -267,7 +268,7 @@ class ClientSockets:
         self._clock = clock
         self._watch = watch
         self._unwatch = unwatch
-        self._start_job = start_job
+        self._start_jobs = start_jobs
         self._cancel_job = cancel_job
         self._log = log or _log_notice
         self._keys = keys
@@ -519,29 +520,34 @@ class ClientSockets:
     def _run_effects(self) -> None:
         """Carry out the core's effects until none is left."""
         while self._core.has_effects:
-            for effect in self._core.take_effects():
-                match effect:
-                    case StartJob():
-                        self._start_job(effect)
-                    case OpenSocket(channel, endpoint):
-                        self._try_dial(channel, endpoint)
-                    case CloseSocket(channel, bye_frame):
-                        if (
-                            # `former` is set after a lost connection.
-                            (self._links[channel].former or self._links[channel].name == "coordination")
-                            and bye_frame is None
-                            and type(channel_socket := self._open.get(channel)) is _ChannelSocket
-                        ):
-                            channel_socket.discard_unsent()
-                        self._close_socket(channel, bye_frame, _LINGER_MS if bye_frame else 0)
-                    case SetAside(prefix, former):
-                        self._set_aside(prefix, former)
-                    case DrainSockets():
-                        self._drain_sockets()
-                    case LogNotice(text, is_warning):
-                        self._log(text, is_warning)
-                    case CancelJob():
-                        self._cancel_job(effect)
+            for kind, effects in itertools.groupby(self._core.take_effects(), type):
+                if kind is StartJob:
+                    self._start_jobs(cast("Iterable[StartJob]", effects))
+                else:
+                    for effect in effects:
+                        self._run_effect(effect)
+
+    def _run_effect(self, effect: Effect) -> None:
+        match effect:
+            case OpenSocket(channel, endpoint):
+                self._try_dial(channel, endpoint)
+            case CloseSocket(channel, bye_frame):
+                if (
+                    # `former` is set after a lost connection.
+                    (self._links[channel].former or self._links[channel].name == "coordination")
+                    and bye_frame is None
+                    and type(channel_socket := self._open.get(channel)) is _ChannelSocket
+                ):
+                    channel_socket.discard_unsent()
+                self._close_socket(channel, bye_frame, _LINGER_MS if bye_frame else 0)
+            case SetAside(prefix, former):
+                self._set_aside(prefix, former)
+            case DrainSockets():
+                self._drain_sockets()
+            case LogNotice(text, is_warning):
+                self._log(text, is_warning)
+            case CancelJob():
+                self._cancel_job(effect)
 
     def _try_dial(self, channel: str, endpoint: str) -> None:
         try:

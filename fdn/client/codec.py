@@ -317,12 +317,13 @@ def _split_regular(frame: bytes) -> list[ReceivedEnvelope]:
     fed = frame[:_HEAD_BYTES_MAX] if is_large else frame
     unpacker = msgpack.Unpacker(None, max_buffer_size=len(fed), strict_map_key=False, timestamp=3)
     unpacker.feed(fed)
-    read_count, read, skip, position = unpacker.read_array_header, unpacker.unpack, unpacker.skip, unpacker.tell
+    read_count, skip, position = unpacker.read_array_header, unpacker.skip, unpacker.tell
+    heads = zip(unpacker, unpacker, unpacker, unpacker, unpacker, strict=False)  # each step reads five values
     skip()  # the version
     found = []
     for _ in range(read_count()):
         fields = read_count()
-        kind, to, number, deadline_ms, meta = read(), read(), read(), read(), read()
+        kind, to, number, deadline_ms, meta = next(heads, ())  # a truncated frame has too few values
         if fields != 6 or type(to) is not str or not type(kind) is type(number) is type(deadline_ms) is int:
             raise ValueError("an irregular envelope")
         meta = meta if type(meta) is dict else {}

@@ -552,10 +552,10 @@ class Core(CoreJobs, ConnectionListener):
         if self._held and (held := self.receivers.holder_of(link, received)) is not None:
             held.put(link, received, now)
             self.receivers.release(held)
+        elif (kind := received.kind) == Kind.CALL and link.name == "data":
+            self._on_call(link, received, now)
         # The fast path for a plain call. A subclass, such as `ReplyStream`, goes through `_on_reply`.
-        elif (
-            received.kind == Kind.REPLY and not received.meta and type(call := self._calls.get(received.id)) is Pending
-        ):
+        elif kind == Kind.REPLY and not received.meta and type(call := self._calls.get(received.id)) is Pending:
             if call.channel == link.name:
                 self._calls.pop(call.number).finish(received.body)
         else:

@@ -52,6 +52,8 @@ class JobTasks:
     def start(self, job: ClientJob) -> None:
         """Queue a job, which begins in the next iteration of the loop."""
         self._queued.append(job)
+        if self._batch_task is not None and not job.leads_run:
+            return
         client, loop = self._client, self._client._loop
         if loop is None or loop.is_closed():
             return
@@ -86,6 +88,7 @@ class JobTasks:
         """Run the queued jobs one after the other, for as long as they can share this task."""
         client, queued, task = self._client, self._queued, asyncio.current_task()
         assert task is not None
+        cluster = client._cluster
         now = client._clock()
         sends_at, ends_at = now + _REPLY_LINGER_S, now + _SLICE_S
         while queued and self._batch_task is task and not task.cancelling():
@@ -93,7 +96,7 @@ class JobTasks:
                 return
             job = queued.popleft()
             self.running[job] = task
-            _enter_scope(job, self._client._cluster)
+            _enter_scope(job, cluster)
             before = contextvars.copy_context()
             try:
                 await (self._serve_run(job, task, ends_at) if job.leads_run else serve_job(client, job))
@@ -159,4 +162,6 @@ def _enter_scope(job: ClientJob, source: object) -> None:
     if own_service_var.get() is not job.service.title:
         own_service_var.set(job.service.title)
     set_submissions(Submissions() if job.number else UNAWAITED)
-    set_scope(client_scope(job.meta, job.deadline_at, source) if needs_scope(job.meta, job.deadline_at) else None)
+    set_scope(
+        client_scope(job.meta, job.deadline_at, source) if job.deadline_at or needs_scope(job.meta, 0.0) else None
+    )

@@ -3,6 +3,7 @@
 Wire format: `docs/spec/0001-wire.md`, sections 4.3 and 4.6.
 """
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.client.bodies import NIL, Body
@@ -34,7 +35,7 @@ class Pending:
     Attributes:
         sent: Whether the request may have reached the node.
         over: Whether the call has ended, with a reply or an error.
-        signal: Fires when the call ends, and when an item or credit arrives.
+        on_over: Called when the call ends, or None. It saves the only waiter of a plain call the `signal`.
         outgoing: The request's entry in the send queue.
         moves: The value of `PartitionFailover.moves` when `ClientOperations.begin_call` made this call.
         link: The link to a former node that carries the request. None for the main connection.
@@ -51,10 +52,18 @@ class Pending:
         self.sent = False
         self.moves = 0
         self.over = False
-        self.signal = Signal()
+        self.on_over: Callable[[], object] | None = None
+        self._signal: Signal | None = None
         self.outgoing: QueuedEnvelope | None = None
         self._body: Body = NIL
         self.error: Error | None = None
+
+    @property
+    def signal(self) -> Signal:
+        """Fires when the call ends, and when an item or credit arrives."""
+        if self._signal is None:
+            self._signal = Signal()
+        return self._signal
 
     @property
     def request(self) -> StreamSendWindow:
@@ -99,14 +108,16 @@ class Pending:
         if not self.over:
             self._body = body
             self.over = True
-            self.signal.fire()
+            if self._signal is not None:
+                self._signal.fire()
+            if self.on_over is not None:
+                self.on_over()
 
     def fail(self, error: Error) -> None:
         """End the call with an error."""
         if not self.over:
             self.error = error
-            self.over = True
-            self.signal.fire()
+            Pending.finish(self, NIL)  # a subclass takes `finish` for a success
 
     def on_request_credit(self, body: Any) -> None:
         """Handle new credit for the request stream, and wake its sender."""

@@ -144,8 +144,8 @@ def needs_scope(meta: Mapping[int, Any], deadline_at: float) -> bool:
 
 def replied() -> None:
     """End the deadline of the running handler, which has sent its reply."""
-    if (scope := _scope()) is not None:
-        _context().end_deadline(scope)
+    context = _context()
+    context.end_deadline(context.get_scope())
 
 
 @functools.cache

@@ -62,6 +62,7 @@ class ClientJob:
         body: The encoded arguments of the handler.
         meta: The envelope's meta, which holds the trace.
         deadline_at: The deadline of the caller, or 0.0.
+        retries: The number of reruns after the handler has raised.
         request: The caller's request stream, or None.
         streamed: Whether the handler has sent an item of a reply stream.
         over: Whether the job has been replied to, or needs no reply any more.
@@ -76,17 +77,21 @@ class ClientJob:
     series: Series | None = None
 
     def __init__(self, service: "ServedName", received: ReceivedEnvelope, link: "ClientLink", now: float) -> None:
-        meta = received.meta
+        _, to, number, deadline_ms, meta, body = received
         self.service = service
         if service.methods:
-            self.target, self.handler = received.to, service.methods[received.to]
+            self.target, self.handler = to, service.methods[to]
         else:
             self.target, self.handler = service.name, service.handler
-        self.number = received.id
+        self.number = number
         self.link = link
-        self.body: Body = received.body
+        self.body: Body = body
         self.meta = meta
-        self.deadline_at = now + received.deadline_ms / 1000 if received.deadline_ms else 0.0
+        self.deadline_at = now + deadline_ms / 1000 if deadline_ms else 0.0
+        if Meta.DELIVERY in meta:  # an at-least-once cast arrives as a CALL
+            self.retries = retries_of(service.retries, True)
+        else:
+            self.retries = 0 if number else service.retries or 0
         streams = meta.get(Meta.REQUEST_STREAM) is True
         # The caller gets no credit until the handler begins to read.
         self.request = StreamReceiveWindow(WINDOW_ITEMS, WINDOW_BYTES, granted=False) if streams else None
@@ -114,13 +119,6 @@ class ClientJob:
     def caller(self) -> str:
         """The id of the calling node or client."""
         return str(self.meta.get(Meta.ORIGIN, ""))
-
-    @property
-    def retries(self) -> int:
-        """The number of reruns after the handler has raised. An at-least-once cast arrives as a CALL."""
-        if Meta.DELIVERY in self.meta:
-            return retries_of(self.service.retries, True)
-        return 0 if self.number else self.service.retries or 0
 
     def begin_span(self) -> Any:
         """See `fdn.messages.handler_spans.begin_span`."""
@@ -429,10 +427,13 @@ def too_old_error(endpoint: str, name: str, options: Collection[str]) -> Error:
     )
 
 
-class StartJob(NamedTuple):
+class StartJob:
     """Effect: start the job's handler. The driver ends the job with `Core.reply`, `Core.fail` or `Core.end_reply`."""
 
-    job: ClientJob
+    __slots__ = ("job",)  # a named tuple costs three times as much to make
+
+    def __init__(self, job: ClientJob) -> None:
+        self.job = job
 
 
 class CancelJob(NamedTuple):

@@ -280,8 +280,8 @@ class Gateway:
 
     def promote(self, forwarded: ForwardedCall) -> "asyncio.Task[None]":
         """See `SwitchedCall.promote`."""
-        if forwarded.need_job is not None:
-            forwarded.need_job()
+        if forwarded.job is not None:
+            forwarded.job.ensure_job()
         target, node = forwarded.envelope.to, forwarded.node
         send_exempt = self._loopback.send if forwarded.link is None else forwarded.link.send_exempt
         call = self._streams.reopen(forwarded, target.partition("@")[0], node, send_exempt)
@@ -446,8 +446,8 @@ class Gateway:
             return True
         # A client of this node serves the target. If `begin_local` takes the call, it bypasses the dispatcher.
         if type(switch) is TargetSwitch:
-            forwarded.need_job = switch.begin_local(forwarded, self._loopback, call, forwarded.began, deadline_at)
-        if forwarded.need_job is None:
+            forwarded.job = switch.begin_local(forwarded, self._loopback, call, forwarded.began, deadline_at)
+        if forwarded.job is None:
             self._loopback.send(call, deadline_at)
         return True
 

@@ -25,6 +25,8 @@ import collections
 import contextlib
 import contextvars
 import itertools
+import math
+import operator
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
@@ -86,9 +88,10 @@ _HEADERS: Final = int(MetaKey.HEADERS)
 _ORIGIN: Final = int(MetaKey.ORIGIN)
 _WINDOW: Final = int(MetaKey.WINDOW)
 # The meta that a client gets. By that of a plain cast, the cast finds another instance if the client returns it.
-_AWAITED_META: Final = (int(MetaKey.PARTITION_KEY), int(MetaKey.ATTEMPT))
+_AWAITED_META: Final[tuple[int, ...]] = (int(MetaKey.PARTITION_KEY), int(MetaKey.ATTEMPT))
 _CAST_META: Final = (*map(int, (MetaKey.PARTITION_KEY, MetaKey.MATCH, MetaKey.PRIORITY, MetaKey.CLUSTERS)), REFUSED_BY)
 _PINNED_CAST_META: Final = (*_CAST_META, INSTANCE, PINNED)
+_waiting_of: Final = operator.attrgetter("waiting")
 _raw = msgspec.msgpack.Decoder(msgspec.Raw)
 
 
@@ -330,21 +333,21 @@ class ClientJobs(WorkerTasks):
 
     def begin_local(
         self, call: SwitchedCall, here: Origin, envelope: Envelope, began: float, deadline_at: float
-    ) -> Callable[[], object] | None:
+    ) -> ForwardedJob | None:
         """Accept a call of this node's gateway, unless it needs the dispatcher's limits or must hold credit.
 
         Returns:
-            A function that the gateway must call before it promotes the call. None if the call was not accepted.
+            The job, which the caller must queue. The gateway must call its `ensure_job` before it promotes the call.
+            None if the call was not accepted.
         """
-        if self.queued >= self._queue_max or self._dispatcher.wraps_handlers:
+        if len(self._jobs) + self.shared >= self._queue_max or self._dispatcher.wraps_handlers:
             return None
         if len(envelope.body) > SMALL_JOB_BYTES_MAX and not self.is_free:
             return None
         forwarded = ForwardedJob(self, here, envelope, began, deadline_at, None, call, call_id=self._streams.next_id())
         self.service.counts.calls += 1
         self.jobless += 1
-        self.switches[envelope.to].enqueue(forwarded)
-        return forwarded.ensure_job
+        return forwarded
 
     def queue(self, forwarded: ForwardedJob) -> None:
         """Add a job to this client's own mailbox."""
@@ -499,9 +502,10 @@ class ClientJobs(WorkerTasks):
                 meter.done(forwarded.began, forwarded.scope, forwarded.origin.peer)
         else:
             self._finish(forwarded, body, None)
-        if not self._jobs and not any(it.waiting for it in self.switches.values()):
+        if not self._jobs and not any(map(_waiting_of, self.switches.values())):
             return
-        self._schedule_refill()
+        if not self._is_refill_scheduled:
+            self._schedule_refill()
         if len(self._running) == self._refill_at:
             self._wake_one()
             self.session.listener.flush(self.session.source)
@@ -607,36 +611,34 @@ class ClientJobs(WorkerTasks):
             job.origin = NamingOrigin(job.origin, self.id)
 
     def _envelope_of(self, forwarded: ForwardedJob, scope: Scope, now: float) -> Envelope:
-        """Return the CALL or CAST that takes a job to the client. A CALL still lacks its id and its window."""
+        """Return the CALL or CAST that takes a job to the client. A CALL still lacks its window."""
         job = forwarded.job
         received = forwarded.envelope if job is None else job.envelope
         # True is `is_call`: it passes the scope's expiry on, here for casts too.
         meta = inherited_meta(scope, True) or {}
         meta[_ORIGIN] = forwarded.origin.peer
-        meta |= self.session.client.lend_span(scope)
+        self.session.client.lend_span(scope, meta)
         if scope.headers and NAMED_CLIENT in scope.headers:  # the client may forward its headers to other services
             meta[_HEADERS] = {name: value for name, value in scope.headers.items() if name != NAMED_CLIENT}
-        outgoing = Envelope(_CALL, received.to, 0, 0, meta, received.body)
+        kind, call_id, passed_on = _CALL, forwarded.call_id, _AWAITED_META
         deadline_at = forwarded.deadline_at
         if job is not None:
             deadline_at = job.deadline_at
             if job.receipt is not None:
                 meta[_DELIVERY] = [0]
             elif not job.is_call:
-                outgoing.kind = _CAST
+                kind, call_id = _CAST, 0
+                passed_on = _PINNED_CAST_META if PINNED in (received.meta or ()) else _CAST_META
                 if job.series is not None:  # of a cast with `latest=`; it ends with that name
                     meta[LATEST] = job.series[-1]
                 if deadline_at:
                     meta[CLOCK] = clock_ms(now)
         if given := received.meta:
-            for key in (
-                _AWAITED_META if outgoing.kind == _CALL else _PINNED_CAST_META if PINNED in given else _CAST_META
-            ):
-                if key in given:
+            for key in given:
+                if key in passed_on:
                     meta[key] = given[key]
-        if deadline_at:
-            outgoing.deadline_ms = max(1, int((deadline_at - now) * 1000))
-        return outgoing
+        left_ms = max(1, math.floor((deadline_at - now) * 1000)) if deadline_at else 0
+        return Envelope(kind, received.to, call_id, left_ms, meta, received.body)
 
     def _send(self, forwarded: ForwardedJob, now: float) -> bool:
         """Send a job at once. Return False if it needs a task."""
@@ -646,7 +648,6 @@ class ClientJobs(WorkerTasks):
         if is_awaited := outgoing.kind == _CALL:
             if (type(job) is CallJob and job.incoming is not None) or not self._streams.has_capacity():
                 return False
-            outgoing.id = forwarded.call_id
             outgoing.meta[_WINDOW] = self._streams.window  # type: ignore[index]
         try:
             if not send_to_client(session.listener, session.source, session.hello.features, outgoing):
@@ -679,7 +680,7 @@ class ClientJobs(WorkerTasks):
             forwarded.is_declined = True
             return
         assert job.scope is not None
-        self.session.client.lend_span(job.scope)  # an observer may have replaced it as the current scope
+        self.session.client.lend_span(job.scope, {})  # an observer may have replaced it as the current scope
         outgoing = self._envelope_of(forwarded, current_scope() or job.scope, self._now())
         if outgoing.kind == _CALL:
             incoming = job.incoming if type(job) is CallJob else None

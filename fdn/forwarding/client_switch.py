@@ -13,7 +13,7 @@ instance could take the job. The shared queue waits a moment for that reply, and
 """
 
 import collections
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Final
 
 from fdn.calls.switch import SwitchedCall
@@ -106,18 +106,22 @@ class TargetSwitch:
 
     def begin_local(
         self, call: SwitchedCall, here: Origin, envelope: Envelope, began: float, deadline_at: float
-    ) -> Callable[[], object] | None:
-        """Choose an instance for a call of this node's gateway. See `ClientJobs.begin_local`."""
+    ) -> ForwardedJob | None:
+        """Choose an instance for a call of this node's gateway, and queue the call. See `ClientJobs.begin_local`."""
         meta, sole = envelope.meta, self.sole
         if sole is not None and self._own_method(self._target) is None and _EXCLUDING.isdisjoint(meta or ()):
-            return sole.begin_local(call, here, envelope, began, deadline_at)
+            if (forwarded := sole.begin_local(call, here, envelope, began, deadline_at)) is not None:
+                sole.queue(forwarded)
+            return forwarded
         if (method := self.choose(meta)) is None:
             return None
         client = method.workers if isinstance(method.workers, ClientJobs) else None
-        need_job = None if client is None else client.begin_local(call, here, envelope, began, deadline_at)
-        if need_job is None and meta is not None and self.is_shared:  # so that the call takes no second turn
+        forwarded = None if client is None else client.begin_local(call, here, envelope, began, deadline_at)
+        if forwarded is not None:
+            self.enqueue(forwarded)
+        elif meta is not None and self.is_shared:  # so that the call takes no second turn
             meta.setdefault(INSTANCE, _OWN if client is None else client.id)
-        return need_job
+        return forwarded
 
     def may_get_jobs(self, client: ClientJobs) -> bool:
         """Return whether a job of the shared queue may yet go to a client."""

@@ -295,7 +295,7 @@ class ClientWorker(RemoteWorker):
         workers = self._workers
         if self.is_leaving:
             raise WorkerGone(f"worker {self.session.peer} leaves", is_crash=False)
-        meta: dict[int, Any] = {int(MetaKey.ORIGIN): workers.node} | self.session.client.lend_span(current_scope())
+        meta: dict[int, Any] = self.session.client.lend_span(current_scope(), {int(MetaKey.ORIGIN): workers.node})
         chunks = split_into_chunks(packed, workers.settings)
         body = msgspec.Raw(packed) if chunks is None else None
         deadline_at = 0.0 if timeout_s is None else asyncio.get_running_loop().time() + timeout_s

@@ -1,7 +1,6 @@
 """The call gateway's record of one call of a client."""
 
 import asyncio
-from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from fdn.calls.attempts import abandoned_call
@@ -17,6 +16,7 @@ from fdn.transports.wire.envelope import Envelope, MetaKey
 
 if TYPE_CHECKING:
     from fdn.forwarding.call_gateway import Gateway
+    from fdn.forwarding.client_jobs import ForwardedJob
 
 __all__ = ("ForwardedCall",)
 
@@ -38,7 +38,7 @@ class ForwardedCall(SwitchedCall, eq=False):
         sender: The sender of the streamed reply. None while the call is switched.
         incoming: The request stream, or None.
         watched: Whether the client is probed while this call is in flight.
-        need_job: See `ClientJobs.begin_local`.
+        job: The job of a client of this node that bypasses the dispatcher, or None. See `ClientJobs.begin_local`.
         is_withdrawn: Whether the client has lost its session or its permission.
     """
 
@@ -59,7 +59,7 @@ class ForwardedCall(SwitchedCall, eq=False):
     sender: StreamSender | None = None
     incoming: StreamReceiver | None = None
     watched: bool = False
-    need_job: Callable[[], object] | None = None
+    job: "ForwardedJob | None" = None
     is_withdrawn: bool = False
 
     @property

@@ -32,6 +32,7 @@ _TRACE: Final = int(MetaKey.TRACE)
 _CALLER: Final = int(MetaKey.CALLER)
 _EXPORTED: Final = int(MetaKey.EXPORTED)
 _SEARCHED: Final = frozenset((_TRACE, int(MetaKey.HEADERS)))  # an event without these keys has no span
+_force_setattr: Final = msgspec.structs.force_setattr
 
 
 class _Run(Protocol):
@@ -182,14 +183,14 @@ class ClientMeter:
             peer = origin[:_NAME_CHARACTERS_MAX] if type(origin) is str else ""
             self._all.spans.note(activity, envelope.to, meta, self._all.now(), self, "", peer, error)
 
-    def lend_span(self, scope: Scope | None) -> dict[int, Any]:
-        """Attribute a handler's span to this client, which runs it. Return the meta with which the client shares it."""
+    def lend_span(self, scope: Scope | None, meta: dict[int, Any]) -> dict[int, Any]:
+        """Attribute a handler's span to this client, which runs it. Add the span to `meta`, and return that."""
         if scope is None or not (scope.trace_id or scope.headers):  # other scopes may be shared, and name no span
-            return {}
-        msgspec.structs.force_setattr(scope, "client", self)
+            return meta
+        _force_setattr(scope, "client", self)
         if not scope.trace_id:
-            return {}
-        meta: dict[int, Any] = {_PARENT_SPAN: scope.parent_id}
+            return meta
+        meta[_PARENT_SPAN] = scope.parent_id
         if scope.flags & 1 and self._all.exports_spans():  # bit 0 means sampled
             meta[_EXPORTED] = True
         elif scope.caller:

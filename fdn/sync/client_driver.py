@@ -18,7 +18,7 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from fdn.client.client_methods import CoordinationDriver
@@ -91,7 +91,7 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
             monotonic,
             watch=self._watched.add,
             unwatch=self._watched.discard,
-            start_job=functools.partial(self._reference.call, type(self)._start_job),
+            start_jobs=functools.partial(self._reference.call, type(self)._start_jobs),
             cancel_job=lambda effect: None,  # a thread cannot be cancelled; the core drops the handler's reply
             log=functools.partial(self._log.add, "fdn.client"),
             keys=self._keys,
@@ -174,6 +174,10 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
         """Call a function of the core for a finalizer, which may have interrupted the client."""
         if self._pid == os.getpid():
             self._postpone(functools.partial(function, argument))
+
+    def _start_jobs(self, effects: Iterable[StartJob]) -> None:
+        for effect in effects:
+            self._start_job(effect)
 
     def _postpone(self, work: Callable[[], object]) -> None:
         self._postponed.append(work)

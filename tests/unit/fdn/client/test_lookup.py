@@ -34,7 +34,7 @@ def test_a_silent_name_server_is_named(monkeypatch):
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: [] if ended.wait(30) else None)
     world = World("tcp://silent.test:1")
     connecting = world.run(world.verbs.connect())
-    wires = ClientSockets(world.core, lambda: world.now, watch=id, unwatch=id, start_job=id, cancel_job=id)
+    wires = ClientSockets(world.core, lambda: world.now, watch=id, unwatch=id, start_jobs=id, cancel_job=id)
     wires.pump()
     world.pass_time(5)
     wires.close()

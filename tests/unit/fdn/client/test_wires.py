@@ -37,7 +37,7 @@ class Hand:
             time.monotonic,
             watch=self.watched.add,
             unwatch=self.watched.discard,
-            start_job=lambda effect: None,
+            start_jobs=lambda effect: None,
             cancel_job=lambda effect: None,
         )
 
