@@ -538,8 +538,10 @@ class Client(ClientServingMethods):
 
         At each `Wait`, send the queued messages, and resume when the signal fires or the time is up.
         """
-        loop = self._loop if self._loop and self._checked_on == get_ident() else self._bind()
-        timeouts = self._timeouts
+        if self._checked_on != get_ident():
+            self._bind()
+        loop, timeouts = self._loop, self._timeouts
+        assert loop is not None
         try:
             while True:
                 signal, until = next(steps)

@@ -12,12 +12,13 @@ import itertools
 import os
 import struct
 import sys
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final, cast
 
 import zmq
 
 from fdn.client.addresses import host_name, is_remote
+from fdn.client.codec import LARGE_FRAME_BYTES
 from fdn.client.connection import (
     PROBE,
     SILENCE_S,
@@ -46,6 +47,7 @@ _MESSAGES_MAX: Final = 256  # read from one socket in one `pump`, so that a floo
 # Plain integers, because an operation on pyzmq's flags costs as much as a system call.
 _POLLIN: Final = int(zmq.POLLIN)
 _POLLOUT: Final = int(zmq.POLLOUT)
+_NOBLOCK: Final = int(zmq.NOBLOCK)
 # events before calls: a task waits for its call, so its events were queued first
 _SEND_ORDER: Final = ("coordination", "events", "data", PROBE)
 # The time limit of the handshake in `_lacks_keys`.
@@ -124,10 +126,11 @@ class _ChannelSocket:
         """Return the socket's `zmq.EVENTS`: whether it is readable and writable."""
         return _events(self.socket)
 
-    def receive(self) -> list[bytes]:
-        """Return the frames of the next message; there must be one."""
-        frame = self.socket.recv(zmq.NOBLOCK, copy=False)
-        return [frame.bytes, *self.socket.recv_multipart(zmq.NOBLOCK)] if frame.more else [frame.bytes]
+    def receive(self) -> tuple[bytes | memoryview, Sequence[bytes]]:
+        """Return the next message's batch frame and attachments; there must be one. A large frame is not copied."""
+        first = self.socket.recv(_NOBLOCK, copy=False)
+        frame = first.bytes if len(first) <= LARGE_FRAME_BYTES else first.buffer.toreadonly()
+        return frame, self.socket.recv_multipart(_NOBLOCK) if first.more else ()
 
     @property
     def has_monitor_event(self) -> bool:
@@ -424,7 +427,7 @@ class ClientSockets:
         while (frame := link.next_frame(now)) is not None:
             try:
                 if isinstance(frame, bytes):
-                    channel_socket.socket.send(frame, zmq.NOBLOCK)
+                    channel_socket.socket.send(frame, _NOBLOCK)
                 else:
                     # A copy, because pyzmq frees a borrowed buffer on a thread that ends before fdn's exit hook.
                     channel_socket.socket.send_multipart(frame, zmq.NOBLOCK, copy=True)
@@ -480,7 +483,7 @@ class ClientSockets:
             self._receive_one(channel_socket, name)
 
     def _receive_one(self, channel_socket: _ChannelSocket, name: str) -> None:
-        frame, *attachments = channel_socket.receive()
+        frame, attachments = channel_socket.receive()
         if channel_socket.rivals:
             channel_socket.close_rivals()
         self._connections[name].on_frame(self._links[name].name, frame, self._clock(), attachments)

@@ -24,6 +24,7 @@ from fdn.values.arrays import is_array, plain_integer
 
 __all__ = (
     "INHERITED",
+    "LARGE_FRAME_BYTES",
     "TO_CALLEE",
     "Encoded",
     "Kind",
@@ -44,6 +45,7 @@ __all__ = (
 
 TO_CALLEE: Final = "request"  # the `to` field of the envelopes of a request stream
 INHERITED: Final = -1  # never on the wire: the send option with a scope whose headers may be another cluster's
+LARGE_FRAME_BYTES: Final = 64 * 1024  # enough for the fields before a body, with the headers of a whole run
 _VERSION_OCTET: Final = b"\x01"
 _KEY_BYTES_MAX: Final = 256
 _PRIORITY_MAX: Final = 4
@@ -59,10 +61,7 @@ _SHORT_HEADS: Final = [b"\xc4%c" % size for size in range(_SHORT_BYTES_MAX)]
 _PLAIN_CLASSES: Final = (dict, str, bytes, list, tuple, NoneType, int, float, bytearray, memoryview, msgpack.Timestamp)
 _kind_of: Final = operator.itemgetter(0)
 _new_tuple: Final = tuple.__new__  # a third of the cost of a named tuple's own constructor
-_HEAD_BYTES_MAX: Final = 64 * 1024  # enough for the fields before a body, with the headers of a whole run
 _ARRAY_OF_ONE: Final = 0x91
-# The MessagePack header of an array with six elements.
-_ENVELOPE_OF_SIX: Final = b"\x96"
 
 
 class Kind:
@@ -191,9 +190,7 @@ def envelope(
     pack: Callable[[Any], bytes] = msgpack.packb,
 ) -> bytes:
     """Encode one envelope around an encoded body. The envelopes of a batch can share a packer's `pack`."""
-    head = pack((kind, to, number, deadline_ms, meta))
-    # Replace the header of the five packed fields, and append the encoded body as the sixth.
-    return _ENVELOPE_OF_SIX + head[1:] + body
+    return pack((kind, to, number, deadline_ms, meta, None))[:-1] + body  # the body takes the place of the nil
 
 
 def batch(envelopes: Sequence[bytes]) -> bytes:
@@ -209,14 +206,14 @@ def array(values: Sequence[bytes], prefix: bytes = b"") -> bytes:
     return b"".join((prefix, header, *values))
 
 
-def decode(frame: bytes, attachments: Sequence[bytes] = ()) -> list[ReceivedEnvelope]:
+def decode(frame: bytes | memoryview, attachments: Sequence[bytes] = ()) -> list[ReceivedEnvelope]:
     """Split a frame into its envelopes, whose payloads stay encoded. Omit the malformed envelopes. Never raises."""
     if frame[:1] != _VERSION_OCTET:
         return []
     try:
         found = _split_regular(frame)
     except UNDECODABLE:
-        found = _split_singly(frame)
+        found = _split_singly(bytes(frame))
     if attachments or not _PAYLOAD_KINDS.issuperset(map(_kind_of, found)):
         return [one for each in found if (one := _with_body(each, attachments))]
     return found
@@ -310,11 +307,11 @@ def check_depth(packed: bytes) -> None:
         raise ValueError(f"it is nested more than {_DEPTH_MAX} levels deep") from None
 
 
-def _split_regular(frame: bytes) -> list[ReceivedEnvelope]:
+def _split_regular(frame: bytes | memoryview) -> list[ReceivedEnvelope]:
     """Split a frame as a node writes it, in one pass. Raise one of `UNDECODABLE` for any other frame."""
     # The unpacker copies what it is fed. The body of a lone envelope is the frame's rest, so a large one needs no copy.
-    is_large = len(frame) > _HEAD_BYTES_MAX and frame[1] == _ARRAY_OF_ONE
-    fed = frame[:_HEAD_BYTES_MAX] if is_large else frame
+    is_large = len(frame) > LARGE_FRAME_BYTES and frame[1] == _ARRAY_OF_ONE
+    fed = frame[:LARGE_FRAME_BYTES] if is_large else bytes(frame)
     unpacker = msgpack.Unpacker(None, max_buffer_size=len(fed), strict_map_key=False, timestamp=3)
     unpacker.feed(fed)
     read_count, skip, position = unpacker.read_array_header, unpacker.skip, unpacker.tell
@@ -331,7 +328,7 @@ def _split_regular(frame: bytes) -> list[ReceivedEnvelope]:
         if is_large:
             return [ReceivedEnvelope(kind, to, number, deadline_ms, meta, memoryview(frame)[start:])]
         skip()
-        found.append(_new_tuple(ReceivedEnvelope, (kind, to, number, deadline_ms, meta, frame[start : position()])))
+        found.append(_new_tuple(ReceivedEnvelope, (kind, to, number, deadline_ms, meta, fed[start : position()])))
     if position() != len(frame):
         raise ValueError("bytes follow the batch")
     return found

@@ -349,7 +349,7 @@ class ClientConnection:
 
     # -- socket events
 
-    def on_frame(self, channel: str, frame: bytes, now: float, attachments: Sequence[bytes] = ()) -> None:
+    def on_frame(self, channel: str, frame: bytes | memoryview, now: float, attachments: Sequence[bytes] = ()) -> None:
         """Decode a received frame, handle its connection-level envelopes, and pass the others to the listener."""
         link = self.links[channel]
         envelopes = decode(frame, attachments)

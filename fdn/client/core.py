@@ -564,6 +564,8 @@ class Core(CoreJobs, ConnectionListener):
     def _route(self, link: ClientLink, received: ReceivedEnvelope, now: float) -> None:
         channel, jobs = link.name, link.jobs
         match received.kind:
+            case Kind.ITEM | Kind.REPLY if received.to != TO_CALLEE:
+                self._on_reply(link, received, now)
             case Kind.CALL | Kind.CAST if channel == "data":
                 self._on_call(link, received, now)
             case Kind.RUN if channel == "data" and not received.id:
@@ -577,7 +579,7 @@ class Core(CoreJobs, ConnectionListener):
             case Kind.END if Meta.NEXT in received.meta:
                 for former in self.formers:
                     former.move_call(link, received)
-            case Kind.REPLY | Kind.ERROR | Kind.ITEM | Kind.END if received.to != TO_CALLEE:
+            case Kind.ERROR | Kind.END if received.to != TO_CALLEE:
                 self._on_reply(link, received, now)
             case Kind.EVENT | Kind.RUN if received.id in self._inboxes:
                 self._on_events(link, self._inboxes[received.id], received, now)

@@ -65,7 +65,7 @@ class MemoryClientSocket:
         # One descriptor stands for both the socket's and the monitor's.
         self.descriptors = (self._reader,)
         self._lock = threading.Lock()  # the node's loop writes, and a blocking client's threads read
-        self._messages: collections.deque[list[bytes]] = collections.deque()
+        self._messages: collections.deque[tuple[bytes, list[bytes]]] = collections.deque()
         # Whether the pipe holds its one byte.
         self._is_readable = False
         self._ended_by = 0  # the event that a ZeroMQ monitor would report
@@ -108,8 +108,8 @@ class MemoryClientSocket:
         if self._listener is not None:
             self.cable.up.post(self._listener.on_frame, self._source, frames[0], frames[1:])
 
-    def receive(self) -> list[bytes]:
-        """Return the next message; there must be one."""
+    def receive(self) -> tuple[bytes, list[bytes]]:
+        """Return the next message's batch frame and attachments; there must be one."""
         message = self._messages.popleft()
         if self._listener is not None:
             self.cable.up.signal(self._listener.on_read, self._source)
@@ -146,7 +146,7 @@ class MemoryClientSocket:
 
     def on_frame(self, frame: bytes, attachments: Sequence[memoryview] = ()) -> None:
         """Queue a message from the node."""
-        self._messages.append([bytes(frame), *map(bytes, attachments)])
+        self._messages.append((bytes(frame), [*map(bytes, attachments)]))
         self._wake()
 
     def on_read(self) -> None:

@@ -79,6 +79,19 @@ def test_a_large_body_arrives_whole(meta: Any, further: Any):
     assert [it.body for it in decode_whole(frame([6, "", 1, 0, meta, value, *further]))] == [value]
 
 
+@pytest.mark.parametrize("count", [1, 2])
+@pytest.mark.parametrize("further", [(), ("a further field",)])
+def test_a_view_of_a_large_frame_is_split_as_its_bytes_are(count: int, further: Any):
+    packed = frame(*[[6, "", 1, 0, None, bytes(100_000), *further]] * count)
+    assert decode(memoryview(packed)) == decode(packed) != []
+    assert [type(it.body) for it in decode(memoryview(packed))] == [type(it.body) for it in decode(packed)]
+
+
+def test_a_frame_that_ends_early_has_no_envelopes():
+    packed = frame([6, "to", 1000, 0, {1: 2}, "body"])
+    assert not any(decode(packed[:size]) for size in range(len(packed)))
+
+
 def test_a_body_keeps_the_bytes_that_were_sent():
     long = b"\xdb\x00\x00\x00\x01x"  # a str32 of one character, which nobody would write that is in their right mind
     item = b"\x96\x08\xa0\x01\x00\xc0" + long
