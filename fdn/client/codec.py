@@ -62,6 +62,7 @@ _PLAIN_CLASSES: Final = (dict, str, bytes, list, tuple, NoneType, int, float, by
 _kind_of: Final = operator.itemgetter(0)
 _new_tuple: Final = tuple.__new__  # a third of the cost of a named tuple's own constructor
 _ARRAY_OF_ONE: Final = 0x91
+_NO_HEAD: Final = (None,) * 5  # of a frame that ends early
 
 
 class Kind:
@@ -320,7 +321,7 @@ def _split_regular(frame: bytes | memoryview) -> list[ReceivedEnvelope]:
     found = []
     for _ in range(read_count()):
         fields = read_count()
-        kind, to, number, deadline_ms, meta = next(heads, ())  # a truncated frame has too few values
+        kind, to, number, deadline_ms, meta = next(heads, _NO_HEAD)
         if fields != 6 or type(to) is not str or not type(kind) is type(number) is type(deadline_ms) is int:
             raise ValueError("an irregular envelope")
         meta = meta if type(meta) is dict else {}

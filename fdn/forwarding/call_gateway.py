@@ -435,20 +435,18 @@ class Gateway:
             route.allow_return(meta := route.mark(meta, chosen), ())
         call = Envelope(_CALL, route.to, call_id, envelope.deadline_ms or self._default_timeout_ms, meta, envelope.body)
         switch = None if connection is not None else self._client_targets.get(route.to)
+        # A client of this node serves the target. If `begin_local` takes the call, it bypasses the dispatcher.
+        if type(switch) is TargetSwitch:
+            job = forwarded.job = switch.begin_local(forwarded, self._loopback, call, forwarded.began, deadline_at)
+            if job is not None:
+                return True
         is_own = connection is None and switch is None
         if is_own and len(call.body) <= UNCOUNTED_BYTES_MAX and self._begin_plain_call(self._loopback, call):
             return True
         if not route.is_actor:  # the reply may be a stream
-            call.meta = meta = meta or {}
+            call.meta = meta = call.meta or {}
             meta[_WINDOW] = self._window
-        if connection is not None:
-            connection.send(call, deadline_at)
-            return True
-        # A client of this node serves the target. If `begin_local` takes the call, it bypasses the dispatcher.
-        if type(switch) is TargetSwitch:
-            forwarded.job = switch.begin_local(forwarded, self._loopback, call, forwarded.began, deadline_at)
-        if forwarded.job is None:
-            self._loopback.send(call, deadline_at)
+        (self._loopback if connection is None else connection).send(call, deadline_at)
         return True
 
     def _on_started(self, origin: Origin) -> None:

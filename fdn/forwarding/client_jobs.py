@@ -476,7 +476,8 @@ class ClientJobs(WorkerTasks):
             self.promote(forwarded)
 
     def make_job(self, forwarded: ForwardedJob) -> Job:
-        """Give a call of `begin_local` the job and the deadline that any other call has."""
+        """Give a call of `begin_local` the job, the window and the deadline that any other call has."""
+        forwarded.envelope.meta = {**(forwarded.envelope.meta or {}), _WINDOW: self._streams.window}
         method = self.service.methods[forwarded.envelope.to]
         job = forwarded.job = CallJob(method, forwarded.origin, forwarded.envelope, NoTicket(), forwarded.deadline_at)
         forwarded.local = None

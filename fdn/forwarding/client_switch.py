@@ -109,7 +109,7 @@ class TargetSwitch:
     ) -> ForwardedJob | None:
         """Choose an instance for a call of this node's gateway, and queue the call. See `ClientJobs.begin_local`."""
         meta, sole = envelope.meta, self.sole
-        if sole is not None and self._own_method(self._target) is None and _EXCLUDING.isdisjoint(meta or ()):
+        if sole is not None and self._own_method(self._target) is None and (not meta or _EXCLUDING.isdisjoint(meta)):
             if (forwarded := sole.begin_local(call, here, envelope, began, deadline_at)) is not None:
                 sole.queue(forwarded)
             return forwarded
@@ -119,8 +119,8 @@ class TargetSwitch:
         forwarded = None if client is None else client.begin_local(call, here, envelope, began, deadline_at)
         if forwarded is not None:
             self.enqueue(forwarded)
-        elif meta is not None and self.is_shared:  # so that the call takes no second turn
-            meta.setdefault(INSTANCE, _OWN if client is None else client.id)
+        elif self.is_shared:  # so that the call takes no second turn
+            envelope.meta = {INSTANCE: _OWN if client is None else client.id, **(meta or {})}
         return forwarded
 
     def may_get_jobs(self, client: ClientJobs) -> bool:
