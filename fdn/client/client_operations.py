@@ -648,6 +648,8 @@ class ClientOperations:
         finally:
             if waiter is not None:
                 send_queue.remove_waiter(waiter)
+                if not send_queue.waiters:
+                    send_queue.last_served = None  # which would keep a finished task alive
 
     def back_off(self, seconds: float) -> Steps[None]:
         """Sleep before a retry. Raise if the client was closed meanwhile."""
