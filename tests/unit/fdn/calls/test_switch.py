@@ -10,7 +10,7 @@ import pytest
 
 import fdn
 from fdn.client import connection
-from fdn.client.codec import Kind
+from fdn.client.codec import Kind, Meta
 from fdn.scopes.context import current_scope
 from fdn.testing import Cluster, virtual
 from tests.doubles.plain_clients import send_no_runs
@@ -273,3 +273,19 @@ async def test_a_keyed_call_does_not_overtake_one_that_waits_for_its_link():
         gateway.forward = forward_as_the_link_empties
         await asyncio.gather(first, client.call("job", 2, key="k"))
         assert seen == [None, 1, 2]
+
+
+@virtual
+async def test_a_promoted_call_to_a_client_of_its_node_has_a_window_for_a_streamed_reply():
+    async def job(seconds: float = 0.0) -> None:
+        await asyncio.sleep(seconds)
+
+    async with scene("a client of its node", job) as (client, _, cluster):
+        dispatcher = cluster[0]._dispatcher
+        streams = dispatcher.client_forwarder._streams
+        call = asyncio.create_task(client.call("job", 1.0))
+        await until(lambda: streams.switch.calls)
+        assert not dispatcher.calls
+        streams.switch.promote(lambda _: True)
+        assert [it.envelope.meta[Meta.WINDOW] for it in dispatcher.calls.values()] == [streams.window]
+        await call
