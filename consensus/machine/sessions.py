@@ -123,8 +123,11 @@ class MachineSessions:
         # A client cannot acknowledge a request before sending it.
         acknowledged = min(command.acknowledged, command.sequence - 1)
         if acknowledged > session.acknowledged:
-            for number in [number for number in session.answers if number <= acknowledged]:
-                self._cached_bytes -= _result_bytes(session.answers.pop(number))
+            # Visit the newly acknowledged numbers, unless the cache has fewer.
+            is_jump = acknowledged - session.acknowledged > len(session.answers)
+            for number in list(session.answers) if is_jump else range(session.acknowledged + 1, acknowledged + 1):
+                if number <= acknowledged:
+                    self._cached_bytes -= _result_bytes(session.answers.pop(number, None))
             session.acknowledged = acknowledged
         if command.sequence in session.answers:
             return None, session.answers[command.sequence]

@@ -46,6 +46,15 @@ def test_an_acknowledged_request_is_forgotten_and_not_run_again(sessions: Machin
     assert told.code is FailureCode.ANSWERED
 
 
+@pytest.mark.parametrize(("acknowledged", "kept"), [(1, [9, 2]), (2, [9]), (8, [9]), (2**64 - 2, [])])
+def test_an_acknowledgement_drops_exactly_the_results_up_to_it(sessions: MachineSessions, acknowledged, kept):
+    for sequence in (9, 2):
+        answer(sessions, do(sequence), sequence)
+    session, _ = sessions.admit(do(2**64 - 1, acknowledged))
+    assert session is not None
+    assert list(session.answers) == kept
+
+
 def test_a_request_cannot_acknowledge_itself(sessions: MachineSessions):
     answer(sessions, do(1, acknowledged=99), 11)
     assert sessions.admit(do(1, acknowledged=99)) == (None, 11)
