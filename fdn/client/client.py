@@ -533,15 +533,17 @@ class Client(ClientServingMethods):
         self._background.add(task)
         task.add_done_callback(self._background.discard)
 
-    async def _run_steps(self, steps: Steps[T]) -> T:
+    async def _run_steps(self, steps: Steps[T], *, ends_quietly: bool = False) -> T:
         """Run an operation to its end.
 
-        At each `Wait`, send the queued messages, and resume when the signal fires or the time is up.
+        At each `Wait`, send the queued messages, and resume when the signal fires or the time is up. With
+        `ends_quietly`, an operation that succeeds has queued nothing since its last wait.
         """
         if self._checked_on != get_ident():
             self._bind()
         loop, timeouts = self._loop, self._timeouts
         assert loop is not None
+        may_have_queued = True
         try:
             while True:
                 signal, until = next(steps)
@@ -556,11 +558,13 @@ class Client(ClientServingMethods):
                     signal.discard(wake)
                     timeouts.discard(wake)
         except StopIteration as done:
+            may_have_queued = not ends_quietly
             result: T = done.value
             return result
         finally:
             steps.close()
-            self._pump_soon()
+            if may_have_queued:
+                self._pump_soon()
 
     # Code that serves both clients calls `_await_steps`. On this client, `_run_steps` is a coroutine already.
     _await_steps = _run_steps
