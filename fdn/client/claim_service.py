@@ -72,7 +72,7 @@ class ClientClaimService(ClaimService):
             item = {"kind": "queue", "name": operation.name, "value": operation.value}
             timeout_s = self.port.timeout_s if timeout is None else timeout
             # The session numbers the push, so that a retry adds the item only once.
-            return await self.port.client._await_steps(sessions.write("fdn.line.push", item, timeout_s))
+            return await self.port.finish(sessions.write("fdn.line.push", item, timeout_s))
         return await self.send_request(
             "resize", "never", timeout, kind="semaphore", name=operation.name, size=operation.size
         )

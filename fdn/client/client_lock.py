@@ -294,16 +294,16 @@ class BaseClaim:
     async def _end(self, acquisition: Acquisition, error: BaseException | None) -> None:
         # known locally, so also without a quorum
         was_lost = acquisition.ticket is not None and acquisition.ticket.state is LeaseState.EXPIRED
-        problem: Error = Conflict(
-            "the lock was lost meanwhile", hint="another holder may have acquired it", reason="lost"
-        )
+        problem: Error | None = None
         try:
             # The first argument is `done`: after an exception, a queue item returns to its queue. False means that the
             # hold was lost.
             if await acquisition.release(error is None, self._timeout):
                 return
         except Error as release_error:
-            problem = problem if was_lost else release_error
+            problem = None if was_lost else release_error
+        if problem is None:
+            problem = Conflict("the lock was lost meanwhile", hint="another holder may have acquired it", reason="lost")
         if error is None:
             raise problem
         error.add_note(str(problem))

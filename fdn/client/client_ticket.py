@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any, Final
 from fdn.client.claim_cleanup import ClaimCleanup
 from fdn.client.client_operations import Steps
 from fdn.client.ending_claims import EndingClaims
-from fdn.client.session_lease import ClientLease
+from fdn.client.session_lease import SHORT_HOLD_S, ClientLease
 from fdn.coordination.job_queue.dead_letter_queue import CONFIRMS_ITEMS
 from fdn.coordination.locks.claim_ticket import ClaimSpec, ClaimTicket, InterruptibleSleep, lost_hold_error
 from fdn.coordination.locks.lease import Lease, LeaseState
@@ -43,7 +43,6 @@ _ENTER: Final = 1  # the sequence numbers of a claim's requests, counted from `C
 _LEAVE: Final = 2
 _WITHDRAW: Final = 3
 _LATE_WITHDRAWAL_S: Final = 0.5  # the caller's wait for a withdrawal in an outage; it then goes on in the background
-_WATCH_AFTER_S: Final = 0.05  # a shorter hold sends no long poll for its revocation
 
 
 class ClientTicket(ClaimTicket):
@@ -61,7 +60,7 @@ class ClientTicket(ClaimTicket):
     _done: bool | None = None  # the `done` argument of the first release; None withdraws the claim
     # Whether the background cleanup has removed the claim while it was still held.
     _left_as_holder = False
-    _is_watched = False  # whether the holder long-polls for its revocation
+    _was_waiting = False  # whether the claim had no token at the latest wait between two renewals
     _is_abandoned = False  # whether the client was closed while the claim waited
 
     def __init__(
@@ -237,11 +236,8 @@ class ClientTicket(ClaimTicket):
     async def _end_lease(self, timeout_s: float, *, is_reusable: bool) -> None:
         """Pass the session on, or close it. After a failure, it expires by itself."""
         with contextlib.suppress(Error):
-            await self._client._await_steps(
-                self.lease.pass_on(_WITHDRAW, timeout_s)
-                if is_reusable
-                else self.lease.send_end_request("fdn.session.close", timeout_s)
-            )
+            if not (is_reusable and self._service.port.run_locked(lambda: self.lease.pass_on(_WITHDRAW))):
+                await self._client._await_steps(self.lease.send_end_request("fdn.session.close", timeout_s))
 
     def _new_cleanup(self) -> ClaimCleanup:
         return ClaimCleanup(self._service.port, self.spec, self._end_claim)
@@ -296,13 +292,13 @@ class ClientTicket(ClaimTicket):
     async def _wait_between_renewals(self, seconds: float) -> bool:
         """Wait between two renewals, and return whether the claim still exists.
 
-        A holder uses that time to long-poll for its revocation, once it has held for `_WATCH_AFTER_S`.
+        A holder uses that time to long-poll for its revocation. A former waiter first holds for `SHORT_HOLD_S`.
         """
-        if self._is_watched:
-            return await self.poll("gone", seconds, self.lease.reply_margin_s())
-        if self.token:
-            self._is_watched = True
-            await self.lease.sleep(min(seconds, _WATCH_AFTER_S))
-        else:  # skip the sleep if the claim has been granted meanwhile
+        was_waiting, self._was_waiting = self._was_waiting, not self.token
+        if self._was_waiting:  # skip the sleep if the claim has been granted meanwhile
             await self.lease.sleep(seconds, lambda: self.token)
+        elif was_waiting:
+            await self.lease.sleep(min(seconds, SHORT_HOLD_S))
+        else:
+            return await self.poll("gone", seconds, self.lease.reply_margin_s())
         return True

@@ -78,7 +78,7 @@ class ClientKv(KvMethods[ClientRow, RowList[ClientRow], ClientChange, ClientTxnR
 
     def __init__(self, port: ClientPort) -> None:
         super().__init__(port)
-        self._finish = port.client._await_steps
+        self._finish = port.finish
         self._sessions = WriteSessions(port, _SESSION_TTL_S)
         self._ephemeral_sessions = EphemeralSessions(port, _EPHEMERAL_TTL_S)
 

@@ -4,11 +4,11 @@ The client imports this module when it creates its first handle.
 """
 
 import contextlib
-from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from fdn.client.awaitables import resolved
-from fdn.client.client_operations import node_timeout_s
+from fdn.client.client_operations import Steps, node_timeout_s
 from fdn.client.connection import Phase
 from fdn.client.known_cluster import KnownCluster
 from fdn.errors import Error, NotFound, Unreachable, is_outage
@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from fdn.client.client_methods import CoordinationDriver
 
 __all__ = ("ClientPort",)
+
+_T = TypeVar("_T")
 
 
 class ClientPort(Port):
@@ -31,7 +33,8 @@ class ClientPort(Port):
         self.reconnects = client._core.reconnects
 
     async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
-        return await resolved(self.client.call(name, payload, timeout=timeout_s, channel="coordination"))
+        reply = self.client.call(name, payload, timeout=timeout_s, channel="coordination")
+        return reply if self.blocks else await reply
 
     async def call(self, target: str, payload: Any, returns: Any, timeout_s: float | None = None) -> Any:
         client: Any = self.client  # both clients take `returns`
@@ -73,6 +76,23 @@ class ClientPort(Port):
     def spawn(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run `work` in the background: as a task, or on a thread of the blocking client."""
         self.client._in_background(work)
+
+    def finish(self, steps: Steps[_T]) -> Awaitable[_T]:
+        """Run an operation whose last step is the wait for a reply or a signal, so that nothing is left to send."""
+        client: Any = self.client
+        return self.client._await_steps(steps) if self.blocks else client._run_steps(steps, ends_quietly=True)
+
+    def run_locked(self, function: Callable[[], _T]) -> _T:
+        """Call a function that neither waits nor sends. A blocking client holds its lock meanwhile."""
+        if not self.blocks:
+            return function()
+
+        def steps() -> Steps[_T]:
+            yield from ()  # this makes the function a generator, which never waits
+            return function()
+
+        result: _T = self.client._run_steps(steps())
+        return result
 
     def declare_retried(self, name: str) -> None:
         self.client._core.failover.retried_targets.add(name)

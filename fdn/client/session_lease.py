@@ -4,8 +4,7 @@ A session serves one claim at a time. If its claim has certainly ended, the sess
 saves two of four commits. Each claim gets a new `ClientLease`, so an ended lease stays ended. An idle session is not
 renewed: it expires by itself, unless a claim takes it or the client is closed.
 
-The blocking client uses a lease from several threads. So each wait and each change is written as `Steps`, which run
-under that client's lock.
+The blocking client uses a lease from several threads. So each wait and each change runs under that client's lock.
 """
 
 import contextlib
@@ -28,10 +27,11 @@ from fdn.system_requests.retry import RetryClock, with_retries
 if TYPE_CHECKING:
     from fdn.system_requests.typed import RetrySafety
 
-__all__ = ("TTL_S", "ClientLease", "send_consensus_request")
+__all__ = ("SHORT_HOLD_S", "TTL_S", "ClientLease", "send_consensus_request")
 
 # The default length of a lease.
 TTL_S: Final = 15.0
+SHORT_HOLD_S: Final = 0.05  # a shorter hold sends no long poll for its revocation
 _RENEWALS: Final = 3  # renewals within one TTL
 _FRESH_FRACTION: Final = 0.1  # a lease younger than this fraction of the renewal interval is not renewed
 _BACKOFF_S: Final = 0.1  # the backoff after a failed renewal; also the shortest timeout of a request
@@ -83,6 +83,7 @@ class ClientLease(HeldLease, RetryClock):
     acknowledged = 0
     _port: ClientPort
     _changed: Signal
+    _ended: Signal
     _may_keep = False  # whether the session may serve another claim; never after a request to end it
     _is_passed_on = False  # whether the session is idle, or serves a later claim
     _has_backup = False  # whether `_renew_elsewhere` runs
@@ -109,6 +110,7 @@ class ClientLease(HeldLease, RetryClock):
         opened._may_keep = reuses
         opened._port = port
         opened._changed = Signal() if changed is None else changed
+        opened._ended = Signal()
         return opened
 
     def reply_margin_s(self) -> float:
@@ -142,6 +144,11 @@ class ClientLease(HeldLease, RetryClock):
 
         async def run() -> None:
             with contextlib.suppress(Error):
+                # A short hold ends within this wait, and so needs neither a renewal nor a long poll.
+                if _is_fresh(self._clock() + SHORT_HOLD_S - self.lease.sent_at, self.lease.ttl_s):
+                    await self._port.finish(self._waiting(SHORT_HOLD_S, self._ended))
+                    if self.lease.is_over:
+                        return
                 # `renew` includes the wait for the next renewal, and returns False to end the loop.
                 while await with_retries(renew, _BACKOFF_S, when=lambda _: is_wanted(), on_retry=on_retry, clock=self):
                     pass
@@ -152,31 +159,22 @@ class ClientLease(HeldLease, RetryClock):
 
     def change(self, function: Callable[[Lease], Lease] = lambda lease: lease) -> None:
         """Replace the lease with `function(lease)`, and wake its waiters. Without `function`, only wake them."""
-        if self._port.blocks:
-            self._port.client._run_steps(self._change_steps(function))
-        else:  # asyncio needs no lock, and `_run_steps` would rebind a closed client to this loop
-            next(self._change_steps(function), None)
+        self._port.run_locked(lambda: self._apply(function))
 
     async def sleep(self, seconds: float, is_due: Callable[[], object] = bool) -> None:
         """Wait up to `seconds` for the next `change`, unless the lease has ended or `is_due` returns true."""
-
-        def waiting() -> Steps[None]:
-            if not self.lease.is_over and not is_due():
-                yield from self._port.client._operations.sleep(seconds, self._changed)
-
-        await self._port.client._await_steps(waiting())
+        await self._port.finish(self._waiting(seconds, self._changed, is_due))
 
     def steady(self) -> float:
         """Return the time of the lease's clock. This `RetryClock` never closes: only `is_wanted` ends the renewals."""
         return self._clock()
 
-    def pass_on(self, sequences: int, timeout_s: float) -> Steps[None]:
-        """End the lease of a claim that has certainly ended. Keep its session for the next claim, or else close it.
+    def pass_on(self, sequences: int) -> bool:
+        """End the lease of a claim that has certainly ended. Return whether its session is kept for the next claim.
 
-        Args:
-            sequences: The count of sequence numbers that belong to the claim.
-            timeout_s: The time limit for closing the session.
+        Call it under a blocking client's lock. `sequences` is the count of sequence numbers that belong to the claim.
         """
+        self._apply(Lease.ended)
         if self._may_keep and not self._is_passed_on:
             idle = _IdleSession(
                 session=self.session,
@@ -186,7 +184,7 @@ class ClientLease(HeldLease, RetryClock):
                 connection=self._port.client._core.connection.connected,
             )
             self._is_passed_on = _idle_sessions_of(self._port).keep(idle, self._clock())
-        yield from self.send_end_request("fdn.session.close", timeout_s)
+        return self._is_passed_on
 
     def send_end_request(self, request: str, timeout_s: float, **fields: Any) -> Steps[Any]:
         """End the lease locally, and send a request that ends the session or its claim.
@@ -194,7 +192,7 @@ class ClientLease(HeldLease, RetryClock):
         Return the reply, or None after a refusal. Raise the error of an outage or of a closed client. Send nothing
         in a session that `pass_on` has kept.
         """
-        yield from self._change_steps(Lease.ended)
+        self._apply(Lease.ended)
         if self._is_passed_on:
             return None
         self._may_keep = False
@@ -237,11 +235,15 @@ class ClientLease(HeldLease, RetryClock):
         finally:
             self._has_backup = False
 
-    def _change_steps(self, function: Callable[[Lease], Lease]) -> Steps[None]:
+    def _waiting(self, seconds: float, signal: Signal, is_due: Callable[[], object] = bool) -> Steps[None]:
+        if not self.lease.is_over and not is_due():
+            yield from self._port.client._operations.sleep(seconds, signal)
+
+    def _apply(self, function: Callable[[Lease], Lease]) -> None:
         self.lease = function(self.lease)
         self._changed.fire()
-        # This makes the method a generator, which never waits.
-        yield from ()
+        if self.lease.is_over:
+            self._ended.fire()
 
 
 class _IdleSession(NamedTuple):
@@ -262,7 +264,7 @@ class _IdleSessions:
         self._sessions: list[_IdleSession] = []
 
     def keep(self, idle: _IdleSession, now: float) -> bool:
-        """Add a session, or return False if there are too many. Call it inside `Steps`."""
+        """Add a session, or return False if there are too many. Call it under a blocking client's lock."""
         self._sessions = [it for it in self._sessions if now < it.sent_at + it.ttl_s]
         if len(self._sessions) >= _IDLE_MAX:
             return False
@@ -276,7 +278,7 @@ class _IdleSessions:
         Renew an older session first, and one from another connection, whose cluster may have been replaced.
         """
         port = self._port
-        if (idle := await port.client._await_steps(self._pop(ttl_s))) is None:
+        if (idle := port.run_locked(lambda: self._pop(ttl_s))) is None:
             return None
         now, connection = clock(), port.client._core.connection
         is_confirmed = connection.phase is Phase.READY and connection.connected == idle.connection
@@ -288,8 +290,7 @@ class _IdleSessions:
             return idle._replace(sent_at=now)
         return None
 
-    def _pop(self, ttl_s: float) -> Steps[_IdleSession | None]:
-        yield from ()  # this makes the method a generator, which never waits
+    def _pop(self, ttl_s: float) -> _IdleSession | None:
         for idle in reversed(self._sessions):
             if idle.ttl_s == ttl_s:
                 self._sessions.remove(idle)

@@ -61,7 +61,7 @@ class Lease:
 
     def ended(self) -> "Lease":
         """Return this lease as ended, whatever time it had left."""
-        return dataclasses.replace(self, is_over=True)
+        return self if self.is_over else Lease(self.ttl_s, self.sent_at, is_over=True)
 
     def state(self, now: float) -> LeaseState:
         """Return the state of the lease at the time `now`."""
