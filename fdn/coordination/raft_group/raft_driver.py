@@ -507,6 +507,8 @@ class RaftDriver:
         return self._register(lambda outcome: settle(future, outcome)), future
 
     async def _wait(self, request: int, future: "asyncio.Future[Any]", timeout_s: float) -> Any:
+        if future.done():  # as for a read under a lease, or of the only voter
+            return future.result()
         try:
             async with asyncio.timeout(timeout_s):
                 return await future

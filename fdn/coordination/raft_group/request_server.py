@@ -85,7 +85,7 @@ class RequestServer:
         if self._consensus.restrict is not None:
             requests = self._allowed(sender, requests, self._consensus.restrict(sender))
         if self._local.responder is not None and self._member.serves_reads():
-            if self._has_volatile_voters():
+            if any(it.about is ConsensusRequestKind.COMMAND for it in requests) and self._has_volatile_voters():
                 requests = self._unstored(sender, requests)
             self._local.responder.serve(_DIRECT + sender if is_direct else sender, requests)
         # `replica_for` has routed these reads to this node's read replica.
