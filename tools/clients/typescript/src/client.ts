@@ -11,7 +11,7 @@ import { interruptible } from "./iterators.js";
 import { type Keys, readKeys } from "./keys.js";
 import { Kv } from "./kv.js";
 import type { Link, Queued } from "./link.js";
-import { acquire, type Lock, type LockOptions } from "./locks.js";
+import { acquire, closeIdleSessions, type Lock, type LockOptions } from "./locks.js";
 import {
   checkedTarget,
   checkOptions,
@@ -420,6 +420,7 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
     if (isConfirmed) await connection.confirm();
     await connection.writes.close();
     await Promise.all([...this.#locks].map((it) => it.release().catch(connection.events.onWarning)));
+    await closeIdleSessions(connection);
     await connection.close();
   }
 

@@ -7,6 +7,10 @@ import { type Duration, deadlineOf, type Limits, milliseconds, sleep, within } f
 
 const POLL_S = 20;
 const RETRIED_TTL_MS_MIN = 1000; // a shorter session might expire in every attempt
+const IDLE_MAX = 16; // the idle sessions of one client
+const IDLE_TTL_MS_MAX = 600_000; // an idle session with a longer TTL would count against its node's limit for too long
+const IDLE_CLOSE_MS = 1000;
+const FRESH_FRACTION = 1 / 30; // of the TTL: an older idle session is renewed before its next claim
 const EXPIRED = "its session has expired";
 const FOREVER = Number.POSITIVE_INFINITY;
 
@@ -27,9 +31,20 @@ export interface Lock extends AsyncDisposable {
 }
 
 type Claim = { claim: number; token: number };
-type Lease = { ttlMs: number; confirmedAt: number };
+type Lease = {
+  session: number;
+  ttlMs: number;
+  confirmedAt: number;
+  /** A wall-clock time that is not later than `confirmedAt`. That clock also advances while the machine sleeps. */
+  confirmedDate: number;
+  /** The last sequence number of the session's earlier claims. */
+  acknowledged: number;
+};
 
-/** The closings under way of each client's sessions, with the names of their locks. */
+/** Each client's sessions without a claim. They are not renewed, so they expire unless a lock takes them. */
+const idleLeases = new WeakMap<Connection, Lease[]>();
+
+/** The ends under way of each client's claims, with the names of their locks. */
 const leftovers = new WeakMap<Connection, Map<Promise<unknown>, string>>();
 
 /** Waits for a lock. `held` has the lock until it is released or lost. */
@@ -48,25 +63,22 @@ export async function acquire(
   // A retry must not wait behind the claim of a failed wait or release.
   const earlier = [...(leftovers.get(connection) ?? [])].flatMap(([closing, lock]) => (lock === name ? closing : []));
   if (earlier.length) await within(`an earlier claim on lock ${name}`, Promise.all(earlier), deadline, options.signal);
-  const lease = { ttlMs, confirmedAt: performance.now() };
-  const session = await connection.ask<number>(
-    "fdn.session.open",
-    { owner: connection.id, ttl_s: ttlMs / 1000 },
-    limits(),
-  );
+  const lease = await takeLease(connection, ttlMs, limits);
+  const { session, acknowledged } = lease;
   const lose = (why: string) => lost.abort(new FdnError("conflict", `lock ${name} is lost: ${why}`));
   let closing: Promise<unknown> | undefined;
-  const giveUp = async (): Promise<void> => {
+  const giveUp = async (heldClaim?: number): Promise<void> => {
     lost.abort(new FdnError("cancelled", `lock ${name} is released`));
-    closing ??= close(connection, session, name);
+    closing ??= end(connection, lease, name, heldClaim);
     await within("the release", closing, deadlineOf(connection.timeoutMs)).catch(() => {});
   };
-  void renew(connection, session, lease, lost.signal).then(lose, (error) => lose(error.message));
+  void renew(connection, lease, lost.signal).then(lose, (error) => lose(error.message));
   const hasExpired = () => performance.now() >= lease.confirmedAt + ttlMs;
   const mustQueueAgain = () => ttlMs >= RETRIED_TTL_MS_MIN && hasExpired();
-  let claim: Claim | null;
+  let claim: Claim | null | undefined;
   try {
-    claim = await connection.ask<Claim>("fdn.line.enter", { ...line, session, sequence: 1 }, limits());
+    const entry = { ...line, session, sequence: acknowledged + 1, acknowledged };
+    claim = await connection.ask<Claim>("fdn.line.enter", entry, limits());
     while (claim && !claim.token && !lost.signal.aborted) {
       const wait: Record<string, unknown> = { ...line, claim: claim.claim, until: "held", wait_s: POLL_S };
       claim = await connection.ask<Claim | null>("fdn.line.wait", wait, limits());
@@ -75,8 +87,9 @@ export async function acquire(
     lost.signal.throwIfAborted();
     if (!claim) throw new FdnError("conflict", `the claim on lock ${name} was removed`);
   } catch (error) {
+    const mayHaveEndedIdle = acknowledged > 0 && claim === undefined;
     // A waiter holds nothing, so a pause or an outage costs it only its place in the queue.
-    const waitsOn = (error as FdnError).code === "conflict" && mustQueueAgain();
+    const waitsOn = (error as FdnError).code === "conflict" && (mayHaveEndedIdle || mustQueueAgain());
     await giveUp();
     if (waitsOn) return acquire(connection, name, { ...options, ...limits() }, held);
     throw error;
@@ -86,7 +99,7 @@ export async function acquire(
   });
   const release = async (): Promise<void> => {
     const wasLost = signal.reason?.code === "conflict" && !closing;
-    await giveUp();
+    await giveUp(wasLost ? undefined : claim.claim);
     if (wasLost) throw signal.reason;
   };
   const lock: Lock = { name, token: claim.token, signal, release, [Symbol.asyncDispose]: release };
@@ -111,11 +124,53 @@ function checkedSignal(source: AbortSignal, check: () => void): AbortSignal {
   return signal;
 }
 
-/** Closes a session through any outage, until the client is closed. A new leader restarts the session's time. */
-function close(connection: Connection, session: number, name: string): Promise<unknown> {
+/** Closes a client's idle sessions. After a failure, they expire. */
+export async function closeIdleSessions(connection: Connection): Promise<void> {
+  const idle = idleLeases.get(connection)?.splice(0) ?? [];
+  const close = ({ session }: Lease) => connection.ask("fdn.session.close", { session }, { timeout: IDLE_CLOSE_MS });
+  if (connection.session) await Promise.allSettled(idle.map(close));
+}
+
+/** Takes an idle session with nearly all of `ttlMs` left, or opens a session. */
+async function takeLease(connection: Connection, ttlMs: number, limits: () => Limits): Promise<Lease> {
+  const now = { confirmedAt: performance.now(), confirmedDate: Date.now() };
+  const ageMs = (it: Lease) => Math.max(now.confirmedAt - it.confirmedAt, now.confirmedDate - it.confirmedDate);
+  const idle = liveIdleLeases(connection);
+  const index = idle.findLastIndex((it) => it.ttlMs === ttlMs);
+  const [kept] = index < 0 ? [] : idle.splice(index, 1);
+  if (kept && ageMs(kept) < FRESH_FRACTION * ttlMs) return kept;
+  if (kept && (await connection.ask("fdn.session.renew", { session: kept.session }, limits()))) {
+    return { ...kept, ...now };
+  }
+  const fields = { owner: connection.id, ttl_s: ttlMs / 1000 };
+  return { session: await connection.ask("fdn.session.open", fields, limits()), ttlMs, acknowledged: 0, ...now };
+}
+
+/** Forgets a client's expired idle sessions, and returns the list of the others. */
+function liveIdleLeases(connection: Connection): Lease[] {
+  const idle = (idleLeases.get(connection) ?? []).filter((it) => performance.now() < it.confirmedAt + it.ttlMs);
+  idleLeases.set(connection, idle);
+  return idle;
+}
+
+/**
+ * Ends a claim through any outage, until the client is closed, because a new leader restarts the session's time.
+ * The session of `heldClaim` stays open for the next lock, if there is room. Any other session is closed.
+ */
+function end(connection: Connection, lease: Lease, name: string, heldClaim?: number): Promise<unknown> {
+  const { session, acknowledged } = lease;
+  const mayKeep = () => lease.ttlMs <= IDLE_TTL_MS_MAX && liveIdleLeases(connection).length < IDLE_MAX;
+  const send = async (): Promise<unknown> => {
+    if (heldClaim && mayKeep()) {
+      const sequence = acknowledged + 2;
+      const fields = { kind: "lock", name, claim: heldClaim, session, sequence, acknowledged };
+      const hasLeft = await connection.ask("fdn.line.leave", fields, { timeout: FOREVER }).catch(() => false);
+      if (hasLeft && mayKeep()) return liveIdleLeases(connection).push({ ...lease, acknowledged: sequence });
+    }
+    return connection.ask("fdn.session.close", { session }, { timeout: FOREVER });
+  };
   const closings = leftovers.get(connection) ?? new Map<Promise<unknown>, string>();
-  const closing: Promise<unknown> = connection
-    .ask("fdn.session.close", { session }, { timeout: FOREVER })
+  const closing: Promise<unknown> = send()
     .catch(() => {})
     .finally(() => closings.delete(closing));
   leftovers.set(connection, closings.set(closing, name));
@@ -123,9 +178,9 @@ function close(connection: Connection, session: number, name: string): Promise<u
 }
 
 /** Keeps a session alive, and resolves to the reason of its end. Time counts from before each confirmed request. */
-async function renew(connection: Connection, session: number, lease: Lease, signal: AbortSignal): Promise<string> {
+async function renew(connection: Connection, lease: Lease, signal: AbortSignal): Promise<string> {
   while (true) {
-    const { confirmedAt, ttlMs } = lease;
+    const { session, confirmedAt, ttlMs } = lease;
     await sleep(Math.max(0, confirmedAt + ttlMs / 3 - performance.now()), signal);
     const askedAt = performance.now();
     const timeout = confirmedAt + ttlMs - askedAt;

@@ -288,6 +288,21 @@ describe("with a cluster", { skip: !process.env.FDN_JOIN && "FDN_JOIN names no n
     }
   });
 
+  test("a lock takes two commits, and a former hold has no power over the next", async () => {
+    let former = await client.lock("gate");
+    const commits: number[] = [];
+    for (let round = 0; round < 5; round++) {
+      await former.release();
+      const next = await client.lock("gate");
+      await former.release();
+      await client.kv.put("gate", "", { lock: next });
+      commits.push(next.token - former.token);
+      former = next;
+    }
+    await former.release();
+    assert.equal(Math.min(...commits.slice(1)), 2 + 1); // tokens are revisions, and the put takes one
+  });
+
   test("a lock excludes, and fences the writes of its former holder", async () => {
     const first = await client.lock("till");
     await assert.rejects(client.lock("till", { timeout: 300 }), { code: "deadline_exceeded" });
