@@ -173,8 +173,8 @@ class ClientMeter:
             self._note_run("event.in", run, {}, run.origin)
 
     def _note_run(self, activity: str, run: _Run, texts: Mapping[str, str], peer: str) -> None:
-        now, count = self._all.now(), len(run.metas)
-        self._all.spans.note_all(PassedRun(activity, now, run.packed_heads, count, texts, peer, self, new_span()))
+        now, heads, count = self._all.now(), bytes(run.packed_heads), len(run.metas)
+        self._all.spans.note_all(PassedRun(activity, now, heads, count, texts, peer, self, new_span()))
 
     def on_refused(self, activity: str, envelope: Envelope, error: BaseException) -> None:
         """Record an event that this client may not publish (`event.out`), or cannot decode (`event.in`)."""

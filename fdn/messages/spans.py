@@ -87,7 +87,7 @@ class PassedRun(msgspec.Struct):
 
     activity: str
     now: float
-    heads: msgspec.Raw
+    heads: bytes
     count: int
     texts: Mapping[str, str]
     peer: str
@@ -203,14 +203,9 @@ class SpanRing:
             self.on_headers(scope)
 
     def note_all(self, run: PassedRun) -> None:
-        """Do `note` for each event of a run that has a meta. Only `read` builds the spans."""
+        """Do `note` for each event of a run that has a meta. Only a search builds the spans."""
         self.entries.append(run)
         self._on_bytes(self._bytes_of(run))
-
-    def read(self, count: int | None = None) -> list[RingEntry]:
-        """Return the ring's spans, or those of its oldest `count` entries, on any thread."""
-        entries = list(self.entries)[:count]
-        return [span for it in entries for span in (it.spans() if isinstance(it, PassedRun) else (it,))]
 
     def on_headers(self, scope: Scope) -> None:
         """Count the headers of the newest span. The oldest spans leave when the ring's headers near their limit."""

@@ -67,7 +67,8 @@ class OwnApps:
                 yield SeenCall(caller, target, "call")
         members = kernel.control.last_view.members
         # a span is a tuple with the meter at index 0, the trace context at 3, and the peer at 4
-        spans = {(it[0], it[4], bool(it[3] and it[3].parent_id)) for it in kernel.recorder.spans.read()}
+        entries = [it for it in list(kernel.recorder.spans.entries) if isinstance(it, tuple)]
+        spans = {(it[0], it[4], bool(it[3] and it[3].parent_id)) for it in entries}
         for meter, peer, has_parent in spans:
             if meter.activity.endswith(".in") and peer and peer not in members:
                 yield SeenCall("client", meter.target, "publish" if meter.activity == "event.in" else "call")

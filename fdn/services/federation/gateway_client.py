@@ -198,8 +198,8 @@ class FederationClient(Client):
         """Return an fdn error unchanged. The gateway only relays calls, so their errors keep `retryable`."""
         return error if isinstance(error, Error) else super()._failure(error)
 
-    async def _run_steps(self, steps: Steps[T]) -> T:
-        return await super()._run_steps(self._unless_abandoned(steps))
+    async def _run_steps(self, steps: Steps[T], *, ends_quietly: bool = False) -> T:
+        return await super()._run_steps(self._unless_abandoned(steps), ends_quietly=ends_quietly)
 
     def _is_for_connection(self, wait: Wait) -> bool:
         connection = self._core.connection

@@ -118,9 +118,10 @@ class TracesPart(Part):
         await stop_task(self._task)
 
     def stats(self) -> TraceStats:
-        entries = self._ring.read(1)
-        # Fields 1 and 2 of an entry are its start and its duration, so their sum is the span's end.
-        ring_s = self.kernel.loop.time() - sum(entries[0][1:3]) if entries else 0.0
+        oldest = self._ring.entries[0] if self._ring.entries else None
+        # Fields 1 and 2 of a span are its start and its duration, so their sum is its end.
+        ended_at = sum(oldest[1:3]) if isinstance(oldest, tuple) else None if oldest is None else oldest.now
+        ring_s = 0.0 if ended_at is None else self.kernel.loop.time() - ended_at
         return TraceStats(ring_s, sum(1 for _ in self._store), self._store.bytes, self._ring.skipped)
 
     # -- fetching and keeping traces

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from fdn.messages.spans import RingEntry, SpanFailure, SpanNote, trace_id_of
+from fdn.messages.spans import PassedRun, RingEntry, SpanFailure, SpanNote, trace_id_of
 from fdn.runtime.diagnostics.loaded_code import LOADED
 from fdn.runtime.diagnostics.log_ring import clipped
 from fdn.scopes.context import Scope
@@ -37,6 +37,8 @@ _BLOCK: Final = 64  # entries
 _NO_SCOPE: Final = Scope()
 _DESCRIBED_BY_RECEIVERS: Final = ("cast.out", "event.out")
 _Key = bytes | int | str  # a trace id, a call id, or a header value or subject token
+_Entry = RingEntry | PassedRun
+_HAS_RUN: Final = "run"  # the key of a block with a run, whose events are not indexed
 
 
 class RingSearch:
@@ -51,7 +53,7 @@ class RingSearch:
         self._found: dict[_Key, list[RingEntry]] = {}
         self._next_at = 0.0
         self._blocks: list[frozenset[_Key]] = []  # the keys of each block, the oldest first
-        self._last: RingEntry | None = None  # the last entry of the newest block
+        self._last: _Entry | None = None  # the last entry of the newest block
         # A cache of redacted source lines, by file and line number.
         self._code: dict[tuple[str, int], str] = {}
 
@@ -73,14 +75,14 @@ class RingSearch:
         await asyncio.sleep(self._next_at - loop.time())
         # The first waiter to wake does the pass for all, and fills the `found` that they share.
         if found is self._found:
-            entries = self._kernel.recorder.spans.read()
-            found.update(_matching(self._candidates(entries), self._wanted))
+            entries = list(self._kernel.recorder.spans.entries)
+            found.update(_matching(_spans_of(self._candidates(entries), self._wanted), self._wanted))
             self._wanted, self._found = set(), {}
             self._next_at = loop.time() + min(0.5, len(entries) * _WAIT_PER_ENTRY_S)
         # A parent span ends after its children, so the last entries of a long trace include its root.
         return await self.records(entry for key in keys for entry in found.get(key, [])[-self._spans_max :])
 
-    def _candidates(self, entries: list[RingEntry]) -> list[RingEntry]:
+    def _candidates(self, entries: list[_Entry]) -> list[_Entry]:
         """Index the new entries, and return the entries that may have a wanted key, in ring order.
 
         Text keys are not indexed, so with any of them all entries are candidates.
@@ -96,10 +98,10 @@ class RingSearch:
             blocks.append(_keys_of(entries[end : end + _BLOCK]))
             end += _BLOCK
             self._last = entries[end - 1]
-        found: list[RingEntry] = []
+        found: list[_Entry] = []
         # `start` is negative for a block whose first entries have left the ring.
         for start, keys in zip(itertools.count(end - len(blocks) * _BLOCK, _BLOCK), blocks):
-            if not keys.isdisjoint(self._wanted):
+            if _HAS_RUN in keys or not keys.isdisjoint(self._wanted):
                 found += entries[max(0, start) : start + _BLOCK]
         return found + entries[end:]
 
@@ -136,10 +138,23 @@ def _line(file: str, number: int) -> str:
     return "".join(source.text.split("\n")[number - 1 : number]) if source.is_exact else ""
 
 
-def _keys_of(entries: list[RingEntry]) -> frozenset[_Key]:
-    scopes = [it[3] for it in entries if it[3] is not None]
-    call_ids = [it[5] for it in entries] + [it.call_id for it in scopes]
-    return frozenset(call_ids + [it.trace_id for it in scopes])
+def _keys_of(entries: list[_Entry]) -> frozenset[_Key]:
+    spans = [it for it in entries if not isinstance(it, PassedRun)]
+    scopes = [it[3] for it in spans if it[3] is not None]
+    call_ids = [it[5] for it in spans] + [it.call_id for it in scopes]
+    return frozenset(call_ids + [it.trace_id for it in scopes] + [_HAS_RUN] * (len(spans) < len(entries)))
+
+
+def _spans_of(entries: list[_Entry], wanted: set[_Key]) -> list[RingEntry]:
+    """Return the spans of entries. Omit a run whose encoded heads hold no wanted trace id or text."""
+    encoded = [it.encode(errors="replace") if isinstance(it, str) else it for it in wanted if not isinstance(it, int)]
+    spans: list[RingEntry] = []
+    for entry in entries:
+        if not isinstance(entry, PassedRun):
+            spans.append(entry)
+        elif any(it in entry.heads for it in encoded):
+            spans += entry.spans()
+    return spans
 
 
 def _matching(entries: list[RingEntry], wanted: set[_Key]) -> dict[_Key, list[RingEntry]]:

@@ -73,7 +73,7 @@ def test_large_headers_shorten_the_ring(scope, least, most, fails):
 def test_runs_stay_within_the_limits_of_the_ring(spans_max, header_bytes, most):
     ring = SpanRing(spans_max)
     for number in range(60):
-        heads = msgspec.Raw(msgspec.msgpack.encode([(f"a.{number}", {11: {"k": "v" * header_bytes}})] * 100))
+        heads = msgspec.msgpack.encode([(f"a.{number}", {11: {"k": "v" * header_bytes}})] * 100)
         ring.note_all(PassedRun("event.in", 0.0, heads, 100, {}, "", None, bytes(8)))
         assert sum(it.count for it in ring.entries) <= most
-    assert ring.read()[-1][0].target == "a.59"
+    assert [*ring.entries[-1].spans()][-1][0].target == "a.59"

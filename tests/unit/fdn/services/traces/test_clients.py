@@ -92,6 +92,26 @@ async def test_what_a_clients_event_handler_calls_hangs_under_that_event():
         ]
 
 
+@virtual
+async def test_a_search_finds_each_event_of_a_burst_in_a_long_ring():
+    async with Cluster(1) as cluster:
+        front, meter = cluster.client(0, name="front"), cluster.client(0, name="meter")
+        await meter.subscribe("usage.*", lambda event: None)
+        await meter.serve("bill", lambda: None)
+        traces = []
+        for number in range(50):
+            with fdn.trace() as span:
+                await front.publish(f"usage.{number}", number)
+                traces.append(span.trace_id)
+        for _ in range(100):  # their spans fill several blocks of the index
+            await front.call("bill")
+        for number in (49, 20, 20):
+            spans = (await request(cluster[0], "get", trace_id=traces[number]))["spans"]
+            assert [(it["target"], it["caller"], it["client"]) for it in spans] == [
+                (f"usage.{number}", "front", "meter")
+            ]
+
+
 @pytest.mark.parametrize("is_client", [False, True])
 @virtual
 async def test_a_healthy_long_stream_is_not_slow(is_client):
