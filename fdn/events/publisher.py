@@ -130,8 +130,7 @@ class Publisher:
         self._last_subject = ""
         self._repeats = 0  # the events before that one which had the same subject and route
         self._run = CLOSED_RUN  # the run of that event, if it has only one receiving node
-        # Whether an event's `await` has yet to begin. An event with a key, or for this node, must not overtake it.
-        self._has_deferred = False
+        self._has_deferred = False  # see `note_deferred`
         self.allowances = NodeAllowances(loop, of_events=True)
         # The allowances' own dict, not a copy. It is empty while no node limits this publisher.
         self._limited = self.allowances.by_node
@@ -276,7 +275,6 @@ class Publisher:
         Raises:
             Overloaded: A receiver is full, and `options.refuse` is set. The other receivers have got the event.
         """
-        self._has_deferred = False
         route = self._routes.get(subject) or self._stored_routes.get(subject) or self.route(subject)
         body = encode_value(payload, self.may_note)
         if body is not None and len(body) > self._body_bytes_max:
@@ -460,18 +458,26 @@ class Publisher:
             self.backlogs.on_view()
         self._remote.on_view(view)
 
+    def note_deferred(self) -> None:
+        """Note an event that begins only at its `await`, perhaps in a new task.
+
+        Until the loop's next iteration, events with a key or for this node do so too, and thus do not overtake it.
+        """
+        if not self._has_deferred:
+            self._has_deferred = True
+            self._loop.call_soon(setattr, self, "_has_deferred", False)
+
     def _defer(
         self, headers: Mapping[str, str] | None, send: Callable[..., Awaitable[int]], *values: Any
     ) -> Awaitable[int]:
         """Call a slower way to publish, which begins at the `await`. It finds an event's own headers in the scope."""
-        self._has_deferred = True
+        self.note_deferred()
         return send(*values) if headers is None else with_headers(headers, send, *values)
 
     async def _publish_waiting(
         self, route: SubjectRoute, event: Envelope, deadline_at: float, options: SendOptions | None, turns: list[str]
     ) -> int:
         """Finish a `publish` that could not be sent at once, and record its duration."""
-        self._has_deferred = False
         began = self._now()
         try:
             sent = await self.general.send(route, event, deadline_at, options, turns=turns)

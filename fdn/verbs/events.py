@@ -170,9 +170,11 @@ class NodeEventMethods(PoolOwner):
             payload = payload_of(subject, payload)
         if options:  # not named parameters, whose defaults would cost each message as much as building its envelope
             headers = options.pop("headers", None) or None
-            if self._publish_is_direct and (not options or (len(options) == 1 and "key" in options)):
-                key = options.get("key")
-                return self._publish(subject, payload, headers, None if key is None else SendOptions(key))
+            if self._publish_is_direct:
+                if not options or (len(options) == 1 and "key" in options):
+                    key = options.get("key")
+                    return self._publish(subject, payload, headers, None if key is None else SendOptions(key))
+                self._events.publisher.note_deferred()
             if headers:
                 return with_headers(headers, self._publish_by_options, subject, payload, **options)
             return self._publish_by_options(subject, payload, **options)

@@ -285,3 +285,35 @@ async def test_gathered_events_of_a_key_or_for_own_subscribers_keep_their_order_
             )
         )
         assert list(map(len, await payloads(events, 6))) == [0, *sizes]
+
+
+@pytest.mark.parametrize("options", [{"delivery": "at_least_once"}, {"copy": False, "headers": {"a": "b"}}])
+@pytest.mark.parametrize("receiver", [0, 1])
+@virtual
+async def test_a_gathered_event_of_a_key_stays_behind_one_with_further_options(receiver, options):
+    async with World() as world:
+        nodes = await world.cluster(2)
+        seen = []
+
+        async def handle(number: int) -> None:
+            seen.append(number)
+
+        await nodes[receiver].subscribe("a", handle)
+        await nodes[0].publish("a", 0)
+        await until(lambda: seen)
+        await asyncio.gather(nodes[0].publish("a", 1, key="k", **options), nodes[0].publish("a", 2, key="k"))
+        await until(lambda: len(seen) == 3)
+        assert seen == [0, 1, 2]
+
+
+@virtual
+async def test_an_awaited_event_between_the_tasks_of_a_key_keeps_their_order():
+    async with World() as world:
+        (node,) = await world.cluster(1)
+        events, _ = await node.subscribe("a"), await node.subscribe("log")
+        sizes = [node.settings.data.chunk_bytes + 1, 1]
+        async with asyncio.TaskGroup() as tasks:
+            for size in sizes:
+                tasks.create_task(node.publish("a", bytes(size), key="k"))
+                await node.publish("log", size)
+        assert list(map(len, await payloads(events, 2))) == sizes
