@@ -226,7 +226,10 @@ class SendQueue(SendQueueDrain):
             self._release_replies()
 
     def _release_replies(self, bytes_max: int | None = None) -> None:
-        """Queue the oldest held replies, while the window has space or they exceed `bytes_max`."""
+        """Queue the oldest held replies, while the window has space or they exceed `bytes_max`.
+
+        Messages that ignore the window could keep it full for ever. So a reply lets only its own size of them pass.
+        """
         if bytes_max is None:
             bytes_max = self._limits.exempt_bytes_max // 4  # their release must not make the exempt queue tight
         if self._release_timer is not None:
@@ -235,7 +238,9 @@ class SendQueue(SendQueueDrain):
         while self._held_replies:
             if (window := self._sample_path(self._now())) is not None:
                 size = self._held_replies[0].size
-                if not window.admits(size) and self._held_reply_bytes <= bytes_max:
+                if window.admits(size):
+                    self._passing_bytes = 0
+                elif self._passing_bytes < size and self._held_reply_bytes <= bytes_max:
                     self._release_timer = self._loop.call_later(window.poll_s, self._release_replies)
                     return
                 window.on_sent(size)

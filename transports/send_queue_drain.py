@@ -167,6 +167,7 @@ class SendQueueDrain(abc.ABC):
         "_limits",
         "_messages_queued",
         "_open",
+        "_passing_bytes",
         "_run",
         "_sends_runs",
         "_slow_path_bytes",
@@ -204,6 +205,7 @@ class SendQueueDrain(abc.ABC):
         self._exempt: deque[QueuedBatch] = deque()  # they need no credit; the last one is still taking envelopes
         self._held_replies: list[QueuedBatch] = []  # they enter `_exempt` when the link's window has space
         self._held_reply_bytes = 0
+        self._passing_bytes = 0  # of the batches that are never held, sent since the window last admitted a reply
         self._transfers = TransferScheduler(limits)
         self._bulk: TransferScheduler | None = None  # `_transfers` while a transfer is open, else None
         self._ranked: RankedQueue | None = None  # made when first used
@@ -672,6 +674,8 @@ class SendQueueDrain(abc.ABC):
             self._writable = self._write(frame)
         if needs_credit:
             self._window.spend(messages, size + handle_bytes)
+        if needs_credit or size <= self._batch_bytes_max:
+            self._passing_bytes += size
         # a clock stamp is not counted as a message
         self._messages_sent += messages - (envelopes[0].kind == _SENT)
         self._counts.bytes_sent += size

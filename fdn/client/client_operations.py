@@ -77,6 +77,8 @@ class ClientOperations:
 
     Attributes:
         progress_timeout_s: How long a cast or event waits after its receiver's last progress. 0 fixes its timeout.
+        orders_senders: Whether senders keep their order while they wait for the connection. Threads do not: a signal
+            handler may interrupt the first one, which would hold up all others.
     """
 
     def __init__(
@@ -92,6 +94,7 @@ class ClientOperations:
         self.core = core
         self.timeout_s = timeout_s
         self.progress_timeout_s = 0.0
+        self.orders_senders = True
         self._clock = clock
         self.closed = False  # true from the user's `close` until an operation dials again
         self.closes = 0  # the number of closes that have begun
@@ -613,7 +616,7 @@ class ClientOperations:
     def _wait_writable(self, channel: str, deadline_at: float) -> Steps[ClientLink]:
         """Connect if necessary, and return the channel's link when it is ready and its send queue has space.
 
-        A sender that waits for the connection has a place among the queue's waiters too, so no later sender passes it.
+        A task that waits for the connection has a place among the queue's waiters too, so no later task passes it.
         """
         failed_rounds, send_queue = self._connection.failed_rounds, self._connection.links[channel].send_queue
         waiter: Signal | None = None  # this sender's place among the waiters of the send queue
@@ -639,11 +642,11 @@ class ClientOperations:
                             f"{self._connection.endpoint} takes no more messages", hint="send fewer, or allow more time"
                         )
                     raise self._connection.failure()
-                if waiter is None:
+                if waiter is None and (usable or self.orders_senders):
                     send_queue.waiters[waiter := Signal()] = None
                 if not usable:
                     self._connection.changed.add(send_queue.wake_all)
-                yield Wait(waiter, deadline_at)
+                yield Wait(self._connection.changed if waiter is None else waiter, deadline_at)
                 self.check_open()
         finally:
             if waiter is not None:

@@ -71,6 +71,7 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
         return threading.get_ident()
 
     def _set_up(self) -> None:
+        self._operations.orders_senders = False
         self._log = LogQueue()
         self._deferred = DeferredSends(self._log, "fdn.client")
         self._postponed: collections.deque[Callable[[], object]] = collections.deque()  # for the lock's next holder

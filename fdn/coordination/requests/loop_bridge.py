@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from fdn.consensus.machine import Operation, Txn
+from fdn.coordination.requests.errors import stopping_error
 from fdn.coordination.requests.messages import ConsensusReply, ConsensusRequestKind
 from fdn.errors import Error
 from fdn.runtime.loops.plane_thread import PlaneHost
@@ -185,6 +186,7 @@ class ConsensusBridge:
         member = self._consensus.started_member
         if member is None:
             starting = start_task(self._start_and_submit(requests), self._host.loop)
+            starting.add_done_callback(functools.partial(self._fail_if_stopped, [it[0] for it in requests]))
             self._consensus.keep(starting)
             return
         requester = member.requester
@@ -212,6 +214,11 @@ class ConsensusBridge:
                 self._on_reply(future, error)
         else:
             self._submit(requests)
+
+    def _fail_if_stopped(self, futures: "list[asyncio.Future[ConsensusReply]]", starting: "asyncio.Task[None]") -> None:
+        if starting.cancelled():
+            for future in futures:
+                self._on_reply(future, stopping_error())
 
     def _on_reply(self, future: "asyncio.Future[ConsensusReply]", reply: ConsensusReply | Error) -> None:
         """Collect a reply. The batch goes to the user's loop after the requester's batch, or in the next pass."""

@@ -351,6 +351,20 @@ async def test_a_small_reply_passes_medium_replies_that_need_no_credit_and_block
     assert wire.counters().queued_messages == 0
 
 
+@pytest.mark.parametrize("kind", [Kind.CAST, Kind.REPLY])
+@on_loop
+async def test_small_messages_that_keep_the_window_full_do_not_starve_a_held_reply(kind):
+    wire = congested()
+    wire._sample_path(0).on_sent(1_000_000)
+    wire.send_exempt(Envelope(Kind.REPLY, "", 99, 0, None, bytes(200_000)))
+    send = wire.send if kind == Kind.CAST else wire.send_exempt
+    for number in range(5):
+        await turn(3)
+        assert 99 not in wire.delivered
+        send(Envelope(kind, "", number, 0, None, bytes(45_000)))
+    await until(lambda: 99 in wire.delivered, timeout_s=5)
+
+
 @on_loop
 async def test_chunks_leave_the_window_to_a_held_reply():
     wire = congested()

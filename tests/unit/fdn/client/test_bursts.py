@@ -2,6 +2,7 @@
 
 import pytest
 
+import fdn.sync
 from fdn.client.client_send_queue import ClientSendQueue, ConnectionCredit
 from fdn.client.codec import Kind
 from fdn.errors import Overloaded, to_wire
@@ -90,3 +91,15 @@ def test_a_new_call_stays_behind_the_calls_that_have_waited_for_the_connection(l
         world.hear("data", welcome())
         run_woken()
     assert [it.body for it in world.sent("data") if it.kind == Kind.CALL] == [0, 1, 2]
+
+
+def test_an_interrupted_thread_that_has_waited_for_the_connection_holds_up_no_other():
+    world = World()
+    world.verbs._sender = object
+    world.verbs.orders_senders = fdn.sync.Client("tcp://n1:1")._operations.orders_senders
+    interrupted = world.run(world.verbs.call("a", 0, timeout=None, headers=None, retry=0, channel="data"))
+    world.hear("coordination", welcome())
+    world.hear("data", welcome())
+    assert world.verbs.can_send_now("data", "a")
+    interrupted.go()
+    assert [it.body for it in world.sent("data") if it.kind == Kind.CALL] == [0]

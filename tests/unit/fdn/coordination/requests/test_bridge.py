@@ -3,7 +3,7 @@ import asyncio
 import pytest
 
 from fdn.consensus.machine import Put, Txn, TxnResult
-from fdn.errors import ConfigError
+from fdn.errors import ConfigError, Unreachable
 from fdn.testing import Cluster, virtual
 
 
@@ -35,3 +35,14 @@ async def test_every_caller_is_notified_when_consensus_cannot_start(monkeypatch:
         for each in asked:
             with pytest.raises(ConfigError, match="no disk"):
                 await each
+
+
+@virtual
+async def test_a_request_fails_when_its_node_stops_while_consensus_starts(monkeypatch: pytest.MonkeyPatch):
+    async with Cluster(1) as cluster:
+        monkeypatch.setattr(cluster[0]._consensus, "member", asyncio.Event().wait)
+        asked = cluster[0]._bridge.execute(a_write(0), 5.0)
+        await asyncio.sleep(0.1)
+        await cluster[0].stop()
+        with pytest.raises(Unreachable, match="this node stops"):
+            await asyncio.wait_for(asked, 10)
