@@ -252,7 +252,7 @@ class ClientSendQueue:
         self._open: QueuedEnvelope | None = None  # the last entry, while further messages may join it
         self._open_free_bytes = 0  # the bytes that may still join `_open`
         self._may_mix = False  # whether the node has the feature `mixed_runs`
-        self._pack = msgpack.Packer().pack
+        self._pack = msgpack.Packer(buf_size=1024).pack  # for the size of a meta
         self.space_freed = Signal()
         self.waiters: collections.OrderedDict[Signal, None] = collections.OrderedDict()
         self.last_served: object = None
