@@ -12,7 +12,7 @@ A `Parcel` is a body with attached buffers. A *borrowed* buffer still belongs to
 import asyncio
 import functools
 import itertools
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import BadRequest, Error
@@ -24,6 +24,7 @@ from fdn.events.general_path import GeneralPath
 from fdn.events.interests import Interests, SubjectRoute
 from fdn.events.local_receivers import LocalReceivers
 from fdn.events.local_subscriptions import LocalQueueGroup, LocalSubscriptions, SubjectSubscriptions
+from fdn.events.queue_groups import QueueGroup
 from fdn.events.remote_receivers import RemoteReceivers
 from fdn.events.send_targets import PLAIN_GROUP
 from fdn.events.stream_gate import StreamGate
@@ -62,7 +63,25 @@ _STAMP: Final = int(MetaKey.STAMP)
 _STAMP_COUNTER_BITS: Final = 40
 _STAMP_GENERATIONS: Final = 4096
 
-type _Receiver = Connection | Subscription[Any] | LocalQueueGroup
+
+class _GroupNodes:
+    """A queue group, with the way to each of its nodes."""
+
+    def __init__(self, group: QueueGroup, nodes: Mapping[str, Connection | LocalQueueGroup]) -> None:
+        self.group = group
+        self.nodes = nodes
+
+    def distribute(self, run: SharedRun) -> list[tuple[Connection | LocalQueueGroup, SharedRun]]:
+        """Give each event to the node whose turn it is, and return each node with its share."""
+        if len(self.nodes) == 1:
+            return [(it, run) for it in self.nodes.values()]
+        places: dict[str, list[int]] = {}
+        for place in range(run.count):
+            places.setdefault(self.group.next(), []).append(place)
+        return [(self.nodes[node], run[own]) for node, own in places.items()]
+
+
+type _Receiver = Connection | Subscription[Any] | _GroupNodes
 
 
 class Publisher:
@@ -345,8 +364,8 @@ class Publisher:
         """Divide a client's events among their receivers, for `forward`.
 
         Returns:
-            None if they need the general path: a stream, a tree or another node's group is involved, a receiver is
-            full, or a subject is invalid.
+            None if they need the general path: a stream or a tree is involved, a receiver is full, or a subject is
+            invalid.
         """
         if run.size > self._large_bytes:
             return None
@@ -389,27 +408,50 @@ class Publisher:
                 return None
             receivers.append(subscription)
         for group in route.groups:
-            members = here.groups.get(group.name)
-            if group.nodes != (self._node,) or group.name in self.general.waiting_groups:
+            members, others = here.groups.get(group.name), [node for node in group.nodes if node != self._node]
+            connections = self._remote.ready_connections(others, subject, others)
+            if connections is None or group.name in self.general.waiting_groups:
                 return None
-            if members is None or not members.takes(run.count, run.size):
-                return None
-            receivers.append(members)
+            nodes: dict[str, Connection | LocalQueueGroup] = dict(zip(others, connections, strict=True))
+            if self._node in group.nodes:
+                if members is None or not members.takes(run.count, run.size):
+                    return None
+                nodes[self._node] = members
+            receivers.append(_GroupNodes(group, nodes))
         return receivers
 
     def forward(self, run: SharedRun, shares: "list[tuple[_Receiver, SharedRun]]") -> None:
         """Send a client's events, directly after `shares_of` has divided them."""
         for receiver, share in shares:
-            if isinstance(receiver, LocalQueueGroup):
-                for member, own in receiver.distribute(share):
-                    member._deliver_run(own, _NO_TICKET)
-            elif isinstance(receiver, Subscription):
+            if isinstance(receiver, Subscription):
                 receiver._deliver_run(share, _NO_TICKET)
+            elif not isinstance(receiver, _GroupNodes):
+                self._send_run(share, receiver, None)
             else:
-                _send_run(share, receiver)
-                self._sent_at_once += share.count
+                for node, own in receiver.distribute(share):
+                    if isinstance(node, LocalQueueGroup):
+                        for member, part in node.distribute(own):
+                            member._deliver_run(part, _NO_TICKET)
+                    else:
+                        self._send_run(own, node, receiver.group.meta)
         self.published += run.count
         self._meters.count_untimed(run.subjects)
+
+    def _send_run(self, run: SharedRun, connection: Connection, group_meta: dict[int, Any] | None) -> None:
+        """Send a client's events to another node. The events of a run between members differ only in their bodies."""
+        self._sent_at_once += run.count
+        start, may_run = 0, group_meta is None or self._data_links.may_write("group_runs")
+        for (subject, meta), alike in itertools.groupby(run.all_heads):
+            bodies = run.bodies[start : start + len(list(alike))]
+            start += len(bodies)
+            if meta is None and may_run and len(bodies) >= RUN_EVENTS_MIN:
+                rest, longest = iter(bodies), max(map(len, bodies))
+                for body in rest:
+                    connection.send_plain(_EVENT, subject, body, group_meta).fill(rest, longest)
+            else:
+                own = meta if group_meta is None else (meta or {}) | group_meta
+                for body in bodies:
+                    connection.send(Envelope(_EVENT, subject, 0, 0, own, body))
 
     def route(self, subject: str) -> SubjectRoute:
         """Return the receivers of a subject's events.
@@ -554,30 +596,13 @@ def _describe(nodes: int, groups: int) -> str:
     return "to " + " and ".join(f"{count} {what}" for count, what in counts if count)
 
 
-def _may_regroup(receivers: Iterable[_Receiver]) -> bool:
+def _may_regroup(receivers: Collection[_Receiver]) -> bool:
     """Return whether each receiver may get its share of a run at once, before the next receiver gets its own.
 
-    That would reorder the events of a subscription in two queue groups, and the handlers of this node's own program.
+    That would reorder the events of a queue group that several routes name, and the handlers of this node's program.
     """
-    subscriptions: list[Subscription[Any]] = []
-    for receiver in receivers:
-        if isinstance(receiver, LocalQueueGroup):
-            subscriptions += receiver.members
-        elif isinstance(receiver, Subscription):
-            subscriptions.append(receiver)
-    return len(set(subscriptions)) == len(subscriptions) and all(it._is_for_client for it in subscriptions)
-
-
-def _send_run(run: SharedRun, connection: Connection) -> None:
-    """Send a client's events to another node. The events of a run between members differ only in their bodies."""
-    start = 0
-    for (subject, meta), alike in itertools.groupby(run.all_heads):
-        bodies = run.bodies[start : start + len(list(alike))]
-        start += len(bodies)
-        if meta is not None or len(bodies) < RUN_EVENTS_MIN:
-            for body in bodies:
-                connection.send(Envelope(_EVENT, subject, 0, 0, meta, body))
-            continue
-        rest, longest = iter(bodies), max(map(len, bodies))
-        for body in rest:
-            connection.send_plain(_EVENT, subject, body).fill(rest, longest)
+    subscriptions = [it for it in receivers if isinstance(it, Subscription)]
+    groups = [it for it in receivers if isinstance(it, _GroupNodes)]
+    for nodes in (it.nodes.values() for it in groups):
+        subscriptions += (member for it in nodes if isinstance(it, LocalQueueGroup) for member in it.members)
+    return len({it.group.name for it in groups}) == len(groups) and all(it._is_for_client for it in subscriptions)

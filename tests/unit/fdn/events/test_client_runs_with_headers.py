@@ -95,7 +95,7 @@ async def test_unlike_events_pass_the_node_together_and_keep_their_own_context(m
 async def test_unlike_events_keep_their_order_where_some_must_wait():
     async with Cluster(2) as cluster, cluster.client(0) as sender, cluster.client(0) as receiver:
         everything = await receiver.subscribe("*.*")
-        grouped = await cluster[1].subscribe("b.*", queue="q")  # another node's group needs the general path
+        grouped = await cluster[1].subscribe("b.*", queue="q")  # the link to its node has yet to open
         sent = await publish_unlike(sender, 200)
         assert [(await everything.next(5)).payload for _ in sent] == list(range(200))
         assert [(await grouped.next(5)).payload for _ in range(0, 200, 3)] == list(range(0, 200, 3))
@@ -216,3 +216,25 @@ async def test_acknowledged_events_enter_one_queue_if_no_stream_may_store_them(m
         await asyncio.sleep(1)
         assert seen == list(range(50))
         assert not taken
+
+
+@pytest.mark.parametrize("is_plain", [True, False])
+@virtual
+async def test_a_group_on_several_nodes_shares_a_run_in_turns_and_in_order(is_plain, monkeypatch):
+    async with Cluster(3) as cluster, cluster.client(0) as sender:
+        shares, everything = [[] for _ in range(4)], []
+        for node, own in zip((0, 1, 1, 2), shares, strict=True):
+            await cluster.client(node).subscribe("*.*", lambda event, own=own: own.append(event.payload), queue="q")
+        await cluster[1].subscribe("*.*", everything.append)
+        for _ in range(4):  # opens the links
+            await sender.publish("a.0", -1)
+        await asyncio.sleep(1)
+        singles = []
+        monkeypatch.setattr(EventGateway, "publish", lambda *frame: singles.append(frame))
+        for number in range(200) if is_plain else ():
+            await sender.publish("a.0", number)
+        await publish_unlike(sender, 0 if is_plain else 200)
+        await asyncio.sleep(1)
+        assert not singles
+        assert everything == sorted(it for own in shares for it in own) == [-1] * 4 + list(range(200))
+        assert all(own == sorted(own) and len(own) == 51 for own in shares)
