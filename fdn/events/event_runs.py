@@ -53,7 +53,10 @@ class SharedRun:
         heads: The head of each event. None if all events have `subject`, and no meta.
         count: The number of events.
         size: The bytes of the payloads.
+        may_pass: Whether the events may pass a subscription's empty queue.
     """
+
+    may_pass = True
 
     def __init__(
         self,

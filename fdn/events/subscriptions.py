@@ -274,7 +274,7 @@ class Subscription(OnLoop[I_co]):
         """Accept a run at once if possible, or else event by event."""
         taken = 0
         # Code that has replaced `deliver` must see each event.
-        if self._take_run is not None and self.deliver is self._usual_deliver:
+        if self._take_run is not None and run.may_pass and self.deliver is self._usual_deliver:
             taken = self._take_run(run, ticket)
         if taken == run.count:
             return

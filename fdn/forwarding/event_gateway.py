@@ -278,6 +278,8 @@ class EventGateway:
             return False
         if is_new:
             session.client.on_run_published(run)
+        elif run.count == 1:  # the events before it may have just entered other queues of the same client
+            run.may_pass = False
         publisher.forward(run, shares)
         return True
 

@@ -238,3 +238,22 @@ async def test_a_group_on_several_nodes_shares_a_run_in_turns_and_in_order(is_pl
         assert not singles
         assert everything == sorted(it for own in shares for it in own) == [-1] * 4 + list(range(200))
         assert all(own == sorted(own) and len(own) == 51 for own in shares)
+
+
+@virtual
+async def test_a_plain_event_reaches_a_client_behind_the_earlier_events_with_options():
+    async with Cluster(1) as cluster, cluster.client() as sender, cluster.client() as receiver:
+        prices, ends = await receiver.subscribe("price"), await receiver.subscribe("end")
+        await sender.publish("warm")
+        await sender.flush()
+        arrived, on_events = [], receiver._core._on_events
+        receiver._core._on_events = lambda link, inbox, *rest: (
+            arrived.append(inbox.pattern),
+            on_events(link, inbox, *rest),
+        )
+        for number in range(10):
+            await sender.publish("price", number, key="tea")
+        await sender.publish("end")
+        await ends.next(5)
+        assert arrived[-1] == "end"
+        assert prices.pending == 10
