@@ -15,8 +15,8 @@ Between two inputs, a copy is in one of four places:
 - In `_copies`, from its ACK to its HANDLED, or while it is parked. It takes no space in the sender's buffer.
   `Sender.readmit` brings it back, and returns the `Reroute` effect that reaches `_reroute`.
 - In `_local_retries`, if it was rerouted to this node and found the queue full. It still counts in the sender's buffer.
-- In `_followers`, while older copies of its key are parked and their group has a member. It still counts in the
-  sender's buffer, and `unpark` sends it after those copies.
+- In `_followers`, while older copies of its key are parked and their group has a member, or are unhandled at the node
+  that has refused it. It still counts in the sender's buffer, and `unpark` sends it after those copies.
 """
 
 import asyncio
@@ -355,7 +355,7 @@ class Redelivery:
         if message.deadline_at and now >= message.deadline_at:
             return self._sender.give_up(copy, _EXPIRED)
         is_behind = not copy.parked_until and self.must_follow(copy.group, message)
-        if is_behind and not copy.was_queued:
+        if not copy.was_queued and (is_behind or self._follows_unhandled(copy)):
             self._followers.setdefault((copy.group, message.key), []).append(copy)
             return []
         if message.kind == Kind.CAST and "@" in copy.group and MetaKey.PINNED not in message.meta:
@@ -386,6 +386,11 @@ class Redelivery:
         self._copies.park(copy)
         # A parked copy counts against the limits of `_copies`, not against the sender's buffer.
         return self._sender.release(copy)
+
+    def _follows_unhandled(self, copy: MessageCopy) -> bool:
+        """Return whether the node that has refused a copy has yet to handle or return older copies of its key."""
+        pinned = self._copies.pinned_destination(copy.group, copy.message.key) if copy.message.key else None
+        return pinned is not None and not copy.parked_until and pinned[0] in copy.tried[-1:]
 
     def _pin(self, copy: MessageCopy) -> None:
         """Bind a cast to the one instance that its target names, as soon as that instance exists."""
@@ -440,7 +445,7 @@ class Redelivery:
             self._log_dropped()
         if self._query_timer is None:
             self._query_timer = self._loop.call_later(self._settings.retransmit_max_s, self._query)
-        if self._park_timer is None and self._copies.parked:
+        if self._park_timer is None and (self._copies.parked or self._followers):
             self._park_timer = self._loop.call_later(self._backoff.delay_s(1), self._on_park_timer, 1)
 
     def _query(self) -> None:
@@ -457,9 +462,9 @@ class Redelivery:
         """Retry the parked copies with backoff. `rounds` counts the timer's consecutive runs, from 1."""
         self.unpark()
         self._park_timer = None
-        if parked := self._copies.parked:
+        if (parked := self._copies.parked) or self._followers:
             self._park_timer = self._loop.call_later(self._backoff.delay_s(rounds + 1), self._on_park_timer, rounds + 1)
-            if rounds == 1:
+            if rounds == 1 and parked:
                 _log.warning(
                     "%d unhandled message(s) wait up to delivery.member_wait_s=%g for another receiver",
                     parked,
