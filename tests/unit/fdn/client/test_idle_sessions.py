@@ -2,11 +2,13 @@
 
 import asyncio
 
+import msgspec
 import pytest
 
 import fdn
 from fdn.client.session_lease import _IDLE_MAX
 from fdn.consensus.machine import CloseSession, encode_command
+from fdn.coordination.locks.claim_requests import ClaimRequests, _RemoveClaimPayload
 from fdn.testing import Cluster, virtual
 
 HOLDS = {
@@ -164,3 +166,16 @@ async def test_a_lock_with_an_idle_session_keeps_its_timeout_in_an_outage():
         with pytest.raises(fdn.Error):
             await use(client.lock("it", timeout=5))
         assert now() - began < 6  # virtual seconds
+
+
+@virtual
+async def test_a_withdrawal_ignores_the_record_of_an_earlier_claim_of_its_session():
+    unanswered = asyncio.get_running_loop().create_future()
+    unanswered.set_result(None)
+    requests = object.__new__(ClaimRequests)
+    requests._newest_claims = {7: (1, unanswered)}
+    requests._execute = lambda *command: pytest.fail("the earlier claim's sequence number was sent again")
+    request = msgspec.convert(
+        {"kind": "queue", "name": "it", "claim": 0, "session": 7, "acknowledged": 3}, _RemoveClaimPayload
+    )
+    assert await requests._newest_number(request) == 0

@@ -4,6 +4,7 @@ import asyncio
 import collections
 import contextlib
 
+import msgspec
 import pytest
 
 import fdn
@@ -12,8 +13,10 @@ from fdn.client.codec import Kind, Meta
 from fdn.events.publisher import Publisher
 from fdn.events.queue import EventQueue
 from fdn.forwarding.event_gateway import EventGateway
+from fdn.messages.payloads import encode
 from fdn.scopes.context import current_scope
 from fdn.testing import Cluster, virtual
+from fdn.transports.wire.envelope import Envelope
 from tests.doubles.plain_clients import omit_feature, send_no_runs
 
 EVENTS = [(number, {"part": f"{number // 30}"} if number % 90 < 60 else {}) for number in range(180)]
@@ -257,3 +260,42 @@ async def test_a_plain_event_reaches_a_client_behind_the_earlier_events_with_opt
         await ends.next(5)
         assert arrived[-1] == "end"
         assert prices.pending == 10
+
+
+async def replace_next_batch(sender, monkeypatch, envelope):
+    """Let the node get an envelope that only a client in another language would send."""
+    await sender.publish("warm")
+    await sender.flush()
+    forward_runs = EventGateway.forward_runs
+
+    def replace(gateway, session, envelopes, may_forward):
+        envelopes[:] = [envelope if it.to == "placeholder" else it for it in envelopes]
+        forward_runs(gateway, session, envelopes, may_forward)
+
+    monkeypatch.setattr(EventGateway, "forward_runs", replace)
+    await sender.publish("placeholder")
+    await asyncio.sleep(1)
+
+
+@virtual
+async def test_a_plain_handler_gets_a_clients_event_with_attachments(monkeypatch):
+    async with Cluster(1) as cluster, cluster.client() as sender:
+        seen, payload = [], {"x": bytes(70_000)}
+        await cluster[0].subscribe("a", seen.append)
+        await replace_next_batch(sender, monkeypatch, Envelope(Kind.EVENT, "a", 0, 0, {}, encode(payload)))
+        assert seen == [payload]
+
+
+@virtual
+async def test_large_shared_headers_are_not_encoded_for_each_event_of_a_run(monkeypatch):
+    async with Cluster(1) as cluster, cluster.client() as sender, cluster.client() as receiver:
+        events, counts, forward = await receiver.subscribe("a"), [], Publisher.forward
+        monkeypatch.setattr(
+            Publisher, "forward", lambda it, run, shares: (counts.append(run.count), forward(it, run, shares))
+        )
+        bodies = msgspec.Raw(msgspec.msgpack.encode(list(range(100))))
+        await replace_next_batch(
+            sender, monkeypatch, Envelope(Kind.RUN, "a", 0, 0, {Meta.HEADERS: {"k": "v" * 8000}}, bodies)
+        )
+        assert [(await events.next(5)).payload for _ in range(100)] == list(range(100))
+        assert max(counts) == 1
