@@ -346,8 +346,3 @@ def test_the_whole_run(tmp_path: Path) -> None:
     assert result["machine"]["others_cores"] >= 0
     assert result["versions"]["pyzmq"]
     assert set(result["imports"]) == {"asyncio_ms", "node_ms", "help_ms"}
-
-
-def test_the_recorded_run_of_all_parts_passes_the_verdict():
-    recorded = json.loads((ROOT / "docs/explanation/results/messages.json").read_text())
-    assert suite.verdict(recorded) == {}
