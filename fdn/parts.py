@@ -2,7 +2,7 @@
 
 Each entry is plain data that names its code with `module:name` strings, so a part is imported only at its first use.
 The node, the clients, the command line, the settings and the access checks all read this table.
-`docs/explanation/parts.md` describes how to add a part. This module is not public API.
+`CONTRIBUTING.md` describes how to add a part. This module is not public API.
 """
 
 import functools

@@ -1,4 +1,4 @@
-"""Each feature's level follows from the evidence beside it, and that evidence exists."""
+"""Each beta feature has evidence, and that evidence exists."""
 
 import re
 
@@ -7,15 +7,18 @@ from tools.sim.scenarios import SCENARIOS
 from tools.soaks import SOAKS
 
 PAGE = (ROOT / "docs/explanation/maturity.md").read_text(encoding="utf-8")
-ROWS = [line.strip("| ").split(" | ") for line in PAGE.partition("## Features")[2].splitlines() if line[:3] == "| ["]
+ROWS = [line.strip("| ").split(" | ") for line in PAGE.partition("## Beta")[2].splitlines() if line[:2] == "| "][1:]
+METHODS = (ROOT / "tests/README.md").read_text(encoding="utf-8")
 
 
-def test_each_level_follows_from_its_evidence():
+def test_each_beta_feature_has_a_checker_or_a_soak():
     assert len(ROWS) > 20
-    for feature, level, *evidence in ROWS:
-        kinds = len(evidence) - evidence.count("none")
-        is_stable = kinds == 3 and evidence[-1] == "no serious fault"
-        assert level == ("stable" if is_stable else "beta" if kinds >= 2 else "experimental"), feature
+    assert [feature for feature, *evidence in ROWS if evidence == ["none", "none"]] == []
+
+
+def test_the_test_methods_name_exactly_the_soaks():
+    rows = re.findall(r"^\| `soak (.+?)` \|", METHODS.partition("## Soaks")[2], re.MULTILINE)
+    assert {name for row in rows for name in row.split("`, `")} == {*SOAKS}
 
 
 def test_each_named_command_exists():

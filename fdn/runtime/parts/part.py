@@ -82,7 +82,7 @@ class Part:
         """Release all resources. The host also calls this after a `start` that failed."""
 
     async def respond(self, request: "Request[_A]", timeout_s: float | None) -> _A:
-        """Handle a typed request with the method that `@answers` marks. The permission has been checked.
+        """Handle a typed request with the method that `@responds_to` marks. The permission has been checked.
 
         `timeout_s` is how long the node's own handle waits, and None for any other requester.
         """

@@ -97,7 +97,7 @@ def test_the_checks_pass_and_the_manual_shows_the_entry(checkout):
         checkout, "import pathlib, tools.testing.checks as it; raise SystemExit(it.check(pathlib.Path.cwd()))"
     )
     assert "types (mypy, strict)" in output
-    assert ENTRY in (ROOT / "docs/explanation/parts.md").read_text()
+    assert ENTRY in (ROOT / "CONTRIBUTING.md").read_text()
 
 
 @pytest.mark.long

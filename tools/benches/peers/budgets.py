@@ -1,4 +1,4 @@
-"""Compares a run's measurements with the messaging targets in docs/explanation/performance.md.
+"""Compares a run's measurements with the messaging targets.
 
 A row is `pass` or `fail` when all that it compares is in the result, and `not shown` when something is missing: a peer
 that is not installed, or a part that was not run. One-way figures hold only if nothing was lost.
