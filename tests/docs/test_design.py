@@ -1,4 +1,4 @@
-"""Figures that the architecture page names are those of the code."""
+"""Figures that the page on failure detection names are those of the code."""
 
 import re
 
@@ -7,7 +7,7 @@ import pytest
 from fdn.topologies.swim import SwimSettings
 from tests.docs.snippets import ROOT
 
-DESIGN = (ROOT / "docs" / "explanation" / "architecture.md").read_text(encoding="utf-8")
+DESIGN = (ROOT / "docs" / "explanation" / "failures.md").read_text(encoding="utf-8")
 
 
 @pytest.mark.parametrize("preset", ["local", "lan", "wan"])
