@@ -1,7 +1,7 @@
 """The system requests that describe a node, for `fdn` commands, other nodes and clients, on the coordination channel.
 
-They run on the control plane's loop, so they are served while user code is stuck. `docs/spec/0001-wire.md` lists them
-in its section on system requests.
+They run on the control plane's loop, so they are served while user code is stuck. `docs/spec/0001-wire.md` lists those
+that clients send, in section 4.4.
 """
 
 import dataclasses

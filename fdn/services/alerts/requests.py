@@ -1,4 +1,4 @@
-"""The `fdn.alerts.*` requests, which `docs/spec/0001-wire.md` lists."""
+"""The `fdn.alerts.*` requests."""
 
 from typing import Annotated, Any, Final
 

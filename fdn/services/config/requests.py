@@ -1,4 +1,4 @@
-"""The `fdn.config.*` requests, which `docs/spec/0001-wire.md` lists."""
+"""The `fdn.config.*` requests."""
 
 from typing import Annotated, Any, Final, Literal, TypeAlias
 

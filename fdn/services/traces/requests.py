@@ -1,4 +1,4 @@
-"""The `fdn.trace.*` requests, which `docs/spec/0001-wire.md` lists.
+"""The `fdn.trace.*` requests.
 
 With `local`, a node replies for itself alone, in the form that members exchange.
 """
