@@ -42,6 +42,10 @@ class Observer:
 
     Both methods run on the node's event loop and must not block. An `Exception` from either is logged, and the message
     continues. Every `begin` is followed by exactly one `end`.
+
+    Each try of a call is reported. A message that a full mailbox refuses, and an iterator's event, end at once.
+    A worker encodes its result after `end`, so only the caller's observer sees that fail.
+    A client has no observers, but its node reports the messages that it forwards.
     """
 
     # How often this observer has raised; `report_fault` counts it.

@@ -2,6 +2,9 @@
 
 Neither watch has its own thread or timer. The control plane's thread notices that it has woken late, and reads the
 stack of the GIL's holder before that thread can move on.
+
+Holds are detected from about 0.3 s of processor time, or less with a lower `data.beat_interval_s`. If an operator or
+an allocation holds the lock, the line is that of the next call or loop. Outside Linux, it is always the main thread's.
 """
 
 import collections

@@ -11,6 +11,9 @@ busy time grows in proportion to the rate. The estimates are:
 
 Where the handler's time includes waiting, a queueing formula is fitted to it (Pollaczek and Khinchine for one server,
 Sakasegawa for several).
+
+Handlers far below 1 ms, and threads that compute without the GIL, get too low a knee. A loop-bound `async def` gets
+no knee while its rate cannot be separated from the node's other work.
 """
 
 import math

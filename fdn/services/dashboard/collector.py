@@ -11,6 +11,9 @@ There are three kinds of round: the recent figures, each time axis, and each tim
 A *step* is one interval of a time axis. A sample without steps has its one sum under the key 0. A *witness* is one of
 the few members of a large cluster that send the journal entries which all members share. In the reply, `needs` lists
 the problems that need attention, and `moved` the figures that changed most in the selected range.
+
+In `figures`, `rate` counts handled calls and casts a second, and `errors` is a share from 0 to 1. `marks` has the level
+of each other entity with a problem. `incomplete` and `range_incomplete` name the members whose values are missing.
 """
 
 import asyncio

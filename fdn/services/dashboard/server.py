@@ -2,6 +2,8 @@
 
 Apart from the sign-in, every request is authenticated before it is routed, so a stranger learns nothing about the
 paths. An action needs the role `operator` and passes CSRF checks. It is audited before it runs.
+
+The server takes 64 KiB of headers. Beyond 8 KiB of cookies, nginx needs `large_client_header_buffers 4 64k`.
 """
 
 import asyncio

@@ -1,4 +1,8 @@
-"""The built-in metrics of a node's components, read from their counters on request."""
+"""The built-in metrics of a node's components, read from their counters on request.
+
+The consensus leader reports the longest queues and the oldest locks, and a partition's leader the stored tasks.
+The age of an item or a hold never exceeds the time since the leader's start, because the log holds no times.
+"""
 
 import collections
 import heapq

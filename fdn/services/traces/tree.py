@@ -3,6 +3,8 @@
 A call leaves one record at the caller and one at the handler. The pair becomes one hop. A client's cast or event leaves
 a *send note* at its node, which names the caller of its receivers' hops. Every duration comes from one
 node's monotonic clock, so clock skew between nodes does not change the critical path of a call tree.
+
+The timeline assumes that both directions of a hop take equally long. It places casts and events by wall time.
 """
 
 import collections
