@@ -9,6 +9,8 @@ assert Config.get(["ai", "provider"]) == Ok("mock")
 ```
 
 `docs/how-to/move-from-foundation.md` maps each function to fdn's own API.
+
+`tests/compat/ledger.toml` lists each behaviour that the tests of Foundation assert, and whether it is ported.
 """
 
 from fdn.foundation import (

@@ -11,13 +11,13 @@ import pytest
 from fdn.testing import NodeProcess
 from tests.interop import table
 from tests.interop.conformance import CAPABILITIES, Scene
-from tests.interop.peers import C_FLAGS, LANGUAGES, ROOT, Failure, Peer, build, c_objects, why_not
+from tests.interop.peers import C_FLAGS, LANGUAGES, Failure, Peer, build, c_objects, why_not
 
 # The first test builds the programs and starts them all, and the nodes: on a busy machine that takes its time.
 pytestmark = pytest.mark.timeout(600)
 
 HERE: Final = Path(__file__).parent
-PAGE: Final = ROOT / "docs" / "reference" / "example-clients.md"
+PAGE: Final = HERE / "README.md"
 
 
 @pytest.fixture(scope="module")

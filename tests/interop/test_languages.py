@@ -1,4 +1,4 @@
-"""One contract for Python, TypeScript and C: the outcomes of the scenarios must equal the tables of the manual.
+"""One contract for Python, TypeScript and C: the outcomes of the scenarios must equal the tables of the documents.
 
 Set `CONTRACT_TREE` to another checkout to judge its libraries.
 """
@@ -26,7 +26,9 @@ PROGRAMS = HERE / "contract"
 
 def documented():
     """Return the three outcomes of each situation. A table with one outcome holds it for all languages."""
-    text = PAGE.read_text().partition("\n## Further differences")[0].replace("`", "")
+    equal = (HERE / "README.md").read_text().partition("\n## Equal behaviour")[2].partition("\n## ")[0]
+    different = PAGE.read_text().partition("\n## Further differences")[0]
+    text = (equal + different).replace("`", "")
     rows = [line.split(" | ") for line in re.findall(r"^\| (?!Situation)(.*) \|$", text, re.MULTILINE)]
     return {situation: cells * 3 if len(cells) == 1 else cells[:3] for situation, *cells in rows}
 

@@ -1,4 +1,4 @@
-"""Each scenario yields rows of `docs/reference/languages.md`: a situation, and its outcome in each language.
+"""Each scenario yields rows of the documented tables: a situation, and its outcome in each language.
 
 The libraries have no virtual clock. So a scenario sleeps where a time limit must pass, and a longer sleep is harmless.
 """
