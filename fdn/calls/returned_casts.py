@@ -2,6 +2,9 @@
 
 The node sends each to an instance that has not refused it. If there is none, the cast has failed, and the next `flush`
 of its sender shows that. A cast carries the list of its refusers, so the sender keeps no copy and no state for it.
+
+A refused cast with a key goes to that key's next instance. Accepted casts of the key may overtake it.
+A cast moves on only from an instance that has the permission `call` for its target.
 """
 
 import asyncio

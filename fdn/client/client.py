@@ -463,7 +463,7 @@ class Client(ClientServingMethods):
         the call then returns an `fdn.Published`, whose `duplicate` says whether the stream has dropped the event.
 
         `latest` is a conflation name. In every queue on its way, the event replaces a waiting event with this name and
-        subject. See docs/reference/channels.md.
+        subject. See docs/how-to/publish-and-subscribe.md.
 
         Raises:
             BadRequest: An argument is invalid, or the payload cannot be encoded.

@@ -1,4 +1,7 @@
-"""Runs the `on_gap=` function of a client's subscription, in a task or on a thread of its own."""
+"""Runs the `on_gap=` function of a client's subscription, in a task or on a thread of its own.
+
+The gaps during one run share one further run. The function's exceptions are logged.
+"""
 
 import contextvars
 import inspect

@@ -2,6 +2,8 @@
 
 The client resolves names itself. libzmq would resolve them in its I/O thread, take only the first address, and ignore
 IPv6.
+
+While the name server is silent, the client uses the last known addresses, as members do.
 """
 
 import os

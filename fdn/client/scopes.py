@@ -2,6 +2,9 @@
 
 A *scope* is the context variable of `fdn.scopes.context` that holds these values. A script that has never imported that
 module has no scope. So a client that only sends does not import it.
+
+In a node's handler, a client forwards the incoming headers only if all nodes on that loop belong to its cluster.
+On a thread, all nodes of the process must.
 """
 
 import functools

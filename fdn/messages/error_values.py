@@ -2,6 +2,8 @@
 
 Each value is encoded on its own, so a value that cannot travel costs neither the error nor its other values. Each lies
 in a bin, under a key that other readers ignore. So no relay has to strip its notes.
+
+The receiver does not run the error's constructor. A record arrives as a map, unless the class annotates that attribute.
 """
 
 import contextlib

@@ -1,6 +1,8 @@
 """One delivery of an at-least-once event, and the methods with which its holder settles it.
 
 The first outcome counts, from any thread. Only the holder's word acknowledges, so every other end repeats the event.
+
+A handler's event is settled by the handler's end, so `with event:` and `mark_failed` raise there.
 """
 
 import enum

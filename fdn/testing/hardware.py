@@ -1,4 +1,7 @@
-"""The base class of the test `Cluster`: its simulated machines, disks and links, and fault injection for them."""
+"""The base class of the test `Cluster`: its simulated machines, disks and links, and fault injection for them.
+
+All machines share the monotonic clock, and the application's `time.time()` is real. Blocking clients have no faults.
+"""
 
 import asyncio
 import itertools

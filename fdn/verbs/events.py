@@ -126,8 +126,8 @@ class NodeEventMethods(PoolOwner):
 
         One task's events reach each subscription in sending order, at any size, unless they differ in `priority`.
 
-        A full subscription with `policy="wait"` applies back-pressure to the publisher. The other nodes get the event
-        first.
+        A full subscription with `policy="wait"` makes the publisher wait while it makes progress. The other nodes get
+        the event first.
 
         Args:
             subject: Tokens joined by dots, such as `orders.eu.created`.
@@ -290,8 +290,8 @@ class NodeEventMethods(PoolOwner):
             payload: The payload type for iteration. None yields plain values. Events of another type are logged and
                 dropped.
             queue: A consumer group. Each event reaches one member of the group in the whole cluster.
-            policy: The action when the queue is full: `wait`, `drop_oldest` or `drop_newest`. `wait` delays all events
-                from the publishers' nodes to this node.
+            policy: The action when the queue is full: `wait`, `drop_oldest` or `drop_newest`. `wait` makes the
+                publishers of the matching subjects wait. Other subjects go on.
             queue_max: The queue's capacity in events. None uses `events.queue_max`.
             concurrency: The number of concurrent runs of an `async def` handler. Above 1, events start in order and may
                 finish in any order.

@@ -6,6 +6,8 @@ frames.
 
 The sender uses an area only after the receiver has mapped it and removed its name. So a sent message outlives its
 sender, and the kernel frees the memory however both processes end. Wire format: `docs/spec/0002-members.md`, Detours.
+
+Messages also travel as frames if /dev/shm is half full, a proxy is in between, or the receiver's limits are small.
 """
 
 import asyncio

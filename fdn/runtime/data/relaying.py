@@ -7,6 +7,9 @@ next node over its own direct link, and reads nothing else.
 - A relay accepts an envelope only from its predecessor on the path. So a member can forge another member's name only on
   a path that it is part of.
 - A path names no node twice, and each node sends only to the next one. So nothing can loop, even if views differ.
+
+A link changes a working route only when its queue is empty and its last message is confirmed, so it loses nothing.
+After a broken route, calls with a retry left are repeated at once, and the others end at their deadline.
 """
 
 import asyncio

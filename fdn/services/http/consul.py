@@ -3,6 +3,8 @@
 It is read-only, and covers the endpoints that Traefik, vmagent, Prometheus and py-consul use. The cluster is the
 datacenter. A node's membership status is the check `serfHealth`, and the health that an instance reports is the check
 `service:ID`. An instance that takes no new work is in maintenance.
+
+As in Consul, service names and tags match in any letter case, and `wait=` takes Go durations up to 10 minutes.
 """
 
 import re

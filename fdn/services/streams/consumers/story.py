@@ -2,6 +2,8 @@
 
 The search has two steps. The key selects stored events, and spans from all nodes. Their trace ids then select the
 causes and the effects of those.
+
+Stored events reach back to `--since`. Other messages last as long as each node's span ring, or their kept trace.
 """
 
 import collections
