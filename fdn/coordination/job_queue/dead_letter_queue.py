@@ -3,6 +3,7 @@
 An item that has used up its tries is dead-lettered ("set aside" in messages): it moves to the queue `NAME.failed`. The
 consumer moves it with the ordinary operations `PushItem` and `RemoveClaim`, so members of every version apply the same
 log. A consumer that dies between the two operations leaves a duplicate, and never loses the item.
+If `NAME.failed` refuses the item, it stays in place. A worker in another language moves no items.
 """
 
 from typing import Final

@@ -15,6 +15,7 @@ Every change of the schedule is a compare-and-set. Its states are:
 
 All steps are ordinary operations, so members of every version apply the same log. A node that dies between two steps
 leaves a duplicate, and never loses an item.
+The worker's node needs `hold` on `queue/NAME.failed`, and `read` and `write` on the keys under `fdn.queues/`.
 """
 
 import asyncio

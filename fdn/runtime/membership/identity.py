@@ -3,6 +3,8 @@
 The name is for people; the node id is the name and 64 random bits. With a data directory, the id and a boot counter
 survive a restart. The restarted node is then the same member with a newer incarnation. Without a data directory, every
 start is a new node. A file lock keeps two processes from using one directory.
+Replies to a former process may still arrive, so an id that outlives a connection never restarts at 1.
+It begins at a random number, or carries the boot generation or a leader's epoch.
 """
 
 import contextlib
