@@ -5,7 +5,7 @@ It works around two gaps of libzmq:
 - A wrong socket type shows only as a connection that ends before its handshake. The bridge logs that as a failed
   handshake.
 - libzmq never dials again after a protocol error, which shows as a disconnection that no retry follows. The bridge then
-  dials again itself.
+  dials again itself. A program that connects gives up likewise, and needs a restart.
 """
 
 import asyncio

@@ -7,6 +7,8 @@ or reply. libzmq also discards the unread messages of a dialled connection with 
 The relay reads every byte that the kernel has accepted, and then gives libzmq a plain end of file, which libzmq reads
 last. It parses nothing, so ZMTP and CURVE run between the program and libzmq. It holds one chunk in each direction, so
 back-pressure reaches the program.
+
+A closed program's own kernel gives up after some minutes, and discards the bytes that a full bridge has not accepted.
 """
 
 import asyncio

@@ -3,6 +3,7 @@
 `delay` cannot block on the loop of its own node, because that loop does the storing. It stores in the background, and
 enters that work in the `Submissions` of the running handler, and of each *block* that works on an event or a queue's
 item. Where nothing would wait for it, `delay` raises.
+A lifespan's submissions hold the node's start or stop, and a streaming handler's hold its next item.
 
 The module imports nothing heavy, so clients use it too.
 """

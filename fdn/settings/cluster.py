@@ -232,7 +232,7 @@ class ConsensusSettings(Section):
 
     # Whether this node is a witness, which stores no data when it votes. With a witness, 2, 4 or 6 data voters tolerate
     # the simultaneous loss of half of them. A witness costs little more than heartbeats, and counts towards
-    # `voters_target`.
+    # `voters_target`. To become a full voter, a witness must rejoin with an empty `data_dir`.
     witness: bool = False
 
     # Seconds that `expect` nodes wait for silent addresses from discovery before they bootstrap without them. A

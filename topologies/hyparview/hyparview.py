@@ -34,6 +34,9 @@ Where we depart from the paper, and why:
 - Membership (SWIM) decides which members are dead or have left. Such a peer is removed from both views, and a shuffle
   that mentions that incarnation does not bring it back.
 
+When nearly all nodes die, a survivor may be in no other survivor's views, and have no survivor in its own. Only
+membership (SWIM) still lists such a node.
+
 The driver's duties are those of every overlay (`fdn.topologies.overlay`).
 """
 

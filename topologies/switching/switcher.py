@@ -23,6 +23,8 @@ The leader is the live member with the lowest id. If it dies during a switch, th
 it has prepared. Two concurrent leaders do no harm, since decisions are ordered. If the cluster runs consensus, the
 leader commits the decision there before the cut-over (`CommitSwitch`). A minority side of a network partition thus
 keeps its overlay, and decisions are ordered as they were committed.
+A cluster that has lost its majority of voters cannot switch. If a commit's reply is lost, consensus names the wrong
+overlay until the next switch.
 
 A cluster that has outgrown its first overlay needs no leader: each node that is fed `UpgradeOverlay` derives the same
 decision. It leaves the old overlay at once, which would otherwise go on dialling every member that arrives.

@@ -12,6 +12,8 @@ the growth. New connections are refused while the limit is exceeded. The thread 
 runs the checks.
 
 The limit works only for TCP on Linux: the kernel does not count the bytes of ipc.
+Without keys, it misses a connection that ends between two checks, and a peer older than ZMTP 3 can hide an unfinished
+message.
 """
 
 import collections

@@ -4,6 +4,8 @@ Mirrokni, Thorup and Zadimoghaddam, Consistent Hashing with Bounded Loads, 2018:
 mean load. The excess goes to the next instance in the key's own order. The paper walks along a ring. Here the order is
 that of rendezvous hashing, as for every other message with a key (`fdn.runtime.data.send_options`). A key thus has the
 same first instance with and without the bound, and no table has to be rebuilt after a change.
+
+Open streams do not count towards the bound, because they would drive keys from their instance.
 """
 
 import math

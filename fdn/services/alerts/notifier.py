@@ -5,6 +5,7 @@ afterwards. A successor therefore resends only a notification that was in flight
 
 Alerts must also go out when consensus has no majority. The first node in `succession` then notifies from its own
 replica of the ledger, with the same mark. It merges that replica when the majority is back.
+That replica may lack the last changes. A side with no replica of the ledger or of Raft's log knows no silences.
 
 `succession` ranks the nodes by the roles that they gossip. Each round sets this node's role:
 

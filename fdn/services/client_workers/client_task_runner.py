@@ -56,7 +56,7 @@ class _WireOptions(msgspec.Struct):
 
     parameters: Annotated[list[str], msgspec.Meta(max_length=256)] = []
     packed: bool = False
-    retry_timeouts: bool = True
+    retry_timeouts: bool = True  # whether `retries` also applies to a run that has passed its `timeout`
     slots: Annotated[int, msgspec.Meta(ge=1, le=10_000)] = _SLOTS
     origin: Annotated[str, msgspec.Meta(max_length=1000)] = ""
 

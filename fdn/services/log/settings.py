@@ -21,6 +21,7 @@ class StreamingSettings:
     # Free disk space below which the node takes no new events. The reserve keeps consensus and consumers working.
     reserve_bytes: int = within(64 * _MIB, 0, 2**60)
     # Size of the stream store above which the node takes no new events. 0 sets no limit.
+    # The store of tasks and actors has the same limit, and counts by itself.
     disk_bytes_max: int = within(0, 0, 2**60)
     # Time for which a copy may be unavailable before the leader replaces it on another node. If this is not set,
     # the copies of a dead node move as soon as another member has taken its vote.

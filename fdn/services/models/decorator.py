@@ -53,6 +53,7 @@ def model(
         batch_max: The limit for a batch's count. None sets no limit.
         padding: The share of a batch that may be padding. 1 lets inputs of any length share a batch.
         replicas: The number of nodes that hold the model, or a pair of the fewest and the most.
+            A node holds at most one replica, so a smaller cluster has fewer.
         idle: The time without a call after which a replica unloads. None keeps it loaded.
         version: The model's version. Several versions can run at once.
         share: This version's share of the calls, such as `0.1` or `"10%"`, or a function of the node that returns

@@ -5,6 +5,8 @@ the least-loaded replica, with the cost of the second-best one. A replica that h
 stale knowledge costs one round trip, and never a long wait.
 
 Calls with the same key stay on one replica. If the model fails before its first result, the call goes to its fallback.
+Only a node that declares the model has a router, so no fallback replies while no node declares it.
+A caller's `balance` policy, or an address such as `embed@NODE`, chooses the router and not the replica.
 """
 
 import asyncio

@@ -10,6 +10,7 @@
 
 The table `fdn_outbox_id` beside it holds the random `id` under which the cluster keeps the outbox's receipts. Its key
 `place` is the database's own name, so that a copy under another name gets an id of its own.
+A relay creates that table if it is missing, and needs the rights to read it and to insert into it.
 """
 
 import dataclasses
@@ -53,7 +54,10 @@ def new_row(
 
 
 def columns_of(name: str, new: EncodedTask, token: str) -> dict[str, Any]:
-    """Return the row of a submission."""
+    """Return the row of a submission.
+
+    A debounce counts only from the hand-over, as does the declared expiry of a task that is submitted by name.
+    """
     now = time.time()
     if new.after_s:  # the delay runs while the row waits
         new.at = now + new.after_s

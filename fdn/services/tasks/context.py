@@ -31,6 +31,7 @@ class RetryAfter(RequestedPause):
             time since 1970, in seconds or milliseconds, is the end of the pause.
         args: New values of the first parameters, for all later runs. The other parameters keep their values.
         kwargs: New values of parameters by name, for all later runs.
+            `args` also replaces all of the function's `*args`, and `kwargs` all of its `**kwargs`.
 
     Attributes:
         pause_s: The delay in seconds.

@@ -3,6 +3,8 @@
 
 A `Supplied` parameter is one that fdn injects, such as `fdn.Node`, so the caller omits it. The overloads allow one such
 parameter at the start, or up to two at the end.
+No supplied parameter may be keyword-only.
+mypy does not check a call with keyword arguments that also has an option or a supplied parameter.
 """
 
 from collections.abc import Callable, Coroutine, Mapping, Sequence

@@ -131,6 +131,7 @@ class RecordingPass(WorkflowPass):
 
     def _park_if_full(self, what: str, added: int) -> bool:
         """Park the workflow if its history has no room, and return whether it did. A clean-up has a reserve."""
+        # A cancelled workflow gets twice the limits, so that a full history leaves room for its clean-up.
         if self._is_full(added, 2 if self.ending.is_cancelled else 1):
             hint = "raise the setting and resume; flow.restart continues with an empty history"
             self.request_park(

@@ -2,6 +2,7 @@
 
 Such a step is *unsettled* from just before its start until its outcome is stored. Each record of a run carries the
 unsettled steps, as a write-ahead log. So the leader can name a step even if the step's node has died.
+Storing that start costs each step with `undo=` one more commit.
 
 A step is *abandoned* if its branch is cancelled before the code gets the result, as in a lost race. It may finish
 within `GRACE_S`, and is then undone while the workflow goes on.

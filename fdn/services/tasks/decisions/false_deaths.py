@@ -3,6 +3,7 @@
 When the failure detector declares a node dead, the leader takes back its tasks, and remembers each run as *lapsed*. If
 the node later reports such a run, the death is *refuted*: the crash is no longer counted, and the run's outcome may
 still be accepted.
+A node that restarts on an older copy of its `data_dir` may seem to have only paused, so its death may not count.
 
 The task itself may have caused the pause, and would then be reassigned in every run. So a refuted death gives the task
 a grace period, for which it stays with a later holder that is declared dead.

@@ -62,7 +62,7 @@ class AsyncResult(Generic[_R]):
         app: Celery's parameter, which has no effect.
 
     Attributes:
-        id: The task's id.
+        id: The task's id. On the node's loop, it changes at the commit if `unique` merges the submission.
     """
 
     def __init__(self, id: str | int | uuid.UUID, *, app: object = None) -> None:
