@@ -1,6 +1,7 @@
 """A node's side of a client's `call_all`: a CALL to `TARGET@*`, whose reply is a stream of two items for each instance.
 
 Wire format: spec 0001, section 4.7. `fdn.client.call_all` reads the stream.
+This node runs the call, so it does not move to the client's next node in a drain.
 """
 
 import asyncio

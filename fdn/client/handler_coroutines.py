@@ -165,7 +165,10 @@ async def send_items(client: Driver, pending: Pending, items: Items) -> None:
 
 
 async def feed(client: Driver, pending: Pending, items: Items) -> None:
-    """Send a request stream in the background. If `items` raises, the call fails."""
+    """Send a request stream in the background. If `items` raises, the call fails.
+
+    An exception that is no `fdn.Error` becomes the `__cause__` of one.
+    """
     try:
         await send_items(client, pending, items)
     except Error as error:

@@ -3,6 +3,7 @@
 If the client loses that node first, it *repeats* them at the next one, ahead of all newer messages. So they keep their
 order, and outlive the node. Each change of the node after such a loss begins a *term*. A receiver that has a new
 message of a later term drops what the former node still delivers.
+After the client's `close`, its messages depend on their node alone.
 
 The client imports this module with its first such message. Wire format: `docs/spec/0001-wire.md`, section 4.8.
 """

@@ -2,6 +2,8 @@
 
 `SubjectSeries` gives each such event a conflation name, so every later queue replaces it as it replaces an event with
 `latest=`: see `fdn.messages.conflation`. `LatestQueue` keeps those events from making a publisher wait.
+
+Each member of a consumer group conflates its own share, so two members may handle one subject at once.
 """
 
 import collections

@@ -2,7 +2,7 @@
 
 A node that knows only an address tries each node key in turn, and drops a dial when another dial succeeds first. The
 listener sees both as failures without a key or an address. So such a failure is held for a few ticks, and is reported
-only if no node has authenticated around that time.
+only if no node has authenticated around that time. That can hide a stranger's single attempt.
 """
 
 import collections

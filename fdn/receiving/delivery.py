@@ -231,4 +231,7 @@ class Marks:
 
 
 class EventBatch(list[T], Marks):
-    """A list of events from `batches`. `with batch:` or a mark settles all that have no mark of their own."""
+    """A list of events from `batches`. `with batch:` or a mark settles all that have no mark of their own.
+
+    If the program fails one event of a batch, the later events of its key in that batch pass it.
+    """

@@ -166,6 +166,8 @@ class ProcessCluster:
     def cut(self, one: Iterable[Which], other: Iterable[Which] | None = None, *, reset: bool = False) -> None:
         """Partition two groups of nodes silently. Traffic is buffered until `heal`.
 
+        The cut spares the connections that a client, or an `fdn.Node` inside the test, opens.
+
         Args:
             one: The nodes on the first side.
             other: The nodes on the second side. None selects all remaining nodes.

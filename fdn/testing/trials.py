@@ -45,6 +45,7 @@ def under_faults(
     ```
 
     The error of a failing seed gets a note with the faults that it takes, and with the arguments that replay it.
+    The faults hit the first `Cluster` that starts with nodes, and the seed replaces that cluster's own `seed`.
 
     Args:
         seeds: The number of seeds, from 0 on.

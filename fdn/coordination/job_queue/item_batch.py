@@ -14,6 +14,8 @@ class ItemBatch(list[Hold], Handle):
     """A list of a job queue's items. `async with batch:` finishes them all, and an exception costs each a try.
 
     An item that the program has released itself keeps that outcome.
+    So `release(done=False)` keeps one bad item from repeating the others. The items are finished one after another,
+    and a crash at the block's end can repeat a part of the batch.
     """
 
     def __init__(

@@ -64,6 +64,7 @@ class Queue(Claimable):
 
     `async with queue as item` and `acquire` take one item, and wait for it until their timeout. To hold several
     items, call `acquire` repeatedly, or use `batches`.
+    An unreleased item returns to the queue when Python frees it, which costs a try. So keep the item, not its `value`.
 
     A majority has stored an item when `put` returns. The item stays until a consumer finishes it. A dead consumer's
     item is redelivered after `ttl`, so a job can run twice; check `item.attempt`. Every item passes through consensus,

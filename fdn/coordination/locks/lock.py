@@ -41,6 +41,7 @@ class RwLock(Handle):
     ```
 
     New readers queue behind a waiting writer. With `prefer_writers`, a writer also overtakes waiting readers.
+    Release a shared hold before you request the exclusive one.
     """
 
     def __init__(self, claim_service: ClaimService, name: str, *, prefer_writers: bool = False, **times: Any) -> None:

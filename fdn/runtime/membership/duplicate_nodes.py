@@ -12,6 +12,7 @@ Suppose that the original A runs, and its copy B starts at another address:
    replies, B keeps running.
 
 Every node plays all three roles: `refusal_for` serves steps 1 and 3, `check` step 2, and `on_link_refused` step 4.
+Two processes that advertise the same address cannot be told apart.
 """
 
 import asyncio

@@ -61,7 +61,7 @@ class AlertSettings:
     # Base URL of a Prometheus Alertmanager. Separate the URLs of a highly available group with commas.
     alertmanager: str = ""
 
-    # Command that receives each notification as JSON on standard input. It runs without a shell.
+    # Command that receives each notification as JSON on standard input. It runs without a shell, as the node's user.
     command: str = ""
 
     # Kinds of problems that raise an alert. A list with all six default kinds stands for every kind.

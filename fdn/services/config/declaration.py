@@ -121,6 +121,7 @@ class Config:
 
     The path of this field is `shop.timeout_s`; `class Shop(fdn.Config, name="store")` names the section. Each field
     needs a default, and may be another `Config`. `__post_init__` may raise `ValueError` to refuse a combination.
+    Keep that method quick, because it runs on the node's control plane.
     """
 
     __section__: ClassVar[str]

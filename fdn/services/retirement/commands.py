@@ -40,6 +40,7 @@ def command(invocation: Invocation, /, yes: bool, cancel: bool, node: str) -> No
     NODE hands its votes, copies and leaderships to other members, and drains. It keeps running until you stop it.
     The command returns when NODE can be stopped and its disk discarded. It waits as long as data moves, unless you
     pass --timeout. Ctrl-C, the timeout, and a move that stays impossible for 10 s call the retirement off.
+    If the command is killed, the retirement goes on: run the command again to follow it, or pass --cancel.
     """
     has_timeout = click.get_current_context().get_parameter_source("timeout") is not ParameterSource.DEFAULT
     limit_s = invocation.timeout_s if has_timeout or invocation.timeout_s != Invocation().timeout_s else math.inf

@@ -285,7 +285,10 @@ class StreamsPart(LogsPart[StreamLeader]):
             consumers.on_subjects(subjects)
 
     def announce_planned(self) -> None:
-        """Gossip this node's declared streams that the cluster does not store yet."""
+        """Gossip this node's declared streams that the cluster does not store yet.
+
+        A larger plan than `transient_bytes_max` is left out. Publishers that wait for this node then hold all subjects.
+        """
         planned = self._declarations.planned()
         # `| 1` keeps the checksum from being 0, which means that nothing is planned.
         self._plan_digest = zlib.crc32(_encode(planned)) | 1 if planned else 0

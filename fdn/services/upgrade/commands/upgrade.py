@@ -106,6 +106,8 @@ def run(invocation: Invocation, /, words: Sequence[str], resume: bool, again: bo
 
     COMMAND installs the version on one node and restarts it. {node} and {host} stand for the node's name and address.
     A single argument is a line for the shell. Without COMMAND, each node restarts itself, as with `fdn restart`.
+    The variables UPGRADE_NODE and UPGRADE_HOST hold that name and address. A node that binds port 0 needs a running
+    member in its `join`, because the others cannot know its new address.
 
     Exit status 9 after a halt, and 130 after Ctrl-C. --resume continues in both cases.
     """
