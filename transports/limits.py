@@ -19,7 +19,7 @@ _MAY_BE_ZERO = ("spin_s", "io_nice")
 
 
 class Limits(msgspec.Struct, frozen=True):
-    """The limits of one transport. The defaults meet the budgets of DESIGN.md section 7 on two cores.
+    """The limits of one transport.
 
     Attributes:
         frame_bytes_max: The largest frame accepted; libzmq drops the connection of a peer that announces more. It must

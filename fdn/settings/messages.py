@@ -42,7 +42,7 @@ class DataSettings(Section):
     # raises Overloaded immediately. The queue fills when the receiver grants no credit or the network is slow.
     when_full: str = one_of("wait", "refuse")
 
-    # Whether batches from 1 KiB are compressed (zlib, level 1) where they shrink. One core does about 150 MB/s, so it
+    # Whether batches from 1 KiB are compressed (zlib, level 1) where they shrink. That takes processor time, so it
     # pays on networks below 1 Gbit/s, and only costs on faster ones.
     compression: str = one_of("off", "on")
 

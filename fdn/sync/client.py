@@ -91,7 +91,7 @@ class Client(BlockingDriver, BlockingClientVerbs):
         strict: As the node's setting. A client has no warning to refuse.
         warnings_off: As the node's setting. A client has no warning to turn off.
         direct: Call the only member that serves a name directly, where it is reachable. That saves a hop. See
-            docs/explanation/switching.md.
+            docs/explanation/time.md.
 
     Attributes:
         id: This client's id.

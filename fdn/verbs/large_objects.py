@@ -59,7 +59,7 @@ class NodeLargeObjectMethods(Assembly):
         The node falls back to private memory on macOS, when shared memory is full, or beyond `shared.bytes_max`.
         `stats().shared.refused` counts these cases.
 
-        This method is thread-safe. Allocating 1 GiB takes about 0.3 s, so use `asyncio.to_thread` for large buffers.
+        This method is thread-safe. It blocks while it allocates, so use `asyncio.to_thread` for large buffers.
 
         Args:
             size: The size in bytes. A buffer under 64 KiB is always copied into the message.

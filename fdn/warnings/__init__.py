@@ -1,4 +1,4 @@
-"""Reads the setting `warnings_off`, whose ids `docs/reference/warnings.md` lists. `problems` holds the problems."""
+"""Reads the setting `warnings_off`, which `docs/how-to/troubleshooting.md` explains. `problems` holds the problems."""
 
 from collections.abc import Iterable
 

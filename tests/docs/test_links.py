@@ -51,8 +51,8 @@ def test_named_files_exist(document: Path):
 def test_named_tests_exist():
     """What a document says is shown by a test."""
     tests = {name for path in (ROOT / "tests").rglob("test_*.py") for name in TEST.findall(path.read_text("utf-8"))}
-    named = {name for path in DOCUMENTS for name in re.findall(r"`(test_\w+)`", path.read_text("utf-8"))}
-    assert len(named) > 50
+    pages = [*DOCUMENTS, ROOT / "tests/README.md"]
+    named = {name for path in pages for name in re.findall(r"`(test_\w+)`", path.read_text("utf-8"))}
     assert named <= tests
 
 

@@ -1,6 +1,6 @@
 """The load of this machine and of the cluster, as the control plane judges it.
 
-Two states of load slow the plane's reactions, because reacting would add to the load; see `docs/explanation/crowds.md`.
+Two states of load slow the plane's reactions, because reacting would add to the load (`docs/explanation/failures.md`).
 In a *join storm*, many members have arrived at once. A *starved* machine has far more runnable threads than processors.
 """
 

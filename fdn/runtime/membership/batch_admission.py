@@ -1,7 +1,7 @@
 """Batch admission at a seed: sends the joiners all members' records, and announces the joiners to the members.
 
 In a join storm, a seed's SWIM core collects joiners, and admits them together. One snapshot and one announcement per
-batch replace a broadcast per joiner. See `docs/explanation/crowds.md`.
+batch replace a broadcast per joiner. See `docs/explanation/failures.md`.
 
 The control plane takes each batch through these steps:
 

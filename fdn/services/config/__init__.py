@@ -6,7 +6,7 @@ current *trial*, a canary release that only some nodes run. Every node watches t
 snapshot of each section.
 
 Start with `fdn.services.config.model` for the data, `fdn.services.config.releases` for the writer, and
-`fdn.services.config.replica` for the follower. `docs/explanation/configuration.md` explains the design.
+`fdn.services.config.replica` for the follower. `docs/how-to/live-configuration.md` gives the rules.
 """
 
 __all__ = ()

@@ -7,7 +7,7 @@ and no cluster imports a route through itself. Each forwarded message also lists
 An *offer* is a member's announcement of one service. Its `beyond` is the route to an imported service, and None for a
 local one. `transit` allows third clusters to use that route, and `cut` says that its link is down.
 
-Wire format: spec 0001, section 4.20.
+Wire format: spec 0002, section 4.20.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence

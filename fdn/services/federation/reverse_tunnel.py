@@ -10,7 +10,7 @@ second client serves the passive side's polls as "federation.CLUSTER.poll", so t
 The passive side calls the gate through `ReverseTunnel`. That class has the methods of a `FederationClient`, so a link
 treats both alike.
 
-The gate admits only exported targets, because it makes its calls with a member's permissions. Wire format: spec 0001,
+The gate admits only exported targets, because it makes its calls with a member's permissions. Wire format: spec 0002,
 section 4.20.
 """
 

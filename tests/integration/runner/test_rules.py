@@ -1,4 +1,4 @@
-"""Each rule of the runner, for each kind in each place. `docs/reference/runner.md` lists the rules."""
+"""Each rule of the runner, for each kind in each place. `docs/how-to/where-code-runs.md` gives the rules."""
 
 import json
 import os

@@ -25,7 +25,7 @@ def test_messages_round_trip(message):
 
 
 def test_the_wire_bytes_of_a_request():
-    """The example of docs/spec/0002-members.md, section 4.13."""
+    """The protocol of docs/spec/0002-members.md, section 4.13."""
     assert encode(PathRequest(7, C, 2, (A,))).hex(" ") == "95 a3 41 73 6b 07 a1 63 02 91 a1 61"
 
 

@@ -23,7 +23,7 @@ def test_messages_round_trip(message):
 
 
 def test_the_wire_bytes_of_a_chunk():
-    """The example of docs/spec/0002-members.md, section 4.9."""
+    """The protocol of docs/spec/0002-members.md, section 4.9."""
     assert encode(BulkChunk(1, "fdn.swim", 9, 0, b"ab")).hex(" ") == (
         "97 a5 50 69 65 63 65 01 a8 66 64 6e 2e 73 77 69 6d 09 00 c4 02 61 62 c4 00"
     )
