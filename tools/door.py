@@ -16,7 +16,7 @@ from typing import Final, NoReturn
 
 from tools import environment, release
 from tools.benches import bench
-from tools.docs import words
+from tools.docs import word_count
 from tools.progress import StepFailedError
 from tools.soaks import SOAKS
 from tools.testing import checks, components
@@ -66,11 +66,8 @@ def test(root: Path, arguments: Sequence[str]) -> int:
 
 
 def docs(root: Path, arguments: Sequence[str]) -> int:
-    """Run the tests of the manual, or the task that an option selects."""
+    """Count the manual's words and run its tests, or run the task that an option selects."""
     match arguments:
-        case ["--words", *revision] if len(revision) <= 1:
-            print(words.report(root, *revision))
-            return 0
         case ["--site", *folders] if len(folders) <= 1:
             from tools.docs import site  # here, because it imports fdn, which is only in .venv
 
@@ -89,6 +86,7 @@ def docs(root: Path, arguments: Sequence[str]) -> int:
             print(screenshots.write(root))
             return 0
     if [*arguments] != ["--write"]:
+        print(f"The manual has {word_count.handwritten(root):,} handwritten words.")
         return checks.become_pytest(root, ["tests/docs", *arguments])
     from tools.docs import (
         performance,  # here, because these modules import fdn, which is only in .venv
@@ -153,12 +151,11 @@ _TEST_OPTIONS: Final = """
 The core (tests/core.txt) needs no root and no system package. A path, -k or -m chooses from the whole suite.
 Beyond the core, the command lists the missing Debian packages and asks. Without a terminal, the answer is no.
 """
-_DOCS_OPTIONS: Final = f"""
+_DOCS_OPTIONS: Final = """
   --write             regenerate the reference pages and the tables of figures
   --site [FOLDER]     build the site with its search, in FOLDER (default build/site)
   --picture           record the first service's picture from three real processes
   --screenshots       photograph the dashboard of a real cluster with Chromium (six minutes)
-  --words [REVISION]  count hard-to-read sentences at REVISION (default {words.RELEASE}) and in the working tree
 """
 
 VERBS: Final = {

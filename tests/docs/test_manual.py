@@ -9,6 +9,9 @@ import pytest
 
 import fdn
 from tests.docs.snippets import DOCUMENTS, ROOT, name_of
+from tools import door
+from tools.docs import word_count
+from tools.testing import checks
 
 INDEX = (ROOT / "docs/README.md").read_text(encoding="utf-8")
 LINKS = dict(re.findall(r"\[([^\]]+)\]\(([^)#]+)", INDEX))
@@ -99,10 +102,10 @@ def test_every_comparison_cell_cites_a_version_and_page():
 
 
 def test_table_of_time_limits_gives_the_real_defaults():
-    page = (ROOT / "docs/reference/calls.md").read_text(encoding="utf-8")
-    rows = re.findall(r"\| `([\w.]+)` \| ([\d.]+) s \|", page)
+    page = (ROOT / "docs/how-to/survive-failing-services.md").read_text(encoding="utf-8")
+    rows = re.findall(r"\| ([\d.]+) s \| `([\w.]+)` \|", page)
     assert rows
-    assert rows == [(name, f"{operator.attrgetter(name)(fdn.Settings()):g}") for name, _ in rows]
+    assert rows == [(f"{operator.attrgetter(name)(fdn.Settings()):g}", name) for _, name in rows]
 
 
 def test_dependencies_page_names_every_library():
@@ -113,9 +116,60 @@ def test_dependencies_page_names_every_library():
     assert set(re.findall(r"^[\w-]+", required, re.MULTILINE)) - set(re.findall(r"[\w-]+", page)) == {"fdn-cluster"}
 
 
-def test_the_guides_stay_short_and_speak_to_users_of_the_wheel():
+def test_the_guides_speak_to_users_of_the_wheel():
     patterns = ("first-*.md", "tutorial.md", "explanation/is-fdn-for-you.md", "how-to/*.md", "runbooks/*.md")
     guides = {guide for pattern in patterns for guide in (ROOT / "docs").glob(pattern)}
-    texts = {name_of(guide): guide.read_text(encoding="utf-8") for guide in guides}
-    assert sum(len(text.split()) for text in texts.values()) <= 55_000
-    assert [name for name, text in texts.items() if re.search("-m tools|30fc6cd|2b81f31b|453d22a0", text)] == []
+    assert [name_of(guide) for guide in guides if "-m tools" in guide.read_text(encoding="utf-8")] == []
+
+
+def test_a_page_has_at_most_one_table_of_limits():
+    tables = {name_of(page): page.read_text(encoding="utf-8").count("\n| Limit | Default |") for page in DOCUMENTS}
+    assert [name for name, count in tables.items() if count > 1] == []
+
+
+def test_the_manual_stays_short():
+    assert word_count.handwritten(ROOT) <= 110_000
+
+
+def test_docs_first_prints_the_words_of_the_handwritten_pages(tmp_path, monkeypatch, capsys):
+    (tmp_path / "docs/how-to").mkdir(parents=True)
+    (tmp_path / "README.md").write_text("# Two\n")
+    (tmp_path / "docs/how-to/guide.md").write_text("three more\nwords\n")
+    (tmp_path / "docs/generated.md").write_text(f"{word_count.GENERATED_MARK}\n\n# Not counted\n")
+    (tmp_path / "CHANGELOG.md").write_text("# Not counted\n")
+    monkeypatch.setattr(checks, "become_pytest", lambda *_: print("pytest"))
+    door.docs(tmp_path, [])
+    assert capsys.readouterr().out == "The manual has 5 handwritten words.\npytest\n"
+
+
+def earlier_releases_in(text: str) -> list[str]:
+    """Find the releases that the page on stored formats lists, by version or by commit."""
+    releases = re.search(r"The releases are .*", (ROOT / "docs/reference/formats.md").read_text(encoding="utf-8"))[0]
+    commits = "|".join(re.findall(r"`([0-9a-f]{7})", releases))
+    versions = set(re.findall(r"\d+\.\d+\.\d+", releases)) - {fdn.__version__}
+    whole = "|".join(re.escape(version) for version in versions)
+    short = "|".join(re.escape(version.rpartition(".")[0]) for version in versions)
+    # A short version looks like any number, so it counts only after one of these words, and without a unit.
+    named = rf"(?:fdn|versions?|releases?|since|before)\s+(?:{short})(?!\.?\d| s\b)"
+    pattern = rf"\b(?:{commits})|(?<![\d.])(?:{whole})(?!\.?\d)|\b{named}"
+    exempt = r"needs fdn 0\.5: |nats-core [\d.]+"  # a prefix on the wire, and a library that a benchmark names
+    return re.findall(pattern, re.sub(exempt, "", text), re.IGNORECASE)
+
+
+@pytest.mark.parametrize(
+    ("text", "found"),
+    [
+        ("A node of 0.6.0, or of `97aa6bf83`.", ["0.6.0", "97aa6bf"]),
+        ("Since 0.4, and in fdn\n0.5.", ["Since 0.4", "fdn\n0.5"]),
+        (f"fdn {fdn.__version__}, Foundation 0.1.5, 10.0.1.0, before 0.5 s, `needs fdn 0.5: <i4`", []),
+    ],
+)
+def test_earlier_releases_differ_from_other_numbers(text, found):
+    assert earlier_releases_in(text) == found
+
+
+def test_only_three_pages_name_an_earlier_release():
+    """The generated pages count too, so this also holds for their docstrings."""
+    allowed = ("CHANGELOG.md", "docs/how-to/upgrade.md", "docs/reference/formats.md")
+    named = {name_of(page): earlier_releases_in(page.read_text(encoding="utf-8")) for page in DOCUMENTS}
+    assert {name: found for name, found in named.items() if found and name not in allowed} == {}

@@ -29,6 +29,12 @@ def test_writes_what_it_compares(tmp_path: Path):
     assert reference.write(tmp_path) == [f"{reference.FOLDER}/errors.md"]
 
 
+def test_only_the_tree_of_errors_is_a_code_block():
+    tree = reference.pages()[f"{reference.FOLDER}/errors.md"].split("```")[1]
+    assert "── NotFound" in tree
+    assert "\n\n" not in tree
+
+
 def test_everything_public_is_there():
     pages = reference.pages()
     for key, _ in setting_fields():

@@ -1,34 +1,14 @@
-"""What the reference pages are made with: the error index, and the API from its docstrings."""
+"""The reference of the API, as its docstrings make it."""
 
 import ast
 import inspect
 import re
-from pathlib import Path
 
 import pytest
 
 import fdn
 from fdn.receiving.delivery import Marks
 from tools.docs import api_reference
-from tools.docs.error_index import Message, messages_in
-
-SOURCE = """
-def f(n, ok):
-    raise NotFound(f"no member is named {n!r}", hint="`fdn members` lists them")
-    raise errors.Conflict("taken: " + n, hint="first" if ok else "second", port=1)
-    raise Other("not one of ours")
-    raise NotFound(message)
-"""
-
-
-def test_messages_are_found_with_their_changing_parts_left_open(tmp_path: Path):
-    (tmp_path / "inner").mkdir()
-    (tmp_path / "inner" / "some.py").write_text(SOURCE)
-    (tmp_path / "same.py").write_text(SOURCE)
-    assert messages_in(tmp_path, {"NotFound", "Conflict"}) == [
-        Message("Conflict", "taken: ...", "..."),
-        Message("NotFound", "no member is named ...", "`fdn members` lists them"),
-    ]
 
 
 @pytest.fixture(scope="module")

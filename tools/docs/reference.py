@@ -10,7 +10,6 @@ import difflib
 import functools
 import inspect
 import io
-import itertools
 import textwrap
 import tokenize
 import typing
@@ -35,14 +34,11 @@ from fdn.settings.node import part_sections
 from fdn.values import units
 from fdn.verbs.stats import NodeStats
 from tools.docs import api_reference, face_types
-from tools.docs.error_index import messages_in
+from tools.docs.word_count import GENERATED_MARK
 
 __all__ = ("FOLDER", "differences", "pages", "write")
 
 FOLDER: Final = "docs/reference"
-_HEAD: Final = (
-    "<!-- Made from the code by `python3 -m tools docs --write`. Change the code's comments, not this page. -->"
-)
 _KINDS: Final[dict[Any, str]] = {
     float: "number",
     int: "whole number",
@@ -63,7 +59,8 @@ def pages() -> Mapping[str, str]:
         "facts": _facts(),
         "stats": _stats(),
     }
-    texts = {f"{FOLDER}/{name}.md": f"{_HEAD}\n\n" + "\n".join(lines).strip() + "\n" for name, lines in made.items()}
+    bodies = {name: "\n".join(lines).strip() for name, lines in made.items()}
+    texts = {f"{FOLDER}/{name}.md": f"{GENERATED_MARK}\n\n{body}\n" for name, body in bodies.items()}
     return texts | {face_types.PATH: face_types.stub(), face_types.TYPES_PATH: face_types.types_stub()}
 
 
@@ -228,31 +225,15 @@ def _metavar(param: click.Option) -> str:
 def _errors() -> Iterator[str]:
     yield "# Errors"
     yield ""
-    tree, _, rest = inspect.cleandoc(errors.__doc__ or "").partition("\n\n`.code`")
-    intro, _, drawing = tree.partition("\n\n")
-    yield from (intro, "", "```text", textwrap.dedent(drawing), "```", "", "`.code`" + rest)
+    intro, drawing, rest = inspect.cleandoc(errors.__doc__ or "").split("\n\n", 2)
+    yield from (intro, "", "```text", textwrap.dedent(drawing), "```", "", rest)
     kinds = {name for name in fdn.__all__ if _is_error(getattr(fdn, name))}
-    index = messages_in(Path(fdn.__file__).parent, kinds)
     for name in sorted(kinds):
         yield from ("", f"## `{name}`", "", *_docstring(getattr(fdn, name)))
-        messages = [message for message in index if message.error == name]
-        if messages:
-            yield from ("", "| It says | What to do |", "|---|---|")
-            yield from (f"| {_cell(message.text)} | {_cell(message.hint)} |" for message in messages)
 
 
 def _is_error(value: object) -> bool:
     return isinstance(value, type) and issubclass(value, errors.Error)
-
-
-def _cell(text: str) -> str:
-    """Escape text for a Markdown table cell, and keep its code spans."""
-    parts = text.replace("\n", " ").split("`")
-    if len(parts) % 2 == 0:
-        parts = ["'".join(parts)]
-    plain = ["".join(f"\\{char}" if char in "|*_<>" else char for char in part) for part in parts[::2]]
-    code = [f"`{part}`".replace("|", "\\|") for part in parts[1::2]]
-    return "".join(piece for pair in itertools.zip_longest(plain, code, fillvalue="") for piece in pair)
 
 
 # -- facts
