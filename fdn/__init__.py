@@ -70,6 +70,7 @@ if TYPE_CHECKING:
     from fdn.handlers.draining import DrainReport
     from fdn.handlers.services import idempotent
     from fdn.messages.blob import Blob
+    from fdn.messages.codec_registration import register_codec
     from fdn.messages.interceptors import FunctionRun, Incoming, Interceptor, Outgoing
     from fdn.messages.observers import Observer
     from fdn.messages.published import Published
@@ -268,6 +269,7 @@ __all__ = (
     "in_share",
     "keep_trace",
     "option",
+    "register_codec",
     "shared_task",
     "task_stub",
     "trace",
@@ -278,6 +280,7 @@ __version__ = "0.7.0"
 
 # The module of each public name. A name of `__all__` that is missing here comes from `fdn.errors`.
 _DEFINING_MODULES: Final = {
+    "register_codec": "fdn.messages.codec_registration",
     "Add": "fdn.consensus.machine.commands",
     "ActorContext": "fdn.services.actors.context",
     "ActorInfo": "fdn.services.actors.requests",

@@ -11,6 +11,7 @@ import msgpack
 from fdn.client.attachment_decoding import BODY, index_of, insert_attachments, on_ext
 from fdn.client.unpacking import UNDECODABLE, elements, unpack
 from fdn.errors import BadRequest
+from fdn.values.type_notes import is_noted, may_have_notes
 
 __all__ = ("NIL", "Body", "ClientParcel", "Decode", "Run", "plain", "plain_or_none", "with_attachments")
 
@@ -69,6 +70,11 @@ def plain(body: Body) -> Any:
     Raises:
         BadRequest: Python has no value for the body.
     """
+    # A codec needs its attachments before it decodes, and the node's decoder copies less of a large body.
+    if type(body) is not bytes and (may_have_notes(body.packed) if isinstance(body, ClientParcel) else is_noted(body)):
+        from fdn.client.typed import decode_untyped  # loads msgspec, as each noted value does
+
+        return decode_untyped(body)
     try:
         if isinstance(body, ClientParcel):
             return insert_attachments(unpack(body.packed, on_ext), body.attachments)

@@ -20,7 +20,7 @@ from fdn.client.bodies import NIL, Run, plain, with_attachments
 from fdn.client.unpacking import UNDECODABLE, elements, unpack
 from fdn.errors import BadRequest, to_wire
 from fdn.values.argument_notes import Arguments
-from fdn.values.arrays import is_array, plain_integer
+from fdn.values.arrays import plain_integer
 
 __all__ = (
     "INHERITED",
@@ -164,7 +164,8 @@ def encode(value: Any, may_note: Callable[[], bool] | None = None, kind: Any = A
 
             packed = _packed(contiguous(value), may_note, kind, is_result)
         # Each level of nesting takes at least one byte, so a shorter value cannot be too deep.
-        if len(packed) > _DEPTH_MAX and not isinstance(value, (bytes, str)) and not is_array(value):
+        # Text, buffers, arrays and tensors are flat.
+        if len(packed) > _DEPTH_MAX and not isinstance(value, (bytes, str)) and not hasattr(value, "dtype"):
             check_depth(packed)
     except MemoryError:
         raise BadRequest("the body is too large for this process's memory", hint="send it in parts") from None

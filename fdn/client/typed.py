@@ -11,13 +11,23 @@ import msgspec
 
 from fdn.calls.proxy import make_proxy
 from fdn.client.bodies import Body, ClientParcel, Decode
-from fdn.messages.payloads import decode, decoder_for, event_decoder
+from fdn.messages.payloads import PLAIN, decode, decoder_for, event_decoder
 from fdn.registry.match_expressions import parse_match
 from fdn.runtime.membership.view import Member
 from fdn.transports.parcel import Parcel
 from fdn.values.tables import TableTuple
 
-__all__ = ("decode_as", "decode_with", "decoding", "inlined", "make_proxy", "members_of", "node_body", "parse_match")
+__all__ = (
+    "decode_as",
+    "decode_untyped",
+    "decode_with",
+    "decoding",
+    "inlined",
+    "make_proxy",
+    "members_of",
+    "node_body",
+    "parse_match",
+)
 
 
 def decode_as(kind: Any, may_note: Callable[[], bool] | None) -> Decode:
@@ -28,6 +38,11 @@ def decode_as(kind: Any, may_note: Callable[[], bool] | None) -> Decode:
 def decode_with(decoder: "msgspec.msgpack.Decoder[Any]", body: Body) -> Any:
     """Decode a body with a node's decoder, or raise `BadRequest`."""
     return decode(msgspec.Raw(body) if type(body) is bytes else node_body(body), decoder)
+
+
+def decode_untyped(body: Body) -> Any:
+    """Decode a body without a type, as a node does."""
+    return decode_with(PLAIN, body)
 
 
 def decoding(decode_body: Callable[[msgspec.Raw | Parcel], Any]) -> Decode:

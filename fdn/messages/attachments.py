@@ -24,6 +24,7 @@ from fdn.messages.unset_fields import is_model_instance
 from fdn.transports.buffer_ownership import can_change
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, EXT_ARRAY, EXT_BUFFER, Buffer, Parcel, attachment_taker, index_of
 from fdn.values.arrays import is_array, rebuild
+from fdn.values.codecs import Codec, codec_of
 from fdn.values.type_notes import EXT_NOTED
 
 __all__ = ("TooLarge", "contiguous", "encode_hook", "on_ext", "on_ext_writable", "pack", "unpack", "with_own_buffers")
@@ -182,6 +183,8 @@ class _PartExtractor:
         if dataclasses.is_dataclass(value) and not isinstance(value, type):
             names = tuple(field.name for field in dataclasses.fields(value))
             return self._replace_in_fields(value, names, object.__setattr__)
+        if (codec := codec_of(kind)) is not None:
+            return self._replace_in_coded(value, codec)
         return value
 
     def encode_hook(self, value: Any) -> Any:
@@ -191,6 +194,9 @@ class _PartExtractor:
         if is_array(value) or type(value) is array.array:
             return to_encodable(value)  # a large one was extracted earlier, unless there are too many attachments
         return encode_hook(value)
+
+    def _replace_in_coded(self, value: Any, codec: Codec) -> Any:
+        return self.replace_parts(codec.form_of(value))
 
     def _replace_in_items(self, value: Any, items: Iterable[tuple[Any, Any]]) -> Any:
         changed: dict[Any, Any] = {}
@@ -239,6 +245,13 @@ class _BufferCopier(_PartExtractor):
         # The base class returns a changed tuple as a list, so the type is restored.
         copied = super().replace_parts(value)
         return tuple(copied) if type(value) is tuple else copied
+
+    def _replace_in_coded(self, value: Any, codec: Codec) -> Any:
+        try:
+            form = codec.form_of(value)
+        except TypeError:  # the encoding reports it, with the path
+            return value
+        return value if (own := self.replace_parts(form)) is form else codec.value_of(own)
 
 
 def _size(value: Any) -> int:

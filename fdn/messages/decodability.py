@@ -9,10 +9,11 @@ from fdn.messages.blob import Blob
 from fdn.messages.pydantic_models import is_model, is_path, is_pydantic_class
 from fdn.messages.type_descriptions import Constrained, describe, types_in
 from fdn.values.arrays import is_array_type
+from fdn.values.codecs import codec_of
 
 __all__ = ("HINT", "undecodable_class")
 
-HINT: Final = "use plain types, dataclasses, msgspec.Structs or pydantic models"
+HINT: Final = "use plain types, dataclasses, msgspec.Structs or pydantic models, or call fdn.register_codec first"
 _RECEIVED: Final[tuple[object, ...]] = (None, True, 0.0, "", b"", [], {}, datetime.datetime.min)
 
 
@@ -31,6 +32,8 @@ def undecodable_class(kind: Any) -> type | None:
 
 def _is_decoded(kind: Any) -> bool:
     if kind is Blob or is_array_type(kind) or is_model(kind) or is_path(kind) or is_pydantic_class(kind):
+        return True
+    if codec_of(getattr(kind, "__origin__", kind)):
         return True
     try:
         return any(isinstance(value, kind) for value in _RECEIVED)  # such as `object` or `numbers.Number`

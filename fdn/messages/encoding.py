@@ -1,6 +1,6 @@
 """The one mapping from Python values to MessagePack, for nodes and clients.
 
-msgspec encodes most types itself. This module adds arrays, paths, pydantic models and subclasses of plain types.
+msgspec encodes most types itself. This module adds arrays, codecs, paths, pydantic models and plain subclasses.
 """
 
 import array
@@ -17,9 +17,19 @@ from fdn.messages.pydantic_models import dump_model, is_pydantic_class, reveal_s
 from fdn.messages.unset_fields import is_model_instance
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, EXT_ARRAY
 from fdn.values.arrays import copy_array_bytes, describe, is_array, plain_scalar
+from fdn.values.codecs import codec_of
 from fdn.values.unset_marks import UnsetKey
 
-__all__ = ("are_equal", "array_ext", "encode_fields", "encode_inline", "is_lazy_text", "plain_packed", "to_encodable")
+__all__ = (
+    "are_equal",
+    "array_ext",
+    "encode_fields",
+    "encode_inline",
+    "field_to_encodable",
+    "is_lazy_text",
+    "plain_packed",
+    "to_encodable",
+)
 
 # Each function returns the built-in value of a subclass instance, such as Django's `SafeString`.
 _BASES: Final[dict[type, Callable[[Any], Any]]] = {
@@ -46,6 +56,8 @@ def to_encodable(value: Any) -> Any:
         return msgspec.Raw(encode_fields(dump_model(value)))
     if is_array(value):
         return array_ext(value)
+    if (codec := codec_of(type(value))) is not None:
+        return codec.form_of(value)
     if type(value) is array.array:
         return value.tobytes()
     if (scalar := plain_scalar(value)) is not None:
@@ -70,7 +82,9 @@ def _advice(value: Any) -> str:
         return "; send (value.real, value.imag), or a numpy array"
     if isinstance(value, getattr(sys.modules.get("numpy"), "void", ())):
         return "; send value.item(), or a slice of its array"
-    return ""
+    if base := next(filter(codec_of, type(value).__mro__), None):
+        return f"; only its base {base.__name__} has a codec, so register this class too"
+    return "; fdn.register_codec lets a class travel"
 
 
 def is_lazy_text(value: Any) -> bool:
@@ -115,8 +129,12 @@ def array_ext(value: Any, attach: Callable[[memoryview], int] | None = None) -> 
 
 
 def are_equal(one: Any, other: Any) -> bool:
-    """Return whether two values are equal. NaN equals NaN, and arrays are compared by their encodings."""
+    """Return whether two values are equal. NaN equals NaN, and arrays and forms are compared as encoded."""
     try:
+        if (codec := codec_of(type(one))) is not None:  # the class may lack `__eq__`
+            return isinstance(other, codec.cls) and (
+                (one == other) is True or encode_inline(one) == encode_inline(other)
+            )
         return bool(one == other) or ("nan" in repr(one).lower() and repr(one) == repr(other))
     except Exception:  # an array has no truth value
         with contextlib.suppress(Exception):
@@ -124,7 +142,8 @@ def are_equal(one: Any, other: Any) -> bool:
     return False
 
 
-def _field_to_encodable(value: Any) -> Any:
+def field_to_encodable(value: Any) -> Any:
+    """Do `to_encodable` for a part of a model's dump."""
     if type(value) is UnsetKey:
         return msgspec.Raw(value.packed)
     # pydantic writes a subclass of a time, such as a pandas `Timestamp`, as text that keeps its offset.
@@ -135,4 +154,4 @@ def _field_to_encodable(value: Any) -> Any:
 
 
 encode_inline: Final = msgspec.msgpack.Encoder(enc_hook=to_encodable).encode  # returns one buffer, without attachments
-encode_fields: Final = msgspec.msgpack.Encoder(enc_hook=_field_to_encodable).encode
+encode_fields: Final = msgspec.msgpack.Encoder(enc_hook=field_to_encodable).encode

@@ -1,8 +1,11 @@
 """Typed values of the key-value store. They are JSON, except that `bytes` and `str` are stored as they are.
 
+A value with a codec is the object `{"fdn.codec": NAME, "msgpack": BASE64}`, because JSON would lose types of its form.
+
 Each write decodes its own JSON, and is refused unless the value reads back equal; see `fdn.messages.read_back`.
 """
 
+import base64
 import collections
 import contextlib
 import functools
@@ -17,6 +20,7 @@ import msgspec
 from fdn.errors import BadRequest, VersionMismatch
 from fdn.messages.decodability import HINT, undecodable_class
 from fdn.messages.encoding import is_lazy_text
+from fdn.messages.payloads import decoder_for, packed_value
 from fdn.messages.post_decode import completing
 from fdn.messages.pydantic_models import decodable, dump_model, is_model, is_path, load_stored
 from fdn.messages.read_back import ChangedValue, change_of, check_read_back, parts_of
@@ -24,8 +28,10 @@ from fdn.messages.renamed_fields import HINT as FIELD_HINT
 from fdn.messages.renamed_fields import has_defaults, renamed_fields
 from fdn.messages.unset_fields import fields_by_key, is_model_instance
 from fdn.values.arrays import plain_scalar
+from fdn.values.codecs import codec_of
 from fdn.values.imported_modules import clear_after_autoreload
 from fdn.values.raw_values import bytes_of
+from fdn.values.type_notes import always_note
 
 __all__ = ("encode_kv_value", "json_of", "kv_value_decoder", "type_of", "without_marks")
 
@@ -35,6 +41,7 @@ _CODEC_ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError)
 _UNSET: Final = b"\tnull"
 _UNSET_MEMBER: Final = rb'"(?:[^"\\]|\\.)*+":\tnull'
 _UNSET_MEMBERS: Final = re.compile(rb"(?<=\{)(?:%s,?)+|,%s" % (_UNSET_MEMBER, _UNSET_MEMBER))
+_CODEC: Final = "fdn.codec"
 _DEPTH_MAX: Final = 32  # of the path in a refusal
 
 
@@ -193,17 +200,38 @@ def _cached_decoder(kind: Any) -> Callable[[bytes], Any]:
         return bytes if kind is bytes else bytes.decode
     if (foreign := undecodable_class(kind)) is not None:
         raise TypeError(f"fdn cannot decode {foreign!r}")
-    decode = completing(msgspec.json.Decoder(decodable(kind), dec_hook=load_stored)).decode
-    if not has_defaults(kind):
-        return decode
-    return lambda data: decode(_UNSET_MEMBERS.sub(b"", data) if _UNSET in data else data)
+    decode_plain = completing(msgspec.json.Decoder(decodable(kind), dec_hook=load_stored)).decode
+    decode_coded = completing(msgspec.json.Decoder(decodable(kind), dec_hook=_load_coded)).decode
+    omits_unset = has_defaults(kind)
+
+    def decode(data: bytes) -> Any:
+        if omits_unset and _UNSET in data:
+            data = _UNSET_MEMBERS.sub(b"", data)
+        return decode_coded(data) if _CODEC.encode() in data else decode_plain(data)
+
+    return decode
+
+
+def _load_coded(kind: Any, value: Any) -> Any:
+    """Do `load_stored` for JSON that holds values with codecs."""
+    return load_stored(kind, _with_coded(value, kind if codec_of(kind) else Any))
+
+
+def _with_coded(value: Any, kind: Any = Any) -> Any:
+    if type(value) is not dict:
+        return [*map(_with_coded, value)] if type(value) is list else value
+    if _CODEC in value:
+        return decoder_for(kind).decode(msgspec.convert(value.get("msgpack"), bytes))
+    return {key: _with_coded(it) for key, it in value.items()}
 
 
 def _to_encodable(value: Any) -> Any:
-    return dump_model(value, for_json=True) if is_model(type(value)) else _to_scalar(value)
+    return dump_model(value, to_json=_to_scalar) if is_model(type(value)) else _to_scalar(value)
 
 
 def _to_scalar(value: Any) -> Any:
+    if (codec := codec_of(type(value))) is not None:
+        return {_CODEC: codec.name, "msgpack": base64.b64encode(packed_value(value, always_note)).decode()}
     if is_path(type(value)) or is_lazy_text(value):
         return str.__str__(str(value))
     if (scalar := plain_scalar(value)) is None:

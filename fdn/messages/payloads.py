@@ -1,7 +1,7 @@
 """Payloads: from Python values to the body of an envelope and back, typed where the handler is typed.
 
-A payload is anything that MessagePack holds, a dataclass, a `msgspec.Struct`, a pydantic model or a numpy array.
-There is no pickle. Large buffers and arrays in it travel beside the MessagePack (`fdn.messages.attachments`).
+A payload is anything that MessagePack holds, a dataclass, a `msgspec.Struct`, a pydantic model, a numpy array, or a
+value with a codec. There is no pickle. Large buffers and arrays travel beside it (`fdn.messages.attachments`).
 """
 
 import functools
@@ -23,6 +23,7 @@ from fdn.transports.parcel import ATTACHED_BYTES_MIN, Body, Parcel
 from fdn.transports.wire.envelope import NIL, Envelope
 from fdn.values import annotations
 from fdn.values.argument_notes import Arguments
+from fdn.values.codecs import known_forms
 from fdn.values.imported_modules import clear_after_autoreload
 from fdn.values.type_notes import always_note, with_note
 
@@ -106,14 +107,18 @@ def encode_value(value: Any, may_note: Callable[[], bool], kind: Any = Any, is_r
         return msgspec.Raw(value.noted(body, may_note))
     if (describe := describer_of(cls, kind is Any or kind is cls)) is None:
         return encode(value)
+    outer = known_forms.set(forms := {})
     try:
-        note = describe(value, ANYTHING if kind is Any else expectation_of(kind))
-    except _UNENCODABLE as error:
-        if not (is_result and isinstance(error, Unfit)):
-            raise _unsendable(value, error) from error
-        note = error.note
-    body = encode(value)
-    if note is None or not may_note():
+        try:
+            note = describe(value, ANYTHING if kind is Any else expectation_of(kind))
+        except _UNENCODABLE as error:
+            if not (is_result and isinstance(error, Unfit)):
+                raise _unsendable(value, error) from error
+            note = error.note
+        body = encode(value)
+    finally:
+        known_forms.reset(outer)
+    if note is None or not _may_note(may_note, forms):
         return body
     if type(body) is Parcel:
         return Parcel(msgspec.Raw(with_note(body.body, note)), body.attachments)
@@ -127,9 +132,27 @@ def packed_value(value: object, may_note: Callable[[], bool], kind: Any = Any, i
         TypeError, ValueError, OverflowError, RecursionError: The value cannot be encoded, or cannot arrive equal.
     """
     cls: Any = type(value)
-    note = describer_of(cls, kind is Any or kind is cls) and note_of(value, kind, is_result)
-    packed = encode_inline(value)
-    return packed if note is None or not may_note() else with_note(packed, note)
+    if describer_of(cls, kind is Any or kind is cls) is None:
+        return encode_inline(value)
+    outer = known_forms.set(forms := {})
+    try:
+        note = note_of(value, kind, is_result)
+        packed = encode_inline(value)
+    finally:
+        known_forms.reset(outer)
+    return packed if note is None or not _may_note(may_note, forms) else with_note(packed, note)
+
+
+def _may_note(may_note: Callable[[], bool], forms: dict[int, tuple[Any, Any]]) -> bool:
+    """Return whether to write a note. Refuse a value with a codec, if its receiver would get the bare form."""
+    if may_note():
+        return True
+    for value, _ in forms.values():
+        raise BadRequest(
+            f"a {type(value).__name__} cannot be sent before the cluster has confirmed this version",
+            hint="finish the upgrade; `fdn upgrade status` shows what is missing",
+        )
+    return False
 
 
 def _encode_parts(value: object) -> Any:

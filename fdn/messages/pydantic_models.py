@@ -36,6 +36,7 @@ from fdn.messages.unset_fields import (
     with_sent_fields_set,
     without_defaults,
 )
+from fdn.values.codecs import codec_of
 from fdn.values.imported_modules import clear_after_autoreload
 from fdn.values.redaction import redacted
 from fdn.values.unset_marks import MAPS, SCALARS, UnsetKey
@@ -198,15 +199,16 @@ def loaded_by(load: Callable[[Any], Any]) -> Any:
     return _AcceptsAll("value", (_Loaded,), {"load": staticmethod(load)})
 
 
-def dump_model(model: Any, *, for_json: bool = False) -> Any:
+def dump_model(model: Any, *, to_json: Callable[[Any], Any] | None = None) -> Any:
     """Return the fields of a model as values that msgspec encodes. Secrets are revealed, or the receiver gets stars.
 
-    In MessagePack, the secrets and the keys of the unset fields are marked.
+    In MessagePack, the secrets and the keys of the unset fields are marked. With `to_json`, the fields are JSON's
+    values, and that function converts those that pydantic does not know.
 
     Raises:
         ValueError: A serializer of the model has failed.
     """
-    if not for_json:
+    if to_json is None:
         if (plan := plan_of(model.__class__)).is_transparent and plan.serializer is model.__pydantic_serializer__:
             try:
                 return _own_fields(model, plan.classes)
@@ -214,7 +216,7 @@ def dump_model(model: Any, *, for_json: bool = False) -> Any:
                 pass
         return reveal_secrets(model_dump(model), model, True)
     return sys.modules["pydantic_core"].to_jsonable_python(
-        reveal_secrets(model_dump(model)), bytes_mode=model.model_config.get("ser_json_bytes", "utf8")
+        reveal_secrets(model_dump(model)), bytes_mode=model.model_config.get("ser_json_bytes", "utf8"), fallback=to_json
     )
 
 
@@ -270,6 +272,9 @@ def load_model(kind: Any, value: Any) -> Any:
         return msgspec.convert(
             value, types.GenericAlias(list, kind.__args__), builtin_types=BUILTINS, dec_hook=load_marked
         )
+    # A form comes without its note from JSON, from a bridge and from other languages.
+    if (codec := codec_of(typing.get_origin(kind) or kind)) is not None and not isinstance(value, codec.cls):
+        return codec.value_of(value)
     return kind(value) if type(value) is str and is_path(kind) else value
 
 

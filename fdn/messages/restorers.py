@@ -19,6 +19,7 @@ from msgspec.structs import force_setattr
 from fdn.messages.encoding import encode_inline
 from fdn.messages.expectations import ANYTHING, Expectation, Unfit, class_of, fields_of, has_post_init
 from fdn.messages.pydantic_models import is_pydantic_dataclass
+from fdn.values.codecs import PROTOBUF, TENSOR, codec_named, codec_of
 from fdn.values.type_notes import SHARED_NOTE_BYTES_MAX, Note, NoteKind, TextKind, read_note, with_note
 
 __all__ = ("NoteReader", "Reading", "Restorer", "read_noted")
@@ -132,6 +133,8 @@ def _restorer(note: Note, expected: Expectation, context: _Context) -> Restorer 
             return _places_restorer(dict(zip(details[::2], details[1::2], strict=True)), expected, context)
         case NoteKind.ENTRIES:
             return _entries_restorer(*details, expected, context)  # type: ignore[call-arg]
+        case NoteKind.CODED:
+            return _coded_restorer(inner_note, details[0], expected, context)
         case NoteKind.SUBCLASS if not context.selects:
             _refuse_base(details[0], details[1:], expected)
         case NoteKind.CONSTRUCTED:
@@ -161,6 +164,26 @@ def _text_restorer(cls: Any, expected: Expectation) -> Restorer | None:
     if cls is None or not _is_left_open(cls, expected):
         return None
     return cls if cls is decimal.Decimal or issubclass(cls, pathlib.PurePath) else lambda it: msgspec.convert(it, cls)
+
+
+def _coded_restorer(note: Note, name: str, expected: Expectation, context: _Context) -> Restorer | None:
+    """Return the restorer of a codec's form. An annotation without a codec, such as `bytes`, gets the form itself."""
+    annotated = [*filter(None, map(codec_of, expected.classes))]
+    if not (annotated or expected.is_open):
+        return _restorer(note, expected, context)
+    inner = _restorer(note, ANYTHING, context)
+
+    def restore(form: Any) -> Any:
+        # The lookup waits for a value, because a program may register a codec at any time.
+        codec = next((it for it in annotated if it.name == name), None) or codec_named(name)
+        if codec is None:
+            remedy = "import its class" if name.startswith((TENSOR, PROTOBUF)) else "call fdn.register_codec"
+            raise ValueError(f"the receiver has no codec {name!r:.140}; {remedy} in that program")
+        if annotated and not (expected.is_open or any(issubclass(codec.cls, it.cls) for it in annotated)):
+            raise ValueError(f"expected a value of the codec {annotated[0].name}, got one of {name!r:.140}")
+        return codec.value_of(inner(form) if inner else form)
+
+    return restore
 
 
 def _zone_setter(note: Note, expected: Expectation) -> Restorer | None:

@@ -27,6 +27,7 @@ from fdn.messages.expectations import (
 )
 from fdn.messages.pydantic_models import is_model, is_pydantic_dataclass, model_dump, plan_of
 from fdn.values.arrays import plain_scalar
+from fdn.values.codecs import Codec, codec_of
 from fdn.values.imported_modules import clear_after_autoreload
 from fdn.values.type_notes import Note, NoteKind, TextKind
 from fdn.values.unset_marks import MAPS, SCALARS
@@ -91,6 +92,8 @@ def describer_of(cls: Any, is_open: bool) -> _Describer | None:
         return _describe_set
     if is_record(cls):
         return _record_describer(cls, is_open)
+    if (codec := codec_of(cls)) is not None:
+        return functools.partial(_describe_coded, codec)
     if hasattr(cls, "dtype") or hasattr(cls, "to_numpy"):
         return lambda value, expected: _note_of(plain_scalar(value), ANYTHING)
     if issubclass(cls, datetime.datetime):
@@ -99,6 +102,14 @@ def describer_of(cls: Any, is_open: bool) -> _Describer | None:
         return lambda value, expected: TextKind.SECRET
     text = next((note for base, note in _TEXTS.items() if issubclass(cls, base)), None)
     return (lambda value, expected: text) if text else None
+
+
+def _describe_coded(codec: Codec, value: Any, expected: Expectation) -> Note:
+    try:
+        form = codec.form_of(value)
+    except TypeError as error:
+        raise Unfit(str(error), "convert the value before you send it") from error
+    return NoteKind.CODED, _note_of(form, ANYTHING), codec.name
 
 
 def _describe_datetime(value: datetime.datetime, expected: Expectation) -> Note:

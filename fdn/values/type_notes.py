@@ -77,6 +77,7 @@ class NoteKind:
     ARGUMENTS: Final = 25  # (kind, the payload's note, its form, the names of parameters): see `argument_notes`
     VALIDATED: Final = 26  # (kind, the value's note, the outcome); see `fdn.messages.validated_input`
     CONSTRUCTED: Final = 27  # (kind, the note of a pydantic dataclass, the names of its classes): it is validated
+    CODED: Final = 28  # (kind, the note of a value's form, the name of its codec); see `fdn.values.codecs`
 
 
 def never_note() -> bool:

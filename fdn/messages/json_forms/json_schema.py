@@ -21,6 +21,7 @@ from fdn.messages.pydantic_models import is_model, is_path, is_pydantic_class, i
 from fdn.messages.type_descriptions import Constrained, RecordType, alias_paths, describe, is_union, types_in, unwrapped
 from fdn.values import annotations
 from fdn.values.arrays import is_array_type
+from fdn.values.codecs import PROTOBUF, TENSOR, codec_of
 
 __all__ = ("REF", "Schema", "TypeDescriber", "referenced_definitions", "references", "rename_references", "summary_of")
 
@@ -224,12 +225,14 @@ class _SchemaWriter:
                 )
                 values = self.schema(kind.value_type)
                 return {"type": "object", "additionalProperties": values, **keys, **_lengths(kind, "Properties")}
+            case kinds.CustomType() if codec := codec_of(getattr(kind.cls, "__origin__", kind.cls)):
+                return _form_schema(codec.name) | {"x-codec": codec.name}
             case kinds.CustomType() if is_model(kind.cls) or is_pydantic_class(kind.cls):
                 return self._by_pydantic(getattr(kind.cls, "original", kind.cls))
             case kinds.CustomType() if is_path(kind.cls):
                 return {"type": "string"}
             case kinds.CustomType() if is_array_type(getattr(kind.cls, "__origin__", kind.cls)):
-                return {"type": "array", "items": {}, "x-array": True}
+                return _array()
         return self._named(kind) if isinstance(kind, kinds.EnumType | RecordType) else {}
 
     def _by_pydantic(self, annotation: Any) -> Schema:
@@ -294,6 +297,17 @@ def _lengths(kind: kinds.Type, noun: str) -> Schema:
     """Return a type's length limits as keywords. `noun` is `Length`, `Items` or `Properties`, as in `minItems`."""
     limits = {f"{end}{noun}": getattr(kind, f"{end}_length", None) for end in ("min", "max")}
     return {key: it for key, it in limits.items() if it is not None}
+
+
+def _array() -> Schema:
+    return {"type": "array", "items": {}, "x-array": True}
+
+
+def _form_schema(codec: str) -> Schema:
+    """Return the schema of a codec's forms. Only those of the built-in codecs are known."""
+    if codec.startswith(PROTOBUF):
+        return scalar_schemas.bytes_of(None, None)
+    return _array() if codec == TENSOR else {}
 
 
 def _tuple(items: list[Schema], required: int, *, is_closed: bool = True) -> Schema:

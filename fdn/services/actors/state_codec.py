@@ -31,12 +31,13 @@ from fdn.errors import BadRequest, Corrupt, VersionMismatch
 from fdn.messages import type_descriptions
 from fdn.messages.attachments import on_ext, on_ext_writable
 from fdn.messages.decodability import undecodable_class
-from fdn.messages.encoding import to_encodable
-from fdn.messages.payloads import DECODE_ERRORS, PLAIN, decoder_for
+from fdn.messages.encoding import field_to_encodable, to_encodable
+from fdn.messages.payloads import DECODE_ERRORS, PLAIN, decoder_for, packed_value
 from fdn.messages.post_decode import completing
-from fdn.messages.pydantic_models import adapter_of, decodable, is_model, load_stored, schemas_in
+from fdn.messages.pydantic_models import adapter_of, decodable, dump_model, is_model, load_stored, schemas_in
 from fdn.messages.read_back import ChangedValue
 from fdn.messages.renamed_fields import renamed_fields
+from fdn.messages.unset_fields import is_model_instance
 from fdn.migrations.actors import are_notes_outdated
 from fdn.services.actors.messages import pack
 from fdn.services.actors.state_parts import has_exact_types, is_plain_type, peculiarities, shared_places
@@ -50,7 +51,9 @@ from fdn.services.actors.type_notes import (
     restore,
 )
 from fdn.values.annotations import hints_of
+from fdn.values.codecs import codec_of
 from fdn.values.exception_reports import summary_of
+from fdn.values.type_notes import always_note
 from fdn.values.unset_marks import with_unset_keys
 
 __all__ = ("LoadedState", "StateCodec", "read_notes")
@@ -396,7 +399,15 @@ def _origin(kind: Any) -> Any:
 
 
 def _to_encodable(value: Any) -> Any:
+    if codec_of(type(value)):
+        return msgspec.Raw(packed_value(value, always_note))
+    if is_model_instance(value):
+        return msgspec.Raw(_encode_fields(dump_model(value)))
     return [*value] if isinstance(value, collections.deque) else to_encodable(value)
+
+
+def _field_to_encodable(value: Any) -> Any:
+    return _to_encodable(value) if codec_of(type(value)) else field_to_encodable(value)
 
 
 def _pack(value: Any, actor: str) -> bytes:
@@ -408,4 +419,5 @@ def _pack(value: Any, actor: str) -> bytes:
 
 _description: Final = functools.lru_cache(maxsize=1024)(type_descriptions.describe)
 _encode: Final = msgspec.msgpack.Encoder(enc_hook=_to_encodable).encode
+_encode_fields: Final = msgspec.msgpack.Encoder(enc_hook=_field_to_encodable).encode
 _decode_notes: Final = msgspec.msgpack.Decoder(StateNotes, ext_hook=on_ext).decode

@@ -13,8 +13,12 @@ from typing import Any, Final, NamedTuple
 import msgspec
 import msgspec.inspect
 
+from fdn.messages.payloads import packed_value
 from fdn.messages.read_back import is_record
+from fdn.services.actors.type_notes import decode_writable
 from fdn.values.arrays import is_array, is_array_type
+from fdn.values.codecs import codec_of
+from fdn.values.type_notes import always_note
 from fdn.values.unset_marks import MAPS, SCALARS
 
 __all__ = (
@@ -121,6 +125,8 @@ def own_copy(value: Any, copies: dict[int, Any], originals: Snapshot) -> Any:
     """
     if id(value) in copies:
         return copies[id(value)]
+    if codec_of(type(value)):
+        return copies.setdefault(id(value), decode_writable(packed_value(value, always_note)))
     if type(value) in SCALARS or (content := content_of(value)) is None:
         return value
     made = copies[id(value)] = copy.copy(value) if _is_mutable(value) else value

@@ -35,6 +35,7 @@ from fdn.messages.type_descriptions import bare_type, type_at
 from fdn.messages.unset_fields import is_model_instance
 from fdn.services.actors.messages import pack
 from fdn.values.arrays import is_array
+from fdn.values.codecs import codec_of
 from fdn.values.unset_marks import MAPS, SCALARS, copy_marks
 
 __all__ = ("SCALARS", "EqualEnum", "TypeNote", "decode_writable", "describe", "drop_outdated", "restore")
@@ -132,6 +133,9 @@ def describe(value: Any, copy: Any, path: str, losses: _Losses) -> TypeNote | No
         return TypeNote(_NAMES[kind])
     if kind is bytearray and type(copy) is bytes:
         return TypeNote(_NAMES[kind])
+    if (codec := codec_of(kind)) is not None and isinstance(copy, codec.cls):
+        _require(are_equal(value, copy), path)
+        return None
     if isinstance(value, MAPS) and isinstance(copy, MAPS):
         note = _describe_mapping(value, copy, path, losses)
     elif isinstance(value, _SEQUENCES) and isinstance(copy, _SEQUENCES):

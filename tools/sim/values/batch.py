@@ -29,10 +29,10 @@ def source_of(seed: int) -> str:
     return f"{drawer.source}T = {annotation}\n"
 
 
-def play_carriers(seeds: range, reached: collections.Counter[str]) -> list[ValueFault]:
+def play_carriers(seeds: range, reached: collections.Counter[str], *, uses_libraries: bool = False) -> list[ValueFault]:
     """Return the faults of these seeds. Count in `reached` the features, ends and outcomes that they have reached."""
     parties = {it: Party(it) for it in CLASSES}
-    planned = [it for seed in seeds for it in _plan(seed, parties, reached)]
+    planned = [it for seed in seeds for it in _plan(seed, parties, reached, uses_libraries)]
     asyncio.run(_play(parties, planned))
     for seed in seeds:
         del sys.modules[f"carried_{seed}"]
@@ -43,8 +43,10 @@ def play_carriers(seeds: range, reached: collections.Counter[str]) -> list[Value
     return [fault for trip in trips if (fault := trip.verdict()) is not None]
 
 
-def _plan(seed: int, parties: dict[str, Party], reached: collections.Counter[str]) -> list[tuple[Trip, Send]]:
-    drawer = Drawer(seed)
+def _plan(
+    seed: int, parties: dict[str, Party], reached: collections.Counter[str], uses_libraries: bool
+) -> list[tuple[Trip, Send]]:
+    drawer = Drawer(seed, uses_libraries=uses_libraries)
     shape = drawer.shape()
     reached.update(drawer.used)
     module = sys.modules[f"carried_{seed}"] = types.ModuleType(f"carried_{seed}")

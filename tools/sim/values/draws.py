@@ -1,4 +1,4 @@
-"""Draws the annotations and values that travel between Python programs, as source text. It uses nothing of fdn."""
+"""Draws the annotations and values that travel between Python programs, as source text. Only that text uses fdn."""
 
 import random
 from collections.abc import Callable
@@ -9,9 +9,9 @@ __all__ = ("FEATURES", "LARGE", "Drawer", "Shape")
 _RECORDS: Final = ("Struct", "dataclass", "TypedDict", "NamedTuple", "BaseModel")
 _CONTAINERS: Final = ("sequence", "fixed_tuple", "any_set", "mapping", "optional", "tagged")
 _OPTIONS: Final = ("Any", "Enum", "subclass", "hook", "renamed", "array_like", "none_for_default", "frozen_member")
-FEATURES: Final = (*_RECORDS, *_CONTAINERS, *_OPTIONS)
+FEATURES: Final = (*_RECORDS, *_CONTAINERS, *_OPTIONS, "codec")
 _HEAD: Final = """\
-import dataclasses, enum, itertools, msgspec, pydantic
+import dataclasses, enum, fdn, itertools, msgspec, pydantic
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from pathlib import Path
@@ -20,6 +20,7 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 from typing_extensions import TypedDict
 numbers = itertools.count(1)
+class Model(pydantic.BaseModel, arbitrary_types_allowed=True): ...
 """
 _LEAVES: Final = {
     "str": ("''", "'tea'", "'19.90'", "'2030-01-31'", "'Gr\\xf6\\xdfe \\U0001f600'"),
@@ -51,6 +52,33 @@ _LEAVES: Final = {
     ),
     "Path": ("Path('/srv/a b.txt')", "Path('.')", "Path('../gr\\xf6\\xdfe')"),
 }
+_LIBRARY_HEAD: Final = """\
+import torch
+from google.protobuf.descriptor_pb2 import FileDescriptorProto
+from google.protobuf.wrappers_pb2 import BytesValue
+"""
+_LIBRARY_LEAVES: Final = {  # the last value of each is large
+    "torch.Tensor": (
+        "torch.tensor(7)",
+        "torch.empty(0, 3)",
+        "torch.tensor([0.5, float('nan')], requires_grad=True)",
+        "torch.arange(6).reshape(2, 3).t().to(torch.bfloat16)",
+        "torch.arange(9.0)[::2]",
+        "torch.arange(35_000.0).reshape(100, 350).to(torch.bfloat16)",
+    ),
+    "FileDescriptorProto": (
+        "FileDescriptorProto(message_type=[{'name': 'B'}])",
+        "FileDescriptorProto(name='a' * 70_000)",
+    ),
+    "BytesValue": ("BytesValue()", "BytesValue(value=b'\\xff')", "BytesValue(value=bytes(70_000))"),
+}
+_CODED: Final = """\
+class {name}:
+    def __init__(self, content): self.content = content
+    {equality}
+fdn.register_codec({name}, f'{{__name__}}.{name}', encode=lambda it: {form}, decode=lambda it: {name}({content}))
+"""
+_FORMS: Final = (("it.content", "it"), ("(1, it.content)", "it[1]"), ("{'of': it.content}", "it['of']"))
 _LEAF_NAMES: Final = (*_LEAVES, "Decimal", "datetime", "datetime")
 _KEY_NAMES: Final = tuple(it for it in _LEAF_NAMES if it not in ("float", "bool"))
 LARGE: Final = "bytes(70_000)"  # beyond the size from which a payload travels in other frames
@@ -62,7 +90,7 @@ _HEADERS: Final = {
     "NamedTuple": "class {name}(NamedTuple):",
     "BaseModel": "class {name}({base}{options}):",
 }
-_BASES: Final = {"Struct": "msgspec.Struct", "BaseModel": "pydantic.BaseModel"}
+_BASES: Final = {"Struct": "msgspec.Struct", "BaseModel": "Model"}
 # Each hook belongs to the field `stamp`. A class with `is_unstable` changes that field at each run of its hook.
 _UNSTABLE: Final = "def is_unstable(self): ..."
 _POST_INITS: Final = (
@@ -97,7 +125,7 @@ class Shape(NamedTuple):
 
 
 class Drawer:
-    """Draws from one seed, with a random subset of the features.
+    """Draws from one seed, with a random subset of the features. `uses_libraries` adds tensors and Protobuf messages.
 
     Attributes:
         source: The module that defines the drawn classes.
@@ -105,9 +133,10 @@ class Drawer:
         may_be_large: Set it to make the next drawn `bytes` large. That draw clears it.
     """
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, *, uses_libraries: bool = False) -> None:
         self.rng = random.Random(f"carriers {seed}")
-        self.source = _HEAD
+        self.source = _HEAD + (_LIBRARY_HEAD if uses_libraries else "")
+        self._uses_libraries = uses_libraries
         self.used: set[str] = set()
         self.may_be_large = False
         self._features = [it for it in FEATURES if self.rng.random() < 0.55]
@@ -120,6 +149,10 @@ class Drawer:
         choices = [it for it in (*_RECORDS, *_CONTAINERS) if it in self._features]
         choices = [it for it in choices if not (in_model and it in ("Struct", "tagged"))]
         if not choices or self.rng.random() >= depth * 0.3:
+            if self._uses_libraries:
+                return self._library_leaf()
+            if self._uses("codec", 0.3):
+                return self._coded()
             return self._enum() if self._uses("Enum", 0.2) else self._leaf(_LEAF_NAMES)
         self.used.add(kind := self.rng.choice(choices))
         if kind in _RECORDS:
@@ -149,6 +182,25 @@ class Drawer:
             return self.rng.choice(_LEAVES[name])
 
         return Shape(name, draw)
+
+    def _library_leaf(self) -> Shape:
+        name = self.rng.choice([*_LIBRARY_LEAVES, "torch.Tensor"])
+        *small, large = _LIBRARY_LEAVES[name]
+
+        def draw() -> str:
+            is_large, self.may_be_large = self.may_be_large, False
+            return large if is_large else self.rng.choice(small)
+
+        return Shape(name, draw)
+
+    def _coded(self) -> Shape:
+        """Draw a registered class. Its form holds a leaf, or a value of another such class."""
+        item = self._coded() if self.rng.random() < 0.2 else self._leaf(_LEAF_NAMES)
+        name = self._name("Coded")
+        form, content = self.rng.choice(_FORMS)
+        equality = self.rng.choice(("", "def __eq__(self, other): return vars(self) == getattr(other, '__dict__', 0)"))
+        self.source += _CODED.format(name=name, equality=equality, form=form, content=content)
+        return Shape(name, lambda: f"{name}({item.draw()})")
 
     def _enum(self) -> Shape:
         name = self._name("Size")

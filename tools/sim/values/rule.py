@@ -68,6 +68,10 @@ def exact(value: Any) -> Form:
     name = type(value).__name__
     if is_record(value):
         return Form(name, parts=tuple(Form(it, parts=(exact(getattr(value, it)),)) for it in _fields(type(value))))
+    if name.startswith("Coded"):
+        return Form(name, parts=(exact(value.content),))
+    if name == "Tensor":
+        return Form(name, f"{value.dtype} {value.shape} {value.tolist()}")
     if isinstance(value, dict):
         return _mapping(name, ((exact(key), exact(it)) for key, it in value.items()))
     if isinstance(value, list | tuple):

@@ -125,3 +125,5 @@ def _damage(value: Any) -> None:
             _damage(item)
     if isinstance(value, dict | list | set):
         value.clear()
+    elif hasattr(value, "zero_"):  # a tensor
+        value.zero_()
