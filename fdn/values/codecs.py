@@ -75,9 +75,8 @@ def codec_of(cls: Any) -> Codec | None:
         from fdn.values.tensors import tensor_form, tensor_of
 
         codec = _by_class[cls] = Codec(TENSOR, torch.Tensor, tensor_form, tensor_of)
-    elif (protobuf := imported("google.protobuf.message")) is not None and issubclass(cls, protobuf.Message):
-        if (descriptor := getattr(cls, "DESCRIPTOR", None)) is not None:  # the base class has none
-            codec = _by_class[cls] = Codec(PROTOBUF + descriptor.full_name, cls, _serialized, cls.FromString)
+    elif _is_protobuf(cls):
+        codec = _by_class[cls] = Codec(PROTOBUF + cls.DESCRIPTOR.full_name, cls, _serialized, cls.FromString)  # type: ignore[attr-defined]
     return codec
 
 
@@ -95,6 +94,11 @@ def codec_named(name: str) -> Codec | None:
         except KeyError:
             return None
     return None
+
+
+def _is_protobuf(cls: Any) -> bool:
+    base = getattr(imported("google.protobuf.message"), "Message", ())
+    return issubclass(cls, base) and cls.DESCRIPTOR is not None  # the base class describes no message
 
 
 def _serialized(message: Any) -> bytes:

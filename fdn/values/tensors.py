@@ -12,8 +12,10 @@ import numpy
 __all__ = ("tensor_form", "tensor_of")
 
 _NUMPY_DTYPES: Final = frozenset(
-    ("bool", "float16", "float32", "float64", "complex64", "complex128")
-    + tuple(f"{sign}int{bits}" for sign in ("", "u") for bits in (8, 16, 32, 64))
+    (
+        *("bool", "float16", "float32", "float64", "complex64", "complex128"),
+        *("int8", "int16", "int32", "int64", "uint8", "uint16", "uint32", "uint64"),
+    )
 )
 
 

@@ -21,6 +21,7 @@ __all__ = (
     "PROGRAMS",
     "SCHEMATHESIS",
     "SCRIPTS",
+    "TORCH",
     "TYPESCRIPT_FOLDER",
     "WAGTAIL",
     "ensure",
@@ -50,6 +51,7 @@ KMOCK: Final = _OWN / "kmock"  # not in .venv itself: it brings a pytest plugin 
 WAGTAIL: Final = _OWN / "wagtail"  # with a Django of its own; its long test installs it
 OPENAPI_CLIENT: Final = _OWN / "openapi_python_client"  # with a ruff of its own
 SCHEMATHESIS: Final = _OWN / "schemathesis"  # with a pytest plugin; its long test installs it
+TORCH: Final = _OWN / "torch"  # 6 GB, and transformers wants an older tokenizers; its tests install it
 _LONG_ONLY: Final = "mysqld"  # its long test installs it
 _LIBRARIES: Final = {
     "openapi_python_client": "openapi-python-client==0.29.1",
@@ -57,6 +59,7 @@ _LIBRARIES: Final = {
     "ipykernel": "ipykernel==7.4.0",
     "PySide6": "PySide6-Essentials==6.12.0",
     "streamlit": "streamlit==1.67.0",
+    "torch": "torch==2.16.0 transformers==5.27.1",
     "uvicorn": "uvicorn==0.54.0",
     "schemathesis": "schemathesis==4.32.5",
     "wagtail": "wagtail==8.1.1",
@@ -205,7 +208,7 @@ def ensure_library(name: str, root: Path) -> str:
     """Install a library into its own folder if it is missing. Return why it is still missing, or an empty text."""
     if missing_library(name, root):
         install = [sys.executable, "-m", "pip", "install", "--no-compile", "--target", str(root / _OWN / name)]
-        run_quietly(name, [*install, _LIBRARIES[name]], root)
+        run_quietly(name, [*install, *_LIBRARIES[name].split()], root)
     return missing_library(name, root)
 
 
@@ -280,7 +283,7 @@ def _ensure_programs(root: Path, lacking: dict[str, Program]) -> dict[str, str]:
         ensure_program(name, root)
     usual = [name for name in PROGRAMS if name != _LONG_ONLY or program(name, root)]
     states = {name: _outcome(missing_program(name, root)) if name in lacking else "found" for name in usual}
-    for name in (it for it in _LIBRARIES if it not in (WAGTAIL.name, SCHEMATHESIS.name)):
+    for name in (it for it in _LIBRARIES if it not in (WAGTAIL.name, SCHEMATHESIS.name, TORCH.name)):
         states[name] = _outcome(ensure_library(name, root)) if missing_library(name, root) else "found"
     return states
 

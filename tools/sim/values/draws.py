@@ -52,6 +52,7 @@ _LEAVES: Final = {
     ),
     "Path": ("Path('/srv/a b.txt')", "Path('.')", "Path('../gr\\xf6\\xdfe')"),
 }
+LARGE: Final = "bytes(70_000)"  # beyond the size from which a payload travels in other frames
 _LIBRARY_HEAD: Final = """\
 import torch
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
@@ -64,13 +65,13 @@ _LIBRARY_LEAVES: Final = {  # the last value of each is large
         "torch.tensor([0.5, float('nan')], requires_grad=True)",
         "torch.arange(6).reshape(2, 3).t().to(torch.bfloat16)",
         "torch.arange(9.0)[::2]",
-        "torch.arange(35_000.0).reshape(100, 350).to(torch.bfloat16)",
+        f"torch.arange(len({LARGE}) / 2).reshape(100, 350).to(torch.bfloat16)",
     ),
     "FileDescriptorProto": (
         "FileDescriptorProto(message_type=[{'name': 'B'}])",
-        "FileDescriptorProto(name='a' * 70_000)",
+        f"FileDescriptorProto(name={LARGE}.decode())",
     ),
-    "BytesValue": ("BytesValue()", "BytesValue(value=b'\\xff')", "BytesValue(value=bytes(70_000))"),
+    "BytesValue": ("BytesValue()", "BytesValue(value=b'\\xff')", f"BytesValue(value={LARGE})"),
 }
 _CODED: Final = """\
 class {name}:
@@ -81,7 +82,6 @@ fdn.register_codec({name}, f'{{__name__}}.{name}', encode=lambda it: {form}, dec
 _FORMS: Final = (("it.content", "it"), ("(1, it.content)", "it[1]"), ("{'of': it.content}", "it['of']"))
 _LEAF_NAMES: Final = (*_LEAVES, "Decimal", "datetime", "datetime")
 _KEY_NAMES: Final = tuple(it for it in _LEAF_NAMES if it not in ("float", "bool"))
-LARGE: Final = "bytes(70_000)"  # beyond the size from which a payload travels in other frames
 _WORDS: Final = ("total", "owner", "due", "lines", "extra")
 _HEADERS: Final = {
     "Struct": "class {name}({base}{options}):",
