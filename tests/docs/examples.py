@@ -35,7 +35,7 @@ class Example:
     With `python`, the interpreter of another environment, the example does not see the checkout's packages.
     """
 
-    def __init__(self, name: str, folder: Path, *options: str, python: Path | None = None) -> None:
+    def __init__(self, name: str, folder: Path, *options: str, python: Path | None = None, **variables: str) -> None:
         base_port = free_port(PORTS)
         self.url = f"http://127.0.0.1:{base_port + 20}"
         self.folder = folder / "docs/examples" / name
@@ -57,6 +57,7 @@ class Example:
             "FDN_CALLS__TIMEOUT_S": "60",  # for a busy machine
             "TMPDIR": str(self._temporary),
             "PYTHONPATH": str(folder if python else ROOT),
+            **variables,
         }
         self._runner = launch(
             [*_IGNORING_CTRL_C, python or sys.executable, *command.split()[1:], *options],
@@ -91,10 +92,13 @@ class Example:
         (folder,) = self._temporary.glob("fdn-example-*")
         return folder
 
+    def send_signal(self, name: str, number: int) -> None:
+        os.kill(self._pids()[name], number)
+
     def kill(self, name: str) -> None:
         """Kill a command of the Procfile. `expect` goes on behind the report of its death."""
         self.skip()
-        os.kill(self._pids()[name], signal.SIGKILL)
+        self.send_signal(name, signal.SIGKILL)
         self.expect(rf" {name} \| was killed")
 
     @contextlib.contextmanager
