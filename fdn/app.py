@@ -72,6 +72,7 @@ class App(AppContents, AppDecorators):
         name: The app's name.
         services: The declared services.
         subscriptions: The declared subscriptions.
+        publications: The events that the app declares with `publishes`.
         streams: The declared durable streams, by name.
         timers: The declared timers.
         tasks: The declared tasks, by name.
@@ -245,6 +246,37 @@ class App(AppContents, AppDecorators):
             return handler
 
         return declare
+
+    def publishes(self, pattern: str, payload: object) -> None:
+        """Declare the type of the events that this app publishes on a subject or pattern.
+
+        ```python
+        app.publishes("orders.*.created", Order)
+        ```
+
+        A node or client with this app then checks each event that it publishes on these subjects, after its
+        interceptors. If a subscriber with this annotation would refuse the payload, `publish` raises `BadRequest` with
+        the value's path, and sends nothing. An instance of a declared pydantic model or array class passes unread.
+
+        `fdn schema` writes the type, and `fdn code breaks` compares it. Other subjects stay unchecked.
+
+        Args:
+            pattern: A subject, or a pattern with `*` and `>`.
+            payload: Any annotation that a subscriber's parameter may have, such as a class or a union. None declares an
+                event without a payload.
+
+        Raises:
+            ConfigError: The pattern or the type is invalid, or a subject of the pattern already has another type.
+        """
+        from fdn.events.publications import DeclaredPublication, refuse_conflicts  # many apps declare no event
+
+        if not isinstance(pattern, str):
+            raise ConfigError(f"App.publishes({pattern!r}): expected a string", hint='such as publishes("a.*", Order)')
+        new = DeclaredPublication(valid_subscription(pattern), payload, sys._getframemodulename(1) or "__main__")
+        self._check_unused(f"the event {pattern}")
+        others = [it for it in self.publications if not is_redefinition(it.kind, new.kind) or it.pattern != pattern]
+        refuse_conflicts(others, new)
+        self.publications[:] = [*(it for it in others if it.pattern != pattern), new]
 
     def stream(
         self,

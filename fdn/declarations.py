@@ -25,6 +25,7 @@ from fdn.settings.streams import StreamSettings
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
+    from fdn.events.publications import DeclaredPublication, PayloadCheck
     from fdn.services.tasks.face.definition import TaskDefinition
     from fdn.workers.pool_limits import PoolLimits
 
@@ -36,6 +37,7 @@ __all__ = (
     "import_declarations",
     "is_redefinition",
     "missing_name_error",
+    "payload_check_of",
     "shared_tasks",
     "streams_of",
     "with_streams",
@@ -101,6 +103,7 @@ class AppContents:
         self.name = name
         self.services: list[DeclaredService] = []
         self.subscriptions: list[DeclaredSubscription] = []
+        self.publications: list[DeclaredPublication] = []
         self.streams: dict[str, StreamSettings] = {}
         # by stream: the declaring file, and the given options
         self._stream_origins: dict[str, tuple[str, Collection[str]]] = {}
@@ -184,6 +187,19 @@ def import_declarations(apps: Sequence[AppContents]) -> None:
                 ", ".join(found.tasks[name].origin for name in unserved),
                 found.name,
             )
+
+
+def payload_check_of(apps: Sequence[AppContents]) -> "PayloadCheck | None":
+    """Return the check for the events that the apps declare, or None if they declare none.
+
+    Raises:
+        ConfigError: Two apps declare different types for one subject.
+    """
+    if not (publications := [it for app in apps for it in app.publications]):
+        return None
+    from fdn.events.publications import PayloadCheck  # imported lazily, because many apps declare no event
+
+    return PayloadCheck(publications)
 
 
 def streams_of(apps: Sequence[AppContents], settings: Settings) -> dict[str, dict[str, dict[str, Any]]]:

@@ -39,7 +39,14 @@ from fdn.assembly.instrumentation import install_hooks
 from fdn.assembly.planes import TransportFactory
 from fdn.assembly.remaining_work import RemainingWork
 from fdn.coordination.founding.joiners import joiners_of, shows_joiners
-from fdn.declarations import AppContents, DeclaredSubscription, import_declarations, streams_of, with_streams
+from fdn.declarations import (
+    AppContents,
+    DeclaredSubscription,
+    import_declarations,
+    payload_check_of,
+    streams_of,
+    with_streams,
+)
 from fdn.errors import ConfigError, Error, VersionMismatch
 from fdn.handlers.draining import DrainReport
 from fdn.handlers.injection import NodeInjectables
@@ -157,6 +164,7 @@ class Node(
         import_declarations(apps)
         settings = _override(settings or Settings(), overrides)
         self._app_streams = streams_of(apps, settings)
+        payload_check_of(apps)  # refuses a subject with two types
         check_web_imports()
         super().__init__(
             with_streams(settings, apps),
@@ -250,7 +258,7 @@ class Node(
                 self._events.predecessor.on_restart(self.settings.delivery.member_wait_s)
                 self._dispatcher.is_restarting = True
             self._enable_calls()
-            self._enable_publish()
+            self._enable_publish(payload_check_of(self._apps))
             await self._bind()
             try:
                 await self._start_and_join()
@@ -492,6 +500,7 @@ class Node(
                 await secure_data_in_memory(self._kernel, self._port.send, holders)
             if self._lifespans:
                 await self._lifespans.enter()
+                self._enable_publish(payload_check_of(self._apps))  # a lifespan may have declared more
             await self._add_declared()
             await self._parts.on_declared()
             if "_pools" in vars(self):

@@ -10,10 +10,13 @@ import logging
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Final, cast
 
+import msgspec
+
 from fdn.client.client_methods import DeclaredHandler
+from fdn.client.codec import Encoded
 from fdn.client.services import ServiceOffer, check_obstacles, make_service
 from fdn.client.serving import too_old_error
-from fdn.declarations import AppContents, DeclaredService, DeclaredSubscription, import_declarations
+from fdn.declarations import AppContents, DeclaredService, DeclaredSubscription, import_declarations, payload_check_of
 from fdn.errors import ConfigError, Error
 from fdn.lifespans import Lifespans
 from fdn.parts import TASK_WORKER, resolve
@@ -21,19 +24,24 @@ from fdn.runner.function_runner import Runner
 from fdn.scopes.background import done_within, run_all, start_task, stop_task
 from fdn.scopes.context import scope_var
 
-__all__ = ("AppRun", "check_app")
+__all__ = ("AppRun", "accept_app")
 
 _log = logging.getLogger(__name__)
 _LEAVE_S: Final = 5.0  # a node's default `stop_timeout_s`
 
 
-def check_app(client: Any, app: object) -> None:
-    """Raise `ConfigError` unless a client can run all of `app`."""
+def accept_app(client: Any, app: object) -> None:
+    """Raise `ConfigError` unless a client can run all of `app`. Make the client check the app's declared events."""
     if not isinstance(app, AppContents):
         raise ConfigError(f"Client(app={app!r}): expected an fdn.App")
     import_declarations([app])
     Runner(app.interceptors)  # refuses an invalid hook
     client._refuse_member_work(list(_obstacles(app)))
+    if (declared := payload_check_of([app])) is not None:
+        # The blocking form encodes an event that it defers.
+        client._check_event = lambda subject, it: declared.check(
+            subject, msgspec.Raw(it) if type(it) is Encoded else it
+        )
 
 
 def _obstacles(app: AppContents) -> Iterator[str]:
@@ -114,7 +122,7 @@ class AppRun:
 
     async def _start(self, connect: Callable[[], Awaitable[None]]) -> None:
         client, app = self._client, self._app
-        check_app(client, app)
+        accept_app(client, app)
         await connect()
         client._loop_end.register(client._bind())
         if app.services:
@@ -122,7 +130,7 @@ class AppRun:
             self._check_node()
         if self._lifespans:
             await self._lifespans.enter()
-            check_app(client, app)  # a lifespan may have declared more
+            accept_app(client, app)  # a lifespan may have declared more
         offers = [self._make(it) for it in app.services]
         offers += self.held or ()
         self.held = None

@@ -166,11 +166,11 @@ class Client(ClientServingMethods):
         )
 
     def _adopt_app(self, app: AppContents) -> None:
-        from fdn.client.app_run import check_app
+        from fdn.client.app_run import accept_app
         from fdn.client.intercepted import InterceptedSends, dispatch_through
         from fdn.messages.interceptors import sees_messages
 
-        check_app(self, app)
+        accept_app(self, app)
         self._interceptors = tuple(app.interceptors)
         if chain := [*filter(sees_messages, self._interceptors)]:
             self._dispatch = dispatch_through(chain)
@@ -466,7 +466,7 @@ class Client(ClientServingMethods):
         subject. See docs/how-to/publish-and-subscribe.md.
 
         Raises:
-            BadRequest: An argument is invalid, or the payload cannot be encoded.
+            BadRequest: An argument is invalid, or the payload cannot be encoded, or `App.publishes` refuses it.
             DeadlineExceeded: No node accepted the event in time.
             NotFound: No stream stores the subject, although the call demands one or the client has known one.
             Overloaded: With `delivery`, the node's resend buffer is full.
@@ -475,6 +475,8 @@ class Client(ClientServingMethods):
             self._check_room("events", subject, when_full)
         if payload is None or payload is ...:
             payload = payload_of(subject, payload)
+        if self._check_event is not None:
+            self._check_event(subject, payload)
         send_options = meta_of(self, key, priority, None, latest)
         if delivery is not None or id is not None or durable or confirm:
             return await self._run_steps(

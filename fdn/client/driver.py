@@ -73,6 +73,7 @@ class Driver:
     _is_app_running = False
     _interceptors: "tuple[Interceptor, ...]" = ()
     _dispatch: "Dispatch | None" = None  # the chain of their `on_dispatch`
+    _check_event: "Callable[[str, Any], None] | None" = None  # refuses a payload that `App.publishes` excludes
     _is_dropped = False  # whether the finalizer has run, which Python calls only once
 
     if TYPE_CHECKING:  # each subclass implements these methods

@@ -35,6 +35,7 @@ from fdn.verbs.pool_owner import PoolOwner
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
+    from fdn.events.publications import PayloadCheck
     from fdn.services.streams.consumers.moments import Moment
     from fdn.services.streams.consumers.subscription import DurableSubscription
 
@@ -55,7 +56,7 @@ class NodeEventMethods(PoolOwner):
     __slots__ = ()
     # `_publish` sends without options, and `_publish_with` with them
     _publish: Callable[..., Awaitable[int]]
-    _publish_is_direct: bool  # whether `_publish` is `Publisher.publish`, which also takes headers and a key
+    _publish_is_direct: bool  # whether `_publish` leads to `Publisher.publish`, and so takes headers and a key
     _publish_with: Callable[[str, Any, SendOptions], Awaitable[int]]
 
     @overload
@@ -156,7 +157,7 @@ class NodeEventMethods(PoolOwner):
             whether the stream has dropped the event.
 
         Raises:
-            BadRequest: An argument is invalid, or the payload cannot be encoded.
+            BadRequest: An argument is invalid, or the payload cannot be encoded, or `App.publishes` refuses it.
             DeadlineExceeded: Back-pressure, confirmation or storing outlasted the deadline.
             NotFound: No stream stores the subject, although `id`, `durable` or a declaration demands one.
             Overloaded: A queue is full, and `when_full` is `refuse`. The other receivers have the event, except with
@@ -410,8 +411,8 @@ class NodeEventMethods(PoolOwner):
 
     # -- the send path
 
-    def _enable_publish(self) -> None:
-        """Bind `publish` to the shortest code path that the settings, observers and interceptors allow."""
+    def _enable_publish(self, check: "PayloadCheck | None" = None) -> None:
+        """Bind `publish` to the shortest code path that the settings, observers, interceptors and `check` allow."""
         # both wrappers report to the observer; the eager one adds no coroutine to a send that ends at once
         publish = observed_eagerly(self._observer, "event.out", self._events.publisher.publish)
         publish_with = observed(self._observer, "event.out", self._events.publisher.publish_with)
@@ -420,6 +421,11 @@ class NodeEventMethods(PoolOwner):
             "event.out",
             self._recorder.timed("event.out", lambda *event: self._acked.get().publish(*event)),
         )
+        is_direct = publish == self._events.publisher.publish
+        if check is not None:
+            publish = check.before(publish)
+            publish_with = check.before(publish_with)
+            self._send_acked_event = check.before(self._send_acked_event)
         self._publish, self._publish_with = publish, publish_with
         if self.settings.events.parallelism > 1:
             # only the path with options chooses among the parallel connections to a peer
@@ -427,7 +433,7 @@ class NodeEventMethods(PoolOwner):
         if self._interceptors:
             self._send_event = compose_one_way(self._interceptors, publish, publish_with)
             self._publish = self._publish_with = self._publish_intercepted
-        self._publish_is_direct = self._publish == self._events.publisher.publish
+        self._publish_is_direct = is_direct and self._publish is publish
 
     def _disable_publish(self) -> None:
         """Make `publish` raise, because the node is not running."""
