@@ -26,9 +26,9 @@ class Contract(msgspec.Struct, frozen=True, omit_defaults=True):
     """The interface of one handler, as its callers see it.
 
     Attributes:
-        kind: `service`, `subscription`, `task` or `actor`.
-        name: The target that callers name, the name of a task, or the pattern of a subscription.
-        definition: The dotted Python name of the handler.
+        kind: `service`, `subscription`, `task`, `actor`, or `event` for an `app.publishes`.
+        name: The target that callers name, the name of a task, or the pattern of a subscription or event.
+        definition: The dotted Python name of the handler. For an event, `MODULE.<module>` of its declaration.
         app: The name of the app. Empty for a service of `node.serve`, whose types are not described.
         owner: The name of the service, actor class or durable group.
         parameters: The parameters that the payload fills.
@@ -57,8 +57,8 @@ def definition_of(target: Any) -> str:
 def contracts_of(app: AppContents, injectables: Mapping[type, object]) -> Iterator[tuple[Contract, Any]]:
     """Yield each contract of an app, paired with the object that decodes its stored values.
 
-    That object is the handler, the declaration of a task or actor, or None for a model. No constructor and no handler
-    runs. `injectables` holds the types that a node injects.
+    That object is the handler, the declaration of a task, actor or event, or None for a model. No constructor and no
+    handler runs. `injectables` holds the types that a node injects.
     """
     for service in app.services:
         for name, handler in _methods(service.name, _injected(service.target, injectables)):
@@ -69,6 +69,10 @@ def contracts_of(app: AppContents, injectables: Mapping[type, object]) -> Iterat
             (subscription.durability or {}).get("durable", ""),
         )
         yield _contract("subscription", subscription.pattern, group, app.name, handler), handler
+    for event in app.publications:
+        payload = ShapeField("payload", shape_of_type(event.kind))
+        definition = f"{module_name(event.module)}.<module>"
+        yield Contract("event", event.pattern, definition, app.name, parameters=(payload,)), event
     for name, task in app.tasks.items():
         yield _stored_call("task", name, "", app.name, task.function, task.signature.stored.parameters), task
     for actor in app.actors:

@@ -65,6 +65,7 @@ _SLOTS: Final = 1024  # the default for a worker's `slots`; its polls limit its 
 _TEXT_MAX: Final = 8192  # characters of a reported error
 _PROGRESS_S: Final = 0.5
 _SCHEMA_RETRY_S: Final = 10.0
+_EVENTS: Final = ("publications", "events")  # the sections whose names are patterns, by precedence
 # The sections whose names are targets of calls. A route reaches each such target, whichever section has it.
 _CALLED: Final = ("services", "streams", "actors")
 
@@ -135,7 +136,7 @@ class GatewayOperations:
         allows = self._kernel.allows
 
         def may(section: str, name: str) -> bool:
-            act = "publish" if section == "events" else "call"
+            act = "publish" if section in _EVENTS else "call"
             return allows is None or allows(incoming.peer, act, f"fdn.task.{name}" if section == "tasks" else name)
 
         return openapi_of(document, self._kernel.settings.cluster, may, has_tokens=self._has_tokens)
@@ -264,10 +265,10 @@ class GatewayOperations:
     async def publish(self, incoming: GatewayRequest) -> dict[str, bool]:
         subject = valid_subject(incoming.path["name"])
         self.check(incoming, ("publish", subject))
-        pattern = next((it for it in (await self._schema())["events"] if includes(it, subject)), "")
+        section, pattern = next(_patterns_of(await self._schema(), subject), ("events", ""))
         options = {"key": incoming.query.key, "id": self._own_id(incoming) or None, "durable": incoming.query.durable}
         # One signature does not speak for every subscriber, so an event always gets the mark.
-        payload = await self._convert_body("events", pattern, incoming.body)
+        payload = await self._convert_body(section, pattern, incoming.body)
         published = await self._node.publish(
             subject, or_omitted(self._marked(payload, f"the event {subject}")), **options
         )
@@ -289,9 +290,8 @@ class GatewayOperations:
             payload = decode_masked(packed)
         except BadRequest:
             return "gap", {"missed": 1}
-        for pattern, signature in (await self._schema())["events"].items():
-            if includes(pattern, subject):
-                payload = self._events.shown(payload, signature["input"])
+        for section, pattern in _patterns_of(document := await self._schema(), subject):
+            payload = self._events.shown(payload, document[section][pattern]["input"])
         return "message", {"subject": subject, "payload": payload}
 
     async def fetch_task(self, incoming: GatewayRequest) -> dict[str, Any] | None:
@@ -530,6 +530,11 @@ class GatewayOperations:
             _log.warning("the gateway lacks signatures, and refuses the names that need them: %s", missing)
         self._described = members
         self._retry_at = self._kernel.loop.time() + _SCHEMA_RETRY_S if missing else None
+
+
+def _patterns_of(document: Schema, subject: str) -> Iterator[tuple[str, str]]:
+    """Yield the section and the pattern of each signature that describes a subject's events."""
+    return ((section, it) for section in _EVENTS for it in document[section] if includes(it, subject))
 
 
 def _body_as(incoming: GatewayRequest, kind: type[_B]) -> _B:

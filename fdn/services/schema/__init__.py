@@ -1,3 +1,3 @@
-"""The signatures of services, tasks, actors and subscriptions as JSON Schema, TypeScript types and Python stubs."""
+"""The signatures of services, tasks, actors and events as JSON Schema, AsyncAPI, TypeScript types and Python stubs."""
 
 __all__ = ()

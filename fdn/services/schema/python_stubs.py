@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from fdn.messages.json_forms.json_schema import REF, Schema, references
+from fdn.values.wildcards import overlap
 
 __all__ = ("to_python",)
 
@@ -45,7 +46,7 @@ _RESERVED: Final = frozenset(
 
 
 def to_python(document: Schema) -> str:
-    """Return a module with Structs, a function for each task, and a class for each service and actor."""
+    """Return a module with Structs, a function for each task, a class for each service and actor, and the events."""
     writer = _StubWriter(document["$defs"])
     blocks = [writer.record(name, body) for name, body in document["$defs"].items() if "properties" in body]
     for name, signature in document["tasks"].items():
@@ -57,6 +58,8 @@ def to_python(document: Schema) -> str:
     for name, methods in _by_class(document["actors"]).items():
         head = [f"@_stubs.actor({name!r})", f"class {writer.free_name(_class_name(name))}:"]
         blocks.append([*head, *writer.methods(methods)])
+    if publications := document.get("publications"):
+        blocks.append([*writer.events(publications)])
     head_text = _HEAD.format(numpy="import numpy\n" * writer.uses_numpy)
     return "\n\n\n".join([head_text, *map("\n".join, blocks)]) + "\n"
 
@@ -167,6 +170,18 @@ class _StubWriter:
                 forms.add((kind, "literal" if it.keys() & {"enum", "const"} else self._type(member, within)))
         # The dict is shorter if one JSON type has two different forms.
         return len(dict(forms)) == len(forms) and len(set(tags)) == len(tags)
+
+    def events(self, publications: Mapping[str, Schema]) -> Iterator[str]:
+        """Yield an app that declares the events."""
+        app = self.free_name("events")
+        yield f'{app} = fdn.App("events")  # a node or client with this app refuses a wrong payload'
+        written: dict[str, str] = {}
+        for pattern, signature in publications.items():
+            kind = self._type(signature["input"])
+            # Separate apps may contradict each other, which one app must not.
+            if all(it == kind or not overlap(other, pattern) for other, it in written.items()):
+                written[pattern] = kind
+                yield f"{app}.publishes({pattern!r}, {kind})"
 
     def methods(self, signatures: Mapping[str, Schema]) -> Iterator[str]:
         for name, signature in signatures.items():

@@ -3,6 +3,8 @@
 Each of `SECTIONS` maps a name to a signature. A signature has `input`, the schema of a request's value, and `result`.
 `parameters` lists the parameters' names in order, and `is_optional` says whether the input may be omitted. A service
 with one parameter takes that value itself. Every other input is an object of the arguments by name.
+
+`events` has the subscriptions, and `publications` the events that apps declare. A member of 0.6.0 lacks the latter.
 """
 
 import itertools
@@ -24,8 +26,14 @@ from fdn.values import annotations
 
 __all__ = ("SECTIONS", "describe_apps", "merge", "mixed_names", "published")
 
-SECTIONS: Final = ("services", "streams", "tasks", "actors", "events")
-_SECTION_OF: Final = {"service": "services", "task": "tasks", "actor": "actors", "subscription": "events"}
+SECTIONS: Final = ("services", "streams", "tasks", "actors", "events", "publications")
+_SECTION_OF: Final = {
+    "service": "services",
+    "task": "tasks",
+    "actor": "actors",
+    "subscription": "events",
+    "event": "publications",
+}
 _DIALECT: Final = "https://json-schema.org/draft/2020-12/schema"
 
 
@@ -140,6 +148,8 @@ def _signature(contract: Contract, declared: Any, describer: TypeDescriber) -> S
     """Return the signature of one contract. `declared` is its handler or declaration, from `contracts_of`."""
     if declared is None:  # an `@app.model`, whose types are not described
         return {"input": {}, "result": {}, "parameters": ["input"]}
+    if contract.kind == "event":
+        return {"input": describer.describe(declared.kind), "result": {"type": "null"}, "parameters": ["payload"]}
     function: Callable[..., Any] = declared
     owner = None
     if contract.kind == "task":

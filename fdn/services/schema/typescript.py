@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from fdn.messages.json_forms.json_schema import REF, Schema
+from fdn.values.wildcards import includes, overlap
 
 __all__ = ("to_typescript",)
 
@@ -21,9 +22,7 @@ def to_typescript(document: Schema) -> str:
     for target, signature in document["actors"].items():
         name, _, method = target.rpartition(".")
         actors.setdefault(name, {})[method] = signature
-    events = [
-        f"{{ subject: {_subject(pattern)}; payload: {_input(it)} }}" for pattern, it in document["events"].items()
-    ]
+    events = [f"{{ subject: {_subject(pattern)}; payload: {_input(it)} }}" for pattern, it in _events(document).items()]
     lines = [_HEAD]
     for name, body in document["$defs"].items():
         lines += [*_comment(body, ""), f"export type {_name(name)} = {_type(body)};", ""]
@@ -35,6 +34,16 @@ def to_typescript(document: Schema) -> str:
         lines += [f"    {_key(name)}: {{", *_signatures(methods, "      "), "    };"]
     lines += ["  };", f"  events: {' | '.join(events) or 'never'};", "}", ""]
     return "\n".join(lines)
+
+
+def _events(document: Schema) -> dict[str, Schema]:
+    """Return the declared events, and the subscriptions that add to them without widening them to `unknown`."""
+    declared: dict[str, Schema] = document["publications"]
+    return declared | {
+        pattern: signature
+        for pattern, signature in document["events"].items()
+        if not any(includes(it, pattern) or (overlap(it, pattern) and not signature["input"]) for it in declared)
+    }
 
 
 def _signatures(signatures: Mapping[str, Schema], indent: str) -> Iterator[str]:

@@ -106,6 +106,9 @@ class Cart:
         return self.state
 
 
+app.publishes("receipts.*", Receipt)
+
+
 @app.subscribe("orders.*.paid")
 async def on_paid(line: Line) -> None:
     pass

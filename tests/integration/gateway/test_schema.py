@@ -12,9 +12,11 @@ import msgspec
 import pytest
 
 import fdn
+import fdn.sync
 from fdn.cli.root import run
 from fdn.services.schema.requests import DescribeCluster
 from fdn.services.schema.signature_document import describe_apps, merge, mixed_names
+from fdn.services.schema.typescript import to_typescript
 from fdn.testing import Cluster, virtual
 from tests.integration.gateway import shop
 from tools.clients.typescript_build import PACKAGE, TSC, build
@@ -73,6 +75,7 @@ export async function wrong() {
   await client.call("math.add", { a: 1, b: "2" }); // wrong
   await client.actor("cart", "a").remove({ count: 2 }); // wrong
   await client.publish("orders.eu.paid", { count: 2 }); // wrong
+  await client.publish("receipts.eu", { total: "2" }); // wrong
   await client.work("repeat", ({ times }) => times); // wrong
 }
 """
@@ -134,6 +137,37 @@ async def test_a_handler_that_takes_its_node_has_its_own_description():
     assert re.findall(r'"description": "(.*?)"', document) == ["Say hello."]
 
 
+engine = fdn.App("engine")
+engine.publishes("loads.*", int)
+
+
+@engine.service("generate")
+def generate(prompt: str, client: fdn.Client, blocking: fdn.sync.Client) -> str: ...
+
+
+def test_an_app_of_clients_has_its_services_and_events(tmp_path):
+    document = json.loads(export(tmp_path / "api.json", f"{__name__}:engine"))
+    assert document["services"]["generate"]["input"] == {"type": "string"}
+    assert document["publications"]["loads.*"]["input"]["type"] == "integer"
+
+
+def test_no_subscription_widens_a_declared_event_in_typescript():
+    app = fdn.App()
+    app.publishes("loads.*", int)
+    for pattern in ("loads.gpu", ">", "other.*"):
+        app.subscribe(pattern)(lambda payload: None)
+    written = re.findall(r"subject: `(.*?)`; payload: (\w+)", to_typescript(describe_apps([app], {})))
+    assert written == [("loads.${string}", "number"), ("other.${string}", "unknown")]
+
+
+def test_the_gateway_reads_json_by_the_declared_type(gateway):
+    receipt = {"total": 2, "due": "2030-01-01T00:00:00Z", "image": "AAE="}
+    with gateway.node.subscribe("receipts.*") as receipts:
+        assert gateway.ask("POST /v1/events/receipts.eu", receipt | {"total": "2"})[0] == 400
+        assert gateway.ask("POST /v1/events/receipts.eu", receipt)[0] == 202
+        assert next(receipts).payload["image"] == b"\0\1"
+
+
 def test_the_cluster_has_the_signatures_of_its_apps(gateway, tmp_path):
     assert export(tmp_path / "a", "--join", gateway.node.endpoint) == export(tmp_path / "b", APP)
 
@@ -187,6 +221,8 @@ async def test_the_python_stubs_call_the_real_handlers(stubs):
     async with Cluster(1, app=shop.app) as cluster:
         found = await importlib.import_module("stub_user").right(cluster.client())
     assert found == (4, b"ba", [2, 1], 3, "Ada None", 2, [3, 6])
+    written = importlib.import_module("shop_stubs")
+    assert [(it.pattern, it.kind) for it in written.events.publications] == [("receipts.*", written.Receipt)]
 
 
 @pytest.mark.long

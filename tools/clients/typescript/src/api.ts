@@ -11,7 +11,7 @@ export interface Api {
   streams: Record<string, Signature>;
   tasks: Record<string, Signature>;
   actors: Record<string, Record<string, Signature>>;
-  /** A union with one member for each subscribed pattern. */
+  /** A union with one member for each declared or subscribed pattern. */
   events: { subject: string; payload: unknown };
 }
 
@@ -41,7 +41,7 @@ type Matching<Events, Subject> = Events extends { subject: infer Pattern; payloa
     : never
   : never;
 
-/** The payload that the subscribers of a subject expect. */
+/** The payload that the declaration or the subscribers of a subject expect. */
 export type PayloadOf<A extends Api, Subject> = [Matching<A["events"], Subject>] extends [never]
   ? unknown
   : Matching<A["events"], Subject>;
