@@ -48,7 +48,14 @@ class OwnApps:
             if target not in known and method.relay is None
         ]
         seen = [it for it in dict.fromkeys(self._seen_calls()) if not it.target.startswith(("fdn.", "federation."))]
-        return NodeApps(self._kernel.identity.name, self._references, [*self._declared, *served], seen, self._children)
+        return NodeApps(
+            node=self._kernel.identity.name,
+            apps=self._references,
+            contracts=[*self._declared, *served],
+            seen=seen,
+            children=self._children,
+            has_meanings=True,
+        )
 
     def _seen_calls(self) -> Iterator[SeenCall]:
         """Yield the calls that this node has seen: from its services' callees, its meters and its recent spans."""

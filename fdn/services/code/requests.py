@@ -160,7 +160,8 @@ class NodeModules(msgspec.Struct, frozen=True):
 class NodeApps(msgspec.Struct, frozen=True):
     """The handlers of one member, and its callers. `apps` has each app's name and its `MODULE:ATTRIBUTE`s.
 
-    `children` names the functions of `@app.child`.
+    `children` names the functions of `@app.child`. `has_meanings` says that the shapes have their enums' names and
+    their defaults. A member of 0.6.0 omits those, also from the replies that it passes on.
     """
 
     node: str
@@ -168,6 +169,7 @@ class NodeApps(msgspec.Struct, frozen=True):
     contracts: list[Contract]
     seen: list[SeenCall]
     children: list[Contract] = []
+    has_meanings: bool = False
 
 
 class CodeQuery(Request[A], kw_only=True):

@@ -4,6 +4,7 @@ A node describes its handlers' types as shapes. `fdn code breaks` can therefore 
 importing the old code.
 """
 
+import enum
 import types
 import typing
 from collections.abc import Iterator
@@ -12,11 +13,13 @@ from typing import Any, Final
 import msgspec
 from msgspec import inspect as kinds
 
+from fdn.messages.expectations import is_record
 from fdn.messages.pydantic_models import is_model
 
 __all__ = (
     "ANY",
     "NONE",
+    "ChangedMeaning",
     "RenamedField",
     "ShapeField",
     "WireShape",
@@ -26,6 +29,7 @@ __all__ = (
 )
 
 _DEPTH_MAX: Final = 8
+_UNSET: Final = "UNSET"
 _SCALARS: Final = {
     kinds.NoneType: "None",
     kinds.BoolType: "bool",
@@ -64,6 +68,8 @@ class WireShape(msgspec.Struct, frozen=True, omit_defaults=True):
         values: The values of a choice: an Enum, a Literal, or a constant.
         limits: The constraints of `msgspec.Meta`.
         is_closed: Whether a record or tuple refuses further fields.
+        members: The value of each name of an Enum. Empty from a member of 0.6.0.
+        omits_defaults: Whether a sender leaves out the fields that have their default.
     """
 
     kind: str = "any"
@@ -73,6 +79,8 @@ class WireShape(msgspec.Struct, frozen=True, omit_defaults=True):
     values: tuple[Any, ...] = ()
     limits: dict[str, float] = {}
     is_closed: bool = False
+    members: dict[str, Any] = {}
+    omits_defaults: bool = False
 
     def __str__(self) -> str:
         if self.kind == "union":
@@ -81,11 +89,16 @@ class WireShape(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class ShapeField(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A field of a record, or a parameter of a handler."""
+    """A field of a record, or a parameter of a handler.
+
+    Attributes:
+        default: The JSON of a record's default, or `UNSET`. Empty if it is unknown, as from a member of 0.6.0.
+    """
 
     name: str
     shape: WireShape
     is_required: bool = True
+    default: str = ""
 
 
 ANY: Final = WireShape()
@@ -116,9 +129,12 @@ def _shape(info: Any, within: tuple[type, ...]) -> WireShape:
         case kinds.Metadata():
             return _shape(info.type, within)
         case kinds.EnumType():
-            return WireShape("choice", cls.__name__, values=tuple(each.value for each in cls))
+            members = {name: it.value for name, it in cls.__members__.items()}
+            return WireShape("choice", cls.__name__, values=tuple(each.value for each in cls), members=members)
         case kinds.LiteralType():
-            return WireShape("choice", values=tuple(getattr(it, "value", it) for it in info.values))
+            listed: tuple[Any, ...] = info.values
+            members = {it.name: it.value for it in listed if isinstance(it, enum.Enum)}
+            return WireShape("choice", values=tuple(getattr(it, "value", it) for it in listed), members=members)
         case kinds.UnionType():
             return WireShape("union", items=tuple(_shape(each, within) for each in info.types))
         case kinds.CollectionType():
@@ -131,14 +147,18 @@ def _shape(info: Any, within: tuple[type, ...]) -> WireShape:
             positions = tuple(ShapeField(str(at), _shape(each, within)) for at, each in enumerate(info.item_types))
             return WireShape("tuple", fields=positions, is_closed=True)
         case kinds.StructType() | kinds.DataclassType() | kinds.TypedDictType() | kinds.NamedTupleType():
-            fields = [ShapeField(it.encode_name, _shape(it.type, (*within, cls)), it.required) for it in info.fields]
+            fields = [
+                ShapeField(it.encode_name, _shape(it.type, (*within, cls)), it.required, _default_of(it))
+                for it in info.fields
+            ]
             if isinstance(info, kinds.StructType) and info.tag is not None:
                 # the tag is required only in an array-like struct, where it takes the first position
                 fields.insert(0, ShapeField(str(info.tag_field), shape_of_value(info.tag), info.array_like))
             is_tuple = isinstance(info, kinds.NamedTupleType)
             is_closed = getattr(info, "forbid_unknown_fields", is_tuple)
             kind = "tuple" if getattr(info, "array_like", is_tuple) else "record"
-            return WireShape(kind, cls.__name__, fields=tuple(fields), is_closed=is_closed)
+            omits = isinstance(info, kinds.StructType) and cls.__struct_config__.omit_defaults
+            return WireShape(kind, cls.__name__, fields=tuple(fields), is_closed=is_closed, omits_defaults=omits)
         case kinds.CustomType() if is_model(cls):
             return _model_shape(cls, (*within, cls))
     return ANY
@@ -150,12 +170,24 @@ def _model_shape(model: Any, within: tuple[type, ...]) -> WireShape:
     if model.__pydantic_root_model__:
         return shape_of_type(model.model_fields["root"].annotation, within)
     fields = (
-        ShapeField(field.alias or name, shape_of_type(field.annotation, within), field.is_required())
-        for name, field in model.model_fields.items()
+        ShapeField(it.alias or name, shape_of_type(it.annotation, within), it.is_required(), _default_of(it))
+        for name, it in model.model_fields.items()
     )
     return WireShape(
         "record", model.__name__, fields=tuple(fields), is_closed=model.model_config.get("extra") == "forbid"
     )
+
+
+def _default_of(field: Any) -> str:
+    """Return `ShapeField.default` for a field of msgspec or pydantic. No factory of the program runs."""
+    if isinstance(field, kinds.Field) and not field.required and field.default is field.default_factory:
+        return _UNSET  # both are `NODEFAULT`
+    default = field.default_factory() if field.default_factory in (list, dict, set, bytearray) else field.default
+    try:
+        # A record's JSON would change with each added field.
+        return "" if is_record(type(default)) else msgspec.json.encode(default, order="sorted").decode()
+    except TypeError, ValueError:  # also for the marks of a missing default
+        return ""
 
 
 def shape_of_value(value: Any, depth: int = 0) -> WireShape:
@@ -182,8 +214,12 @@ class RenamedField(str):
     """
 
 
+class ChangedMeaning(str):
+    """A reason from `shape_mismatches` about a value that would decode, but as another value than was sent."""
+
+
 def shape_mismatches(sent: WireShape, accepted: WireShape, path: str) -> Iterator[str]:
-    """Yield each reason why a value of the shape `sent` could fail to decode, or lose a renamed field.
+    """Yield each reason why a value of the shape `sent` could fail to decode, lose a field, or change its meaning.
 
     A sender of unknown shape passes.
     """
@@ -195,6 +231,7 @@ def shape_mismatches(sent: WireShape, accepted: WireShape, path: str) -> Iterato
     elif sent.kind == "choice":
         if refused := [repr(value) for value in sent.values if not _accepts_value(accepted, value)]:
             yield f"{path} can be {', '.join(refused)}, which {accepted} does not accept"
+        yield from _swapped_members(sent, accepted, path)
     elif accepted.kind == "union":
         reasons = [(each, list(shape_mismatches(sent, each, path))) for each in accepted.items]
         if all(found for _, found in reasons):
@@ -222,6 +259,30 @@ def shape_mismatches(sent: WireShape, accepted: WireShape, path: str) -> Iterato
         yield f"{path} is sent as {sent}, and read as {accepted}"
 
 
+def _swapped_members(sent: WireShape, accepted: WireShape, path: str) -> Iterator[str]:
+    """Yield each name that both enums have, and whose value the reader takes for another name."""
+    for each in accepted.items if accepted.kind == "union" else ():
+        yield from _swapped_members(sent, each, path)
+    names = {value: name for name, value in reversed(accepted.members.items())}  # an alias follows its name
+    for name, value in sent.members.items():
+        if accepted.members.get(name, value) != value and value in names:
+            yield ChangedMeaning(f"{path} is sent as {name} ({value!r}), and read as {names[value]}")
+
+
+def _is_other_default(sent: str, accepted: str) -> bool:
+    """Return whether a reader replaces an omitted value by another. An unset field has no value to lose."""
+    if sent in ("", _UNSET) or accepted in ("", sent):
+        return False
+    return accepted == _UNSET or msgspec.json.decode(sent) != msgspec.json.decode(accepted)  # 1 equals 1.0
+
+
+def _form_of(shape: WireShape) -> WireShape:
+    """Return a shape without its enums' names and its defaults, which a member of 0.6.0 does not describe."""
+    fields = tuple(ShapeField(it.name, _form_of(it.shape), it.is_required) for it in shape.fields)
+    items = tuple(map(_form_of, shape.items))
+    return msgspec.structs.replace(shape, items=items, fields=fields, members={}, omits_defaults=False)
+
+
 def _field_mismatches(sent: WireShape, accepted: WireShape, path: str) -> Iterator[str]:
     """Yield the mismatches between the fields of two records, or the positions of two tuples."""
     given, wanted = (
@@ -234,13 +295,15 @@ def _field_mismatches(sent: WireShape, accepted: WireShape, path: str) -> Iterat
             yield f"{place} is required, and {'may be left out' if key in given else 'is not sent'}"
         if key in given:
             yield from shape_mismatches(given[key].shape, field.shape, place)
+            if sent.omits_defaults and _is_other_default(omitted := given[key].default, field.default):
+                yield ChangedMeaning(f"{place} is left out when it is {omitted}, and then read as {field.default}")
     defaulted = [it for key, it in wanted.items() if key not in given and not it.is_required]
     for field in (it for key, it in given.items() if key not in wanted):
         if accepted.is_closed:
             yield f"{path}.{field.name} is sent, and {accepted} refuses it".lstrip(".")
         # A dropped field seems renamed if a new optional field has its shape. An empty `path` means a handler's own
         # parameters, which are exempt.
-        elif path and (renamed := next((it for it in defaulted if it.shape == field.shape), None)):
+        elif path and (renamed := next((it for it in defaulted if _form_of(it.shape) == _form_of(field.shape)), None)):
             yield RenamedField(f"{path}.{field.name} is dropped, and {path}.{renamed.name} takes its default")
 
 

@@ -11,6 +11,7 @@ pytestmark = pytest.mark.slow
 
 SHOP = """
 import asyncio
+import enum
 import msgspec
 import fdn
 
@@ -67,6 +68,17 @@ class Account:
 
     async def remind(self) -> None: ...
 
+class Speed(enum.IntEnum):
+    SLOW = 0; FAST = 1
+
+@app.task
+async def send(speed: Speed) -> None: ...
+
+class Sale(msgspec.Struct):
+    price: int
+
+app.publishes("sales.*", Sale)
+
 @app.child
 async def watch(port: int) -> None:
     await asyncio.Future()
@@ -92,6 +104,8 @@ EDITS = {
     ("fee: int = 0", "fee: int = 0, discount: int = 0"): [],
     ("fee: int = 0", "discount: int = 0"): ["waiting tasks pay", "alarms Account"],
     ("grams", "weight"): ["histories fulfil", "alarms Account"],
+    ("SLOW = 0; FAST = 1", "SLOW = 1; FAST = 0"): ["waiting tasks send"],
+    ("price", "cost"): ["event sales.*"],
     ("watch", "observe"): ["children watch"],
     ("port: int", "port: str"): ["children watch"],
 }
@@ -116,6 +130,7 @@ def test_each_edit_names_the_stored_work_that_it_breaks(tmp_path, monkeypatch, c
             client.submit("bill", {"amount": 5}, after="1d")
             client.tasks.schedule("bill", ({"amount": 5},), id="rent", cron="0 5 1 1 *")
             client.submit("pay", 30, after="1d")
+            client.submit("send", 1, after="1d")
             client.publish("invoices.new", {"amount": 5})
             client.spawn("watch", 80)
             eventually("the workflow waits", lambda: order.info().waits_for)

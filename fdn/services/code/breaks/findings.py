@@ -11,8 +11,8 @@ class BuildBreak(msgspec.Struct, frozen=True):
     """One incompatibility between a new build and the cluster's callers or stored values.
 
     Attributes:
-        kind: `service`, `subscription`, `task`, `actor`, `python`, `stored events`, `waiting tasks`, `histories`,
-            `schedules`, `actor states`, `alarms` or `children`.
+        kind: `service`, `subscription`, `task`, `actor`, `event`, `python`, `stored events`, `waiting tasks`,
+            `histories`, `schedules`, `actor states`, `alarms` or `children`.
         name: The target, pattern, task, actor or Python name.
         reasons: A sentence for each incompatible detail.
         callers: The callers that the change affects.

@@ -3,7 +3,8 @@
 A new handler must accept every request that the old one accepts, and its reply must decode as the old reply type. A
 handler breaks for three kinds of reason, which affect different call sites:
 
-- *General*: the handler is gone, or its reply or streaming has changed. This affects every call site.
+- *General*: the handler is gone, or its reply, streaming or a value's meaning has changed. This affects every call
+  site.
 - *Request*: the parameters have changed. This affects every call site, unless its payload in the source shows that it
   is safe.
 - *Literal*: the old handler accepts a payload that is spelled out in the source, and the new one rejects it. This
@@ -22,9 +23,9 @@ from fdn.services.code.breaks.findings import BuildBreak
 from fdn.services.code.contracts import Contract
 from fdn.services.code.name_resolution import CodeLookup, reaches, seen_callers
 from fdn.services.code.requests import CodeCaller, NodeApps
-from fdn.services.code.shapes import ANY, NONE, RenamedField, WireShape, shape_mismatches
+from fdn.services.code.shapes import ANY, NONE, ChangedMeaning, WireShape, shape_mismatches
 
-__all__ = ("handler_breaks", "moved_argument", "payload_mismatches", "renamed_field")
+__all__ = ("handler_breaks", "moved_argument", "payload_mismatches", "silent_change")
 
 
 def payload_mismatches(payload: WireShape, contract: Contract) -> list[str]:
@@ -52,10 +53,10 @@ def payload_mismatches(payload: WireShape, contract: Contract) -> list[str]:
     )
 
 
-def renamed_field(running: Collection[Contract], new: Contract) -> str:
-    """Return a sentence if a handler's stored requests would still decode, but lose a renamed field; else ""."""
+def silent_change(running: Collection[Contract], new: Contract, kind: type[str]) -> str:
+    """Return a sentence if a handler's stored requests would decode, but change; else "". `kind` is its class."""
     versions = (it for it in running if (it.kind, it.name) == (new.kind, new.name))
-    return next((str(it) for old in versions for it in _request_changes(old, new) if isinstance(it, RenamedField)), "")
+    return next((str(it) for old in versions for it in _request_changes(old, new) if isinstance(it, kind)), "")
 
 
 def moved_argument(running: Collection[Contract], new: Contract, count: int) -> str:
@@ -75,7 +76,7 @@ def handler_breaks(
     running: Collection[Contract], new: Sequence[Contract], lookup: CodeLookup, members: Collection[NodeApps]
 ) -> Iterator[BuildBreak]:
     """Yield one finding for each running handler whose callers the new build could not serve."""
-    for kind, name in sorted({(it.kind, it.name) for it in running}):
+    for kind, name in sorted({(it.kind, it.name) for it in running if it.kind != "event"}):
         versions = [it for it in running if (it.kind, it.name) == (kind, name)]
         successors = [it for it in new if it.kind == kind and reaches(name, it)]
         if kind == "subscription":  # handlers of overlapping patterns may expect different events
@@ -85,6 +86,7 @@ def handler_breaks(
         pairs = [(old, successor) for old in versions for successor in successors]
         request_reasons = [reason for pair in pairs for reason in _request_changes(*pair)]
         general_reasons = [reason for pair in pairs for reason in _changes_for_all(*pair)]
+        general_reasons += [it for it in request_reasons if isinstance(it, ChangedMeaning)]  # a literal changes too
         general_reasons += ["the new build does not have it"] * (not successors and kind != "subscription")
         affected, unaffected = list[CodeCaller](), list[CodeCaller]()
         for caller, site in lookup.cluster_calls(versions[0]):

@@ -15,6 +15,7 @@ from fdn.app import App
 from fdn.errors import BadRequest, NotFound
 from fdn.hosting.app_loader import load_app, load_apps
 from fdn.node import Node
+from fdn.services.code.breaks.declared_events import event_breaks
 from fdn.services.code.breaks.findings import BuildReport
 from fdn.services.code.breaks.handler_contracts import handler_breaks
 from fdn.services.code.breaks.new_build import NewBuild
@@ -62,6 +63,7 @@ def compare(client: "Client", build: NewBuild, stored_max: int) -> BuildReport:
         report.incomplete += gaps_of(msgspec.structs.replace(found, warnings=[]))
         report.notes += found.warnings
         report.breaks += handler_breaks(running, [it for it, _ in new], CodeLookup(found.rows), members)
+        report.breaks += event_breaks([it for each in members for it in each.contracts], [it for it, _ in new])
         if changes:
             # a row is (outline, member names); keep the modules that the build does not replace
             staying = [row for row in found.rows if _package(row[0].name) not in packages]
@@ -78,6 +80,11 @@ def compare(client: "Client", build: NewBuild, stored_max: int) -> BuildReport:
     }
     if served:
         report.notes.append(f"services of node.serve are not compared: {some_names(sorted(served))}")
+    if older := sorted(it.node for it in members if it.contracts and not it.has_meanings):
+        report.notes.append(
+            f"the enums' names and the defaults of {some_names(older)} are not compared; "
+            "that needs fdn 0.7.0 there, and on the node of --join"
+        )
     return report
 
 
@@ -91,8 +98,9 @@ def classify_findings(report: BuildReport, allow: Sequence[str], *, strict: bool
             unmatched = {it: None for it in unmatched if it not in matched}
             report.allowed.append(finding)
         else:
-            # a finding without callers and without stored values (`count`) is unused
-            (report.breaks if strict or finding.callers or finding.count else report.unused).append(finding)
+            # `count` is that of the stored values. A declared event may have subscribers that no member describes.
+            is_used = finding.callers or finding.count or finding.kind == "event"
+            (report.breaks if strict or is_used else report.unused).append(finding)
     report.notes += [f"--allow {name} matches no finding" for name in unmatched]
     if strict:
         report.incomplete, report.unchecked = report.incomplete + report.unchecked, []

@@ -5,7 +5,7 @@ supervised children. It decodes or replays each value as the new build would.
 
 A *contract* is a handler's name, parameters and reply type. Where `declared` is a pair, it holds the new build's
 contract and its declaration; None means that the build lacks the handler. `loss` is a reason that applies even to a
-value that decodes: a renamed field, or a removed handler.
+value that decodes: a renamed field, a changed meaning, or a removed handler.
 """
 
 import asyncio
@@ -24,11 +24,11 @@ from fdn.messages.encoding import encode_inline
 from fdn.messages.payloads import decode
 from fdn.services.actors.requests import ReadActorStates, SavedStates
 from fdn.services.code.breaks.findings import BuildBreak, BuildReport
-from fdn.services.code.breaks.handler_contracts import moved_argument, payload_mismatches, renamed_field
+from fdn.services.code.breaks.handler_contracts import moved_argument, payload_mismatches, silent_change
 from fdn.services.code.commands.code_queries import some_names
 from fdn.services.code.contracts import Contract
 from fdn.services.code.name_resolution import reaches
-from fdn.services.code.shapes import shape_mismatches, shape_of_value
+from fdn.services.code.shapes import ChangedMeaning, RenamedField, shape_mismatches, shape_of_value
 from fdn.services.streams.consumers.requests import FindStreams, ListGroups
 from fdn.services.supervision.requests import ListChildren
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, CountTasks, ListTasks, TaskInfo
@@ -125,7 +125,7 @@ class StoredValueCheck:
                 if task.id not in known:  # a task that changes its state meanwhile may be listed twice
                     known.add(task.id)
                     reason = _task_decode_error(task, *declared, self._running) if declared else _GONE
-                    yield task.id, (reason := reason or self._moved("task", name, task.args))
+                    yield task.id, (reason := reason or self._misreading("task", name, task.args))
                     if declared is not None and declared[1].is_workflow and not reason:
                         replayable.append(msgspec.structs.replace(task, args=[], kwargs={}))
             if not page.next:
@@ -173,12 +173,14 @@ class StoredValueCheck:
                 reason = (
                     _decode_error(functools.partial(declared[1].signature.read_stored, packed)) if declared else _GONE
                 )
-                yield it.id, reason or self._moved("task", name, it.args)
+                yield it.id, reason or self._misreading("task", name, it.args)
 
-    def _moved(self, kind: str, name: str, args: Sequence[Any]) -> str:
-        """Return why the new build breaks the positional call that has stored some work, or an empty string."""
+    def _misreading(self, kind: str, name: str, args: Sequence[Any]) -> str:
+        """Return why the new build would misread the arguments of some stored work, or an empty string."""
         new = (it for it, _ in self._new if (it.kind, it.name) == (kind, name))
-        return next((moved_argument(self._running, it, len(args)) for it in new), "")
+        running = self._running
+        reasons = (moved_argument(running, it, len(args)) or silent_change(running, it, ChangedMeaning) for it in new)
+        return next(reasons, "")
 
     def _state_verdicts(self, name: str, declared: Any, alarms: list[_Verdict]) -> Iterator[_Verdict]:
         """Yield a verdict on each saved state of an actor class. Append the verdicts on its alarms to `alarms`."""
@@ -188,7 +190,7 @@ class StoredValueCheck:
             page = send_request(self._client, ReadActorStates(name, page.next, has_alarms=True))
             for (key, method, args), parameters in zip(page.alarms or (), page.alarm_parameters, strict=True):
                 reason = _alarm_decode_error(declared, method, args, parameters)
-                alarms.append((key, reason or self._moved("actor", f"{name}.{method}", args)))
+                alarms.append((key, reason or self._misreading("actor", f"{name}.{method}", args)))
             for key, version, state in page.states:
                 if declared is None or not declared.is_saved:
                     yield key, _GONE if declared is None else "the new class has no state"
@@ -220,7 +222,7 @@ class StoredValueCheck:
     def _event_verdicts(self, contract: Contract, handler: Callable[..., Any]) -> Iterator[_Verdict]:
         read = signature_of(contract.name, handler, strict=False, may_note=never_note, selects=True).arguments
         former = [it for it in self._running if it.kind == "subscription" and it.owner == contract.owner]
-        loss = renamed_field(former, contract)
+        loss = silent_change(former, contract, RenamedField) or silent_change(former, contract, ChangedMeaning)
         if send_request(self._client, FindStreams(contract.name)):
             for event in self._client.replay(contract.name, payload=msgspec.Raw):
                 reason = _decode_error(functools.partial(read, event.payload))
@@ -272,7 +274,7 @@ def _task_decode_error(task: TaskInfo, contract: Contract, declared: Any, runnin
     given = dict(zip((it.name for it in contract.parameters), task.args, strict=False)) | task.kwargs
     small = (it for it in contract.parameters if given.get(it.name) is not None)
     mismatches = (text for it in small for text in shape_mismatches(shape_of_value(given[it.name]), it.shape, it.name))
-    return str(next(mismatches, "")) or renamed_field(running, contract)
+    return str(next(mismatches, "")) or silent_change(running, contract, RenamedField)
 
 
 def _alarm_decode_error(declared: Any, name: str, args: list[bytes], parameters: str) -> str:

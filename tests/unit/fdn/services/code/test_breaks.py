@@ -12,13 +12,14 @@ import pytest
 import fdn
 from fdn.errors import BadRequest
 from fdn.messages.payloads import decode, decoder_of, encode, received_form
+from fdn.services.code.breaks.declared_events import event_breaks
 from fdn.services.code.breaks.findings import BuildBreak
 from fdn.services.code.breaks.handler_contracts import handler_breaks
 from fdn.services.code.breaks.python_calls import function_breaks, interface_changes
 from fdn.services.code.contracts import Contract, contracts_of
 from fdn.services.code.name_resolution import CodeLookup
 from fdn.services.code.outline import outline_of, stub_of
-from fdn.services.code.shapes import shape_mismatches, shape_of_type
+from fdn.services.code.shapes import WireShape, shape_mismatches, shape_of_type
 
 Item = msgspec.defstruct("Item", [("name", str)])
 Counted = msgspec.defstruct("Counted", [("name", str), ("count", int)])
@@ -79,6 +80,101 @@ def test_the_comparison_of_types_agrees_with_the_decoder(sent: Any, value: Any, 
 def test_a_renamed_field_with_a_default_is_named(fields, reasons):
     sent, accepted = (shape_of_type(msgspec.defstruct("Order", it)) for it in ([("amount", int)], fields))
     assert [*shape_mismatches(sent, accepted, "order")] == reasons
+
+
+def finish(**members: Any) -> Any:
+    return enum.Enum("Finish", members)
+
+
+def sampling(default: Any, *, omits: bool = True, kind: Any = Any, name: str = "limit") -> Any:
+    return msgspec.defstruct("Sampling", [(name, kind, default)], omit_defaults=omits)
+
+
+@pytest.mark.parametrize(
+    ("sent", "accepted", "reason"),
+    [
+        (finish(STOP=0, LENGTH=1), finish(LENGTH=0, STOP=1), "sent as STOP (0), and read as LENGTH"),
+        (finish(STOP=0), finish(ABORT=0, STOP=1) | None, "sent as STOP (0), and read as ABORT"),
+        (list[finish(A="a", B="b")], list[finish(A="b", B="a")], "sent as A ('a'), and read as B"),
+        (finish(STOP=0, LENGTH=1), finish(LENGTH=1, STOP=0, ABORT=2), ""),
+        (finish(STOP=0), finish(HALT=0), ""),
+        (finish(STOP=0), finish(HALT=0, STOP=0), ""),
+        (finish(STOP=0), int, ""),
+        (sampling(16), sampling(256), "left out when it is 16, and then read as 256"),
+        (sampling(None), sampling(1, omits=False), "left out when it is null"),
+        (sampling(Color.RED), sampling(Color.BLUE), 'read as "blue"'),
+        (sampling([]), sampling(None), "left out when it is []"),
+        (sampling(16), sampling(msgspec.UNSET), "read as UNSET"),
+        (sampling(16), pydantic.create_model("Sampling", limit=(int, 256)), "read as 256"),
+        (sampling(16, omits=False), sampling(256, omits=False), ""),
+        (sampling(16), sampling(16, omits=False), ""),
+        (sampling(16), sampling(16.0), ""),
+        (sampling([]), sampling(()), ""),
+        (sampling(float("nan")), sampling(float("nan")), ""),
+        (sampling(msgspec.UNSET), sampling(1), ""),
+        (sampling(msgspec.field(default_factory=uuid.uuid4)), sampling(msgspec.field(default_factory=uuid.uuid4)), ""),
+    ],
+)
+def test_a_value_that_would_change_its_meaning_is_named(sent: Any, accepted: Any, reason: str):
+    found = "; ".join(shape_mismatches(shape_of_type(sent), shape_of_type(accepted), "value"))
+    assert reason in found
+    assert bool(found) == bool(reason)
+
+
+def test_the_shapes_of_the_last_release_still_compare():
+    released = {"kind": "choice", "name": "Color", "values": ["red", "blue"]}
+    fields = [{"name": "limit", "shape": released, "is_required": False}]
+    old = msgspec.convert({"kind": "record", "name": "Sampling", "fields": fields}, WireShape)
+    same, renamed = (shape_of_type(sampling(Color.RED, kind=Color, name=it)) for it in ("limit", "shade"))
+    assert [*shape_mismatches(old, same, "it"), *shape_mismatches(same, old, "it")] == []
+    assert [*shape_mismatches(old, renamed, "it")] == ["it.limit is dropped, and it.shade takes its default"]
+
+
+def on_items(published: Any = None, subscribed: Any = None, pattern: str = "items.*") -> list[Contract]:
+    def handler(item: subscribed) -> None: ...
+
+    shop, audit = fdn.App("shop"), fdn.App("audit")
+    if published is not None:
+        shop.publishes(pattern, published)
+    if subscribed is not None:
+        audit.subscribe("*.new")(handler)
+    return [it for app in (shop, audit) for it, _ in contracts_of(app, {})]
+
+
+@pytest.mark.parametrize(
+    ("running", "new", "reason"),
+    [
+        (on_items(Counted), on_items(Item), "payload.count is required, and is not sent"),
+        (on_items(Counted), on_items(Item, pattern="items.new"), "payload.count is required"),
+        (on_items(sampling(16)), on_items(sampling(256)), "left out when it is 256"),
+        (on_items(None, Counted), on_items(Item), "handler, item.count is required"),
+        (on_items(Item), on_items(None, Counted), "handler, item.count is required"),
+        (on_items(Item), on_items(Counted), ""),
+        (on_items(Item), on_items(Renamed), ""),
+        (on_items(Item), on_items(), ""),
+        (on_items(Item), on_items(int, pattern="others.*"), ""),
+        (on_items(None, Item), on_items(Counted), ""),
+        (on_items(Item, Counted), on_items(Item, Counted), ""),
+        (on_items(Counted), on_items(None, sampling(0, kind=int)), ""),
+    ],
+)
+def test_a_declared_event_is_judged_by_its_readers(running: list[Contract], new: list[Contract], reason: str):
+    found = "; ".join(text for each in event_breaks(running, new) for text in each.reasons)
+    assert reason in found
+    assert bool(found) == bool(reason)
+    assert [it for it in handler_breaks(running, new, CodeLookup([]), []) if it.kind == "event"] == []
+
+
+def test_a_literal_payload_does_not_escape_a_swapped_enum():
+    def declared(kind: Any) -> list[Contract]:
+        def pay(reason: kind) -> None: ...
+
+        (app := fdn.App()).service("pay")(pay)
+        return [it for it, _ in contracts_of(app, {})]
+
+    lookup = CodeLookup([(outline_of("front", "0", "n.call('pay', 0)", is_package=False), ())])
+    [found] = handler_breaks(declared(finish(A=0, B=1)), declared(finish(A=1, B=0)), lookup, [])
+    assert [it.line for it in found.callers] == [1]
 
 
 def contract(signature: str) -> Contract:
